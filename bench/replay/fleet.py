@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import yaml
 
 from bench.scaling.kinds import KINDS
-from bench.scaling.server import ITL_BUCKETS, TTFT_BUCKETS, Kind, Scrape, Server
+from bench.scaling.server import Kind, Server, exposed
 from bench.scaling.service import Scaler, Seeing
 from bench.scaling.traces import Trace
 from controller.model.past import Past
@@ -27,8 +27,6 @@ from controller.settings import Settings, Url
 from lab.prometheus import PrometheusServer
 
 LABELS = 'namespace="models",service="llm"'
-LATENCY = "vllm:e2e_request_latency_seconds"
-HISTOGRAMS = (("vllm:time_to_first_token_seconds", TTFT_BUCKETS), ("vllm:inter_token_latency_seconds", ITL_BUCKETS))
 
 
 def days(count: int, hours: float, seed: int) -> Trace:
@@ -129,7 +127,8 @@ class Recorder:
             for scrape in [s for s in pod.scrapes if s.at > since]:
                 self._written[pod.name] = scrape.at
                 self._up(pod.name, scrape.at, 1)
-                self._write(f'{LABELS},pod="{pod.name}"', scrape)
+                for name, line in exposed(scrape, f'{LABELS},pod="{pod.name}"'):
+                    self.lines[name].append(f"{line} {self.begins + scrape.at:.3f}")
         if seeing.at % 60.0 == 0.0:
             for server in self._servers.values():
                 server.to(seeing.at)
@@ -149,21 +148,3 @@ class Recorder:
 
     def _up(self, pod: str, at: float, up: int) -> None:
         self.lines["up"].append(f'up{{{LABELS},pod="{pod}"}} {up} {self.begins + at:.3f}')
-
-    def _write(self, labels: str, scrape: Scrape) -> None:
-        at = f"{self.begins + scrape.at:.3f}"
-        for name, value in (
-            ("vllm:num_requests_running", scrape.running),
-            ("vllm:num_requests_waiting", scrape.waiting),
-            ("vllm:generation_tokens_total", scrape.tokens),
-            ("vllm:inter_token_latency_seconds_sum", scrape.token_seconds),
-            ("vllm:inter_token_latency_seconds_count", scrape.tokens),
-            (f"{LATENCY}_count", scrape.finished),
-            (f"{LATENCY}_sum", scrape.seconds),
-        ):
-            self.lines[name].append(f"{name}{{{labels}}} {value} {at}")
-        for (name, bounds), counts in zip(HISTOGRAMS, (scrape.times, scrape.itl), strict=True):
-            total = 0.0
-            for bound, count in zip((*bounds, "+Inf"), counts, strict=True):
-                total += count
-                self.lines[f"{name}_bucket"].append(f'{name}_bucket{{{labels},le="{bound}"}} {total:g} {at}')

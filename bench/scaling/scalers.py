@@ -102,14 +102,15 @@ class Trimtab:
         scaling |= {"scaleTargetRef": {"name": "m"}, "minReplicas": LEAST, "maxReplicas": MOST}
         given["spec"]["mode"] = "enforce"
         self._hpa = HpaSpec("Deployment", "m", LEAST, MOST, (ResourceTarget("cpu", scaling["cpu"]["target"]),))
-        self._change(scaling)
+        self.change(scaling)
         self._policy = paced(LoadPolicy.model_validate(given), scrape_seconds)
         self._kind, self._memory = kind, Memory()
         self.queue: Reading[QueueView] = NotAsked()
         self.reasons: list[str] = []
         """Why minReplicas moved."""
 
-    def _change(self, scaling: dict[str, Any]) -> None:
+    @staticmethod
+    def change(scaling: dict[str, Any]) -> None:
         """What else the policy says."""
 
     def begin(self, past: ReplicasState, now: float) -> None:
@@ -150,9 +151,11 @@ class Steered(Trimtab):
         super().__init__(kind, scrape_seconds)
         self._hpa = replace(self._hpa, targets=(ResourceTarget(REQUESTS, target),))
 
-    def _change(self, scaling: dict[str, Any]) -> None:
+    @staticmethod
+    def change(scaling: dict[str, Any]) -> None:
         del scaling["cpu"]
-        scaling |= {"scaleTargetRef": {"kind": "ScaledObject", "name": "m"}, "requests": {"between": [4, 1000]}}
+        scaling["scaleTargetRef"]["kind"] = "ScaledObject"
+        scaling["requests"] = {"between": [4, 1000]}
 
     def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
         low, high, *_ = super().__call__(seeing)

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
+from itertools import accumulate
 from math import inf
 
 CHUNK = 2048.0
@@ -107,6 +108,26 @@ class Scrape:
     cpu_seconds: float
     times: tuple[int, ...]
     itl: tuple[float, ...]
+
+
+def exposed(scrape: Scrape, labels: str) -> Iterator[tuple[str, str]]:
+    """As vLLM writes it: the name of each metric, and a line of it."""
+    for name, value in (
+        ("vllm:num_requests_running", scrape.running),
+        ("vllm:num_requests_waiting", scrape.waiting),
+        ("vllm:generation_tokens_total", scrape.tokens),
+        ("vllm:inter_token_latency_seconds_sum", scrape.token_seconds),
+        ("vllm:inter_token_latency_seconds_count", scrape.tokens),
+        ("vllm:e2e_request_latency_seconds_count", scrape.finished),
+        ("vllm:e2e_request_latency_seconds_sum", scrape.seconds),
+    ):
+        yield name, f"{name}{{{labels}}} {value}"
+    for name, bounds, counts in (
+        ("vllm:time_to_first_token_seconds_bucket", TTFT_BUCKETS, scrape.times),
+        ("vllm:inter_token_latency_seconds_bucket", ITL_BUCKETS, scrape.itl),
+    ):
+        for bound, total in zip((*bounds, "+Inf"), accumulate(counts), strict=True):
+            yield name, f'{name}{{{labels},le="{bound}"}} {total:.0f}'
 
 
 class Server:

@@ -120,11 +120,11 @@ class Service:
             self.pods.append(Replica(f"m-{next(self._names)}", at, ready_at, scraped_at, server))
         self.serve(at)
 
-    def roll(self, since: float, at: float) -> None:
+    def roll(self, since: float, at: float, warm_seconds: float = WARM_SECONDS) -> None:
         """The next step of a roll-out: once all serve, the oldest of those from before it is replaced."""
         if len(self.ready) == len(self.pods) and self.pods[0].created_at < since:
             self.gone.append(self.pods.pop(0))
-            self.resize(len(self.pods) + 1, at)
+            self.resize(len(self.pods) + 1, at, warm_seconds)
 
     def serve(self, at: float) -> None:
         """Replicas whose time has come."""
@@ -140,6 +140,13 @@ class Service:
         chosen = other if other.inside < one.inside else one
         chosen.to(at)
         chosen.add(request)
+
+    def missed(self, at: float) -> int:
+        """Requests over the SLO until then, with those that are still inside."""
+        servers = [pod.server for pod in (*self.pods, *self.gone)]
+        for server in servers:
+            server.to(at)
+        return sum(server.missed + server.late for server in servers)
 
     def scrape(self, until: float) -> None:
         """All scrapes that are due."""
@@ -161,6 +168,7 @@ def play(
     first: int,
     seed: int = 1,
     scrape_seconds: float = 15.0,
+    warm_seconds: float = WARM_SECONDS,
     down: Down | None = None,
     rolled_at: float = inf,
     controller: Controller | None = None,
@@ -168,7 +176,7 @@ def play(
     """What a scaler makes of a trace, over an HPA. `first`: replicas that serve at the start; `rolled_at`: when a roll-out begins."""
     service, outcome, history = Service(kind, scrape_seconds, seed), Outcome(), History()
     service.down = down or service.down
-    service.resize(first, -2.0 * WARM_SECONDS)
+    service.resize(first, -2.0 * WARM_SECONDS, warm_seconds)
     service.serve(0.0)
     coming = requests(trace, kind, seed)
     request: Request | None = next(coming, None)
@@ -196,12 +204,10 @@ def play(
             controller=controller,
         )
         if done.desired != asked:
-            service.resize(done.desired, at)
+            service.resize(done.desired, at, warm_seconds)
         if at >= rolled_at:
-            service.roll(rolled_at, at)
-    for pod in (*service.pods, *service.gone):
-        pod.server.to(at)
-        outcome.missed += pod.server.missed + pod.server.late
+            service.roll(rolled_at, at, warm_seconds)
+    outcome.missed = service.missed(at)
     return outcome
 
 

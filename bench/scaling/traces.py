@@ -25,6 +25,11 @@ class Trace:
         mean = sum(self.rate) / len(self.rate)
         return replace(self, scale=rate / mean if mean > 0.0 else 1.0)
 
+    def cut(self, hours: float) -> Trace:
+        """Its first hours."""
+        end = bisect_right(self.at, hours * 3600.0)
+        return replace(self, at=self.at[:end], rate=self.rate[:end])
+
     @property
     def seconds(self) -> float:
         return self.at[-1]
@@ -52,9 +57,7 @@ def read(path: Path, hours: float) -> Trace:
     else:
         per_second = [float(r[0]) for r in rows]
         at, rate = [float(s) for s in range(len(per_second))], per_second
-    kept = [(a - at[0], r) for a, r in zip(at, rate, strict=True) if a - at[0] <= hours * 3600.0]
-    at, rate = [a for a, _ in kept], [r for _, r in kept]
-    return Trace(path.name, at, rate)
+    return Trace(path.name, [a - at[0] for a in at], rate).cut(hours)
 
 
 def _binned(instants: list[float]) -> tuple[list[float], list[float]]:

@@ -160,7 +160,7 @@ class World:
             policies = folder / "policies"
             policies.mkdir()
             for service in services:
-                self._api.post(f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments", _deployment(service))
+                self._api.post(f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments", deployment(service))
                 (policies / f"{service}.yaml").write_text(json.dumps(_policy(service)))
             self._stopped = threading.Event()
             follower = threading.Thread(target=self._follow, name="targets", daemon=True)
@@ -175,22 +175,8 @@ class World:
 
     def start_daemon(self) -> Process:
         """The daemon, again after it was killed."""
-        port = free_port()
-        flags = [
-            f"--policies={self._folder / 'policies'}",
-            f"--prometheus-url={self.prometheus.url}",
-            f"--redis-url={self.redis_url}",
-            "--kubernetes=kubeconfig",
-            f"--kubeconfig={self.cluster.kubeconfig}",
-            f"--listen=127.0.0.1:{port}",
-            "--log-format=json",
-        ]
-        self.daemon = Process.start(
-            "the daemon",
-            [sys.executable, "-m", "controller", "run", *flags],
-            log=self._folder / "daemon.log",
-            ready=http_ready(f"http://127.0.0.1:{port}/healthz"),
-        )
+        policies, log = self._folder / "policies", self._folder / "daemon.log"
+        self.daemon = start_daemon(policies, self.prometheus.url, self.redis_url, self.cluster, log)
         return self.daemon
 
     def harm(self, rng: Random) -> str:
@@ -238,10 +224,20 @@ class World:
                 self.prometheus.set_targets(self.pods.targets())
 
 
-def _deployment(name: str) -> dict[str, Any]:
+def start_daemon(policies: Path, prometheus: str, redis: str, cluster: Cluster, log: Path) -> Process:
+    """Trimtab's daemon over that cluster."""
+    listen = f"127.0.0.1:{free_port()}"
+    flags = [f"--policies={policies}", f"--prometheus-url={prometheus}", f"--redis-url={redis}", f"--listen={listen}"]
+    flags += ["--kubernetes=kubeconfig", f"--kubeconfig={cluster.kubeconfig}", "--log-format=json"]
+    command = [sys.executable, "-m", "controller", "run", *flags]
+    return Process.start("the daemon", command, log=log, ready=http_ready(f"http://{listen}/healthz"))
+
+
+def deployment(name: str, replicas: int = 1) -> dict[str, Any]:
+    """Its pods request one core."""
     container = {"name": "model", "image": "none", "resources": {"requests": {"cpu": "1", "memory": "1Gi"}}}
     template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}}
-    spec = {"replicas": 1, "selector": {"matchLabels": {"app": name}}, "template": template}
+    spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}
 
 

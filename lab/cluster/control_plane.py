@@ -22,7 +22,7 @@ from lab.cluster.api import ApiError, KubeApi
 from lab.cluster.binaries import Binaries, find_binaries
 from lab.cluster.certificates import FRONT_PROXY_NAME, write_certificates
 from lab.cluster.kubelet import NODE, Hooks, Kubelet
-from lab.cluster.metrics import ROOT, MetricsServer
+from lab.cluster.metrics import EXTERNAL, ROOT, External, MetricsServer
 from lab.cluster.numbers import PodNumbers
 from lab.cluster.plane import Plane
 from lab.cluster.processes import Processes, StartError, free_ports
@@ -138,6 +138,11 @@ class Cluster(Plane):
             raise RuntimeError(f"kubectl {' '.join(args)}: {done.stderr.strip()}")
         return done.stdout if not done.returncode else done.stdout + done.stderr
 
+    def serve_external_metrics(self, value_of: External) -> None:
+        """From now on, HPAs may have metrics of `type: External`."""
+        self._metrics_server.external = value_of
+        self._metrics_server.register(self._admin, self._ca_bundle(), EXTERNAL)
+
     def pids(self) -> dict[str, int]:
         """The processes' ids by program."""
         return dict(self._pids)
@@ -181,11 +186,14 @@ class Cluster(Plane):
         if self.has_controllers:
             self._launch(CONTROLLERS)
             watched.append(CONTROLLERS)
-        metrics_server = MetricsServer(self._pki, self.metrics, self._api_for("admin"))
-        self._closing.append(metrics_server.stop)
+        self._metrics_server = MetricsServer(self._pki, self.metrics, self._api_for("admin"))
+        self._closing.append(self._metrics_server.stop)
         self.kubelet.start()
-        metrics_server.register(self._admin, base64.b64encode((self.ca_file).read_bytes()).decode())
+        self._metrics_server.register(self._admin, self._ca_bundle())
         self._processes.wait("the controllers", self._is_settled, watched, READY_WITHIN_SECONDS)
+
+    def _ca_bundle(self) -> str:
+        return base64.b64encode(self.ca_file.read_bytes()).decode()
 
     def _is_settled(self) -> bool:
         if not all(map(self._admin.answers, (f"/api/v1/nodes/{NODE}", f"{ROOT}/pods", *self._custom))):

@@ -56,7 +56,7 @@ class Kubelet:
     def __init__(self, api: KubeApi, hooks: Hooks | None = None, period_seconds: float = 0.2) -> None:
         self.hooks = hooks or Hooks()
         self._api = api
-        self._period_seconds = period_seconds
+        self.period_seconds = period_seconds
         self._pods: dict[str, _Running] = {}
         self._forced: dict[tuple[str, str], bool] = {}
         self._addresses = itertools.count(1)
@@ -96,7 +96,7 @@ class Kubelet:
                 self._round()
             except (ApiError, requests.RequestException) as error:
                 _log.debug("kubelet: %s", error)  # the server is starting, stopping or broken on purpose
-            self._stopped.wait(self._period_seconds)
+            self._stopped.wait(self.period_seconds)
 
     def _round(self) -> None:
         if time.monotonic() >= self._beat_at:

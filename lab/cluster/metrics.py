@@ -1,4 +1,4 @@
-"""metrics.k8s.io for the real control plane, with the numbers of a PodNumbers table.
+"""metrics.k8s.io for the real control plane, with the numbers of a PodNumbers table; and external.metrics.k8s.io, where it is asked for.
 
 An HTTPS server on loopback behind the API server's aggregation layer. It takes calls from the front proxy only, as an
 aggregated server must: a client that reaches it directly, without the proxy's client certificate, could claim any identity.
@@ -11,6 +11,7 @@ import datetime as dt
 import json
 import ssl
 import threading
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,9 @@ from lab.cluster.numbers import PodNumbers
 GROUP = "metrics.k8s.io"
 VERSION = f"{GROUP}/v1beta1"
 ROOT = f"/apis/{VERSION}"
+EXTERNAL = f"external.{GROUP}"
+External = Callable[[str, str], float]
+"""The value of a metric, by its namespace and name."""
 _RESOURCES = [{"name": "pods", "singularName": "", "namespaced": True, "kind": "PodMetrics", "verbs": ["get", "list"]}]
 
 
@@ -31,6 +35,7 @@ class MetricsServer:
 
     def __init__(self, pki: Path, numbers: PodNumbers, api: KubeApi) -> None:
         self.numbers = numbers
+        self.external: External | None = None
         self._api = api
         self._api_lock = threading.Lock()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -49,20 +54,21 @@ class MetricsServer:
         """Where it listens on 127.0.0.1."""
         return int(self._server.server_address[1])
 
-    def register(self, api: KubeApi, ca_bundle: str) -> None:
-        """Make the API server send metrics.k8s.io here. `ca_bundle` is the PEM in base64."""
+    def register(self, api: KubeApi, ca_bundle: str, group: str = GROUP) -> None:
+        """Make the API server send that API group here. `ca_bundle` is the PEM in base64."""
         service = {"type": "ExternalName", "externalName": "localhost", "ports": [{"port": self.port}]}
         meta: dict[str, Any] = {"name": "metrics-server", "namespace": "kube-system"}
-        api.post("/api/v1/namespaces/kube-system/services", {"metadata": meta, "spec": service})
+        if group == GROUP:  # the first one
+            api.post("/api/v1/namespaces/kube-system/services", {"metadata": meta, "spec": service})
         spec = {
-            "group": GROUP,
+            "group": group,
             "version": "v1beta1",
             "groupPriorityMinimum": 100,
             "versionPriority": 100,
             "caBundle": ca_bundle,
             "service": {**meta, "port": self.port},
         }
-        body = {"metadata": {"name": f"v1beta1.{GROUP}"}, "spec": spec}
+        body = {"metadata": {"name": f"v1beta1.{group}"}, "spec": spec}
         api.post("/apis/apiregistration.k8s.io/v1/apiservices", body)
 
     def stop(self) -> None:
@@ -73,6 +79,8 @@ class MetricsServer:
 
     def answer(self, path: str, params: dict[str, str]) -> Any:
         """The document for a path; ApiError when there is none."""
+        if self.external is not None and path.startswith(f"/apis/{EXTERNAL}/"):
+            return _external(self.external, path)
         if path == f"/apis/{GROUP}":
             version = {"groupVersion": VERSION, "version": "v1beta1"}
             return {
@@ -112,14 +120,27 @@ class MetricsServer:
         if usage is None:
             return None
         amounts = {"cpu": f"{round(usage.cpu_cores * 1e9)}n", "memory": str(round(usage.memory_bytes))}
-        now = dt.datetime.now(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         return {
             "metadata": {key: meta[key] for key in ("name", "namespace", "labels", "creationTimestamp") if key in meta},
-            "timestamp": now,
+            "timestamp": _now(),
             "window": "1s",
             # The first container stands for the pod: the HPA adds them up.
             "containers": [{"name": pod["spec"]["containers"][0]["name"], "usage": amounts}],
         }
+
+
+def _external(value_of: External, path: str) -> dict[str, Any]:
+    version = f"{EXTERNAL}/v1beta1"
+    match path.removeprefix(f"/apis/{version}").strip("/").split("/"):
+        case ["namespaces", namespace, name]:
+            item = {"metricName": name, "timestamp": _now(), "value": f"{round(1000 * value_of(namespace, name))}m"}
+            return {"kind": "ExternalMetricValueList", "apiVersion": version, "metadata": {}, "items": [item]}
+    resource = {"name": "externalmetrics", "namespaced": True, "kind": "ExternalMetricValueList", "verbs": ["get"]}
+    return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": [resource]}
+
+
+def _now() -> str:
+    return dt.datetime.now(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 class _Server(ThreadingHTTPServer):

@@ -1,0 +1,128 @@
+"""`make bench-real-curve`: does the simulated server of `bench-scaling` behave as a real vLLM?
+
+It is told what such servers are told of published ones: how long a token takes with 1 to 32 answers at once, what a prompt costs, and the slots.
+Then both get the same requests, which come at random, from light load to more than they can answer. The figures are those that scaling
+reads, from vLLM's own metrics. BENCH_SECONDS (60) is the length of each load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import sys
+import tempfile
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from bench.real.__main__ import START_SECONDS, prefer
+from bench.real.servers import PORT, SERVERS, install, start
+from bench.report import Report
+from bench.scaling.server import Kind, Request, Server
+from bench.scaling.service import requests
+from bench.scaling.traces import Trace
+from lab.connections import Client
+from lab.fleet import free_network
+from lab.process import http_ready
+
+SLOTS, PROMPT, ANSWER, LONGEST = 32, 100, 200, 1000
+LOADS = (0.3, 0.5, 0.7, 1.3)
+"""Of what it answers when all slots are taken."""
+TOKEN, WHOLE = "vllm:inter_token_latency_seconds", "vllm:e2e_request_latency_seconds"
+FIRST = "vllm:time_to_first_token_seconds"
+OFF = 0.25
+
+
+class Vllm:
+    """The real one."""
+
+    def __init__(self, endpoint: str) -> None:
+        self._endpoint, self._rng = endpoint, random.Random(1)
+
+    def serve(self, coming: Sequence[Request]) -> dict[str, float]:
+        """The mean of each histogram over these requests, seconds."""
+        before = self._counters()
+        asyncio.run(self._send(coming))
+        grown = self._counters() - before
+        return {name: grown[f"{name}_sum"] / (grown[f"{name}_count"] or 1) for name in (TOKEN, WHOLE, FIRST)}
+
+    def _counters(self) -> Counter[str]:
+        with urllib.request.urlopen(f"{self._endpoint}/metrics", timeout=30) as answer:
+            families = text_string_to_metric_families(answer.read().decode())
+            return Counter({sample.name: sample.value for family in families for sample in family.samples})
+
+    async def _send(self, coming: Sequence[Request]) -> None:
+        began = time.monotonic()
+        async with asyncio.timeout(coming[-1].at + 300.0), asyncio.TaskGroup() as tasks:
+            for request in coming:
+                await asyncio.sleep(began + request.at - time.monotonic())
+                tasks.create_task(self._ask(request))
+
+    async def _ask(self, request: Request) -> None:
+        body, client = json.loads(SERVERS["vllm"].body % request.answer), Client(SERVERS["vllm"].path)
+        body["prompt"] = self._rng.choices(range(5, 500), k=int(request.prompt))  # no two share a prefix
+        status = await client.post(self._endpoint, json.dumps(body).encode())
+        client.close()
+        if status != 200:
+            raise RuntimeError(f"vLLM answered {status}")
+
+
+def sized(at: float, prompt: float, answer: float) -> Request:
+    """In whole tokens, within what the model takes."""
+    prompt, answer = (min(max(round(tokens), 1), LONGEST) for tokens in (prompt, answer))
+    return Request(at, prompt, answer, answer)
+
+
+def measured(real: Vllm) -> Kind:
+    """By a sweep of concurrency, as the published curves were."""
+    real.serve([sized(0.0, PROMPT, ANSWER)] * SLOTS)  # the first requests are slow
+    # Long answers stay longer, so the usual token is one of an answer twice as long as the mean.
+    curve = [(n, real.serve([sized(0.0, PROMPT, 2 * ANSWER)] * n)[TOKEN]) for n in (1, 2, 4, 8, 16, SLOTS)]
+    short, long = (real.serve([sized(0.2 * n, prompt, 1) for n in range(20)])[FIRST] for prompt in (1, 4 * PROMPT))
+    print("ms a token, by answers at once:", *(f"{n}: {1000 * seconds:.1f}" for n, seconds in curve), flush=True)
+    return Kind(curve, (0.0, 0.0), PROMPT, ANSWER, prompt_token=max(long - short, 0.0) / (4 * PROMPT), slots=SLOTS)
+
+
+def simulated(kind: Kind, coming: Sequence[Request]) -> dict[str, float]:
+    server = Server(kind, 0.0)
+    for request in coming:
+        server.to(request.at)
+        server.add(replace(request))
+    server.to(coming[-1].at + 3600.0)
+    return {TOKEN: server.token_seconds / server.tokens, WHOLE: server.seconds / server.finished}
+
+
+def compare(report: Report, real: Vllm, seconds: float) -> None:
+    kind = measured(real)
+    most = 1.0 / (ANSWER * kind.steps[SLOTS] / SLOTS + PROMPT * kind.prompt_token)
+    for seed, load in enumerate(LOADS):
+        steady = Trace("steady", [0.0, seconds], [load * most] * 2)
+        coming = [sized(r.at, r.prompt, r.answer) for r in requests(steady, kind, seed)]
+        true, model = real.serve(coming), simulated(kind, coming)
+        report.row(
+            load=load, requests=len(coming), token_ms=1000 * true[TOKEN], simulated_ms=1000 * model[TOKEN],
+            answer_s=true[WHOLE], simulated_s=model[WHOLE],
+        )  # fmt: skip
+        off = max(abs(model[name] / true[name] - 1.0) for name in model)
+        report.check(f"load {load}: time of a token and of an answer, off by", off, f"<= {OFF}", off <= OFF)
+
+
+def main() -> int:
+    programs, version = install("vllm")
+    report, host = Report(f"the simulated server beside {version}"), f"{free_network(PORT, addresses=1, fleets=1)}.0.1"
+    with tempfile.TemporaryDirectory() as folder, start("vllm", programs, host, Path(folder) / "vllm") as server:
+        server.wait_ready(http_ready(f"http://{host}:{PORT}/health"), START_SECONDS)
+        prefer(server)
+        compare(report, Vllm(f"http://{host}:{PORT}"), float(os.environ.get("BENCH_SECONDS", "60")))
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
