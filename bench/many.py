@@ -1,7 +1,9 @@
 """`make bench-many`: 500 policies of 20 instances at a 15 s interval, in one namespace and in many, and 2,000 at once: no tick missed.
 
 The daemon and Redis are real. Prometheus is synthetic: it answers at once and whole, as forty thousand scraped servers would cost more
-than what is measured. BENCH_POLICIES asks for one size alone, BENCH_TICKS changes how long it is watched.
+than what is measured. The daemon's own metrics are scraped every 15 s, as the shipped PodMonitor does, and that is in its figures.
+
+BENCH_POLICIES asks for one size alone, BENCH_TICKS changes how long it is watched.
 """
 
 from __future__ import annotations
@@ -12,13 +14,14 @@ import re
 import sys
 import tempfile
 import time
+import urllib.request
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import ClassVar
 from urllib.parse import parse_qs, urlsplit
 
-from bench.idle import cpu_seconds, memory_mb, metric
+from bench.idle import cpu_seconds, memory_mb
 from bench.report import Report
 from lab.ports import free_port
 from lab.process import Process, http_ready
@@ -107,6 +110,14 @@ def namespace(n: int, namespaces: int) -> str:
     return f"team-{n % namespaces}"
 
 
+def scrape(url: str) -> list[float]:
+    """Ticks, their seconds, and publishes so far."""
+    with urllib.request.urlopen(url, timeout=60) as answer:
+        values = dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines())
+    ticks, done = "trimtab_tick_duration_seconds", 'trimtab_actions_total{actuator="publish",result="done"}'
+    return [float(values[name]) for name in (f"{ticks}_count", f"{ticks}_sum", done)]
+
+
 def measure(report: Report, size: int, namespaces: int) -> None:
     """One row, and its checks."""
     with ExitStack() as stack:
@@ -136,12 +147,13 @@ def measure(report: Report, size: int, namespaces: int) -> None:
                 ready=http_ready(f"http://127.0.0.1:{listen}/healthz"),
             )
         )
-        time.sleep(2.5 * INTERVAL_SECONDS)  # not asked for: to tell ten thousand weights costs the daemon, too
-        done = 'trimtab_actions_total{actuator="publish",result="done"}'
-        names = ("trimtab_tick_duration_seconds_count", "trimtab_tick_duration_seconds_sum", done)
-        before, cpu, started = [metric(url, name) for name in names], cpu_seconds(daemon.pid), time.monotonic()
-        time.sleep(TICKS * INTERVAL_SECONDS)
-        ticks, seconds, published = (metric(url, name) - was for name, was in zip(names, before, strict=True))
+        time.sleep(2.7 * INTERVAL_SECONDS)
+        before = after = scrape(url)
+        cpu, started = cpu_seconds(daemon.pid), time.monotonic()
+        for turn in range(1, TICKS + 1):
+            time.sleep(max(0.0, started + turn * INTERVAL_SECONDS - time.monotonic()))
+            after = scrape(url)
+        ticks, seconds, published = (now - was for now, was in zip(after, before, strict=True))
         used, elapsed = cpu_seconds(daemon.pid) - cpu, time.monotonic() - started
         peak = memory_mb(daemon.pid)["peak"]
         log = [json.loads(line) for line in (folder / "daemon.log").read_text().splitlines() if line.startswith("{")]

@@ -92,8 +92,8 @@ def throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
         )
     for name, ours, peer, least in (
         ("single job / naive", SINGLE, NAIVE, 0.70),
-        ("single job / Dramatiq", SINGLE, DRAMATIQ, 2.0),
-        ("single job / BullMQ", SINGLE, BULLMQ, 4.0),
+        ("single job / Dramatiq", SINGLE, DRAMATIQ, 3.0),
+        ("single job / BullMQ", SINGLE, BULLMQ, 5.0),
         ("batch of 20 / Dramatiq", BATCH, DRAMATIQ, 10.0),
     ):
         value = ratio(ours, peer)

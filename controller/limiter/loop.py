@@ -53,6 +53,9 @@ class LimitLoop:
     states: dict[str, LimitState] = field(default_factory=dict)
     inputs: dict[str, LimitInputs] = field(default_factory=dict)
     seen: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    _policies: tuple[LoadPolicy, ...] = ()
+    _limited: Mapping[str, LoadPolicy] = field(default_factory=dict)
+    """Those of them that set a limit, by key."""
 
     def on_snapshot(self, policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
         """Takes from each tick what the counters cannot tell; called in the tick's thread."""
@@ -72,15 +75,9 @@ class LimitLoop:
     def turn(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> SecondReport:
         """One turn: read, decide, write, explain; then see whether a tick is needed now."""
         fence = self.fence()
-        mine = [policy for policy in policies if fence and fence.covers(policy.key) and may_stand_still(policy)]
+        mine = self._to_read(policies, fence)
         if not mine or fence is None:
-            self.states, self.seen = {}, {}
             return SecondReport()
-        keys = {policy.key for policy in mine}
-        self.states = {key: state for key, state in self.states.items() if key in keys}
-        self.seen = {key: seen for key, seen in self.seen.items() if key in keys}
-        later = frozenset([key for key, (_, idle) in self.seen.items() if idle][MOST_IDLE:])
-        mine = [policy for policy in mine if policy.key not in later]
         moves: list[tuple[LimitMove, Outcome]] = []
         problems: dict[str, None] = {}
         bugs: list[Exception] = []
@@ -107,6 +104,17 @@ class LimitLoop:
         if self.watch is not None:
             self.watch.turn(mine, views, deadline)
         return report
+
+    def _to_read(self, policies: Sequence[LoadPolicy], fence: Fence | None) -> list[LoadPolicy]:
+        """Whose queues have their turn now. What is remembered of policies that this replica does not lead is dropped."""
+        if tuple(policies) != self._policies:
+            self._policies, self._limited = tuple(policies), {p.key: p for p in policies if may_stand_still(p)}
+        led = {key: policy for key, policy in self._limited.items() if fence and fence.covers(key)}
+        for remembered in (self.states, self.seen):
+            for key in remembered.keys() - led.keys():
+                del remembered[key]
+        later = frozenset([key for key, (_, idle) in self.seen.items() if idle][MOST_IDLE:])
+        return [policy for key, policy in led.items() if key not in later]
 
     def _look(self, views: Mapping[str, Reading[LimitView]]) -> None:
         """Remember which queues are idle; those that were read last stand at the end."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cache, partial
 from traceback import clear_frames
 from typing import Any, TypeVar
 
@@ -27,6 +26,8 @@ from controller.settings import Settings, Url, bare, read_secret
 SYSTEM = "Prometheus"
 BODY_MAX_BYTES = 4 << 20
 """20,000 series. Read, it takes up to thirty times as much of the manifest's 256 MiB."""
+MANY_SERIES = 500
+"""After an answer with so many, `answers.parsed` reads this server's instant vectors: the library takes nearly three times as long."""
 _READING = threading.Lock()
 """One answer is read at a time: however many servers there are, only one may need that much."""
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -64,11 +65,8 @@ class _Session(requests.Session):
         self.answer = None
         with _others_read():
             # Following a redirect would hand credentials on, and a login page is no metric.
-            answer = super().request(*args, **options | {"allow_redirects": False})
-        # With the parser that requests takes, the tick of a large fleet costs a third more CPU.
-        answer.json = cache(partial(parsed, answer.content))  # type: ignore[assignment,method-assign]
-        self.answer = answer
-        return answer
+            self.answer = super().request(*args, **options | {"allow_redirects": False})
+        return self.answer
 
 
 @contextmanager
@@ -94,6 +92,7 @@ class PrometheusServer:
         self.url = Url(url).rstrip("/")
         self._settings = settings
         self._own = self.url == settings.prometheus_url.rstrip("/")
+        self._most_series = 0
         self._session = session = _Session()
         # The environment's proxies and certificates are looked up once, not for each query; a .netrc is not asked.
         around = session.merge_environment_settings(self.url, {}, None, settings.prometheus_ca_file or True, None)
@@ -135,9 +134,9 @@ class PrometheusServer:
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
         # VictoriaMetrics answers for half a minute ago unless its cache is left out; others do not know the word.
         params = {"time": f"{at:.3f}", "nocache": "1", "timeout": _a_little_less(seconds)}
-        return self._asked(
-            lambda: self._connect.custom_query(query, params, seconds), partial(self._answer, labels), seconds
-        )
+        answer = self._asked(lambda: self._answer(labels, *self._query(query, params, seconds)), seconds)
+        self._most_series = max(self._most_series, len(answer.numbers))
+        return answer
 
     def range(
         self, query: str, since: float, until: float, step: float, deadline: Deadline
@@ -149,33 +148,40 @@ class PrometheusServer:
         seconds = deadline.remaining_seconds()
         begin, end = (datetime.fromtimestamp(at, UTC) for at in (since, until))
         params = {"nocache": "1", "timeout": _a_little_less(seconds)}
-        return self._asked(
-            lambda: self._connect.custom_query_range(query, begin, end, f"{step:.0f}", params, seconds),
-            _points,
-            seconds,
-        )
+        asked = query, begin, end, f"{step:.0f}", params, seconds
+        return self._asked(lambda: _points(self._connect.custom_query_range(*asked), self._document()), seconds)
 
     def labels(self, series: str, at: float, deadline: Deadline) -> tuple[str, ...]:
         """The names of the labels that the series of a selector have had in the last five minutes."""
         params = {"match[]": series, "start": f"{at - 300:.3f}", "end": f"{at:.3f}"}
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
-        return self._asked(lambda: self._connect.get_label_names(params), _names, seconds)
+        return self._asked(lambda: _names(self._connect.get_label_names(params)), seconds)
 
     def targets(self, deadline: Deadline) -> tuple[ScrapeTarget, ...]:
         """All that this server scrapes; `NotFound` where it scrapes nothing itself."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
-        return self._asked(lambda: self._connect.get_targets("active"), _targets, seconds)
+        return self._asked(lambda: _targets(self._connect.get_targets("active")), seconds)
 
     def close(self) -> None:
         """Close the connections."""
         self._connect.close()
 
-    def _asked(self, call: Callable[[], Any], read: Callable[[Any, Mapping[str, Any]], A], seconds: float) -> A:
-        """What `read` makes of the library's result and of the document that it was in."""
+    def _query(self, query: str, params: dict[str, str], seconds: float) -> tuple[Any, Mapping[str, Any]]:
+        """The result, and the document that it is in."""
+        if self._most_series < MANY_SERIES:
+            return self._connect.custom_query(query, params, seconds), self._document()
+        url, auth = f"{self.url}/api/v1/query", self._connect.auth
+        answer = self._session.get(url, params={"query": query, **params}, auth=auth, timeout=seconds)
+        if answer.status_code != requests.codes.ok:
+            raise requests.HTTPError
+        document = parsed(answer.content)
+        return document["data"]["result"], document
+
+    def _asked(self, call: Callable[[], A], seconds: float) -> A:
+        """The call, within the limits of time and size, and with our own errors."""
         with _READING, Limits(seconds, BODY_MAX_BYTES) as limits:
             try:
-                result = call()
-                return read(result, self._document())
+                return call()
             except Exception as error:  # whatever it is, it is this server's answer that made it
                 # An error that is kept keeps its frames, and these the answer.
                 clear_frames(error.__traceback__)
@@ -200,9 +206,9 @@ class PrometheusServer:
         return Answer(*vector(result, self._session.answer.content, labels), warnings)
 
     def _document(self) -> dict[str, Any]:
-        """The JSON of the last answer; empty when it is none."""
+        """The JSON of the last answer, for what it says beside its result; empty when it is none."""
         try:
-            document = None if self._session.answer is None else self._session.answer.json()
+            document = None if self._session.answer is None else parsed(self._session.answer.content)
         except ValueError:
             return {}
         return document if isinstance(document, dict) else {}
@@ -246,12 +252,12 @@ def _points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, floa
     return tuple((float(at), float(value)) for element in series for at, value in element["values"])
 
 
-def _names(names: Any, _: Mapping[str, Any]) -> tuple[str, ...]:
+def _names(names: Any) -> tuple[str, ...]:
     # They come to stand in queries.
     return tuple(name for name in names if isinstance(name, str) and _LABEL.fullmatch(name))
 
 
-def _targets(targets: Any, _: Mapping[str, Any]) -> tuple[ScrapeTarget, ...]:
+def _targets(targets: Any) -> tuple[ScrapeTarget, ...]:
     return tuple(
         ScrapeTarget(dict(t["labels"]), printable(str(t.get("lastError", "")))[:300]) for t in targets["activeTargets"]
     )

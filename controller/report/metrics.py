@@ -9,10 +9,10 @@ import contextlib
 from collections import Counter as Count
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import Any, TypeVar
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-from prometheus_client.samples import Sample
 from prometheus_client.utils import floatToGoString
 
 from controller.errors import Fault
@@ -32,9 +32,8 @@ KUBERNETES = "Kubernetes"
 MOST_ENDPOINTS = 200
 """Of each policy, the heaviest: a larger fleet's weights are in Redis, and in the journal."""
 _number: Callable[[float], str] = floatToGoString
-CREATED = "_created"
-"""Ends the names of series that tell when a counter began. They come last, as a metric of their own."""
 
+M = TypeVar("M", bound=Counter | Gauge | Histogram)
 Family = GaugeMetricFamily | CounterMetricFamily
 Values = Mapping[tuple[str, ...], float | None]
 """By the labels but `policy`; None has no series."""
@@ -49,8 +48,8 @@ class Metrics:
 
     def __init__(self, history: History | None = None) -> None:
         self.history = history or History()
-        self.registry = CollectorRegistry()
-        gauge, counter = partial(Gauge, registry=self.registry), partial(Counter, registry=self.registry)
+        self.registry, self._of_process = CollectorRegistry(), CollectorRegistry()
+        gauge, counter = partial(self._add, Gauge), partial(self._add, Counter)
         gauge("trimtab_build_info", "Always 1; the version is a label.", ["version"]).labels(__version__).set(1)
         self.leader = gauge("trimtab_leader", "Share of the policies that this replica may act on.")
         self.ticks = counter("trimtab_ticks", "Ticks by result.", ["result"])
@@ -58,11 +57,11 @@ class Metrics:
         self.turns_missed = counter(
             "trimtab_limiter_turns_missed", "Runs of the limit's one-second loop that did not start on time."
         )
-        self.duration = Histogram(
+        self.duration = self._add(
+            Histogram,
             "trimtab_tick_duration_seconds",
             "Time for one tick.",
             buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
-            registry=self.registry,
         )
         self.last_tick = gauge("trimtab_last_tick_timestamp_seconds", "When the last tick ended.")
         self.interval = gauge("trimtab_interval_seconds", "Time from one tick to the next.")
@@ -82,8 +81,9 @@ class Metrics:
         )
         self.actions = counter("trimtab_actions", "Writes by actuator and result.", ["actuator", "result"])
         self.journal = counter("trimtab_journal_records", "Decision records.", ["result"])
-        for metric in OF_POLICIES:
-            self.registry.register(_OfPolicies(self.history, *metric))
+        self._of_policies = [_OfPolicies(self.history, *metric) for metric in OF_POLICIES]
+        for metric in self._of_policies:
+            self.registry.register(metric)
         for result in ("kept", "lost"):
             self.journal.labels(result)
         for result in TICK_RESULTS:
@@ -97,7 +97,13 @@ class Metrics:
 
     def render(self) -> bytes:
         """The exposition text."""
-        return exposition(self.registry.collect())
+        return generate_latest(self._of_process) + b"".join(metric.render() for metric in self._of_policies)
+
+    def _add(self, made: type[M], *about: Any, **options: Any) -> M:
+        """A metric of the process itself."""
+        metric = made(*about, **options, registry=self.registry)
+        self._of_process.register(metric)
+        return metric
 
     def dependencies(self, asked: Iterable[str], down: Iterable[str], at: float) -> None:
         """Which of the systems that were asked answered, at `at`."""
@@ -151,28 +157,55 @@ class _OfPolicies:
     def collect(self) -> Iterator[Family]:
         """From each policy's last tick."""
         (family,) = self.describe()
+        for labels, value, since in self._series():
+            if isinstance(family, CounterMetricFamily):
+                family.add_metric(labels, value, created=since)
+            else:
+                family.add_metric(labels, value)
+        yield family
+
+    def render(self) -> bytes:
+        """What prometheus-client would write of `collect`, without an object and a check of the labels for each series."""
+        text = self._text(self._name, ((labels, value) for labels, value, _ in self._series()))
+        if self._name.endswith("_total") and (began := [(labels, since) for labels, _, since in self._series()]):
+            text += self._text(self._name.replace("_total", "_created"), began)
+        return text.encode()
+
+    def _series(self) -> Iterator[tuple[tuple[str, ...], float, float]]:
+        """Labels, value, and since when it is counted."""
         for policy, service in tuple(self._history.services.items()):
             for labels, value in self._read(service, service.last).items() if service.last is not None else ():
-                if value is not None and isinstance(family, CounterMetricFamily):
-                    family.add_metric((policy, *labels), value, created=service.since)
-                elif value is not None:
-                    family.add_metric((policy, *labels), value)
-        yield family
+                if value is not None:
+                    yield (policy, *labels), value, service.since
+
+    def _text(self, name: str, series: Iterable[tuple[tuple[str, ...], float]]) -> str:
+        places = ",".join(f'{label}="{{{self._labelnames.index(label) + 1}}}"' for label in sorted(self._labelnames))
+        line = (name + "{{" + places + "}} {0}\n").format
+        head = (
+            f"# HELP {name} {self._documentation}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
+        )
+        return head + "".join([line(_number(value), *map(_escaped, labels)) for labels, value in series])
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 
 def _samples(_: Service, tick: PolicyTick) -> Values:
-    counts = Count[str]()
+    counts = dict.fromkeys(FRESHNESS, 0)
     for instance in tick.service.instances:
-        counts.update(freshness(instance.signals))
-    return {(freshness,): counts[freshness] for freshness in FRESHNESS}
+        for state, count in freshness(instance.signals).items():
+            counts[state] += count
+    return {(state,): count for state, count in counts.items()}
 
 
 def _responses(_: Service, tick: PolicyTick) -> Values:
-    seconds: dict[tuple[str, ...], float] = {}
+    """The mean where there is no quantile."""
+    seconds: dict[tuple[str, ...], float | None] = {}
+    quantile, mean = Signal.LATENCY_QUANTILE, Signal.LATENCY
     for instance in tick.service.instances[:MOST_ENDPOINTS]:
-        for signal in (Signal.LATENCY, Signal.LATENCY_QUANTILE):  # the mean where there is no more
-            if (value := fresh_of(instance.signals, signal)) is not None:
-                seconds[instance.name,] = value
+        value = fresh_of(instance.signals, quantile)
+        seconds[instance.name,] = fresh_of(instance.signals, mean) if value is None else value
     return seconds
 
 
@@ -240,34 +273,3 @@ OF_POLICIES: tuple[tuple[str, str, str, Callable[[Service, PolicyTick], Values]]
     ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _states),
 )
 # fmt: on
-
-
-def exposition(metrics: Iterable[Metric]) -> bytes:
-    """The metrics in Prometheus' text format, version 0.0.4.
-
-    prometheus_client writes the same in twice the time, as it checks each name and label of each line.
-    """
-    return "".join(line for metric in metrics for line in _lines(metric)).encode()
-
-
-def _lines(metric: Metric) -> Iterator[str]:
-    name = f"{metric.name}_total" if metric.type == "counter" else metric.name
-    yield f"# HELP {name} {metric.documentation}\n# TYPE {name} {metric.type}\n"
-    began = []
-    for sample in metric.samples:
-        if sample.name.endswith(CREATED):
-            began.append(sample)
-        else:
-            yield _line(sample)
-    if began:
-        yield f"# HELP {metric.name}{CREATED} {metric.documentation}\n# TYPE {metric.name}{CREATED} gauge\n"
-        yield from map(_line, began)
-
-
-def _line(sample: Sample) -> str:
-    labels = ",".join([f'{name}="{_escaped(text)}"' for name, text in sorted(sample.labels.items())])
-    return f"{sample.name}{'{' + labels + '}' if labels else ''} {_number(sample.value)}\n"
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
