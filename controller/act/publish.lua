@@ -2,7 +2,7 @@
 -- KEYS  ranking, weights, limit, fence, overloaded, and the queue's counters if there is a default limit
 -- ARGV  epoch (0: whichever is stored), seq, lifetime in ms, channel, limit ('' leaves it alone, 'keep' lets it live on), default limit ('' likewise),
 --       seconds until what waits is served ('' unless overloaded), SHA-1 of the ranking that the publish before this one left ('' if not known),
---       document ('' keeps the ranking and lets it live on), then weight and endpoint in turn
+--       document ('' keeps the ranking and lets it live on)
 -- Replies {'ok' | 'epoch' | 'seq' | 'fence' | 'ranking', stored epoch, stored seq}: 'epoch' and 'seq' mean refused as too old; 'fence' and
 --         'ranking' that no publish wrote that key: nothing but a foreign fence is changed, and this one may be sent again.
 -- The first command that writes is one that a full Redis refuses, so that nothing is half done.
@@ -24,6 +24,10 @@ if ARGV[8] ~= '' and seq == stored_seq + 1 then
   if stands and (type(stands) == 'table' or redis.sha1hex(stands) ~= ARGV[8]) then return {'ranking', stored_epoch, stored_seq} end
 end
 
+local weights = {}
+for i, row in ipairs(ARGV[9] ~= '' and cjson.decode(ARGV[9]).endpoints or {}) do
+  weights[2 * i - 1], weights[2 * i] = row.weight, row.endpoint
+end
 redis.call('HSET', KEYS[4], 'epoch', string.format('%d', epoch), 'seq', string.format('%d', seq))
 if ARGV[9] == '' then
   redis.call('PEXPIRE', KEYS[1], lifetime)
@@ -31,8 +35,8 @@ if ARGV[9] == '' then
 else
   redis.call('SET', KEYS[1], ARGV[9], 'PX', lifetime)
   redis.call('DEL', KEYS[2])
-  for first = 10, #ARGV, 1000 do
-    redis.call('ZADD', KEYS[2], unpack(ARGV, first, math.min(first + 999, #ARGV)))
+  for first = 1, #weights, 1000 do
+    redis.call('ZADD', KEYS[2], unpack(weights, first, math.min(first + 999, #weights)))
   end
   redis.call('PEXPIRE', KEYS[2], lifetime)
 end

@@ -175,18 +175,16 @@ class Publisher:
         if publish.queue is not None and publish.default_limit is not None:
             default = str(publish.default_limit)
             names.append(keys.queue(publish.queue).counters)
-        document, *weights = _ranking(policy, publish, seq + 1, at)
+        document = _ranking(policy, publish, seq + 1, at)
         lifetime = round(publish.valid_for_seconds * 1000)
         arguments = [fence.epoch, seq + 1, lifetime, keys.changed, limit, default, _overloaded(publish), stands]
-        return _Message(
-            names, [*arguments, document, *weights], sha1(document.encode(), usedforsecurity=False).hexdigest()
-        )
+        return _Message(names, [*arguments, document], sha1(document.encode(), usedforsecurity=False).hexdigest())
 
 
-def _ranking(policy: str, publish: Publish, seq: int, at: float) -> list[Any]:
+def _ranking(policy: str, publish: Publish, seq: int, at: float) -> str:
     if publish.endpoints is None:
-        return [""]
-    document = ranking_document(
+        return ""
+    return ranking_document(
         policy=policy,
         seq=seq,
         published_at=at,
@@ -199,10 +197,6 @@ def _ranking(policy: str, publish: Publish, seq: int, at: float) -> list[Any]:
         wake_seconds=publish.wake_seconds,
         utilisation=publish.utilisation,
     )
-    arguments: list[Any] = [document]
-    for row in publish.endpoints:
-        arguments += [repr(float(row.weight)), row.endpoint]
-    return arguments
 
 
 def _overloaded(publish: Publish) -> str:

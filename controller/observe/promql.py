@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
 from itertools import chain
+from math import ceil
 from typing import TypeVar
 
 from controller.model.sample import OF_DEMAND, Signal
@@ -187,10 +188,11 @@ def questions(wants: Iterable[Want]) -> tuple[Question, ...]:
 
 def short(group: list[T], text: Callable[[list[T]], str]) -> list[list[T]]:
     """Parts whose text is short enough for the address of a question; one part almost always."""
-    if len(group) == 1 or len(text(group)) <= MATCHERS_MAX_CHARS:
+    parts = ceil(len(text(group)) / MATCHERS_MAX_CHARS) if len(group) > 1 else 1
+    if parts <= 1:
         return [group]
-    middle = len(group) // 2
-    return [*short(group[:middle], text), *short(group[middle:], text)]
+    size = ceil(len(group) / parts)
+    return [part for first in range(0, len(group), size) for part in short(group[first : first + size], text)]
 
 
 def _question(wants: list[Want]) -> Question:
@@ -216,8 +218,13 @@ def requirements(wants: Iterable[Want], required: Mapping[str, tuple[str, ...]])
     return questions(counts_wanted)
 
 
+@lru_cache(maxsize=4096)
+def _placeholders(template: str) -> frozenset[str]:
+    return frozenset(_PLACEHOLDER.findall(template))
+
+
 def _join(want: Want) -> Join:
-    used = set(_PLACEHOLDER.findall(want.template))
+    used = _placeholders(want.template)
     # A query that uses both joins pods to the service itself, so its series carry the service's labels.
     if "pods" in used and "selector" not in used:
         return Join.PODS
@@ -228,7 +235,7 @@ def _group(want: Want) -> tuple[object, ...]:
     join = _join(want)
     if join is Join.ASKED:
         return (join, want.policy.spec.instances.key, _render([want]))
-    used = set(_PLACEHOLDER.findall(want.template))
+    used = _placeholders(want.template)
     spec = want.policy.spec
     return (
         join,
@@ -269,7 +276,7 @@ def _render(group: list[Want]) -> str:
     values = {
         # Policies that share a query of pods may have selectors of different labels; it uses none of them.
         "selector": "" if _join(first) is Join.PODS else matchers(w.policy.spec.instances.selector for w in group),
-        "pods": _pods(group),
+        "pods": _pods(group) if "pods" in _placeholders(first.template) else "",
         "by": ", ".join(_by(first)),
         "window": duration(first.policy.spec.signals.window),
         "quantile": repr(first.policy.spec.slo.quantile),

@@ -49,9 +49,6 @@ class MetricsAnswer:
     problems: list[Problem] = field(default_factory=list)
 
 
-Told = tuple[LoadPolicy, Scraping]
-
-
 class MetricsReader:
     """Asks each distinct server once a tick for each distinct question.
 
@@ -91,7 +88,7 @@ class MetricsReader:
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
         for server in self._servers.values():
-            forget(kept, server.fitting, server.causes, server.scraping)
+            forget(kept, server.wants, server.fitting, server.causes, server.scraping)
             server.ageless.intersection_update(kept)
 
     def close(self) -> None:
@@ -110,7 +107,8 @@ class _Server:
     """One server, and what is remembered of its policies, by their keys.
 
     Args:
-        asked: the policies of the last tick, with what they want and how it is asked.
+        wants: what it wants, for as long as the policy and its scrapes stay the same.
+        asked: what the policies of the last tick wanted, and how that is asked.
         scraping: until when it holds, and how its instances are scraped.
         fitting: by preset too, which absent signals there were when the preset's metrics were last found: known gaps are not asked
             after again.
@@ -121,7 +119,8 @@ class _Server:
     client: PrometheusServer
     call: Background[MetricsAnswer] = field(default_factory=lambda: Background(SYSTEM))
     habits: Habits = field(default_factory=Habits)
-    asked: tuple[list[Told], dict[str, tuple[Want, ...]], tuple[Question, ...]] = ([], {}, ())
+    wants: dict[str, tuple[LoadPolicy, Scraping, tuple[Want, ...]]] = field(default_factory=dict)
+    asked: tuple[dict[str, tuple[Want, ...]], tuple[Question, ...]] = ({}, ())
     scraping: dict[str, tuple[float, Scraping]] = field(default_factory=dict)
     fitting: dict[tuple[str, str | None], frozenset[Signal]] = field(default_factory=dict)
     causes: dict[str, tuple[float, str, str]] = field(default_factory=dict)
@@ -135,16 +134,12 @@ class _Server:
         except DependencyError as error:
             tick.down = error
         self._learn(tick, policies)
-        scraped = [(policy, self.scraping[policy.key][1]) for policy in policies]
-        before, wants, every = self.asked
-        if scraped != before:  # the same policies ask the same, tick after tick
-            wants = {policy.key: self._wants(policy) for policy in policies}
-            every = questions(want for theirs in wants.values() for want in theirs)
-            self.asked = scraped, wants, every
-        for policy, scraping in scraped:
-            tick.metrics[policy.key].every = scraping.every
-        wants = dict(wants)
-        tick.ask(every)
+        wants = {policy.key: self._wants(policy) for policy in policies}
+        if wants != self.asked[0]:  # the same policies ask the same, tick after tick
+            self.asked = dict(wants), questions(want for theirs in wants.values() for want in theirs)
+        for key, metrics in tick.metrics.items():
+            metrics.every = self.scraping[key][1].every
+        tick.ask(self.asked[1])
         if tick.down is None:
             self._ask_again(tick, wants)
         return MetricsAnswer(tick.metrics, wants, tick.finish())
@@ -158,8 +153,10 @@ class _Server:
             self.scraping[key] = until, scraping._replace(every=scraping.every or before.every, native=before.native)
 
     def _wants(self, policy: LoadPolicy) -> tuple[Want, ...]:
-        scraping = self.scraping[policy.key][1]
-        return as_scraped(_wants(paced(policy, scraping.every)), scraping)
+        key, scraping = policy.key, self.scraping[policy.key][1]
+        if self.wants.get(key, ())[:2] != (policy, scraping):
+            self.wants[key] = policy, scraping, as_scraped(_wants(paced(policy, scraping.every)), scraping)
+        return self.wants[key][2]
 
     def _ask_again(self, tick: Asking, wants: dict[str, tuple[Want, ...]]) -> None:
         """The questions that only a gap in the first answers makes worth asking."""

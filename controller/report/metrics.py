@@ -9,6 +9,7 @@ import contextlib
 from collections import Counter as Count
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
@@ -157,34 +158,41 @@ class _OfPolicies:
     def collect(self) -> Iterator[Family]:
         """From each policy's last tick."""
         (family,) = self.describe()
-        for labels, value, since in self._series():
-            if isinstance(family, CounterMetricFamily):
-                family.add_metric(labels, value, created=since)
-            else:
-                family.add_metric(labels, value)
+        for policy, values, since in self._series():
+            for labels, value in values.items():
+                if value is not None and isinstance(family, CounterMetricFamily):
+                    family.add_metric((policy, *labels), value, created=since)
+                elif value is not None:
+                    family.add_metric((policy, *labels), value)
         yield family
 
     def render(self) -> bytes:
         """What prometheus-client would write of `collect`, without an object and a check of the labels for each series."""
-        text = self._text(self._name, ((labels, value) for labels, value, _ in self._series()))
-        if self._name.endswith("_total") and (began := [(labels, since) for labels, _, since in self._series()]):
-            text += self._text(self._name.replace("_total", "_created"), began)
-        return text.encode()
+        if not self._name.endswith("_total"):
+            return self._text(self._name, "gauge", self._series())
+        series = [*self._series()]
+        began = [(policy, dict.fromkeys(values, since), since) for policy, values, since in series if values]
+        created = self._text(self._name.replace("_total", "_created"), "gauge", began) if began else b""
+        return self._text(self._name, "counter", series) + created
 
-    def _series(self) -> Iterator[tuple[tuple[str, ...], float, float]]:
-        """Labels, value, and since when it is counted."""
+    def _series(self) -> Iterator[tuple[str, Values, float]]:
+        """Each policy, its values, and since when they are counted."""
         for policy, service in tuple(self._history.services.items()):
-            for labels, value in self._read(service, service.last).items() if service.last is not None else ():
-                if value is not None:
-                    yield (policy, *labels), value, service.since
+            if service.last is not None:
+                yield policy, self._read(service, service.last), service.since
 
-    def _text(self, name: str, series: Iterable[tuple[tuple[str, ...], float]]) -> str:
-        places = ",".join(f'{label}="{{{self._labelnames.index(label) + 1}}}"' for label in sorted(self._labelnames))
-        line = (name + "{{" + places + "}} {0}\n").format
-        head = (
-            f"# HELP {name} {self._documentation}\n# TYPE {name} {'counter' if name.endswith('_total') else 'gauge'}\n"
-        )
-        return head + "".join([line(_number(value), *map(_escaped, labels)) for labels, value in series])
+    def _text(self, name: str, of_type: str, series: Iterable[tuple[str, Values, float]]) -> bytes:
+        places = ",".join(f'{label}="{{{self._labelnames.index(label)}}}"' for label in sorted(self._labelnames))
+        lines = [f"# HELP {name} {self._documentation}\n# TYPE {name} {of_type}\n"]
+        for policy, values, _ in series:  # the key of a policy has nothing to escape
+            texts = "".join(chain.from_iterable(values))
+            labels = values if _escaped(texts) == texts else [tuple(map(_escaped, own)) for own in values]
+            lines += [
+                f"{name}{{{places.format(policy, *own)}}} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
+                for own, value in zip(labels, values.values(), strict=True)
+                if value is not None
+            ]
+        return "".join(lines).encode()
 
 
 def _escaped(text: str) -> str:
