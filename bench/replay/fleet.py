@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import subprocess
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import pi, sin
@@ -63,11 +63,12 @@ def policy(fleet: str, most: int) -> LoadPolicy:
 
 
 @contextmanager
-def prometheus_of(truth: Recorder) -> Iterator[str]:
-    """The URL of a real Prometheus that has scraped the fleet."""
+def prometheus_of(lines: Iterable[str]) -> Iterator[PrometheusServer]:
+    """A real Prometheus that has scraped the fleet of this `Recorder.text`."""
     with TemporaryDirectory() as name:
         folder = Path(name)
-        (folder / "past.txt").write_text("\n".join(truth.text()))
+        with (folder / "past.txt").open("w") as file:
+            file.writelines(f"{line}\n" for line in lines)
         command = [
             "promtool",
             "tsdb",
@@ -79,13 +80,13 @@ def prometheus_of(truth: Recorder) -> Iterator[str]:
         ]
         subprocess.run(command, cwd=folder, check=True, capture_output=True)
         with PrometheusServer.start(folder, retention="30d") as lab:
-            yield lab.url
+            yield lab
 
 
 def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> Past:
     """What it tells."""
-    with prometheus_of(truth) as url:
-        server = Client(url, Settings(prometheus_url=Url(url)))
+    with prometheus_of(truth.text()) as lab:
+        server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))
         server.begin()
         return read(server, ask_about(server, given, truth.begins, ends), truth.begins, ends)
 
@@ -144,7 +145,7 @@ class Recorder:
         for name, lines in self.lines.items():
             yield f"# TYPE {name} unknown"
             yield from lines
-        yield "# EOF\n"
+        yield "# EOF"
 
     def _up(self, pod: str, at: float, up: int) -> None:
         self.lines["up"].append(f'up{{{LABELS},pod="{pod}"}} {up} {self.begins + at:.3f}')

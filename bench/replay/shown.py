@@ -41,7 +41,7 @@ def show(path: str) -> int:
     policies.mkdir(exist_ok=True)
     history.unlink(missing_ok=True)
     (policies / "llm.yaml").write_text(policy_text(fleet, 2 * most))
-    with prometheus_of(truth) as url:
-        settings = Settings(prometheus_url=Url(url), kubernetes="off")
+    with prometheus_of(truth.text()) as lab:
+        settings = Settings(prometheus_url=Url(lab.url), kubernetes="off")
         wanted = Wanted(told=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True)
         return look_back(settings, (), wanted)

@@ -1,0 +1,98 @@
+"""`make bench-replay.speed`: what `trimtab replay` costs for ten days of one service, and of 50.
+
+A real Prometheus on the same machine holds ten days of four vLLM-like servers, scraped every 30 s: four simulated hours, again and again. The 50
+policies all select these servers, and each is read and played by itself. A Prometheus with 50 fleets has a larger index, and reads more from disk.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import yaml
+
+from bench.idle import memory_mb
+from bench.replay.__main__ import LOAD, MOST, RAN, SCRAPE_SECONDS
+from bench.replay.fleet import Given, Recorder, days, policy_text, prometheus_of
+from bench.report import Report
+from bench.scaling.kinds import KINDS
+from bench.scaling.service import play
+from controller.model.past import MINUTE
+from lab.prometheus import PrometheusServer
+from lab.slow import tree
+
+FLEET, HOURS, SECONDS = "cache", 4, 10 * 86400
+MOST_SECONDS = {1: 30.0, 50: 300.0}
+"""By the number of services."""
+MOST_MB, QUERY_SECONDS = 300.0, 2.0
+
+
+def history() -> Iterator[str]:
+    """Each time that the hours begin again, the counters do too, as after a restart."""
+    kind, trace = KINDS[FLEET], days(1, HOURS, 1)
+    truth = Recorder(kind, Given([RAN]), (int(time.time()) - SECONDS) // MINUTE * MINUTE, SCRAPE_SECONDS)
+    play(trace.to_mean(LOAD * kind.knee[0]), kind, truth, first=RAN, scrape_seconds=SCRAPE_SECONDS)
+    samples = [line.rsplit(" ", 1) for lines in truth.lines.values() for line in lines]
+    for later in range(0, SECONDS, 3600 * HOURS):
+        yield from (f"{sample} {float(at) + later:.3f}" for sample, at in samples)
+    yield "# EOF"
+
+
+def log_queries(prometheus: PrometheusServer) -> Path:
+    """From now on, into this file."""
+    path, log = prometheus.folder / "prometheus.yml", prometheus.folder / "queries.log"
+    config = yaml.safe_load(path.read_text())
+    config["global"]["query_log_file"] = str(log)
+    path.write_text(yaml.safe_dump(config))
+    with urllib.request.urlopen(f"{prometheus.url}/-/reload", b"", timeout=30):
+        return log
+
+
+def replay(prometheus: PrometheusServer, services: int, until: str) -> tuple[bytes, float, float]:
+    """What the command prints, its seconds, and the most memory of all its processes together."""
+    policies, printed = prometheus.folder / f"policies-{services}", prometheus.folder / "printed.json"
+    policies.mkdir(exist_ok=True)
+    for n in range(services):
+        (policies / f"{n}.yaml").write_text(policy_text(FLEET, MOST).replace("name: llm", f"name: llm-{n}"))
+    flags = [f"--policies={policies}", f"--prometheus-url={prometheus.url}", "--kubernetes=off", f"--until={until}"]
+    command, began, most = [sys.executable, "-m", "controller", "replay", *flags, "-o", "json"], time.monotonic(), 0.0
+    with printed.open("wb") as file, subprocess.Popen(command, stdout=file) as process:
+        while process.poll() is None:
+            with suppress(OSError, KeyError):  # one has ended just now
+                most = max(most, sum(memory_mb(pid)["peak"] for pid in tree(process.pid)))
+            time.sleep(0.2)
+    return printed.read_bytes(), time.monotonic() - began, most
+
+
+def main() -> int:
+    report, until = Report("replay, speed"), time.strftime("%Y-%m-%dT%H:%M:00Z", time.gmtime())
+    with prometheus_of(history()) as prometheus:
+        log, first = log_queries(prometheus), replay(prometheus, 1, until)[0]
+        for services, allowed in MOST_SECONDS.items():
+            before = os.times().children_user
+            printed, seconds, mb = replay(prometheus, services, until)
+            played = [one for one in json.loads(printed)["services"] if one["runs"]["policy"]]
+            report.row(
+                services=len(played), days=min(one["to"] - one["from"] for one in played) / 86400.0,
+                seconds=seconds, cpu_seconds=os.times().children_user - before, mb=mb,
+            )  # fmt: skip
+            report.check(
+                f"{services}: seconds", seconds, f"<= {allowed:g}", seconds <= allowed and len(played) == services
+            )
+            report.check(f"{services}: memory, MB", mb, f"<= {MOST_MB:g}", mb <= MOST_MB)
+            if services == 1:
+                report.check("the same bytes again", printed == first, "True", printed == first)
+        longest = max(json.loads(line)["stats"]["timings"]["execTotalTime"] for line in log.read_text().splitlines())
+    report.check("the longest query, seconds", longest, f"<= {QUERY_SECONDS:g}", longest <= QUERY_SECONDS)
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
