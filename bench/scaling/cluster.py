@@ -44,9 +44,9 @@ LOG = Path("out/scaling-cluster.log")
 
 def policy(name: str) -> dict[str, Any]:
     """As shipped, but for names and bounds."""
-    given = yaml.safe_load((scalers.POLICIES / "vllm.yaml").read_text())
+    given: dict[str, Any] = yaml.safe_load((scalers.POLICIES / "vllm.yaml").read_text())
     spec = given["spec"]
-    given["metadata"]["name"] = spec["instances"]["selector"]["service"] = name
+    given["metadata"]["name"] = spec["instances"]["selector"]["service"] = spec["concurrency"]["queue"] = name
     spec["mode"] = "enforce"
     spec["scaling"] |= {"scaleTargetRef": {"name": name}, "minReplicas": LEAST, "maxReplicas": MOST}
     if name == STEERED:
@@ -71,7 +71,7 @@ def run(pods: Pods, trace: Trace, targets: dict[str, int], first: int) -> None:
         address = stack.enter_context(scraped(pods))
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus", scrape_interval="15s"))
-        as_usual = {"hpa_sync_seconds": SYNC_SECONDS, "hpa_downscale_stabilization_seconds": 300.0}
+        as_usual: dict[str, Any] = {"hpa_sync_seconds": SYNC_SECONDS, "hpa_downscale_stabilization_seconds": 300.0}
         cluster = stack.enter_context(Cluster.start(folder / "cluster", hooks=pods.hooks(), **as_usual))
         cluster.kubelet.period_seconds = 2.0  # it lists all pods each time
         api, keda = cluster.api(), Keda(cluster)
@@ -81,9 +81,8 @@ def run(pods: Pods, trace: Trace, targets: dict[str, int], first: int) -> None:
             api.post(f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments", deployment(name, first))
         wait_until(lambda: len(pods.targets(address)) == first * len(pods.outcomes), 600.0, "the first pods")
         for name, target in targets.items():
-            api.post(
-                f"/apis/{VERSION}/namespaces/{NAMESPACE}/scaledobjects", scaled_object(name, target, prometheus.url)
-            )
+            text = json.dumps(scaled_object(name, target, prometheus.url))
+            cluster.kubectl("apply", f"--namespace={NAMESPACE}", "--filename=-", stdin=text)
         (folder / "policies").mkdir()
         for name in (OURS, STEERED):
             (folder / f"policies/{name}.yaml").write_text(json.dumps(policy(name)))

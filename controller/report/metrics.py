@@ -100,7 +100,7 @@ class Metrics:
         """The exposition text."""
         return generate_latest(self._of_process) + b"".join(metric.render() for metric in self._of_policies)
 
-    def _add(self, made: type[M], *about: Any, **options: Any) -> M:
+    def _add(self, made: Callable[..., M], *about: Any, **options: Any) -> M:
         """A metric of the process itself."""
         metric = made(*about, **options, registry=self.registry)
         self._of_process.register(metric)
