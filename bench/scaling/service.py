@@ -69,6 +69,15 @@ class Outcome:
     def share(self) -> float:
         return self.missed / max(self.requests, 1)
 
+    @property
+    def unused(self) -> int:
+        """Replicas that were stopped again before they served."""
+        started, count = [-inf] * self.replicas[0], 0
+        for number, replicas in enumerate(self.replicas):
+            count += sum((number - at) * SYNC_SECONDS < WARM_SECONDS for at in started[replicas:])
+            started = started[:replicas] + [number] * (replicas - len(started))
+        return count
+
     def over_need(self, trace: Trace, kind: Kind) -> float:
         """The most replicas at any time over those that the load needs from seven minutes before until ten after, but for the first quarter of an hour."""
         need = [ceil(trace(SYNC_SECONDS * n) / (0.9 * kind.knee[0])) for n in range(len(self.replicas) + 1)]

@@ -43,7 +43,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     plan = replace(plan, hpa_name=name, hpa_seen=may_touch.to_remember(view))
     warm_up = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
     came = state.arrivals or ArrivalsState(view.now)
-    asked = demand(view, came, state.needed, target.answers(state.target, view, arrivals.rate(came)), warm_up)
+    asked = demand(view, came, state.needed, target.answers(state.target, view), warm_up)
     state = replace(state, needed=asked.needed)
     scheduled = schedule.floor(rules, view.now, view.policy.spec.interval, warm_up)
     wanted = highest_floor((scheduled, asked.floor))

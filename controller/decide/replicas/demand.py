@@ -24,6 +24,8 @@ STABILISATION_SECONDS = 300.0
 """What arrivals needed is kept as long, and there is as much time to answer what waits."""
 TOLERANCE = 0.1
 """What is kept stays where less than this share of it would go, as an HPA does."""
+EXACT = 1.0 - 1e-9
+"""13.000000000000002 replicas are 13."""
 MOST = 1_000_000
 """Replicas are cut here; the policy's ceiling is far below."""
 
@@ -69,14 +71,16 @@ def demand(
     seconds = inside / served if served and all(count is not None for count, _ in told) else latency or inf
     queued, soon = max(view.queue.depth if view.queue else 0, 0), max(warm_up, STABILISATION_SECONDS)
     waiting = queued + _waiting(view, inside)
-    # What is in our queue has not arrived at any server.
-    expected = max(arrivals.ahead(came, warm_up, waiting / soon), now + queued / soon)
+    ahead = arrivals.ahead(came, warm_up, waiting / soon)
+    expected = max(ahead, now + queued / soon)  # what is in our queue has not arrived at any server
+    lately = highest_of_late(before.recent, now, view.now, STABILISATION_SECONDS)
+    if not answers and latency and not view.level.slow:  # what runs keeps the SLO: it is right, until more is known
+        answers = max(ahead - queued / soon, lately[0][1]) / len(view.serving)
     if expected > 0.0 and not answers:
         return Demanded(None, missing or "what one replica answers within the SLO", before)
     # More replicas than requests in flight would stand idle.
-    lately = highest_of_late(before.recent, now, view.now, STABILISATION_SECONDS)
     needed, fits, least = (
-        ceil(min(rate / answers, rate * seconds, MOST)) if answers and rate > 0.0 else 0
+        ceil(min(rate / answers * EXACT, rate * seconds, MOST)) if answers and rate > 0.0 else 0
         for rate in (expected, now, lately[0][1])
     )
     can_wait = due.floor(view, expected / answers if answers else 0.0, warm_up)

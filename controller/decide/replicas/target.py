@@ -79,16 +79,16 @@ def _in_tokens(state: TargetState, length: float) -> TargetState:
     )
 
 
-def answers(state: TargetState | None, view: ServiceView, arrive: float = 0.0) -> float | None:
-    """Requests/s that one replica answers at its target; None when nothing is known. `arrive`: what comes to all of them now."""
+def answers(state: TargetState | None, view: ServiceView) -> float | None:
+    """Requests/s that one replica answers at its target; None when nothing is known."""
     if told := _fullness(view):
         start = FULL * fsum(rate for rate, _ in told) / fsum(full for _, full in told)
     else:
         line = None if state is None else rising(state.line)
         most = 0.0 if state is None else max([state.held, *(work for _, work in state.recent)])
         start = 0.0 if line is None else min((1.0 - 1.0 / SLOWER) / line[1], FARTHEST * most)
-    if state is None:  # what runs is right, until more is known
-        return start or (arrive / len(view.serving) if view.level.latency and not view.level.slow else None) or None
+    if state is None:
+        return start or None
     best = max(start, state.held)
     return min(best, state.cliff or best) / state.length or None
 

@@ -6,9 +6,9 @@ import pytest
 
 from bench.scaling.kinds import KINDS
 from bench.scaling.prometheus import instances, quantile
-from bench.scaling.scalers import Keda, Oracle
+from bench.scaling.scalers import Keda, Oracle, Trimtab
 from bench.scaling.server import Request
-from bench.scaling.service import WARM_SECONDS, Seeing, Service, play, requests
+from bench.scaling.service import WARM_SECONDS, Outcome, Seeing, Service, play, requests
 from bench.scaling.traces import Trace
 from controller.model.sample import Absent, Signal, fresh_value
 from controller.policy.signals import Signals
@@ -71,3 +71,22 @@ def test_scalers_come_to_what_is_needed(scaler):
     done = play(FLAT, KIND, scaler, first=4)
     assert done.replicas[-1] == pytest.approx(4, abs=1)
     assert done.share < 0.05
+
+
+@pytest.mark.parametrize("fleet", ["cache", "computing", "room", "answers"])
+def test_trimtab_buys_nothing_for_a_fleet_within_its_slo_before_it_knows_a_replica(fleet):
+    kind = KINDS[fleet]
+    steady = Trace("steady", [0.0, 135.0], [6.0 * kind.knee[0]] * 2)
+    assert set(play(steady, kind, Trimtab(kind), first=13).replicas) == {13}
+
+
+@pytest.mark.parametrize(
+    ("replicas", "unused"),
+    [
+        pytest.param([4, 6, 6, 4], 2, id="stopped after half a minute"),
+        pytest.param([4, *[6] * 12, 4], 0, id="they have served"),
+        pytest.param([4, 5, 2], 1, id="the youngest goes first"),
+    ],
+)
+def test_replicas_that_never_served_are_counted(replicas, unused):
+    assert Outcome(replicas=replicas).unused == unused

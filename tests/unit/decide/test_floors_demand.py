@@ -120,8 +120,13 @@ def test_what_is_not_wholly_known_keeps_what_was_needed_and_is_said(instances, f
     assert (found[-1].needed.kept, found[-1].missing) == (found[9].needed.kept, missing)
 
 
-def test_until_it_is_known_what_a_replica_serves_there_is_no_floor():
+def test_until_it_is_known_what_a_replica_serves_a_fleet_within_its_slo_is_right():
     (found,), _ = run([(FLEET, {})], answers=None)
+    assert (found.floor.replicas, found.missing) == (len(FLEET), "")
+
+
+def test_until_it_is_known_what_a_replica_serves_a_slow_fleet_has_no_floor():
+    (found,), _ = run([(fleet(40.0, latency=1.0), {})], answers=None)
     assert (found.floor, found.missing) == (None, "what one replica answers within the SLO")
 
 

@@ -34,7 +34,7 @@ def learned(fleets, before=None, start=1000.0, rules=RULES, *, helps=True):
     for number, fleet in enumerate(fleets):
         seen = view(fleet, rules, at=start + 15.0 * number)
         before = learn(seen, before, 0.0, helps=helps)
-    return before, answers(before, seen, 0.0)
+    return before, answers(before, seen)
 
 
 def test_the_target_is_where_a_token_takes_half_as_long_again():
