@@ -16,12 +16,13 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from math import inf
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 from bench.replay import start
 from bench.report import Report
@@ -45,7 +46,18 @@ HALF = 1800.0
 OURS = "Trimtab"
 GUESSED, STEERED = "KEDA running 16", "KEDA running 16, steered by Trimtab"
 """An untuned target."""
-MEDIAN_HOURS, MOST_HOURS = 1.05, 1.15
+MEDIAN_HOURS, MOST_HOURS, MOST_OVER_NEED = 1.05, 1.15, 1.3
+THEIR_SHARE, OUR_SHARE = 0.02, 0.05
+"""Of the requests over the SLO: where the best target keeps the first, Trimtab has to keep the second."""
+
+
+class Case(NamedTuple):
+    """Trimtab in one case. `hours`: over those of the best target, and `their_share` is that one's; None when each one misses more."""
+
+    hours: float | None
+    share: float
+    their_share: float | None
+    over_need: float
 
 
 def scalers(fleet: str, trace: Trace, scrape: float) -> dict[str, Callable[[], Scaler]]:
@@ -64,11 +76,13 @@ def scalers(fleet: str, trace: Trace, scrape: float) -> dict[str, Callable[[], S
     return made | {"oracle": partial(Oracle, trace, 0.9 * kind.knee[0])}
 
 
-def outcome(trace: Trace, fleet: str, name: str, seed: int, scrape_seconds: float) -> Outcome:
-    """One scaler's."""
+def outcome(
+    trace: Trace, fleet: str, name: str, seed: int, scrape_seconds: float, *, first: int | None = None
+) -> Outcome:
+    """One scaler's. Unless `first` says otherwise, the replicas at the start are 70 % full."""
     kind = KINDS[fleet]
     shaped = trace.to_mean(LOAD * kind.knee[0])
-    first = max(1, round(shaped(0.0) / kind.knee[0] / 0.7))
+    first = first or max(1, round(shaped(0.0) / kind.knee[0] / 0.7))
     others = None if name in {OURS, "oracle"} else TUNED
     scaler = scalers(fleet, shaped, scrape_seconds)[name]()
     during = os.environ.get("BENCH_DURING")
@@ -79,8 +93,8 @@ def outcome(trace: Trace, fleet: str, name: str, seed: int, scrape_seconds: floa
     )  # fmt: skip
 
 
-def compare(report: Report, trace: Trace, fleet: str, seed: int, found: Mapping[str, Outcome]) -> float | None:
-    """Trimtab's hours ÷ those of the best target; None when each one misses more."""
+def compare(report: Report, trace: Trace, fleet: str, seed: int, found: Mapping[str, Outcome]) -> Case:
+    """The rows of one case."""
     ours = found[OURS]
     tuned = {name: o for name, o in found.items() if name not in {OURS, "oracle", "KEDA waiting 5", GUESSED, STEERED}}
     best, shaped = cheapest(tuned, ours.share), trace.to_mean(LOAD * KINDS[fleet].knee[0])
@@ -91,7 +105,22 @@ def compare(report: Report, trace: Trace, fleet: str, seed: int, found: Mapping[
                 scaler=name, trace=trace.name, fleet=fleet, seed=seed,
                 hours=round(o.hours, 1), over_slo_percent=round(100.0 * o.share, 1), most_replicas=max(o.replicas), over_need=round(o.over_need(shaped, KINDS[fleet]), 2),
             )  # fmt: skip
-    return None if best is None else ours.hours / found[best].hours
+    hours, theirs = (None, None) if best is None else (ours.hours / found[best].hours, found[best].share)
+    return Case(hours, ours.share, theirs, ours.over_need(shaped, KINDS[fleet]))
+
+
+def judge(report: Report, cases: Sequence[Case]) -> None:
+    """The checks of all cases."""
+    hours = [case.hours for case in cases if case.hours is not None] or [1.0]
+    words = "replica-hours of Trimtab / of the best target that misses no more"
+    report.check(f"{words}, median", median(hours), f"<= {MEDIAN_HOURS}", median(hours) <= MEDIAN_HOURS)
+    report.check(f"{words}, worst", max(hours), f"<= {MOST_HOURS}", max(hours) <= MOST_HOURS)
+    share = max((c.share for c in cases if c.their_share is not None and c.their_share <= THEIR_SHARE), default=0.0)
+    words = f"requests over the SLO where that target keeps {THEIR_SHARE}, worst"
+    report.check(words, share, f"<= {OUR_SHARE}", share <= OUR_SHARE)
+    over = [case.over_need for case in cases if case.over_need > MOST_OVER_NEED]
+    words = f"replicas / those that are needed, worst ({len(over)} of {len(cases)} cases are over)"
+    report.check(words, max(case.over_need for case in cases), f"<= {MOST_OVER_NEED}", not over)
 
 
 def load(name: str, hours: float) -> Trace | None:
@@ -113,17 +142,14 @@ def main() -> int:
         return start.compare([t for t in traces.values() if t], fleets, scrape)
     report = Report("scaling")
     cases = [(t, fleet, seed) for t in traces.values() if t for fleet in fleets for seed in range(1, seeds + 1)]
-    ratios = []
+    compared = []
     with ProcessPoolExecutor(PROCESSES) as pool:
         for trace, fleet, seed in cases:
             waiting = {
                 name: pool.submit(outcome, trace, fleet, name, seed, scrape) for name in scalers(fleet, trace, scrape)
             }
-            ratios.append(compare(report, trace, fleet, seed, {name: f.result() for name, f in waiting.items()}))
-    known = [ratio for ratio in ratios if ratio is not None] or [1.0]
-    words = "replica-hours of Trimtab / of the best target that misses no more"
-    report.check(f"{words}, median", median(known), f"<= {MEDIAN_HOURS}", median(known) <= MEDIAN_HOURS)
-    report.check(f"{words}, worst", max(known), f"<= {MOST_HOURS}", max(known) <= MOST_HOURS)
+            compared.append(compare(report, trace, fleet, seed, {name: f.result() for name, f in waiting.items()}))
+    judge(report, compared)
     return report.finish()
 
 

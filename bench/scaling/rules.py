@@ -1,0 +1,97 @@
+"""`make bench-scaling.rules`: what each rule of demand is for. One at a time is switched off, in a case that needs it; means of three seeds."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache
+from math import inf
+from statistics import fmean
+from types import ModuleType
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from bench.report import Report
+from bench.scaling import prometheus, synthetic
+from bench.scaling.__main__ import OURS, outcome
+from controller.decide.replicas import arrivals, demand, target
+from controller.decide.replicas.target import learn
+from controller.model.replicas import TargetState
+from controller.model.sample import Signal
+
+SEEDS = (1, 2, 3)
+
+
+class Rule(NamedTuple):
+    """With the values `off` in its module, it does nothing. `first`: replicas at the start, where not as many as are needed."""
+
+    name: str
+    trace: str
+    fleet: str
+    module: ModuleType
+    off: Mapping[str, Any]
+    first: int | None = None
+
+
+class Figures(NamedTuple):
+    """Replica-hours, percent of the requests over the SLO, and replicas that were stopped before they served."""
+
+    hours: float
+    percent: float
+    unused: float
+
+    def __str__(self) -> str:
+        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.unused:.0f}"
+
+    def clearly_worse_than(self, other: Figures) -> bool:
+        """By a twentieth of the hours, by one request in a hundred, or by three replicas."""
+        return (
+            self.hours >= 1.05 * other.hours or self.percent >= other.percent + 1.0 or self.unused >= other.unused + 3
+        )
+
+
+def _without_cliff(*args: Any, **options: Any) -> TargetState | None:
+    state = learn(*args, **options)
+    return state and replace(state, cliff=None)
+
+
+# fmt: off
+RULES = (
+    Rule("arrivals are counted, not a rate", "event", "cache", prometheus, {"OF_LLM": {*prometheus.OF_LLM} - {Signal.ARRIVED}}),
+    Rule("half of the trend", "event", "room", arrivals, {"TREND_PART": 0.0}),
+    Rule("a rise is above the last three minutes", "noise", "cache", arrivals, {"CALM_SECONDS": 0.0}),
+    Rule("what usually comes on top", "waves", "web", arrivals, {"USUAL": 0.0}),
+    Rule("what waits in the servers", "noise", "slots", demand, {"_waiting": lambda *_: 0.0}, first=4),
+    Rule("at most a fifth above what arrives", "event", "cache", arrivals, {"MOST": inf}),
+    Rule("what was needed is kept for five minutes", "waves", "cache", demand, {"highest_of_late": lambda _, now, at, __: ((at, now),)}),
+    Rule("less than a tenth is not taken away", "hump", "computing", demand, {"TOLERANCE": 0.0}),
+    Rule("the line of token times", "waves", "computing", target, {"SLOWER": 1.0}),
+    Rule("it is followed a little at a time", "waves", "slots", target, {"FARTHEST": inf}),
+    Rule("70 % full, where a server says how full it is", "event", "web", target, {"FULL": 0.0}),
+    Rule("while the SLO has room, more is tried", "waves", "room", target, {"TRIED": 1.0, "WARNED": 1.0}),
+    Rule("up to 40 % more near the SLO", "waves", "room", target, {"NEAR": inf}),
+    Rule("not past three times the token time", "waves", "computing", target, {"MOST_SLOWER": inf}),
+    Rule("where the SLO broke is remembered", "waves", "slots", target, {"learn": _without_cliff}),
+)
+# fmt: on
+
+
+def figures(trace: str, fleet: str, first: int | None) -> Figures:
+    runs = [outcome(synthetic.make(synthetic.PREFIX + trace), fleet, OURS, seed, 15.0, first=first) for seed in SEEDS]
+    return Figures(fmean(r.hours for r in runs), fmean(100.0 * r.share for r in runs), fmean(r.unused for r in runs))
+
+
+def main() -> int:
+    report, shipped = Report("scaling, rule by rule"), cache(figures)
+    for rule in RULES:
+        with_it = shipped(rule.trace, rule.fleet, rule.first)
+        with patch.multiple(rule.module, **rule.off):
+            without = figures(rule.trace, rule.fleet, rule.first)
+        report.row(rule=rule.name, trace=rule.trace, fleet=rule.fleet, with_it=str(with_it), without=str(without))
+        report.check(rule.name, str(without), "clearly worse", without.clearly_worse_than(with_it))
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
