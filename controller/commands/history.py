@@ -7,7 +7,7 @@ import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from math import isnan, nan
+from math import inf, isnan, nan
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +75,14 @@ class Store:
     def pieces(self, policy: str, mark: str) -> list[Past]:
         """All that is kept of answers to these questions, the oldest first."""
         return [one.past for one in self._kept.get(policy, ()) if one.mark == mark]
+
+    def left_out(self, past: Past, since: int) -> list[str]:
+        """In words, the days from `since` on that are kept and are not in this past, as they answer other questions."""
+        kept = (one.past.trimmed() for one in self._kept.get(past.policy, ()))
+        first = max(min((one.begins for one in kept if one.minutes), default=inf), since)
+        days = (past.trimmed().begins - first) / DAY_SECONDS
+        other = "were read with other `signals`, another `slo.quantile` or another version of Trimtab"
+        return [f"the first {days:.1f} days in the file {other}: they are left out"] if days >= 1.0 else []
 
     def recalled(self, policies: Iterable[LoadPolicy], since: float, until: float) -> Iterator[Recalled]:
         """What is kept of these, as they were last asked about."""
@@ -210,6 +218,7 @@ def from_prometheus(
             past = joined(policy.key, [*store.pieces(policy.key, asked.mark), *parts]).between(since, until)
             if not past.known(Column.RATE) and (young := _young(servers[url], policy, until)):
                 past, asked.problems = Past(policy.key, since), [young]
+            asked.problems += store.left_out(past, since)
             yield Recalled(policy, past, scalers.get(policy.key), asked.problems)
     finally:
         for server in servers.values():

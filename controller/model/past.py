@@ -22,7 +22,7 @@ class Column(StrEnum):
     RATE = "rate"
     """Requests finished per second."""
     FAILED = "failed"
-    """Those of them that failed. Only in files of an earlier version."""
+    """Those of them that failed."""
     WAITING = "waiting"
     """Requests that waited inside the servers."""
     IN_FLIGHT = "inFlight"

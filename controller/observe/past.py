@@ -45,7 +45,7 @@ SELDOM = {Column.ITL: 5}
 OF_REQUESTS = (Column.TTFT, Column.ITL, Column.ITL_MEAN, Column.QUANTILE, Column.MEAN)
 HISTOGRAMS = frozenset({Column.TTFT, Column.PACE, Column.QUANTILE})
 """They have many series: no minute is read twice."""
-COUNTED = frozenset({Column.RATE, Column.PROMPT, Column.ANSWER, Column.PACE, *OF_REQUESTS})
+COUNTED = frozenset({Column.RATE, Column.FAILED, Column.PROMPT, Column.ANSWER, Column.PACE, *OF_REQUESTS})
 """What counters tell."""
 TOKEN_TIMES = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
 TOKENS = {Column.PROMPT: "prompt_tokens_total", Column.ANSWER: "generation_tokens_total"}
@@ -275,6 +275,8 @@ class _Writer:
         rate = each.get(Signal.RATE, "")
         if rate:
             found[Column.RATE] += f" {whole}"
+        if rate and Signal.ERRORS in each:
+            found[Column.FAILED] = f"sum(({each[Signal.ERRORS]} >= 0) * on ({self.policy.spec.instances.key}) {rate})"
         if Signal.CPU in each:
             found[Column.CPU] = f"avg{each[Signal.CPU]}"
         promised = self.policy.spec.slo

@@ -66,6 +66,11 @@ class Slo(Section):
         promises = {Signal.TTFT: self.ttft, Signal.ITL: self.itl}
         return {signal: seconds for signal, seconds in promises.items() if seconds is not None}
 
+    @property
+    def most_failed(self) -> float:
+        """The share of failed requests that breaks it as slow ones do."""
+        return max(self.errors, 1.0 - self.quantile)
+
 
 class Output(Section):
     """An existing queue that is told the limit as well."""

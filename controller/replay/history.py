@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from itertools import pairwise
 from math import isnan, nan
 from statistics import median
 
+from controller.decide.members import PROOF
 from controller.model.past import MINUTE, Column, Past
 from controller.model.sample import Signal
 from controller.policy.section import Slo
@@ -17,9 +19,7 @@ MUCH = 0.1
 """Of the requests of a minute: a queue that moved by more."""
 LONGEST_GAP = 10
 """Minutes without figures over which replicas and load are taken to have gone on."""
-
-
-COLUMNS = frozenset({"ran", "ready", "load", "over", "told", "inside", "waiting", "cpu", "used", "apart", "seen"})
+NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +38,7 @@ class History:
         apart: seconds between two tokens, the mean.
         seen: whether Prometheus had figures of the minute.
         tokens: whether the load counts tokens; then `per_request` are those of a usual request, read and written.
+        failed: the share of the requests that failed. Too many are `over` as well.
     """
 
     begins: int
@@ -54,13 +55,14 @@ class History:
     seen: tuple[bool, ...]
     tokens: bool = False
     per_request: tuple[float, float] = (0.0, 0.0)
+    failed: tuple[float, ...] = ()
 
     def __len__(self) -> int:
         return len(self.load)
 
     def part(self, first: int, last: int) -> History:
         """Some of its minutes."""
-        columns = {f.name: getattr(self, f.name)[first:last] for f in fields(self) if f.name in COLUMNS}
+        columns = {f.name: getattr(self, f.name)[first:last] for f in fields(self) if f.name not in NO_COLUMNS}
         return replace(self, begins=self.begins + MINUTE * first, **columns)
 
 
@@ -73,7 +75,10 @@ def history_of(past: Past, slo: Slo) -> History:
     ]
     asked = past.column(Column.ASKED)
     ran = [there if isnan(told) else max(told, 0.0) for told, there in zip(asked, running, strict=True)]
-    load, per_request = _load(past)
+    failed = [
+        min(some / every, 1.0) if every else nan for some, every in zip(past.column(Column.FAILED), rate, strict=True)
+    ]
+    load, per_request = _load(past, failed)
     seen = tuple(not isnan(r) and not isnan(there) for r, there in zip(rate, running, strict=True))
     over, told = (
         tuple(value if known else nan for value, known in zip(_over(past, slo, pace), seen, strict=True))
@@ -84,7 +89,10 @@ def history_of(past: Past, slo: Slo) -> History:
         tuple(_held(ran)),
         tuple(_held(serving)),
         tuple(_held(load)),
-        over,
+        tuple(
+            share / slo.most_failed if known and share > slo.most_failed and not late > 1.0 else late
+            for late, share, known in zip(over, failed, seen, strict=True)
+        ),
         told,
         tuple(past.column(Column.IN_FLIGHT)),
         tuple(past.column(Column.WAITING)),
@@ -94,6 +102,7 @@ def history_of(past: Past, slo: Slo) -> History:
         seen,
         tokens=per_request != (0.0, 0.0),
         per_request=per_request,
+        failed=tuple(failed),
     )
 
 
@@ -112,22 +121,34 @@ def warm_up_seconds(history: History) -> float | None:
     return median(took) if took else None
 
 
-def _over(past: Past, slo: Slo, pace: Column) -> list[float]:
-    """An idle minute keeps what is promised. `pace`: what tells the time between two tokens."""
-    promised = [(pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()]
-    if not promised or "latency" in slo.model_fields_set:
-        answer = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN
-        promised.append((answer, slo.latency))
-    told = [(past.column(column), seconds) for column, seconds in promised]
-    idle = [rate == 0.0 for rate in past.column(Column.RATE)]
-    found = []
-    for minute, rests in enumerate(idle):
-        ratios = [ratio for column, seconds in told if not isnan(ratio := column[minute] / seconds)]
-        found.append(max(ratios) if ratios else 0.0 if rests else nan)
+def promised(past: Past, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
+    """By its name in `slo`, what tells it and its seconds. `pace`: what tells the time between two tokens."""
+    found = {
+        str(signal): (pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()
+    }
+    if not found or "latency" in slo.model_fields_set:
+        found["latency"] = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN, slo.latency
     return found
 
 
-def _load(past: Past) -> tuple[list[float], tuple[float, float]]:
+def _over(past: Past, slo: Slo, pace: Column) -> list[float]:
+    """An idle minute keeps what is promised. Where a part of it has had no figures for long, the others cannot tell that it was kept."""
+    told = [
+        (past.column(column), seconds) for column, seconds in promised(past, slo, pace).values() if past.known(column)
+    ]
+    lately = [_held(list(column)) for column, _ in told]
+    inside, found = past.column(Column.IN_FLIGHT), []
+    for minute, rate in enumerate(past.column(Column.RATE)):
+        ratios = [ratio for column, seconds in told if not isnan(ratio := column[minute] / seconds)]
+        # Servers that hang finish nothing either.
+        idle = rate == 0.0 and not inside[minute] >= PROOF
+        worst = max(ratios, default=0.0 if idle else nan)
+        partial = rate > 0.0 and any(isnan(column[minute]) for column in lately)
+        found.append(nan if partial and worst <= 1.0 else worst)
+    return found
+
+
+def _load(past: Past, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
     """Requests/s that came: those that ended, and by how many more waited. With the tokens of a usual one, where they are counted."""
     rate, waiting = past.column(Column.RATE), past.column(Column.WAITING)
     came, moved = list(rate), list[int]()
@@ -139,21 +160,18 @@ def _load(past: Past) -> tuple[list[float], tuple[float, float]]:
     smooth = {minute: median(came[minute - 1 : minute + 2]) for minute in moved}
     for minute, value in smooth.items():
         came[minute] = came[minute] if isnan(value) else value
-    ended, read, written = (
-        sum(value for value in past.column(column) if not isnan(value))
-        for column in (Column.RATE, Column.PROMPT, Column.ANSWER)
-    )
+    # Only minutes that have all three: a counter may have had another name.
+    served = (every if isnan(share) else every * (1.0 - share) for every, share in zip(rate, failed, strict=True))
+    prompts = past.column(Column.PROMPT) if past.known(Column.PROMPT) else [0.0] * len(rate)
+    each = enumerate(zip(served, prompts, past.column(Column.ANSWER), strict=True))
+    counted = {minute: three for minute, three in each if not isnan(sum(three))}
+    ended, read, written = (sum(three[n] for three in counted.values()) for n in range(3))
     if not ended or not written:
         return came, (0.0, 0.0)
     usual = (read + ANSWER_WEIGHT * written) / ended
-    sizes = [
-        ((0.0 if isnan(prompt) else prompt) + ANSWER_WEIGHT * answer) / usual / r if r else 1.0
-        for prompt, answer, r in zip(past.column(Column.PROMPT), past.column(Column.ANSWER), rate, strict=True)
-    ]
-    return [c if isnan(size) else c * size for c, size in zip(came, sizes, strict=True)], (
-        read / ended,
-        written / ended,
-    )
+    for minute, (requests, prompt, answer) in counted.items():
+        came[minute] *= (prompt + ANSWER_WEIGHT * answer) / usual / requests if requests else 1.0
+    return came, (read / ended, written / ended)
 
 
 def _held(values: list[float]) -> list[float]:

@@ -28,7 +28,7 @@ SAME = {
     Signal.LATENCY: Column.MEAN,
     Signal.LATENCY_QUANTILE: Column.QUANTILE,
 }
-NEEDED = frozenset({Column.RUNNING, Column.SERVING, Column.WAITING, *SHOWN.values(), *SAME.values()})
+NEEDED = frozenset({Column.RUNNING, Column.SERVING, Column.WAITING, Column.FAILED, *SHOWN.values(), *SAME.values()})
 
 
 def recalled(policy: LoadPolicy, past: Past) -> ReplicasState | None:
@@ -39,6 +39,7 @@ def recalled(policy: LoadPolicy, past: Past) -> ReplicasState | None:
     policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=alone)})
     sums = [(signal, past.column(column)) for signal, column in SHOWN.items()]
     means = [(signal, past.column(column)) for signal, column in SAME.items()]
+    means.append((Signal.ERRORS, history.failed))
     memory = Memory()
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:

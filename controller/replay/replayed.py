@@ -15,7 +15,7 @@ from controller.policy.section import Slo
 from controller.replay.autoscaler import Standing
 from controller.replay.baselines import fixed, last_week
 from controller.replay.capacity import Capacity, fit, told
-from controller.replay.history import History, history_of, warm_up_seconds
+from controller.replay.history import History, history_of, promised, warm_up_seconds
 from controller.replay.player import HALF, Run, play
 from controller.replay.shown import Service
 from controller.replay.sleep import Slept, sleep
@@ -98,7 +98,7 @@ def replayed(policy: LoadPolicy, past: Past, found: HpaView | None = None) -> Re
         raise ValueError("no response times in this time, so nothing tells whether the SLO held")
     covered, notes = (
         sum(history.seen) / len(history),
-        [*_limits(history), *_assumed(policy, history, found)],
+        [*_limits(history), *_unjudged(policy.spec.slo, past, history), *_assumed(policy, history, found)],
     )
     capacity, rules = fit(history), rules_of(policy, history, found)
     warm_up = warm_up_seconds(history) if rules.warmUp is None else rules.warmUp
@@ -151,6 +151,15 @@ def _limits(history: History) -> Iterator[str]:
         yield f"only {len(history) / 60:.3g} hours of history: no night, weekend or month's end may be in it"
     if (unseen := history.seen.count(False) / len(history)) > GAPS:
         yield f"{unseen:.0%} of the minutes have no figures: replica-hours leave out gaps of more than 10 minutes"
+
+
+def _unjudged(slo: Slo, past: Past, history: History) -> Iterator[str]:
+    """What the minutes over the SLO leave out, and what they take in besides response times."""
+    for name, (column, _) in promised(past, slo).items():
+        if not past.known(column):
+            yield f"this history has no figures of `slo.{name}`: the SLO is judged without it"
+    if minutes := sum(share > slo.most_failed for share in history.failed):
+        yield f"in {minutes:,} minutes more than {100.0 * slo.most_failed:.3g}% of the requests failed: they count as over the SLO (`slo.errors`)"
 
 
 def rules_of(policy: LoadPolicy, history: History, found: HpaView | None) -> Scaling:

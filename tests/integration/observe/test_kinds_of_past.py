@@ -40,13 +40,16 @@ KINDS = {
     "renamed": {"itl": lambda second: OLD if second < LAST // 2 else NEW},
     "silent": {"itl": lambda _: None, "ttft": False},
     "starting": {"asked": lambda second: 3 if 3600 <= second < 7200 else 2},
+    "refusing": {"refused": lambda second: 0.2 * (3600 <= second < 7200)},
     "ended": {"seen": lambda second: second < LAST // 2},
 }
 
 
-def samples(service, *, pods=steady, resets=0, seen=lambda _: True, itl=None, ttft=True, asked=None):
-    """(name, series, value, second) of one service, which keeps its SLO."""
-    ended = {}
+def samples(
+    service, *, pods=steady, resets=0, seen=lambda _: True, itl=None, ttft=True, asked=None, refused=lambda _: 0.0
+):
+    """(name, series, value, second) of one service, which keeps its SLO unless a share of the requests is `refused`."""
+    ended, failed = {}, {}
     for second in range(0, LAST, EVERY):
         labels = f'namespace="models",service="{service}"'
         if asked and seen(second):
@@ -60,6 +63,8 @@ def samples(service, *, pods=steady, resets=0, seen=lambda _: True, itl=None, tt
             if resets and second % resets == 0:
                 ended[pod] = 0.0
             ended[pod] = ended.get(pod, 0.0) + LOAD / len(pods(second)) * EVERY
+            more = refused(second) * LOAD / len(pods(second)) * EVERY
+            ended[pod], failed[pod] = ended[pod] - more, failed.get(pod, 0.0) + more
             if not seen(second):
                 continue
             own = f'{labels},pod="{service}-{pod}"'
@@ -68,6 +73,13 @@ def samples(service, *, pods=steady, resets=0, seen=lambda _: True, itl=None, tt
             yield "vllm:num_requests_waiting", f"{{{own}}}", 0, second
             yield "vllm:e2e_request_latency_seconds_count", f"{{{own}}}", ended[pod], second
             yield "vllm:e2e_request_latency_seconds_sum", f"{{{own}}}", 5.0 * ended[pod], second
+            for status, count in (("2xx", ended), ("5xx", failed)):
+                yield (
+                    "http_requests_total",
+                    f'{{{own},handler="/v1/completions",method="POST",status="{status}"}}',
+                    count[pod],
+                    second,
+                )
             name = itl and itl(second)
             for histogram, last in ((TTFT, "1.0"), (name, "0.2")):
                 if histogram and (ttft or histogram != TTFT):
@@ -142,6 +154,10 @@ def test_what_ran_is_right(told, kind, hours, unknown):
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "silent"])
 def test_a_short_history_says_so(told, kind):
     assert any("hours of history" in note for note in told[0][kind]["notes"])
+
+
+def test_an_hour_of_refused_requests_is_over_the_slo(told):
+    assert told[0]["refusing"]["runs"]["ran"]["minutes_over_slo"] == pytest.approx(60, abs=2)
 
 
 def test_gaps_are_told(told):

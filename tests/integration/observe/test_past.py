@@ -167,6 +167,14 @@ def test_a_file_is_enough_and_says_the_same_again(replay):
     assert replay(settings=offline, from_file="history", since=None, told=None) == first
 
 
+@pytest.mark.usefixtures("replay")
+def test_days_in_the_file_that_answer_other_questions_are_named(url, began, tmp_path, capsys):
+    old = {"of": "models/llm", "mark": "other", "begins": began - 3 * 86400, "columns": {"rate": [1.0]}}
+    (tmp_path / "history").write_text(json.dumps(old))
+    look_back(Settings(prometheus_url=url, kubernetes="off"), (), Wanted(told="mine", since="4d ago", save="history"))
+    assert "the first 3.0 days in the file were read with other `signals`" in capsys.readouterr().err
+
+
 def test_an_interrupted_call_goes_on_where_it_stopped(replay, tmp_path):
     first = replay(save="history")
     lines = (tmp_path / "history").read_text().splitlines(keepends=True)

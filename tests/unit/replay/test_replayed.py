@@ -1,6 +1,6 @@
 """What replay makes of a history whose truth is known."""
 
-from math import nan
+from math import isnan, nan
 
 import pytest
 from past_world import BEGINS, past, policy
@@ -240,3 +240,67 @@ def test_the_change_that_brings_most_is_suggested(scaling, world, field):
     if field == "minReplicas":
         assert change.run.hours < 0.9 * verdict.runs["policy"].hours
         assert change.run.minutes_over <= verdict.runs["policy"].minutes_over + 1
+
+
+def refusing(world, serves=3.5):
+    """Its replicas answer quickly under any load: what is too much for them, they refuse."""
+    columns = world.columns
+    for minute, rate in enumerate(columns["rate"]):
+        served = min(rate, serves * columns["serving"][minute])
+        columns["failed"][minute], columns["ttft"][minute] = rate - served, 0.5
+        for tokens in ("promptTokens", "answerTokens"):
+            columns[tokens][minute] *= served / rate
+    return world
+
+
+def test_requests_that_were_refused_are_over_the_slo_and_part_of_the_load():
+    verdict = replayed(policy(), refusing(past(days=1.0, peak=36.0)))
+    assert verdict.capacity.reached
+    assert verdict.capacity.per_second == pytest.approx(3.5, rel=0.1)
+    assert max(verdict.history.load) > 36.0
+    over = verdict.runs["ran"].minutes_over
+    assert over == sum(load > 6 * 3.5 / 0.95 for load in verdict.history.load) > 400
+    assert f"in {over} minutes more than 5% of the requests failed" in " ".join(verdict.notes)
+
+
+@pytest.mark.parametrize("missing", [("promptTokens",), ("answerTokens",), ("promptTokens", "answerTokens")], ids=str)
+def test_tokens_that_were_counted_for_a_part_of_the_time_change_no_load(missing):
+    world = past(days=0.5)
+    for column in missing:
+        world.columns[column][:500] = [nan] * 500
+    found = history_of(world, SLO)
+    assert found.load == pytest.approx(world.columns["rate"])
+    assert found.per_request == pytest.approx((340.0, 200.0))
+
+
+@pytest.mark.parametrize(
+    ("without", "pace", "over"),
+    [
+        pytest.param(range(100, 105), 0.05, [False] * 5, id="a few minutes without a first token"),
+        pytest.param(range(100, 300), 0.05, [False] * 10 + [None] * 190, id="hours: the other part cannot tell"),
+        pytest.param(range(100, 300), 0.5, [True] * 200, id="unless it breaks the SLO by itself"),
+    ],
+)
+def test_a_part_of_the_slo_that_has_no_figures_was_not_kept(without, pace, over):
+    world = past(days=0.25, peak=12.0)
+    world.columns["pace"][:] = [pace] * world.minutes
+    for minute in without:
+        world.columns["ttft"][minute] = nan
+    found = history_of(world, Slo(ttft="2s", itl="100ms")).over
+    assert [None if isnan(found[minute]) else found[minute] > 1.0 for minute in without] == over
+
+
+def test_a_part_of_the_slo_that_never_had_figures_is_named():
+    given = policy()
+    given = given.model_copy(update={"spec": given.spec.model_copy(update={"slo": Slo(ttft="2s", itl="100ms")})})
+    notes = replayed(given, past(days=0.25)).notes
+    assert "this history has no figures of `slo.itl`: the SLO is judged without it" in notes
+
+
+@pytest.mark.parametrize(
+    ("inside", "known"), [pytest.param(0.0, True, id="idle"), pytest.param(300.0, False, id="it hangs")]
+)
+def test_a_minute_in_which_nothing_finished_keeps_the_slo_only_without_requests(inside, known):
+    world = past(days=0.1)
+    world.columns["rate"][50], world.columns["ttft"][50], world.columns["inFlight"][50] = 0.0, nan, inside
+    assert (history_of(world, SLO).over[50] == 0.0) is known
