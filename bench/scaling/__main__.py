@@ -1,8 +1,7 @@
 """`make bench-scaling TRACE=path[,path]`: Trimtab with its shipped policies beside HPAs, KEDA and an oracle.
 
-Each trace runs on six fleets (`kinds.py`): `cache`, `slots`, `computing` and `room` are LLM servers under `policies/vllm.yaml`, `answers` is
-one that tells only whole answers, `web` is one under
-`policies/fastapi.yaml`. A trace gives the shape alone; its mean keeps seven replicas just within the SLO. It may also be
+Each trace runs on seven fleets (`kinds.py`): `cache`, `slots`, `computing` and `room` are LLM servers under `policies/vllm.yaml`, `answers` is
+one that tells only whole answers, `refusing` the same with a limit, `web` is one under `policies/fastapi.yaml`. A trace gives the shape alone; its mean keeps seven replicas just within the SLO. It may also be
 `synthetic:NAME[:SEED]` (waves, event, steps, noise, hump).
 
 KEDA scales on running requests, with ten targets from a sixth of what a replica holds at its SLO to a little more than that. The best one is

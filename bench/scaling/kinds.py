@@ -17,6 +17,7 @@ SLOWER = 4.0
 """A smaller GPU of the same shape, so that a fleet has more than two of them."""
 
 CACHE = Kind(LLAMA_70B, (3.5, 24.0), prompt=1150.0, answer=210.0, prompt_token=74e-6, cache=60_000.0)
+ANSWERS = replace(CACHE, spread=0.3, ttft=inf, itl=inf, latency=12.0)
 KINDS = {
     "cache": CACHE,
     "slots": replace(CACHE, knee=(3.6, 25.0), slots=32, cache=1e9),
@@ -29,10 +30,11 @@ KINDS = {
         prompt_token=20e-6,
         slots=512,
     ),
-    "answers": replace(CACHE, knee=(3.5, 24.0), spread=0.3, ttft=inf, itl=inf, latency=12.0),
+    "answers": ANSWERS,
+    "refusing": replace(ANSWERS, knee=(2.1, 10.5), most=16),
     "web": Kind(
         ((1, 0.001), (256, 0.256)), (5.0, 1.0), prompt=0.0, answer=100.0, spread=0.3, cores=1, ttft=inf, latency=0.5
     ),
 }
-"""Full by its KV cache, by slots, by computing; one that has room for many; one that tells nothing of its tokens, only of whole answers; and a web server
-with one core (`policies/fastapi.yaml`)."""
+"""Full by its KV cache, by slots, by computing; one that has room for many; one that tells nothing of its tokens, only of whole answers; the same, but it
+refuses requests before it gets slow; and a web server with one core (`policies/fastapi.yaml`)."""

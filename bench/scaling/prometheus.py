@@ -66,13 +66,13 @@ def signals(pod: Replica, at: float, asked: Signals, kind: Kind) -> dict[Signal,
     found: dict[Signal, float | None] = {
         Signal.QUEUE: last.waiting,
         Signal.IN_FLIGHT: inside,
-        Signal.ARRIVED: last.finished + (0 if kind.cores else inside),
+        Signal.ARRIVED: last.finished + last.refused + (0 if kind.cores else inside),
     }
     recent = [scrape for scrape in pod.scrapes if at - window < scrape.at <= at]
     if len(recent) > 1:
         first, each = recent[0], spread(recent, at, window)
-        finished = last.finished - first.finished
-        found[Signal.RATE], found[Signal.ERRORS] = finished * each, 0.0
+        finished, refused = last.finished - first.finished, last.refused - first.refused
+        found[Signal.RATE], found[Signal.ERRORS] = (finished + refused) * each, refused / max(finished + refused, 1)
         found[Signal.LATENCY] = (last.seconds - first.seconds) / finished if finished else None
         if finished:
             found[Signal.IN_FLIGHT] = (last.seconds - first.seconds) * each

@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import cache
 from math import inf
 from statistics import fmean
-from types import ModuleType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -19,6 +18,7 @@ from controller.decide.replicas import arrivals, demand, target
 from controller.decide.replicas.target import learn
 from controller.model.replicas import TargetState
 from controller.model.sample import Signal
+from controller.policy.section import Slo
 
 SEEDS = (1, 2, 3)
 
@@ -29,7 +29,7 @@ class Rule(NamedTuple):
     name: str
     trace: str
     fleet: str
-    module: ModuleType
+    module: object
     off: Mapping[str, Any]
     first: int | None = None
 
@@ -73,6 +73,7 @@ RULES = (
     Rule("up to 40 % more near the SLO", "waves", "room", target, {"NEAR": inf}),
     Rule("not past three times the token time", "waves", "computing", target, {"MOST_SLOWER": inf}),
     Rule("where the SLO broke is remembered", "waves", "slots", target, {"learn": _without_cliff}),
+    Rule("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
 )
 # fmt: on
 

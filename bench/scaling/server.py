@@ -55,6 +55,7 @@ class Kind:
         spread: of the lengths of answers, as a logarithm.
         prompt_token: seconds of computing.
         slots: answers at once, at the most.
+        most: requests inside from which others are refused, as with TGI's `--max-concurrent-requests`.
         cache: tokens that fit into the KV cache.
         cores: that answers keep busy, one each; 0 where CPU says nothing.
         ttft, itl, latency: the SLO, seconds; by default that of `policies/vllm.yaml`. Without `ttft` the histogram is of whole answers.
@@ -67,6 +68,7 @@ class Kind:
     spread: float = 0.86
     prompt_token: float = 0.0
     slots: int = 256
+    most: float = inf
     cache: float = 1e9
     cores: int = 0
     ttft: float = 2.0
@@ -108,6 +110,7 @@ class Scrape:
     cpu_seconds: float
     times: tuple[int, ...]
     itl: tuple[float, ...]
+    refused: int = 0
 
 
 def exposed(scrape: Scrape, labels: str) -> Iterator[tuple[str, str]]:
@@ -133,10 +136,10 @@ def exposed(scrape: Scrape, labels: str) -> Iterator[tuple[str, str]]:
 class Server:
     """One server, brought up to date by `to`. `clock` counts its steps; `missed` the requests over the SLO."""
 
-    __slots__ = ("_done_at", "_first", "_waiting", "answers", "at", "chunk", "clock", "cpu_seconds", "finished", "itl", "kind", "missed", "next_at", "seconds", "times", "token_seconds", "tokens", "used")  # fmt: skip
+    __slots__ = ("_done_at", "_first", "_waiting", "answers", "at", "chunk", "clock", "cpu_seconds", "finished", "itl", "kind", "missed", "next_at", "refused", "seconds", "times", "token_seconds", "tokens", "used")  # fmt: skip
 
     def __init__(self, kind: Kind, at: float) -> None:
-        self.kind, self.at, self.missed = kind, at, 0
+        self.kind, self.at, self.missed, self.refused = kind, at, 0, 0
         self.next_at = inf
         """When anything changes inside, if nothing comes: until then it need not be brought up to date."""
         self.clock = self.used = self.chunk = self._done_at = 0.0
@@ -163,7 +166,10 @@ class Server:
     def add(self, request: Request) -> None:
         """A request that arrives now."""
         self.next_at = self.at
-        if self.kind.prompt:
+        if self.inside >= self.kind.most:
+            self.refused += 1
+            self.missed += 1
+        elif self.kind.prompt:
             self._waiting.append(request)
             if self._first is None:
                 self._admit()
@@ -251,5 +257,5 @@ class Server:
         running = len(self.answers) + (self._first is not None)
         return Scrape(
             self.at, running, len(self._waiting), self.finished, self.seconds, self.tokens, self.token_seconds,
-            self.cpu_seconds, tuple(self.times), tuple(self.itl),
+            self.cpu_seconds, tuple(self.times), tuple(self.itl), self.refused,
         )  # fmt: skip

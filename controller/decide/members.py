@@ -78,6 +78,11 @@ class Facts:
     awaits: bool = False
 
     @property
+    def served(self) -> float:
+        """Requests/s without those that failed: a server that fails fast would otherwise look fast."""
+        return (self.rate or 0.0) * (1.0 - (self.errors or 0.0))
+
+    @property
     def load(self) -> float | None:
         """How full it is, 0 when it says that it idles or serves no request; None when it does not say."""
         if self.utilisation is not None:
@@ -248,9 +253,7 @@ def learn(fleet: tuple[Member, ...], window: float, now: float, *, trusted: bool
             continue
         if m.memory.capacity is None and (not usual <= f.fresh or _begins(m, now, window)):
             continue
-        errors = f.errors or 0.0
-        # Only served requests count: a server that fails fast would otherwise look fast.
-        measured[m.name] = f.rate * (1.0 - errors) / (full + errors)
+        measured[m.name] = f.served / (full + (f.errors or 0.0))
     if not without:
         measured |= _slower(measured, fleet)
     most = MOST_TIMES_MEDIAN * median_low(measured.values()) if measured else 0.0

@@ -40,6 +40,7 @@ class TargetState:
         usual: its mean over hours.
         cliff: the most that it may be given, as the SLO broke above; None where it never did.
         recent: (instant, work) of the last minutes, the most first.
+        errors: the share of the requests that fail, a mean over hours: so many say nothing of the load.
     """
 
     at: float
@@ -49,6 +50,7 @@ class TargetState:
     usual: float = 0.0
     cliff: float | None = None
     recent: tuple[tuple[float, float], ...] = ()
+    errors: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,7 +65,7 @@ def demand(
     if isinstance(view.service.queue, Unknown):
         missing = missing or f"queue: {view.service.queue.reason}"
     now, slo, latency = arrivals.rate(came), view.policy.spec.slo.latency, view.level.latency or 0.0
-    told = [(m.facts.in_flight, m.facts.rate) for m in view.serving if m.facts.rate is not None]
+    told = [(m.facts.in_flight, m.facts.served) for m in view.serving if m.facts.rate is not None]
     inside, served = fsum(count or 0.0 for count, _ in told), fsum(rate for _, rate in told)
     # Little's law; where a count is missing, the response time at the quantile is no shorter.
     seconds = inside / served if served and all(count is not None for count, _ in told) else latency or inf

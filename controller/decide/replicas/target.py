@@ -2,7 +2,8 @@
 
 The more answers a server writes at once, the longer each token takes, in a nearly straight line: the one of the last hour, as a server with much room
 bends it downwards. At first, a token may take half as long again as alone: a third of what the server would write if company had no end. While the
-SLO has room, more than was ever served is tried, until a token takes three times as long. Where the SLO breaks is remembered.
+SLO has room, more than was ever served is tried, until a token takes three times as long. Where the SLO breaks is remembered:
+by slow answers, or by requests that a full server refuses.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     if found is None or view.level.latency is None or at < full_at:
         return before
     company, work, length = found
-    over = view.level.latency / view.policy.spec.slo.latency
+    slo = view.policy.spec.slo
+    over = view.level.latency / slo.latency
     if before is None:
         # Of a fleet that is over its SLO from the first, less than it is given is taken to hold.
         held = work if over <= 1.0 else BROKE * work if helps else 0.0
@@ -61,22 +63,28 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     # At least as long as arrivals are a mean: a load that ends shows in the work first.
     recent = highest_of_late(before.recent, work, at, max(2.0 * window, window + RATE_SECONDS))
     held, cliff = before.held, before.cliff and before.cliff * (2.0 - kept)  # it may have had another cause
-    alone = rising(line)
-    if over <= ROOM and (alone is None or seconds <= MOST_SLOWER * alone[0]):
+    alone, more_errors = rising(line), (view.level.errors or 0.0) - before.errors
+    most = None
+    if (
+        more_errors > slo.most_failed and work >= before.usual
+    ):  # a broken server serves less than usual, a full one more
+        most = BROKE * work
+    elif over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0]):
         held += soon * max((TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))) * recent[0][1] - held, 0.0)
     # Else the load still rises, and its mean lags behind it.
     elif over > 1.0 and helps and before.recent and work <= before.recent[0][1]:
         most = max(BROKE * recent[0][1], LEAST_PART * usual)
+    if most is not None:
         held, cliff = min(held, most), min(cliff or most, most)
-    return TargetState(at, line, before.length + soon * (length - before.length), held, usual, cliff, recent)
+    length, errors = before.length + soon * (length - before.length), before.errors + (1.0 - kept) * more_errors
+    return TargetState(at, line, length, held, usual, cliff, recent, errors)
 
 
 def _in_tokens(state: TargetState, length: float) -> TargetState:
     """What is known of answers/s, as tokens/s; a line of answers says nothing of tokens."""
     cliff, recent = state.cliff and state.cliff * length, tuple((at, work * length) for at, work in state.recent)
-    return TargetState(
-        state.at, held=state.held * length, usual=state.usual * length, length=length, cliff=cliff, recent=recent
-    )
+    held, usual = state.held * length, state.usual * length
+    return TargetState(state.at, length=length, held=held, usual=usual, cliff=cliff, recent=recent, errors=state.errors)
 
 
 def answers(state: TargetState | None, view: ServiceView) -> float | None:
@@ -98,7 +106,7 @@ def _fullness(view: ServiceView) -> list[tuple[float, float]]:
     if any(m.seen and Signal.TOKENS in m.seen.signals for m in view.serving):
         return []
     return [
-        (m.facts.rate or 0.0, m.facts.utilisation)
+        (m.facts.served, m.facts.utilisation)
         for m in view.serving
         if m.facts.utilisation and not OF_FULLNESS.isdisjoint(m.facts.fresh)
     ]
@@ -108,7 +116,7 @@ def _work(view: ServiceView) -> tuple[float, float, float] | None:
     """Of one replica: answers at once, work/s, and work per answer. Replicas whose windows are not full yet say nothing."""
     at, window, found = view.now, view.policy.spec.signals.window, []
     for m in view.serving:
-        i, rate = m.seen, m.facts.rate
+        i, rate = m.seen, m.facts.served
         if i is None or not rate or (i.ready_at is not None and at - i.ready_at < window):
             continue
         tokens, seconds = fresh_value(i.signal(Signal.TOKENS)), fresh_value(i.signal(Signal.ITL_MEAN))

@@ -43,3 +43,4 @@ queries:
   arrived: |-
     sum by ($by) (tgi_request_duration_count{$selector})
     + sum by ($by) (tgi_batch_current_size{$selector}) + sum by ($by) (tgi_queue_size{$selector})
+    + (sum by ($by) (tgi_request_failure{$selector,err="overloaded"}) or 0 * sum by ($by) (tgi_request_duration_count{$selector}))

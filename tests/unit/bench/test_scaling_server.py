@@ -32,7 +32,7 @@ def test_it_keeps_the_slo_below_its_knee_and_not_above(name):
     assert shares[0] < 0.05 < shares[1]
 
 
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", [name for name in KINDS if name != "refusing"])
 def test_whatever_comes_is_answered_whole(name):
     kind, rng = KINDS[name], random.Random(1)
     server, tokens = Server(kind, 0.0), 0.0

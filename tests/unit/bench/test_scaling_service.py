@@ -90,3 +90,10 @@ def test_trimtab_buys_nothing_for_a_fleet_within_its_slo_before_it_knows_a_repli
 )
 def test_replicas_that_never_served_are_counted(replicas, unused):
     assert Outcome(replicas=replicas).unused == unused
+
+
+def test_trimtab_keeps_enough_of_servers_that_refuse_requests_before_they_get_slow():
+    kind = KINDS["refusing"]
+    done = play(Trace("steady", [0.0, 1800.0], [6.0 * kind.knee[0]] * 2), kind, Trimtab(kind), first=8)
+    assert done.share < 0.02
+    assert done.replicas[-1] <= 8

@@ -136,3 +136,30 @@ def test_what_was_learned_without_tokens_holds_with_them():
     before, without = learned([plain] * 3, rules=policy(signals={"preset": "vllm"}, slo={"latency": "500ms"}))
     _, found = learned([fleet], before, start=1045.0)
     assert found == pytest.approx(without, rel=0.05)
+
+
+def failing(served, errors):
+    """Quick servers that tell only whole answers. Each answers so many requests/s, and others fail."""
+    known = {Signal.IN_FLIGHT: served * 0.1}
+    return [instance(f"{n}", rate=served / (1.0 - errors), errors=errors, cpu=None, extra=known) for n in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("then", "expected"),
+    [
+        pytest.param(failing(12.0, 0.3), 0.85 * 12.0, id="it serves more and refuses the rest: it is full"),
+        pytest.param(failing(5.0, 0.5), 1.15 * 10.0, id="it serves less: it is broken, and no replica would help"),
+    ],
+)
+def test_requests_that_fail_are_no_work(then, expected):
+    _, found = learned([failing(10.0, 0.0)] * 200 + [then] * 40, rules=policy())
+    assert found == pytest.approx(expected, rel=0.01)
+
+
+def test_while_more_requests_fail_than_may_no_more_is_tried():
+    assert learned([failing(10.0, 0.03)] * 40, rules=policy())[1] == pytest.approx(10.0)
+
+
+def test_errors_that_are_always_there_say_nothing_of_the_load():
+    state, _ = learned([failing(10.0, 0.08)] * 240 * 24, rules=policy())
+    assert answers(state, view(failing(10.0, 0.08), policy())) >= 10.0
