@@ -1,13 +1,14 @@
 """`make bench-scaling TRACE=path[,path]`: Trimtab with its shipped policies beside HPAs, KEDA and an oracle.
 
-Each trace runs on seven fleets (`kinds.py`): `cache`, `slots`, `computing` and `room` are LLM servers under `policies/vllm.yaml`, `answers` is
+Each trace runs on eight fleets (`kinds.py`): `cache`, `slots`, `few`, `computing` and `room` are LLM servers under `policies/vllm.yaml`, `answers` is
 one that tells only whole answers, `refusing` the same with a limit, `web` is one under `policies/fastapi.yaml`. A trace gives the shape alone; its mean keeps seven replicas just within the SLO. It may also be
 `synthetic:NAME[:SEED]` (waves, event, steps, noise, hump).
 
 KEDA scales on running requests, with ten targets from a sixth of what a replica holds at its SLO to a little more than that. The best one is
 chosen afterwards: the cheapest that misses the SLO as rarely as Trimtab. BENCH_HOURS (1) cuts long traces; BENCH_SEEDS (1) makes other
 arrivals of the same trace; BENCH_FLEETS (all) chooses; BENCH_SCRAPE (15) is the scrape interval. With BENCH_DURING, something happens after half an
-hour: `outage`, Prometheus is away for five minutes; `rollout`, all replicas are replaced, one after the other. With BENCH_PAST (hours), it is only asked
+hour: `outage`, Prometheus is away for five minutes; `rollout`, all replicas are replaced, one after the other. With `prompts`, they are 2.5 times as long from the 15th to
+the 25th minute. With BENCH_PAST (hours), it is only asked
 what the first hour costs when Trimtab begins with a past (`bench/replay/start.py`).
 """
 
@@ -17,6 +18,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -76,7 +78,14 @@ def scalers(fleet: str, trace: Trace, scrape: float) -> dict[str, Callable[[], S
 
 
 def outcome(
-    trace: Trace, fleet: str, name: str, seed: int, scrape_seconds: float, *, first: int | None = None
+    trace: Trace,
+    fleet: str,
+    name: str,
+    seed: int,
+    scrape_seconds: float,
+    *,
+    first: int | None = None,
+    during: str | None = None,
 ) -> Outcome:
     """One scaler's. Unless `first` says otherwise, the replicas at the start are 70 % full."""
     kind = KINDS[fleet]
@@ -84,7 +93,8 @@ def outcome(
     first = first or max(1, round(shaped(0.0) / kind.knee[0] / 0.7))
     others = None if name in {OURS, "oracle"} else TUNED
     scaler = scalers(fleet, shaped, scrape_seconds)[name]()
-    during = os.environ.get("BENCH_DURING")
+    during = during or os.environ.get("BENCH_DURING")
+    kind = replace(kind, longer=(900.0, 1500.0)) if during == "prompts" else kind
     return play(
         shaped, kind, scaler, first=first, seed=seed, scrape_seconds=scrape_seconds, controller=others,
         down=(lambda at: HALF <= at < HALF + 300.0) if during == "outage" else None,

@@ -21,6 +21,7 @@ ANSWERS = replace(CACHE, spread=0.3, ttft=inf, itl=inf, latency=12.0)
 KINDS = {
     "cache": CACHE,
     "slots": replace(CACHE, knee=(3.6, 25.0), slots=32, cache=1e9),
+    "few": replace(CACHE, knee=(1.1, 5.4), slots=8, cache=1e9),
     "computing": Kind(LLAMA_8B, (4.0, 17.0), prompt=500.0, answer=300.0, prompt_token=40e-6),
     "room": Kind(
         tuple((n, SLOWER * seconds) for n, seconds in NEMOTRON),
@@ -36,5 +37,5 @@ KINDS = {
         ((1, 0.001), (256, 0.256)), (5.0, 1.0), prompt=0.0, answer=100.0, spread=0.3, cores=1, ttft=inf, latency=0.5
     ),
 }
-"""Full by its KV cache, by slots, by computing; one that has room for many; one that tells nothing of its tokens, only of whole answers; the same, but it
+"""Full by its KV cache, by slots, by few slots, by computing; one that has room for many; one that tells nothing of its tokens, only of whole answers; the same, but it
 refuses requests before it gets slow; and a web server with one core (`policies/fastapi.yaml`)."""

@@ -24,7 +24,7 @@ SEEDS = (1, 2, 3)
 
 
 class Rule(NamedTuple):
-    """With the values `off` in its module, it does nothing. `first`: replicas at the start, where not as many as are needed."""
+    """With the values `off` in its module, it does nothing. `first`: replicas at the start, where not as many as are needed; `during`: as BENCH_DURING."""
 
     name: str
     trace: str
@@ -32,6 +32,7 @@ class Rule(NamedTuple):
     module: object
     off: Mapping[str, Any]
     first: int | None = None
+    during: str | None = None
 
 
 class Figures(NamedTuple):
@@ -67,28 +68,33 @@ RULES = (
     Rule("what was needed is kept for five minutes", "waves", "cache", demand, {"highest_of_late": lambda _, now, at, __: ((at, now),)}),
     Rule("less than a tenth is not taken away", "hump", "computing", demand, {"TOLERANCE": 0.0}),
     Rule("the line of token times", "waves", "computing", target, {"SLOWER": 1.0}),
-    Rule("it is followed a little at a time", "waves", "slots", target, {"FARTHEST": inf}),
+    Rule("it is followed a little at a time", "waves", "few", target, {"FARTHEST": inf}),
     Rule("70 % full, where a server says how full it is", "event", "web", target, {"FULL": 0.0}),
     Rule("while the SLO has room, more is tried", "waves", "room", target, {"TRIED": 1.0, "WARNED": 1.0}),
     Rule("up to 40 % more near the SLO", "waves", "room", target, {"NEAR": inf}),
     Rule("not past three times the token time", "waves", "computing", target, {"MOST_SLOWER": inf}),
     Rule("where the SLO broke is remembered", "waves", "slots", target, {"learn": _without_cliff}),
+    Rule("so is where requests begin to wait", "hump", "few", target, {"SOME": inf}),
+    Rule("a cliff below the usual work is tried again", "noise", "cache", target, {"_lifted": lambda cliff, *_: cliff}, during="prompts"),
     Rule("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
 )
 # fmt: on
 
 
-def figures(trace: str, fleet: str, first: int | None) -> Figures:
-    runs = [outcome(synthetic.make(synthetic.PREFIX + trace), fleet, OURS, seed, 15.0, first=first) for seed in SEEDS]
+def figures(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:
+    runs = [
+        outcome(synthetic.make(synthetic.PREFIX + trace), fleet, OURS, seed, 15.0, first=first, during=during)
+        for seed in SEEDS
+    ]
     return Figures(fmean(r.hours for r in runs), fmean(100.0 * r.share for r in runs), fmean(r.unused for r in runs))
 
 
 def main() -> int:
     report, shipped = Report("scaling, rule by rule"), cache(figures)
     for rule in RULES:
-        with_it = shipped(rule.trace, rule.fleet, rule.first)
+        with_it = shipped(rule.trace, rule.fleet, rule.first, rule.during)
         with patch.multiple(rule.module, **rule.off):
-            without = figures(rule.trace, rule.fleet, rule.first)
+            without = figures(rule.trace, rule.fleet, rule.first, rule.during)
         report.row(rule=rule.name, trace=rule.trace, fleet=rule.fleet, with_it=str(with_it), without=str(without))
         report.check(rule.name, str(without), "clearly worse", without.clearly_worse_than(with_it))
     return report.finish()

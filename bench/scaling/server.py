@@ -19,6 +19,7 @@ from math import inf
 
 CHUNK = 2048.0
 """Prompt tokens that one step takes at the most: vLLM's max_num_batched_tokens."""
+LONGER = 2.5
 TTFT_BUCKETS = (0.001, 0.005, 0.01, 0.02, 0.04, 0.06, 0.08, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0, 20.0, 40.0, 80.0, 160.0, 640.0, 2560.0)  # fmt: skip
 ITL_BUCKETS = (
     0.01,
@@ -52,6 +53,7 @@ class Kind:
         curve: (answers at once, seconds of a step), from one answer on; straight in between.
         knee: (requests/s, requests inside) under which it just keeps the SLO for 95 % of the requests.
         prompt, answer: mean tokens of a request; no prompt for a web server.
+        longer: between these instants, prompts are `LONGER` times as long.
         spread: of the lengths of answers, as a logarithm.
         prompt_token: seconds of computing.
         slots: answers at once, at the most.
@@ -66,6 +68,7 @@ class Kind:
     prompt: float
     answer: float
     spread: float = 0.86
+    longer: tuple[float, float] = (0.0, 0.0)
     prompt_token: float = 0.0
     slots: int = 256
     most: float = inf

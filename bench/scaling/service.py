@@ -14,7 +14,7 @@ from itertools import count
 from math import ceil, exp, inf
 from typing import Protocol
 
-from bench.scaling.server import Kind, Request, Scrape, Server
+from bench.scaling.server import LONGER, Kind, Request, Scrape, Server
 from bench.scaling.traces import Trace
 from controller.replay.behavior import History
 from controller.replay.hpa import Controller, Hpa, Seen, sync
@@ -104,7 +104,8 @@ def requests(trace: Trace, kind: Kind, seed: int) -> Iterator[Request]:
         at += rng.expovariate(most)
         if at < trace.seconds and rng.random() * most < trace(at):
             tokens = max(1.0, rng.lognormvariate(0.0, kind.spread) * answer)
-            yield Request(at, rng.lognormvariate(0.0, PROMPTS) * prompt, tokens, tokens)
+            times = LONGER if kind.longer[0] <= at < kind.longer[1] else 1.0
+            yield Request(at, rng.lognormvariate(0.0, PROMPTS) * prompt * times, tokens, tokens)
 
 
 class Service:

@@ -2,14 +2,16 @@
 
 The more answers a server writes at once, the longer each token takes, in a nearly straight line: the one of the last hour, as a server with much room
 bends it downwards. At first, a token may take half as long again as alone: a third of what the server would write if company had no end. While the
-SLO has room, more than was ever served is tried, until a token takes three times as long. Where the SLO breaks is remembered:
-by slow answers, or by requests that a full server refuses.
+SLO has room, more than was ever served is tried, until a token takes three times as long. Where the SLO breaks is remembered,
+by slow answers or by requests that a full server refuses; and where requests begin to wait.
 """
 
 from __future__ import annotations
 
-from math import fsum
+from math import fsum, inf
+from statistics import median_low
 
+from controller.decide.outliers import SLOW_TIMES_USUAL
 from controller.decide.replicas.arrivals import RATE_SECONDS
 from controller.decide.series import highest_of_late, rising, with_point
 from controller.decide.view import ServiceView
@@ -22,6 +24,8 @@ FARTHEST = 1.25
 """So many times the most that was served lately, the line is not followed."""
 FULL, BROKE = 0.7, 0.85
 """How full a replica may be: of what its utilisation says, and of what it served when the SLO broke."""
+WAITED, SOME = 0.95, 0.1
+"""Likewise, of what it served when requests began to wait at this share of the replicas."""
 ROOM, TRIED_SECONDS = 0.9, 300.0
 """While the response time is below this share of the SLO, more is tried, within as long."""
 TRIED, WARNED, NEAR = 1.15, 1.4, 0.5
@@ -63,21 +67,36 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     # At least as long as arrivals are a mean: a load that ends shows in the work first.
     recent = highest_of_late(before.recent, work, at, max(2.0 * window, window + RATE_SECONDS))
     held, cliff = before.held, before.cliff and before.cliff * (2.0 - kept)  # it may have had another cause
-    alone, more_errors = rising(line), (view.level.errors or 0.0) - before.errors
-    most = None
-    if (
-        more_errors > slo.most_failed and work >= before.usual
-    ):  # a broken server serves less than usual, a full one more
-        most = BROKE * work
+    alone, more_errors, lately = rising(line), (view.level.errors or 0.0) - before.errors, recent[0][1]
+    busy, broke = work >= before.usual, inf  # a broken server serves less than usual, a full one more
+    if busy and more_errors > slo.most_failed:
+        broke = BROKE * work
     elif over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0]):
-        held += soon * max((TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))) * recent[0][1] - held, 0.0)
+        held += soon * max((TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))) * lately - held, 0.0)
+        cliff = _lifted(cliff, min(TRIED * lately, usual), soon)
     # Else the load still rises, and its mean lags behind it.
     elif over > 1.0 and helps and before.recent and work <= before.recent[0][1]:
-        most = max(BROKE * recent[0][1], LEAST_PART * usual)
-    if most is not None:
-        held, cliff = min(held, most), min(cliff or most, most)
+        broke = max(BROKE * lately, LEAST_PART * usual)
+    # Not far below what held: one replica that is always slow would take the target down with it, a little each time.
+    waits = max(WAITED * lately, BROKE * held) if busy and _some_wait(view) else inf
+    cliff = min(cliff or inf, broke, waits)
     length, errors = before.length + soon * (length - before.length), before.errors + (1.0 - kept) * more_errors
-    return TargetState(at, line, length, held, usual, cliff, recent, errors)
+    return TargetState(at, line, length, min(held, broke), usual, None if cliff == inf else cliff, recent, errors)
+
+
+def _lifted(cliff: float | None, to: float, share: float) -> float | None:
+    """A cliff below the usual work had a cause that may be over, such as an hour of long prompts."""
+    return cliff and cliff + share * max(to - cliff, 0.0)
+
+
+def _some_wait(view: ServiceView) -> bool:
+    """Whether requests wait long for their first token at some replicas, and not at the others: with few slots, that is the only warning."""
+    told = (fresh_value(m.seen.signal(Signal.TTFT)) for m in view.serving if m.seen)
+    seconds, slo = [value for value in told if value is not None], view.policy.spec.slo.ttft
+    if slo is None or not seconds:
+        return False
+    long = max(NEAR * slo, SLOW_TIMES_USUAL * median_low(seconds))
+    return sum(value > long for value in seconds) >= SOME * len(seconds)
 
 
 def _in_tokens(state: TargetState, length: float) -> TargetState:
@@ -93,7 +112,7 @@ def answers(state: TargetState | None, view: ServiceView) -> float | None:
         start = FULL * fsum(rate for rate, _ in told) / fsum(full for _, full in told)
     else:
         line = None if state is None else rising(state.line)
-        most = 0.0 if state is None else max([state.held, *(work for _, work in state.recent)])
+        most = 0.0 if state is None else max([state.held / TRIED, *(work for _, work in state.recent)])
         start = 0.0 if line is None else min((1.0 - 1.0 / SLOWER) / line[1], FARTHEST * most)
     if state is None:
         return start or None

@@ -163,3 +163,39 @@ def test_while_more_requests_fail_than_may_no_more_is_tried():
 def test_errors_that_are_always_there_say_nothing_of_the_load():
     state, _ = learned([failing(10.0, 0.08)] * 240 * 24, rules=policy())
     assert answers(state, view(failing(10.0, 0.08), policy())) >= 10.0
+
+
+def waiting(company, *ttft):
+    """A fleet whose replicas have these times to the first token."""
+    return [llm(company, ttft=seconds, rise=0.0, size=len(ttft))[n] for n, seconds in enumerate(ttft)]
+
+
+@pytest.mark.parametrize(
+    ("ttft", "times"),
+    [
+        pytest.param((0.2, 0.2, 0.2, 1.5), 0.85 * 1.15, id="at one replica: it is full, and the others nearly"),
+        pytest.param((0.2, 0.2, 0.2, 0.8), 1.15, id="far from the SLO"),
+        pytest.param((1.6, 1.6, 1.6, 1.6), 1.15, id="at all of them: the prompts are long"),
+        pytest.param((1.5, *[0.2] * 19), 1.15, id="at one of twenty"),
+    ],
+)
+def test_where_requests_begin_to_wait_no_more_is_tried(ttft, times):
+    state, _ = learned([waiting(6.0, *[0.2] * len(ttft))] * 200 + [waiting(6.02, *ttft)] * 4)
+    assert min(state.held, state.cliff or state.held) == pytest.approx(times * 6.0 / 0.020, rel=0.01)
+
+
+def test_one_replica_at_which_requests_always_wait_does_not_take_the_target_down():
+    state, _ = learned([waiting(6.0, 0.2, 0.2, 0.2, 0.2)] * 200)
+    for hour in range(1, 25):
+        company = 0.9 * min(state.held, state.cliff or state.held) * 0.020
+        state, _ = learned([waiting(company, 0.2, 0.2, 0.2, 1.5)] * 240, state, start=1000.0 + 3600.0 * hour)
+    assert company > 0.85 * 6.0
+
+
+def test_what_broke_the_slo_far_below_the_usual_work_is_soon_tried_again():
+    state, _ = learned([llm(20.0)] * 200 + [llm(8.0, ttft=9.0)] * 40)
+    assert state.cliff < 0.6 * state.usual
+    for minute in range(60, 120):
+        company = 0.020 * state.cliff / (1.0 - 0.0005 * state.cliff)  # as much as the target allows
+        state, _ = learned([llm(company)] * 4, state, start=1000.0 + 60.0 * minute)
+    assert state.cliff > 0.95 * state.usual
