@@ -21,7 +21,7 @@ from controller.model.sample import Signal, fresh_value
 SLOWER, MOST_SLOWER = 1.5, 3.0
 """Times as long as alone that a token takes at the first target; and from where on more company hardly brings more work, whatever the SLO says."""
 FARTHEST = 1.25
-"""So many times the most that was served lately, the line is not followed."""
+"""Past so many times the most that was served within the SLO, the line is not followed."""
 FULL, BROKE = 0.7, 0.85
 """How full a replica may be: of what its utilisation says, and of what it served when the SLO broke."""
 WAITED, SOME = 0.95, 0.1
@@ -77,11 +77,12 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     # Else the load still rises, and its mean lags behind it.
     elif over > 1.0 and helps and before.recent and work <= before.recent[0][1]:
         broke = max(BROKE * lately, LEAST_PART * usual)
+    held = held if broke == inf else min(held or inf, broke)  # also where nothing was known to hold
     # Not far below what held: one replica that is always slow would take the target down with it, a little each time.
     waits = max(WAITED * lately, BROKE * held) if busy and _some_wait(view) else inf
     cliff = min(cliff or inf, broke, waits)
     length, errors = before.length + soon * (length - before.length), before.errors + (1.0 - kept) * more_errors
-    return TargetState(at, line, length, min(held, broke), usual, None if cliff == inf else cliff, recent, errors)
+    return TargetState(at, line, length, held, usual, None if cliff == inf else cliff, recent, errors)
 
 
 def _lifted(cliff: float | None, to: float, share: float) -> float | None:
@@ -112,7 +113,7 @@ def answers(state: TargetState | None, view: ServiceView) -> float | None:
         start = FULL * fsum(rate for rate, _ in told) / fsum(full for _, full in told)
     else:
         line = None if state is None else rising(state.line)
-        most = 0.0 if state is None else max([state.held / TRIED, *(work for _, work in state.recent)])
+        most = 0.0 if state is None else state.held / TRIED
         start = 0.0 if line is None else min((1.0 - 1.0 / SLOWER) / line[1], FARTHEST * most)
     if state is None:
         return start or None

@@ -44,7 +44,7 @@ def test_the_target_is_where_a_token_takes_half_as_long_again():
 
 
 def test_a_line_is_followed_a_little_at_a_time():
-    _, found = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 5])
+    _, found = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 25])
     assert found == pytest.approx(1.25 * 3.0 / 0.0215 / TOKENS, rel=0.01)
 
 
@@ -199,3 +199,16 @@ def test_what_broke_the_slo_far_below_the_usual_work_is_soon_tried_again():
         company = 0.020 * state.cliff / (1.0 - 0.0005 * state.cliff)  # as much as the target allows
         state, _ = learned([llm(company)] * 4, state, start=1000.0 + 60.0 * minute)
     assert state.cliff > 0.95 * state.usual
+
+
+def test_a_fleet_that_was_never_within_its_slo_gets_a_target_as_soon_as_more_replicas_would_help():
+    state, found = learned([llm(20.0, ttft=9.0)] * 4, helps=False)
+    assert found is None
+    _, found = learned([llm(20.0, ttft=9.0)] * 4, state, start=1060.0)
+    assert found == pytest.approx(0.85 * 20.0 / 0.030 / TOKENS)
+
+
+def test_the_target_does_not_rise_with_a_load_that_breaks_the_slo():
+    state, before = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 20])
+    _, after = learned([llm(company, ttft=9.0) for company in (4.0, 5.0, 6.0, 7.0)], state, start=2200.0)
+    assert after <= before
