@@ -100,9 +100,9 @@ def simulated(kind: Kind, coming: Sequence[Request]) -> dict[str, float]:
 
 
 def compare(report: Report, real: Vllm, seconds: float) -> None:
-    kind = measured(real)
-    most = 1.0 / (ANSWER * kind.steps[SLOTS] / SLOTS + PROMPT * kind.prompt_token)
     for seed, load in enumerate(LOADS):
+        kind = measured(real)  # anew each time: the speed of a shared machine wanders by half within minutes
+        most = 1.0 / (ANSWER * kind.steps[SLOTS] / SLOTS + PROMPT * kind.prompt_token)
         steady = Trace("steady", [0.0, seconds], [load * most] * 2)
         coming = [sized(r.at, r.prompt, r.answer) for r in requests(steady, kind, seed)]
         true, model = real.serve(coming), simulated(kind, coming)
