@@ -69,7 +69,7 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     held, cliff = before.held, before.cliff and before.cliff * (2.0 - kept)  # it may have had another cause
     alone, more_errors, lately = rising(line), (view.level.errors or 0.0) - before.errors, recent[0][1]
     busy, broke = work >= before.usual, inf  # a broken server serves less than usual, a full one more
-    if busy and more_errors > slo.most_failed:
+    if busy and more_errors > slo.most_failed and WARNED * work >= held:  # far below what held, it is not full
         broke = BROKE * work
     elif over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0]):
         held += soon * max((TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))) * lately - held, 0.0)

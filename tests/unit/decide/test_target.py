@@ -156,6 +156,13 @@ def test_requests_that_fail_are_no_work(then, expected):
     assert found == pytest.approx(expected, rel=0.01)
 
 
+def test_errors_far_below_what_a_replica_has_served_are_no_limit():
+    day = [failing(3.0, 0.0)] * 200 + [failing(10.0, 0.0)] * 100 + [failing(4.0, 0.0)] * 20
+    state, _ = learned(day + [failing(4.0, 0.2)] * 8, rules=policy())
+    assert state.usual < 4.0
+    assert (state.cliff, state.held) == (None, pytest.approx(11.5, rel=0.01))
+
+
 def test_while_more_requests_fail_than_may_no_more_is_tried():
     assert learned([failing(10.0, 0.03)] * 40, rules=policy())[1] == pytest.approx(10.0)
 
