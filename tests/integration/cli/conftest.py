@@ -1,6 +1,5 @@
 """Commands run inside the test process: half a second of imports is paid once, not by each test."""
 
-import logging
 import signal
 from dataclasses import dataclass
 
@@ -20,8 +19,6 @@ class Done:
 @pytest.fixture
 def command(capsys, monkeypatch):
     """Runs one command as `trimtab ...` would; more keywords are variables of its environment."""
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
     handler = signal.getsignal(signal.SIGTERM)
 
     def run(*arguments, **environ):
@@ -36,6 +33,4 @@ def command(capsys, monkeypatch):
 
     yield run
     signal.signal(signal.SIGTERM, handler)
-    root.handlers = handlers
-    root.setLevel(level)  # the attribute alone leaves what loggers remember of it
     structlog.reset_defaults()

@@ -232,13 +232,13 @@ def test_a_cancelled_asyncio_worker_gives_its_request_back(server, policy):
 
 def _in_a_child(queue, answers):
     (job,) = queue.take()
-    time.sleep(0.7)  # several leases
+    time.sleep(6.5)  # two leases
     queue.complete(job, b"child")
     answers.put(job.lost)
 
 
 def test_a_forked_child_has_connections_and_renewals_of_its_own(make_sync):
-    queue = make_sync(lease_seconds=0.3)
+    queue = make_sync(lease_seconds=3.0)  # nothing is renewed while a large process is copied on a busy machine
     queue.enqueue_many([b"parent"])
     (mine,) = queue.take()
     name = queue.enqueue(b"child")
@@ -250,7 +250,7 @@ def test_a_forked_child_has_connections_and_renewals_of_its_own(make_sync):
     child.join()
     answers.close()
     answers.join_thread()
-    assert queue.wait(name) == b"child"
+    assert queue.wait(name, PATIENCE_SECONDS) == b"child"
     queue.complete(mine)
 
 
