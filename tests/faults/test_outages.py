@@ -242,6 +242,7 @@ def test_outage(world, row, caplog):
     mended_at = time.time()
     names = {name(line) for line in told if not row.refusal}
     eventually(lambda: {name(line) for line in daemon.lines("recovered", log)} >= names and w.hpa()[1] == asked)
+    eventually(lambda: names or writes(w, log))  # the log tells of a write when its tick has ended
     ticks = ticks_until_well(w, mended_at, log, names)
     LOG.info("ticks %d in %d intervals; well after %.1f: %s", ticked, WATCHED_INTERVALS, ticks, message(told[0]))
 
