@@ -17,7 +17,7 @@ from controller.model.sample import Signal
 from controller.observe.asking import Asking, Habits
 from controller.observe.prometheus import PrometheusServer
 from controller.observe.promql import Want, duration, matchers, pod_selector, questions, wants_of
-from controller.observe.scraping import Scraping, as_scraped, histograms, scrapings
+from controller.observe.scraping import Scraping, apart, as_scraped, histograms, scrapings
 from controller.policy.pace import SCRAPES
 from controller.policy.presets import Preset, load_preset
 from controller.policy.scaling import ScaleTarget
@@ -47,6 +47,11 @@ HISTOGRAMS = frozenset({Column.TTFT, Column.PACE, Column.QUANTILE})
 """They have many series: no minute is read twice."""
 COUNTED = frozenset({Column.RATE, Column.FAILED, Column.PROMPT, Column.ANSWER, Column.PACE, *OF_REQUESTS})
 """What counters tell."""
+OF_CURVES = frozenset({Column.ITL, Column.ITL_MEAN})
+"""No single minute of these counts."""
+OF_SERVERS = COUNTED | {Column.WAITING, Column.IN_FLIGHT}
+"""What the servers tell themselves."""
+HOUR = 60 * MINUTE
 TOKEN_TIMES = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
 TOKENS = {Column.PROMPT: "prompt_tokens_total", Column.ANSWER: "generation_tokens_total"}
 OF_LLM = "e2e_request_latency_seconds_count"
@@ -61,6 +66,8 @@ class Questions:
         queries: PromQL with one series as its answer.
         over: the same about so many seconds.
         window: minutes that one answer covers.
+        twice: PromQL that is 0 for an hour in which no server was scraped twice; empty when that cannot be told.
+        plain: the queries for such a time. Prometheus answers them in a third of the time.
         problems: what could not be read, in words.
         spans: minutes that one query may cover, as far as the server was slow or refused.
         patience: when it has run out, nothing more is asked.
@@ -70,6 +77,8 @@ class Questions:
     queries: Mapping[Column, str]
     over: Callable[[float], Mapping[Column, str]]
     window: int
+    twice: str = ""
+    plain: Mapping[Column, str] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     spans: dict[Column, int] = field(default_factory=dict)
     patience: Deadline = field(default_factory=lambda: Deadline.after(inf))
@@ -111,17 +120,29 @@ def ask_about(
     labels = tuple(sorted({label for one in scraping for label in one.labels}))
     scraped = Scraping(slowest, labels, native=_native(server, policy, selector, there[-1][0]))
 
-    def about(seconds: float) -> dict[Column, str]:
+    def about(seconds: float, scraped: Scraping = scraped) -> dict[Column, str]:
         signals = policy.spec.signals.model_copy(update={"window": seconds})
         asks = policy.model_copy(update={"spec": policy.spec.model_copy(update={"signals": signals})})
         queries = _Writer(asks, preset, scraped, seen).queries()
         return {c: query for c, query in queries.items() if by_cpu or c is not Column.CPU_USED}
 
     window = max(float(MINUTE), SCRAPES * slowest)
-    # A longer one begins with the last scrape before it.
+    plain = {c: query for c, query in about(window, scraped._replace(labels=())).items() if c in OF_SERVERS}
     return Questions(
-        policy, about(window), lambda seconds: about(seconds + PRESENT * slowest), max(1, int(window) // MINUTE)
+        policy,
+        about(window),
+        lambda seconds: about(seconds + PRESENT * slowest),  # a longer one begins with the last scrape before it
+        max(1, int(window) // MINUTE),
+        _twice(preset.requires[0], selector, apart(policy, labels)) if preset and preset.requires else "",
+        plain,
     )
+
+
+def _twice(metric: str, selector: str, labels: tuple[str, ...]) -> str:
+    """How many series of the servers, and of their targets, differ from another one in these labels alone."""
+    lately = (f"last_over_time({name}{{{selector}}}[{duration(2 * HOUR)}])" for name in (metric, "up"))
+    own, targets = (f"count({series}) - count(group without ({', '.join(labels)}) ({series}))" for series in lately)
+    return f"{own} + ({targets} or vector(0))"
 
 
 def too_young(server: PrometheusServer, what: str, until: float, series: str = "up") -> str | None:
@@ -145,11 +166,11 @@ def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> 
     Raises:
         TrimtabError: Prometheus does not answer, or refuses even small questions.
     """
-    columns = {}
-    for column in asked.queries:
+    columns, plain = {}, asked.plain if _scraped_once(server, asked, since, until) else {}
+    for column, query in asked.queries.items():
         values = array("d", [nan]) * ((until - since) // MINUTE + 1)
         try:
-            _fill(server, asked, column, since, values)
+            _fill(server, asked, column, since, values, query=plain.get(column, query))
         except (Rejected, TimedOut) as error:
             if column in NEEDED:
                 raise
@@ -160,9 +181,21 @@ def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> 
     return Past(asked.policy.key, since, columns)
 
 
+def _scraped_once(server: PrometheusServer, asked: Questions, since: int, until: int) -> bool:
+    """Whether it is sure that no server was scraped twice in this time."""
+    if not asked.twice or asked.patience.expired():
+        return False
+    try:
+        hours = server.range(asked.twice, since, until + HOUR, HOUR, Deadline.after(asked.patience.cap(QUICK_SECONDS)))
+    except (Rejected, TimedOut):
+        return False
+    return bool(hours) and not any(count for _, count in hours)
+
+
 def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Mapping[Column, array[float]]) -> None:
     """Servers that are too busy often do not answer Prometheus either. Their counters go on: the next scrape tells what was in between."""
     rate, running, known = columns[Column.RATE], columns[Column.RUNNING], -1
+    told = {column for column in (COUNTED - OF_CURVES) & columns.keys() if not all(map(isnan, columns[column]))}
     for minute, value in enumerate(rate):
         if isnan(value):
             continue
@@ -172,7 +205,7 @@ def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Map
             continue
         ends = since + MINUTE * gap[-1]
         for column, query in asked.over(float(MINUTE * len(gap))).items():
-            if column in COUNTED and column in columns and not asked.patience.expired():
+            if column in told and not asked.patience.expired():
                 found = server.ask(query, ends, Deadline.after(asked.patience.cap(PATIENCE_SECONDS))).series
                 for n in gap if found else ():
                     columns[column][n] = float(f"{found[0].value:.6g}")
@@ -182,10 +215,12 @@ def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Map
                 columns[Column.SERVING][n] = served
 
 
-def _fill(server: PrometheusServer, asked: Questions, column: Column, since: int, values: array[float]) -> None:
+def _fill(
+    server: PrometheusServer, asked: Questions, column: Column, since: int, values: array[float], *, query: str
+) -> None:
     """Ask in pieces, smaller ones where the server is slow or refuses."""
     every = MINUTE * (asked.window if column in HISTOGRAMS else SELDOM.get(column, 1))
-    query, done = asked.queries[column], len(values) - 1 if column is Column.GPUS else 0  # the last one counts
+    done = len(values) - 1 if column is Column.GPUS else 0  # the last one counts
     while done < len(values) and not asked.patience.expired():
         span = min(asked.spans.get(column, DAY), len(values) - done)
         begin, began = since + MINUTE * done, time.monotonic()
@@ -204,8 +239,9 @@ def _fill(server: PrometheusServer, asked: Questions, column: Column, since: int
             asked.spans[column] = max(LEAST, span // 2)
         for at, value in points:
             after = round((at - since) / MINUTE) + 1
+            rounded = float(f"{value:.6g}")
             for minute in range(max(after - every // MINUTE, done), min(after, done + span)):
-                values[minute] = float(f"{value:.6g}")
+                values[minute] = rounded
         done += span
 
 

@@ -42,7 +42,11 @@ KINDS = {
     "starting": {"asked": lambda second: 3 if 3600 <= second < 7200 else 2},
     "refusing": {"refused": lambda second: 0.2 * (3600 <= second < 7200)},
     "ended": {"seen": lambda second: second < LAST // 2},
+    "twice": {},
+    "pair": {},
 }
+AGAIN = {"twice": ('job="other"', range(7200, 9000), True), "pair": ('prometheus_replica="b"', range(LAST), False)}
+"""Who else scrapes a service, when, and whether `up` tells of it."""
 
 
 def samples(
@@ -93,6 +97,10 @@ def text(began):
     for service, kind in KINDS.items():
         for name, series, value, second in samples(service, **kind):
             lines.setdefault(name, {}).setdefault(series, []).append(f"{name}{series} {value} {began + second}")
+            label, seconds, with_up = AGAIN.get(service, ("", (), False))
+            if second in seconds and (with_up or name != "up"):
+                other = series.replace("{", f"{{{label},")
+                lines[name].setdefault(other, []).append(f"{name}{other} {value} {began + second}")
     for name, series in lines.items():
         yield f"# TYPE {name} unknown"
         for one in series.values():
@@ -139,6 +147,8 @@ def told(backfilled_prometheus, tmp_path_factory):
         pytest.param("fewer", 2.5 * HOURS, 0, id="one that is gone"),
         pytest.param("resets", 2.0 * HOURS, 0, id="counters that begin anew"),
         pytest.param("renamed", 2.0 * HOURS, 0, id="a metric with another name since yesterday"),
+        pytest.param("twice", 2.0 * HOURS, 0, id="a second job scraped it for half an hour"),
+        pytest.param("pair", 2.0 * HOURS, 0, id="two Prometheus servers write into one store"),
         pytest.param("starting", 2.0 * HOURS + 1.0, 0, id="a replica that never served"),
         pytest.param("gaps", 2.0 * (HOURS - 2 / 2 + 1 / 6), 30, id="gaps: ten minutes go on"),
         pytest.param("ended", 2.0 * HOURS / 2, 0, id="it ended hours ago"),
