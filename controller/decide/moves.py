@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from controller.model.immutable import immutable
 from controller.model.plan import Actuator, Change, Hold, Plan
 from controller.model.reason import Code, Reason
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Move:
     """One integer that may move.
 
@@ -52,7 +53,7 @@ class Move:
         return self.after if self.asked is None else self.asked
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class TargetMove(Move):
     """A metric target of an HPA that may move: a higher one, or one less, means fewer replicas."""
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from controller.decide.members import Member, learn, members_of
 from controller.decide.outliers import faults_of
 from controller.decide.slo import measure
+from controller.model.immutable import immutable
 from controller.model.memory import InstanceFault, Memory
 from controller.model.plan import ServiceLevel
 from controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
@@ -17,7 +18,7 @@ UNWATCHED = 4.0
 """Intervals without a tick that make a gap."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ServiceView:
     """One service now.
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from controller.model.immutable import immutable
 
 ANY_EPOCH = 0
 """The epoch of a replica without election: Redis goes on with the epoch that it has stored."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Fence:
     """The right to act, as it was when asked for.
 

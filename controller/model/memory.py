@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, TypeVar
 
+from controller.model.immutable import immutable
 from controller.model.replicas import ReplicasState
 from controller.model.sample import Signal
 
@@ -28,12 +29,9 @@ def frozen(mapping: Mapping[K, V]) -> Mapping[K, V]:
     return MappingProxyType(dict(mapping))
 
 
-@dataclass(slots=True)
+@immutable
 class InstanceMemory:
     """What is remembered of one instance; dropped when its pod becomes another pod (`uid`).
-
-    Never changed once made. Not frozen, because a frozen one takes four times as long to make, and each tick makes 20,000 in a
-    large fleet.
 
     Args:
         capacity: requests/s it can serve, last estimate; None until one was made.
@@ -58,7 +56,7 @@ class InstanceFault(StrEnum):
     SLOW = "slow"
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Record:
     """An instance that is, or lately was, failing or slow for reasons of its own. Seconds since the epoch.
 
@@ -79,7 +77,7 @@ class Record:
     ejections: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class RoutingState:
     """By instance name.
 
@@ -92,7 +90,7 @@ class RoutingState:
     records: Mapping[str, Record] = field(default_factory=lambda: MappingProxyType({}))
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ConcurrencyState:
     """What is remembered of a policy's limit. Losing it costs one period.
 
@@ -113,7 +111,7 @@ class ConcurrencyState:
     start: None = None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Memory:
     """What is remembered of one policy.
 

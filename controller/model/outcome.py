@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from controller.model.immutable import immutable
 
 
 class Result(StrEnum):
@@ -18,7 +19,7 @@ class Result(StrEnum):
     """Besides DONE: what stood there was written by something that has no business there."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Outcome:
     """One effect of one policy: `actuator` is publish, output, hpa or event."""
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import StrEnum
 from math import nan
+
+from controller.model.immutable import immutable
 
 MINUTE = 60
 
@@ -51,7 +53,7 @@ class Column(StrEnum):
     """Of all instances, as a ratio of what their pods request: what an HPA goes by."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Past:
     """One service's history.
 

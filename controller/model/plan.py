@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from dataclasses import field as field_
+from dataclasses import replace
 from enum import StrEnum
 from typing import Any, Protocol
 
+from controller.model.immutable import immutable
 from controller.model.reason import Code, Reason, plain
 from controller.model.snapshot import HpaSpec
 
@@ -30,12 +31,9 @@ class EndpointState(StrEnum):
     EJECTED = "ejected"
 
 
-@dataclass(slots=True)
+@immutable
 class RankedEndpoint:
-    """One row of the ranking. Seconds and ratios; None where nothing is known. Weights of one ranking sum to 1.
-
-    A value, not frozen for the same reason as `InstanceMemory`.
-    """
+    """One row of the ranking. Seconds and ratios; None where nothing is known. Weights of one ranking sum to 1."""
 
     endpoint: str
     instance: str
@@ -49,7 +47,7 @@ class RankedEndpoint:
     why: Reason = _NO_REASON
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Overload:
     """Demand lasts and every actuator is at its end.
 
@@ -61,7 +59,7 @@ class Overload:
     retry_after_seconds: float | None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Publish:
     """One atomic publish to Redis: ranking, weights and limit change together or not at all.
 
@@ -87,7 +85,7 @@ class Publish:
     """How full the instances are on average; None when they do not tell."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class HpaWrite:
     """One write of an HPA: create when `before` is None, else from `before` to `after`."""
 
@@ -98,7 +96,7 @@ class HpaWrite:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ScaleWrite:
     """One write of a workload's replicas: to sleep, or to wake. The mark on its HPA goes with it.
 
@@ -114,12 +112,9 @@ class ScaleWrite:
     reason: str
 
 
-@dataclass(slots=True)
+@immutable
 class Change:
-    """One number that changes: `limit: 40 -> 28, p95 0.9 s is over the SLO 0.5 s`. Values are None when there is none.
-
-    A value, not frozen for the same reason as `InstanceMemory`.
-    """
+    """One number that changes: `limit: 40 -> 28, p95 0.9 s is over the SLO 0.5 s`. Values are None when there is none."""
 
     field: str
     before: float | str | None
@@ -130,7 +125,7 @@ class Change:
     actuator: Actuator = field_(default=Actuator.PUBLISH, compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Hold:
     """One actuator that stays where it is though something asked it to move, and why."""
 
@@ -141,7 +136,7 @@ class Hold:
     actuator: Actuator = field_(default=Actuator.PUBLISH, compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ServiceLevel:
     """The fleet's service level at one instant.
 
@@ -168,7 +163,7 @@ class Measured(Protocol):
     in_flight: float | None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Breakdown:
     """The way from capacities to weights, by instance. Columns: a large fleet's tick makes no row that is not read.
 
@@ -219,7 +214,7 @@ class Breakdown:
         }
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Plan:
     """What one tick wants to do for one policy.
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from dataclasses import field, fields, is_dataclass, replace
 from enum import Enum, unique
 from typing import Any
+
+from controller.model.immutable import immutable
 
 
 @unique
@@ -131,12 +133,9 @@ AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilizat
 """A person's decision, or another controller's: told, but no warning. The alert TrimtabHeld leaves out both sets."""
 
 
-@dataclass(slots=True, unsafe_hash=True)
+@immutable
 class Reason:
-    """A code, its numbers and names, and further reasons that it rests on or that limit it.
-
-    A value, not frozen for the same reason as `InstanceMemory`.
-    """
+    """A code, its numbers and names, and further reasons that it rests on or that limit it."""
 
     code: Code
     values: Mapping[str, float | str] = field(default_factory=dict)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
+
+from controller.model.immutable import immutable
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ArrivalsState:
     """What has arrived so far.
 
@@ -28,7 +30,7 @@ class ArrivalsState:
     due_starts: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class TargetState:
     """What is known of one replica's work: tokens/s, or answers/s where a server does not tell tokens.
 
@@ -53,7 +55,7 @@ class TargetState:
     errors: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class IdleState:
     """That nobody uses the service.
 
@@ -68,7 +70,7 @@ class IdleState:
     told: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class NeededState:
     """(instant, requests/s) that arrived in the last minutes, the most first, and how many replicas are kept for them."""
 
@@ -76,7 +78,7 @@ class NeededState:
     kept: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class WarmedPod:
     """One pod that came, and how long it took from its creation to ready."""
 
@@ -85,7 +87,7 @@ class WarmedPod:
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class CpuTargetState:
     """What is known of the HPA's CPU target, percent of the request. Losing it costs a day of watching.
 
@@ -106,7 +108,7 @@ class CpuTargetState:
     broken: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ReplicasState:
     """Instants are seconds since the epoch.
 

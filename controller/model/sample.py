@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from operator import attrgetter
 from typing import assert_never
+
+from controller.model.immutable import immutable
 
 
 class Signal(StrEnum):
@@ -51,15 +52,15 @@ OF_DEMAND = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
 """What only `scaling.demand` has a use for."""
 
 
-@dataclass(slots=True, unsafe_hash=True)
+@immutable
 class Fresh:
-    """A finite value, young enough to act on in either direction. Never changed: not frozen, as that takes four times as long to make."""
+    """A finite value, young enough to act on in either direction."""
 
     value: float
     age_seconds: float
 
 
-@dataclass(slots=True, unsafe_hash=True)
+@immutable
 class Stale:
     """A finite value that is too old to lower anything on."""
 
@@ -67,14 +68,14 @@ class Stale:
     age_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Absent:
     """No series answered. `reason` says whose fault that looks like."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Invalid:
     """An answer that measures nothing: NaN, ±Inf, 1e308, a negative rate."""
 

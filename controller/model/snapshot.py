@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
+from controller.model.immutable import immutable
 from controller.model.problem import Problem
 from controller.model.sample import Absent, Sample, Signal
 
@@ -15,21 +16,21 @@ T = TypeVar("T")
 SYSTEMS = ("Prometheus", "Redis", "Kubernetes")
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Known(Generic[T]):
     """What a system answered. `Known(None)` is an answer too: "there is none"."""
 
     value: T
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Unknown:
     """The system did not answer, and why."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class NotAsked:
     """The policy has no use for this reading."""
 
@@ -45,9 +46,9 @@ def known(reading: Reading[T]) -> T | None:
 _UNDEFINED = Absent("not defined by this policy")
 
 
-@dataclass(slots=True)
+@immutable
 class Instance:
-    """One model server. A value, not frozen for the same reason as `InstanceMemory`.
+    """One model server.
 
     Args:
         name: the value of the policy's `instances.key` label, usually the pod's name.
@@ -82,7 +83,7 @@ class Instance:
         return self.ready is not False and not self.terminating
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Scaler:
     """A kind of object that bounds the replicas of a workload: an HPA, unless it says otherwise (`controller/scaler/kinds.py`).
 
@@ -126,7 +127,7 @@ class Scaler:
         return tuple(self.names.values())[: 3 if self.shares else 2]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ResourceTarget:
     """The target of one metric of an HPA: cpu or memory, percent of the request; or `requests`, the number that one replica should have inside."""
 
@@ -134,7 +135,7 @@ class ResourceTarget:
     percent: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class HpaSpec:
     """The part of an HPA that Trimtab moves, whole: one apply always sends all of it."""
 
@@ -146,7 +147,7 @@ class HpaSpec:
     target_api: str = field(default="apps/v1", compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Condition:
     """One of an HPA's conditions: `ScalingActive` is `true` or not, for a `reason` in one word and a `message` in many."""
 
@@ -156,7 +157,7 @@ class Condition:
     message: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Hand:
     """A manager as an entry of `managedFields` has it: which fields it set, by an HPA's names, and whether by server-side apply."""
 
@@ -166,7 +167,7 @@ class Hand:
     fields: frozenset[str] = frozenset()
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Holder:
     """A manager that holds a field of the HPA which Trimtab would move (`controller/scaler/read.py`).
 
@@ -182,7 +183,7 @@ class Holder:
     by_hand: bool
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class HpaView:
     """An HPA as the server holds it; or an object from which one is made, such as a ScaledObject, with the status of that HPA.
 
@@ -227,7 +228,7 @@ class HpaView:
     made: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ScaleView:
     """The scale subresource of an HPA's target: what is asked for and what exists."""
 
@@ -237,7 +238,7 @@ class ScaleView:
     """Of the target itself."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Published:
     """What this policy's keys in Redis hold now: Trimtab's own last word, or another replica's."""
 
@@ -253,7 +254,7 @@ class Published:
     """The mark of the HPA that was there when last seen (`controller/decide/replicas/may_touch.py`); empty when none was."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class DueWork:
     """Requests that can wait until this instant, seconds since the epoch."""
 
@@ -261,7 +262,7 @@ class DueWork:
     requests: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class QueueView:
     """The request queue: waiting requests, live leases, and whether it has counters, as ours has once it was used.
 
@@ -280,7 +281,7 @@ class QueueView:
     takes: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Callers:
     """What clients say of themselves in Redis: whether somebody waits for a server, and their requests in flight."""
 
@@ -288,7 +289,7 @@ class Callers:
     in_flight: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class ServiceSnapshot:
     """One policy's view at one instant.
 
@@ -317,7 +318,7 @@ class ServiceSnapshot:
     callers: Reading[Callers] = field(default_factory=NotAsked)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Snapshot:
     """What one tick observed, by policy key (`namespace/name`), and what each system said of itself."""
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from controller.model.immutable import immutable
 from controller.model.outcome import Outcome, Result
 from controller.model.plan import Actuator, Hold, Plan
 from controller.model.reason import Code
@@ -14,7 +15,7 @@ from controller.model.snapshot import ServiceSnapshot, Snapshot
 _ACTUATORS = frozenset(Actuator)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class PolicyTick:
     """One policy's part of a tick. Log, journal, metrics, page and `trimtab status` all take what they tell from here.
 
@@ -28,7 +29,7 @@ class PolicyTick:
     applied: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class TickReport:
     """One finished tick.
 

@@ -7,10 +7,12 @@ rate, upwards: twice the replicas or four.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from enum import StrEnum
 from math import ceil
 from typing import Literal
+
+from controller.model.immutable import immutable
 
 UP_FACTOR, UP_LEAST = 2, 4
 
@@ -23,7 +25,7 @@ class Select(StrEnum):
     DISABLED = "Disabled"
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class RatePolicy:
     """At most `value` pods, or percent of what ran, in `period_seconds`."""
 
@@ -32,7 +34,7 @@ class RatePolicy:
     period_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Direction:
     """One side of `behavior`. `window_seconds` None means the controller's own, which only exists downwards."""
 
@@ -46,7 +48,7 @@ DEFAULT_UP = Direction((RatePolicy("Pods", 4, 15.0), RatePolicy("Percent", 100, 
 DEFAULT_DOWN = Direction((RatePolicy("Percent", 100, 15.0),))
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Behavior:
     """`spec.behavior`; a side that is not given is as the API server fills it in."""
 
@@ -54,7 +56,7 @@ class Behavior:
     down: Direction = DEFAULT_DOWN
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Event:
     """A number at an instant: a recommendation, or how many replicas were added or removed."""
 
@@ -62,7 +64,7 @@ class Event:
     replicas: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class History:
     """What the controller remembers of one HPA; lost when it restarts."""
 
@@ -82,7 +84,7 @@ class History:
         return replace(zero, removed=(*_young(self.removed, _longest(behavior.down), at), event))
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Normal:
     """What became of a recommendation, with the reasons that the HPA's conditions would show."""
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import accumulate
 from math import exp, isnan, log, nan
 
+from controller.model.immutable import immutable
 from controller.model.past import MINUTE
 from controller.replay.history import History
 
@@ -36,11 +37,13 @@ NEARBY, TOLERATED = 0.05, 0.05
 SELDOM = 0.01
 """Where a limit was met, a load counts as served that breaks the SLO in this share of the minutes."""
 STEEPEST = 30.0
+SURE = 15.0
+"""So many spreads from the limit, a chance is 0 or 1 to six digits."""
 QUIET = -30.0
 """Seconds left over in a minute that is half idle: it keeps the SLO."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Capacity:
     """One replica's.
 
@@ -176,27 +179,30 @@ def _wrong(known: Known, capacity: Capacity, most: int) -> int:
     return wrong
 
 
-def _piled(known: Known, capacity: Capacity) -> list[tuple[float, bool]]:
-    """Seconds of full work that were left over after each minute, and whether the SLO broke in it. Without quiet minutes that kept it."""
+def _piled(known: Known, capacity: Capacity) -> list[float]:
+    """By how many seconds of full work each minute was on its right side of the limit, in order. Without quiet minutes that kept the SLO."""
     piled, found, seconds = 0.0, [], MINUTE / capacity.half
-    limit = capacity.bears + capacity.piles
+    bears, limit = capacity.bears, capacity.bears + capacity.piles
     for load, broke in known:
         if broke is None:
             continue
         piled += load * seconds - MINUTE
         if broke or piled > QUIET:
-            found.append((piled, broke))
+            found.append(piled - bears if broke else bears - piled)
         if piled < 0.0:
             piled = 0.0
         elif piled > limit:
             piled = limit
-    return found
+    return sorted(found)
 
 
-def _likely(capacity: Capacity, piled: Sequence[tuple[float, bool]]) -> float:
+def _likely(capacity: Capacity, inside: Sequence[float]) -> float:
     """The logarithm of how likely the SLO held and broke just so."""
-    chances = (_chance(capacity, seconds) if broke else 1.0 - _chance(capacity, seconds) for seconds, broke in piled)
-    return sum(log(OTHERWISE + (1.0 - 2.0 * OTHERWISE) * chance) for chance in chances)
+    # `_chance`, written out for a million minutes. Those far from the limit are only counted.
+    seconds, rest = MINUTE * capacity.spread, 1.0 - 2.0 * OTHERWISE
+    near = inside[: bisect_left(inside, SURE * seconds)]
+    each = [log(OTHERWISE + rest / (1.0 + exp(-one / seconds))) for one in near[bisect_left(near, -SURE * seconds) :]]
+    return sum(each) + (len(near) - len(each)) * log(OTHERWISE) + (len(inside) - len(near)) * log(OTHERWISE + rest)
 
 
 def _served(known: Known) -> float:

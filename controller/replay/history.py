@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from itertools import pairwise
 from math import isnan, nan
 from statistics import median
 
 from controller.decide.members import PROOF
+from controller.model.immutable import immutable
 from controller.model.past import MINUTE, Column, Past
 from controller.model.sample import Signal
 from controller.policy.section import Slo
@@ -22,7 +23,7 @@ LONGEST_GAP = 10
 NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class History:
     """One value a minute; NaN where it is not known.
 

@@ -8,8 +8,9 @@ stabilisation and rate. That makes a write of the bounds an act of its own.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 
+from controller.model.immutable import immutable
 from controller.replay.behavior import Behavior, Event, History, normalise
 from controller.replay.replicas import (
     AverageValue,
@@ -26,7 +27,7 @@ from controller.replay.replicas import (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Hpa:
     """The spec of an HPA."""
 
@@ -36,7 +37,7 @@ class Hpa:
     behavior: Behavior | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Controller:
     """The controller's flags and feature gates.
 
@@ -49,7 +50,7 @@ class Controller:
     scale_to_zero: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Seen:
     """What the controller finds at one sync: the scale target, its pods, and one reading for each metric."""
 
@@ -58,7 +59,7 @@ class Seen:
     reads: tuple[Read, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Synced:
     """What one sync does.
 

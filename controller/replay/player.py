@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from math import isnan
 
+from controller.model.immutable import immutable
 from controller.model.past import MINUTE
 from controller.replay.capacity import Backlog, Capacity
 from controller.replay.history import History
@@ -14,7 +14,7 @@ HALF = 0.5
 """So likely, a minute counts as broken."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Replica:
     """One that is asked for, and from when on it serves."""
 
@@ -23,7 +23,7 @@ class Replica:
     ready_at: float
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Seeing:
     """What can be known at an instant.
 
@@ -47,7 +47,7 @@ Scaler = Callable[[Seeing], int]
 """How many replicas to ask for from now on."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Run:
     """What ran in each minute, and what became of the SLO.
 

@@ -8,10 +8,10 @@ would have taken. Each decision starts from what stood then, so that one differe
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from controller.decide.decide import decide
+from controller.model.immutable import immutable
 from controller.model.memory import Memory, frozen
 from controller.model.plan import Plan
 from controller.model.sample import Absent, Fresh, Invalid, Sample, Signal, Stale
@@ -37,7 +37,7 @@ Record = Mapping[str, Any]
 BOUNDS = ("minReplicas", "maxReplicas")
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Replayed:
     """One record, and what is decided on its inputs now."""
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import isnan
 
 from controller.decide.replicas.rules import in_force
 from controller.decide.replicas.warmup import DEFAULT_SECONDS
+from controller.model.immutable import immutable
 from controller.model.past import Column, Past
 from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy, Scaling
@@ -30,7 +31,7 @@ SHORT_DAYS, GAPS = 1.9, 0.1
 """A history that is shorter, or lacks more of its minutes, is told to be so."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Trust:
     """What was said of minutes that were kept apart.
 
@@ -45,7 +46,7 @@ class Trust:
     missed: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Replayed:
     """The verdict.
 

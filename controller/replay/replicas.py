@@ -7,15 +7,16 @@ thousandths of the metric's unit (`_milli`: 250 is 0.25 cores), because the cont
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from math import ceil
 from typing import Literal
+
+from controller.model.immutable import immutable
 
 MOST = 2**31 - 1
 """The controller counts replicas in 32 bits."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Tolerance:
     """How far usage ÷ target may be off 1 before anything is done, as ratios."""
 
@@ -27,7 +28,7 @@ class Tolerance:
         return 1.0 - self.down <= ratio <= 1.0 + self.up
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Timing:
     """The controller's own settings, seconds: flags of kube-controller-manager, at their defaults."""
 
@@ -37,7 +38,7 @@ class Timing:
     initial_readiness_delay: float = 30.0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Pod:
     """A pod that the HPA's selector finds.
 
@@ -57,7 +58,7 @@ class Pod:
     request_milli: int = 1000
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class PodMetric:
     """What one pod used, over which window before `at`."""
 
@@ -66,7 +67,7 @@ class PodMetric:
     window_seconds: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Utilization:
     """A Resource metric with `averageUtilization`, percent of the request."""
 
@@ -74,7 +75,7 @@ class Utilization:
     resource: str = "cpu"
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class PodsAverage:
     """A Pods metric, or a Resource metric with `averageValue` (then `resource` is its name)."""
 
@@ -82,14 +83,14 @@ class PodsAverage:
     resource: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Value:
     """An Object or External metric with `value`; several external series are added up."""
 
     target_milli: int
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class AverageValue:
     """An Object or External metric with `averageValue`: the whole is shared by the replicas."""
 
@@ -99,7 +100,7 @@ class AverageValue:
 Metric = Utilization | PodsAverage | Value | AverageValue
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Failed:
     """The metric could not be read or reckoned, and why."""
 
@@ -110,7 +111,7 @@ Read = Mapping[str, PodMetric] | int | Failed
 """By pod name for Utilization and PodsAverage, else the one value in thousandths."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Replicas:
     """Of the scale target: what is asked for and what exists."""
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
 from math import isnan
 from statistics import median
 
+from controller.model.immutable import immutable
 from controller.replay.capacity import Capacity
 from controller.replay.history import History
 from controller.replay.player import Seeing
@@ -42,7 +42,7 @@ class Curve:
         return one + (other - one) * (load - low) / (high - low)
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Look:
     """One of the ready replicas in the last minute; None is not known.
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import isnan
 
 from controller.decide.replicas.schedule import floor
+from controller.model.immutable import immutable
 from controller.model.past import MINUTE
 from controller.policy.schema import Scaling
 from controller.replay.history import History
@@ -15,7 +15,7 @@ USUAL_SECONDS = 1800.0
 """For policies without `idleAfter`."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Slept:
     """What would have come of it.
 

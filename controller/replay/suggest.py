@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from math import ceil, isnan
 
+from controller.model.immutable import immutable
 from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy
 from controller.replay.player import Run, play
@@ -22,7 +22,7 @@ UNKNOWN = 0.02
 DAY = 1440
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Change:
     """One field of `spec.scaling`, from what to what, and what would have run with it."""
 

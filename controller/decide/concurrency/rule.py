@@ -6,9 +6,10 @@ that is raised by a tenth from below 80 % of the SLO stays inside it, and one th
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from controller.decide.slo import exceeded
+from controller.model.immutable import immutable
 from controller.model.memory import ConcurrencyState
 from controller.model.reason import Code, Reason
 from controller.policy.schema import Concurrency
@@ -24,7 +25,7 @@ SLOW_PERIODS = 2
 """Periods in a row over the SLO after which the limit is lowered: one may be chance."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Period:
     """What is known of a time in which the limit stood still.
 
@@ -41,7 +42,7 @@ class Period:
     missing: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class LimitInputs:
     """What the queue's counters cannot tell.
 

@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import ceil, fsum, inf
 
 from controller.decide.replicas import arrivals, due
@@ -15,6 +14,7 @@ from controller.decide.replicas.floor import Floor
 from controller.decide.series import highest_of_late
 from controller.decide.slo import named
 from controller.decide.view import ServiceView
+from controller.model.immutable import immutable
 from controller.model.reason import Code, Reason
 from controller.model.replicas import ArrivalsState, NeededState
 from controller.model.sample import Signal, fresh_value
@@ -30,7 +30,7 @@ MOST = 1_000_000
 """Replicas are cut here; the policy's ceiling is far below."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Demanded:
     """What demand asks for.
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 
+from controller.model.immutable import immutable
 from controller.model.reason import Reason
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Floor:
     """At least so many replicas, and why."""
 

@@ -8,9 +8,9 @@ wherever it crosses what runs.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from controller.decide.moves import Move
+from controller.model.immutable import immutable
 from controller.model.reason import Code, Reason
 from controller.model.replicas import ReplicasState
 from controller.policy.schema import Bound, Scaling
@@ -19,7 +19,7 @@ from controller.scaler.may_write import NOT_PAUSED, Pause
 MIN, MAX = "minReplicas", "maxReplicas"
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Limits:
     """What the guards go by.
 

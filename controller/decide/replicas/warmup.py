@@ -6,11 +6,11 @@ readiness may come and go.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import ceil
 from statistics import median
 
 from controller.decide.view import ServiceView
+from controller.model.immutable import immutable
 from controller.model.reason import Code, Reason
 from controller.model.replicas import WarmedPod
 
@@ -28,7 +28,7 @@ SKEW_SECONDS = 30.0
 """A pod that is younger than this below zero is from before a clock went back."""
 
 
-@dataclass(frozen=True, slots=True)
+@immutable
 class Coming:
     """Replicas that are asked for and do not serve yet.
 
