@@ -10,8 +10,9 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import accumulate
-from math import exp, isnan, log, nan
+from itertools import accumulate, groupby
+from math import exp, isnan, log, nan, sqrt
+from statistics import median
 
 from controller.model.immutable import immutable
 from controller.model.past import MINUTE
@@ -29,6 +30,8 @@ OTHERWISE = 0.01
 """So likely, a minute breaks the SLO whatever its load."""
 USUAL, CLEARLY = 0.04, 6.0
 """Of the spreads the one of most servers, unless another one is so much likelier, as a logarithm."""
+HEADROOM = 2.5
+"""Spreads between the load that breaks half of the minutes and the most that a replica can do: what chance takes."""
 STEPS, FINER = 24, 4
 SUSTAINED = 10
 """Minutes of a load that count as served."""
@@ -36,6 +39,8 @@ NEARBY, TOLERATED = 0.05, 0.05
 """So near to such a load, as a share of it, the SLO may have broken in this share of the minutes."""
 SELDOM = 0.01
 """Where a limit was met, a load counts as served that breaks the SLO in this share of the minutes."""
+LAG = 3
+"""Minutes by which response times may show an older load."""
 STEEPEST = 30.0
 SURE = 15.0
 """So many spreads from the limit, a chance is 0 or 1 to six digits."""
@@ -51,6 +56,7 @@ class Capacity:
         half: requests/s at which half of its minutes break the SLO, or the highest that it has served.
         reached: whether the limit was met; else more was never tried.
         bears, piles: one of `PILES`; likewise `spread`.
+        among: so many replicas served when the limit was met.
     """
 
     half: float
@@ -58,6 +64,7 @@ class Capacity:
     bears: float = 0.0
     piles: float = 0.0
     spread: float = SPREADS[0]
+    among: float = 0.0
 
     @property
     def per_second(self) -> float:
@@ -89,7 +96,8 @@ def fit(history: History) -> Capacity | None:
         share = broken / len(judged)
         surprising = broken * log(share) + (len(judged) - broken) * log(1.0 - share)
         if likely > (1.0 - EXPLAINED) * surprising:
-            return found
+            among = median(ready for ready, (_, broke) in zip(history.ready, known, strict=True) if broke)
+            return replace(found, among=among)
     served = _served(known)
     return Capacity(served, reached=False) if served else None
 
@@ -117,7 +125,7 @@ class Backlog:
             self.left = max(0.0, piled) * serving
             return None if piled > NEARBY * MINUTE else 0.0  # it was a mean: single minutes had more
         self.left = min(max(0.0, piled), capacity.bears + capacity.piles) * serving
-        return _chance(capacity, piled)
+        return _chance(capacity, piled, serving)
 
 
 def told(capacity: Capacity, load: Sequence[float], ready: Sequence[float]) -> list[float | None]:
@@ -126,9 +134,26 @@ def told(capacity: Capacity, load: Sequence[float], ready: Sequence[float]) -> l
     return [backlog.after(*minute) for minute in zip(load, ready, strict=True)]
 
 
-def _chance(capacity: Capacity, piled: float) -> float:
-    """How likely a minute breaks the SLO after which so many seconds of full work are left over; less than none is idle time."""
-    steep = (piled - capacity.bears) / (MINUTE * capacity.spread)
+def unexplained(capacity: Capacity, history: History) -> set[int]:
+    """The minutes in which the SLO broke, in stretches that their load does not explain: other replicas would not have kept it for sure."""
+    chances, found = told(capacity, history.load, history.ready), set[int]()
+    for broke, group in groupby(range(len(history)), lambda minute: history.over[minute] > 1.0):
+        minutes = [*group]
+        since = max(minutes[0] - LAG, 0)
+        if broke and not (capacity.reached and any((one or 0.0) > SELDOM for one in chances[since : minutes[-1] + 1])):
+            found.update(minutes)
+    return found
+
+
+def _chance(capacity: Capacity, piled: float, serving: float) -> float:
+    """How likely a minute breaks the SLO after which so many seconds of full work are left over; less than none is idle time.
+
+    Fewer replicas than were seen have fewer to even out chance with: it takes more, by the square root (Halfin and Whitt, 1981).
+    """
+    spread, more = min(capacity.spread, USUAL), 0.0
+    if serving < capacity.among and not capacity.bears:
+        more = spread * (sqrt(capacity.among / max(serving, 1.0)) - 1.0)
+    steep = ((piled - capacity.bears) / MINUTE + HEADROOM * more) / (spread + more)
     return 1.0 / (1.0 + exp(-min(max(steep, -STEEPEST), STEEPEST)))
 
 

@@ -18,6 +18,8 @@ ANSWER_WEIGHT = 3.3
 """What a written token costs, in tokens read: with it, servers with short and with long prompts have nearly the same capacity."""
 MUCH = 0.1
 """Of the requests of a minute: a queue that moved by more."""
+ENDING = 2
+"""Minutes after the end of a long queue in which what was begun still ends."""
 LONGEST_GAP = 10
 """Minutes without figures over which replicas and load are taken to have gone on."""
 NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
@@ -161,6 +163,11 @@ def _load(past: Past, failed: Sequence[float]) -> tuple[list[float], tuple[float
     smooth = {minute: median(came[minute - 1 : minute + 2]) for minute in moved}
     for minute, value in smooth.items():
         came[minute] = came[minute] if isnan(value) else value
+    # What the servers had begun by then ends in the next minutes, and did not come in them.
+    for minute in (minute for minute in moved if waiting[minute] < waiting[minute - 1] and minute + 1 not in smooth):
+        last = minute + ENDING + 1
+        if last < len(came) and not isnan(came[minute] + came[last]):
+            came[minute + 1 : last] = (min(one, max(came[minute], came[last])) for one in came[minute + 1 : last])
     # Only minutes that have all three: a counter may have had another name.
     served = (every if isnan(share) else every * (1.0 - share) for every, share in zip(rate, failed, strict=True))
     prompts = past.column(Column.PROMPT) if past.known(Column.PROMPT) else [0.0] * len(rate)

@@ -7,7 +7,7 @@ from math import isnan
 
 from controller.model.immutable import immutable
 from controller.model.past import MINUTE
-from controller.replay.capacity import Backlog, Capacity
+from controller.replay.capacity import Backlog, Capacity, unexplained
 from controller.replay.history import History
 
 HALF = 0.5
@@ -85,7 +85,7 @@ def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -
     since = history.begins - 86400.0
     replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(first)]
     made, last, asked, over = first, 0.0, list[float](), list[float | None]()
-    backlog = Backlog(capacity)
+    backlog, otherwise = Backlog(capacity), unexplained(capacity, history)
     for minute, load in enumerate(history.load):
         ends = float(history.begins + MINUTE * minute)
         at = ends - MINUTE
@@ -100,10 +100,8 @@ def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -
         served = whole + sum(max(0.0, ends - one.ready_at) for one in replicas[whole:]) / MINUTE
         asked.append(float(len(replicas)))
         chance = backlog.after(load, served)
-        if history.over[minute] > 1.0 and not capacity.reached and chance is not None:
-            chance = (
-                1.0 if served <= history.ready[minute] else None
-            )  # its cause is not known, so neither is whether this helps
+        if minute in otherwise and chance is not None:  # its cause is not known, so neither is whether more help
+            chance = 1.0 if served <= history.ready[minute] else None
         over.append(chance)
         last = last if isnan(load) else load
     return Run(tuple(asked), tuple(over))

@@ -9,7 +9,7 @@ from controller.commands.replayed import as_text, words
 from controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 from controller.policy.section import Slo
 from controller.replay.baselines import fixed, last_week
-from controller.replay.capacity import Capacity, fit
+from controller.replay.capacity import Capacity, fit, told
 from controller.replay.history import history_of, warm_up_seconds
 from controller.replay.player import Run
 from controller.replay.replayed import _trust, replayed
@@ -65,6 +65,31 @@ def test_what_broke_the_slo_for_another_reason_is_not_said_to_be_cured():
     assert next(words(verdict, None)).startswith("No gain here: this policy would have needed 95% more"), (
         "36 of 720 minutes do not count"
     )
+
+
+def test_nor_is_it_where_a_limit_was_met_too():
+    world, nights = past(), [*range(20, 300, 20), *range(1460, 1740, 20)]
+    for minute in nights:
+        world.columns["ttft"][minute] = 9.0
+    verdict = replayed(policy(), world)
+    assert verdict.capacity.reached
+    assert all(verdict.runs["policy"].over[minute] in {1.0, None} for minute in nights)
+
+
+def test_fewer_replicas_than_were_seen_break_the_slo_sooner_and_more_of_them_no_later():
+    capacity = Capacity(10.0, reached=True, spread=0.04, among=4.0)
+    one, two, four, nine = (told(capacity, [9.0 * count], [count])[0] for count in (1.0, 2.0, 4.0, 9.0))
+    assert one == pytest.approx(0.5)
+    assert one > two > four == pytest.approx(nine)
+    assert fit(history_of(past(ran=5), SLO)).among == 5
+
+
+def test_what_ends_after_a_long_queue_did_not_come_then():
+    """4 requests/s come all the time. The servers answer 16/s while they have a queue, and of what they had begun."""
+    world = past(days=0.1, tokens=lambda _: (nan, nan))
+    world.columns["rate"][:] = [16.0 if 50 < minute <= 61 else 10.0 if minute == 62 else 4.0 for minute in range(144)]
+    world.columns["waiting"][:] = [720.0 * (60 - minute) if 50 <= minute < 60 else 0.0 for minute in range(144)]
+    assert history_of(world, SLO).load[52:70] == pytest.approx([4.0] * 18)
 
 
 def test_load_is_counted_in_tokens_where_the_server_counts_them():
