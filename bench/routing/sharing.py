@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from copy import copy
 from math import exp, floor
 from operator import itemgetter
 from random import Random
@@ -16,7 +17,7 @@ from random import Random
 from bench.routing.world import World
 from trimtab.balancer.core import Core
 from trimtab.balancer.health import FAILURE_TAU_SECONDS
-from trimtab.balancer.heartbeat import LIFE_SECONDS
+from trimtab.balancer.heartbeat import ANEW_ROWS, LIFE_SECONDS
 from trimtab.balancer.speed import LEAST, TAU_SECONDS
 
 _FORGOTTEN = 0.05
@@ -61,6 +62,9 @@ class Sharing:
         self._failures: dict[int, tuple[float, dict[str, float]]] = {}
         self._read_at = [-1.0] * len(cores)
         self._heard_at = [0.0] * len(cores)
+        self._anew, self._summed = min(LIFE_SECONDS, max(period, len(cores) / ANEW_ROWS)), 0
+        self._then: dict[int | None, dict[str, _Sum]] = {}
+        """Rows, and for None the total, as they were when all was last summed anew: those that were written since."""
 
     def note(self, client: int, name: str, waiting: int, count: float = 0.0, work: float = 0.0) -> None:
         """Something changed in a client's row; others may know from its next beat on."""
@@ -102,13 +106,19 @@ class Sharing:
         return failed
 
     def _served(self, client: int) -> dict[str, tuple[float, float]]:
-        """What the others saw served."""
-        now, found = self._world.now, {}
-        for name, total in self._total.items():
-            (count, work), (own_count, own_work) = total.served(now), self._own[client][name].served(now)
+        """What the others saw served, when all was last summed anew."""
+        now, found, then = self._world.now, {}, self._as_summed()
+        own = then.get(client, self._own[client])
+        for name, total in then.get(None, self._total).items():
+            (count, work), (own_count, own_work) = total.served(now), own[name].served(now)
             if count - own_count >= LEAST:
                 found[name] = (count - own_count, max(0.0, work - own_work))
         return found
+
+    def _as_summed(self) -> dict[int | None, dict[str, _Sum]]:
+        if (turn := floor(self._world.now / self._anew)) != self._summed:
+            self._summed, self._then = turn, {}
+        return self._then
 
     def _last_beat(self, client: int) -> float:
         phase = self._phases[client]
@@ -119,6 +129,10 @@ class Sharing:
         if not self.up:
             self._world.at(now + self.period, self._write, client)
             return
+        then = self._as_summed()
+        for whose, row in ((None, self._total), (client, self._own[client])):
+            if whose not in then:
+                then[whose] = {name: copy(one) for name, one in row.items()}
         for when, name, waiting, count, work in self._pending[client]:
             keep = exp((when - now) / TAU_SECONDS)
             for row in (self._total[name], self._own[client][name]):

@@ -3,90 +3,114 @@
 -- ARGV     client id; row as JSON {"n": {endpoint: in flight}, "f": {endpoint: recent failures},
 --          "w": {endpoint: [answers, seconds per place in line]}}, or "" to leave; row's life in ms;
 --          after how many ms the total is summed anew
--- Reply    {now_ms, now_ms, total as JSON {"clients": n, "n": {...}, "f": {...}, "w": {...}}}
--- The total is the sum of all rows at every moment: what a row changes is added to it. Summing anew drops who is gone.
+-- Reply    {now_ms, at_ms, total as JSON {"clients": n, "n": {...}, "f": {...}, "w": {...}}}
+-- "n" and "f" are the sum of all rows at every moment: what a row changes is added. "w" is most of the text and changes
+-- slowly, so it stands last, and is not read until all is summed anew, which was at `at_ms`. That also drops who is gone.
 local key, client, row, life, max_age = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local time = redis.call('TIME')
 local now = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
+local SLOW = ',"w":{'
+
+-- Of a field: its instant, and where its JSON begins.
+local function stamp(field)
+  local _, last, digits = field:find('^(%d+) ')
+  return tonumber(digits), (last or 0) + 1
+end
 
 local function parse(json)
   local fine, values = pcall(cjson.decode, json)
   return fine and type(values) == 'table' and values or nil
 end
 
+-- What stands before "w", read; and where "w" begins.
+local function split(text, from)
+  local slow = text:find(SLOW, from, true)
+  if not slow then return parse(text:sub(from)) end
+  return parse(text:sub(from, slow - 1) .. '}'), slow
+end
+
 -- Nothing of a row may stop the others' heartbeats: what is no count is skipped, infinity and "not a number" included.
-local function counts(value) return type(value) == 'number' and value >= 0 and value <= 1e6 end
-
-local function add(sums, values, sign)
-  for _, kind in ipairs({'n', 'f'}) do
-    local into = sums[kind]
-    if type(values[kind]) == 'table' then
-      for endpoint, count in pairs(values[kind]) do
-        if counts(count) then into[endpoint] = (into[endpoint] or 0) + sign * count end
-      end
+local function add(into, values, sign)
+  if type(values) ~= 'table' then return end
+  for endpoint, count in pairs(values) do
+    if type(count) == 'number' and count >= 0 and count <= 1e6 then
+      into[endpoint] = (into[endpoint] or 0) + sign * count
     end
   end
-  if type(values.w) == 'table' then
-    for endpoint, pair in pairs(values.w) do
-      if type(pair) == 'table' and counts(pair[1]) and counts(pair[2]) then
-        local into = sums.w[endpoint]
-        if not into then
-          into = {0, 0}
-          sums.w[endpoint] = into
+end
+
+local function add_row(sums, values, sign)
+  sums.clients = sums.clients + sign
+  add(sums.n, values.n, sign)
+  add(sums.f, values.f, sign)
+end
+
+local function add_pairs(into, values)
+  if type(values) ~= 'table' then return end
+  for endpoint, pair in pairs(values) do
+    if type(pair) == 'table' then
+      local count, work = pair[1], pair[2]
+      if type(count) == 'number' and type(work) == 'number' and count >= 0 and work >= 0 and count + work <= 2e6 then
+        local sum = into[endpoint]
+        if sum then
+          sum[1], sum[2] = sum[1] + count, sum[2] + work
+        else
+          into[endpoint] = {count, work}
         end
-        into[1] = into[1] + sign * pair[1]
-        into[2] = into[2] + sign * pair[2]
       end
     end
   end
 end
 
-if row == '' then
-  redis.call('HDEL', key, client, 'total')
-  return {now, now, '{}'}
-end
 local kept = redis.call('HMGET', key, client, 'total')
-redis.call('HSET', key, client, string.format('%.0f %s', now + life, row))
-
+local own = row ~= '' and string.format('%.0f ', now + life) .. row
 local at, text
 if kept[2] then
-  local json
-  at, json = kept[2]:match('^(%d+) (.*)$')
-  at = tonumber(at)
+  local from
+  at, from = stamp(kept[2])
   -- A total from the future is left over from a server whose clock ran ahead.
   if at and at <= now and now - at < max_age then
-    local after, total = parse(row), parse(json)
     pcall(function() -- any client may have written the total: one that cannot be added to is summed anew
-      if kept[1] then
-        add(total, parse(kept[1]:match(' (.*)$') or ''), -1)
-      else
-        total.clients = total.clients + 1
-      end
-      add(total, after, 1)
-      text = cjson.encode(total)
+      local sums, slow = split(kept[2], from)
+      assert(slow and type(sums.n) == 'table' and type(sums.f) == 'table')
+      if kept[1] then add_row(sums, split(kept[1], select(2, stamp(kept[1]))), -1) end
+      if own then add_row(sums, split(row, 1), 1) end
+      text = cjson.encode(sums):sub(1, -2) .. kept[2]:sub(slow)
     end)
   end
 end
 
+if not own then
+  redis.call('HDEL', key, client)
+  if text and redis.call('HLEN', key) > 1 then
+    redis.call('HSET', key, 'total', string.format('%.0f ', at) .. text)
+  else
+    redis.call('HDEL', key, 'total')
+  end
+  return {now, now, '{}'}
+end
+
 if not text then
+  redis.call('HSET', key, client, own)
   redis.call('PEXPIRE', key, 10 * life)
   at = now
-  local sums = {clients = 0, n = {}, f = {}, w = {}}
+  local sums, served = {clients = 0, n = {}, f = {}}, {}
   local rows = redis.call('HGETALL', key)
   for i = 1, #rows, 2 do
     if rows[i] ~= 'total' then
-      local ends, json = rows[i + 1]:match('^(%d+) (.*)$')
-      ends = tonumber(ends)
-      local values = ends and ends > now and ends <= now + 100 * life and parse(json)
+      local ends, from = stamp(rows[i + 1])
+      local values = ends and ends > now and ends <= now + 100 * life and parse(rows[i + 1]:sub(from))
       if values then
-        sums.clients = sums.clients + 1
-        add(sums, values, 1)
+        add_row(sums, values, 1)
+        add_pairs(served, values.w)
       else
         redis.call('HDEL', key, rows[i])
       end
     end
   end
-  text = cjson.encode(sums)
+  text = cjson.encode(sums):sub(1, -2) .. ',"w":' .. cjson.encode(served) .. '}'
+  redis.call('HSET', key, 'total', string.format('%.0f ', at) .. text)
+else
+  redis.call('HSET', key, client, own, 'total', string.format('%.0f ', at) .. text)
 end
-redis.call('HSET', key, 'total', string.format('%.0f %s', at, text))
-return {now, now, text}
+return {now, at, text}

@@ -33,9 +33,9 @@ JITTER = 0.1
 """Share of the period by which a beat is early or late, so that clients do not keep step."""
 LIFE_SECONDS = 3.0
 """How long a row outlives its last heartbeat: a dead client's requests are forgotten after this."""
-ANEW_SECONDS, ANEW_ROWS = (1.0, LIFE_SECONDS), 300.0
-"""After how long the server sums anew, to forget who is gone: soon, but so that it need not read more rows a second. In between it adds only
-what a row changes."""
+ANEW_ROWS = 300.0
+"""The server sums anew, what was served and who is gone, as often as it can with so many rows a second. In between it adds only the counts that a
+row changes."""
 
 SCRIPT = files("trimtab.balancer").joinpath("heartbeat.lua").read_text(encoding="utf-8")
 SHA = sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
@@ -63,6 +63,10 @@ class Heartbeat:
             return most
         return min(most, max(least, self.clients * max(1.0, endpoints / ENDPOINTS) / BEATS_PER_SECOND))
 
+    def anew_seconds(self) -> float:
+        """How old a sum may be. A client that knows of no others yet asks for no new one: a thousand may start at once."""
+        return min(LIFE_SECONDS, self.clients / ANEW_ROWS or LIFE_SECONDS)
+
     def arguments(
         self,
         in_flight: Mapping[str, float],
@@ -74,29 +78,23 @@ class Heartbeat:
         if served:
             self._sent["w"] = {name: (round(count, 2), float(f"{work:.4g}")) for name, (count, work) in served.items()}
         row = json.dumps(self._sent, separators=(",", ":"))
-        soon, late = ANEW_SECONDS
-        anew = min(late, max(soon, self.clients / ANEW_ROWS))
-        return self.client, row, int(LIFE_SECONDS * 1000), int(anew * 1000)
+        return self.client, row, int(LIFE_SECONDS * 1000), int(self.anew_seconds() * 1000)
 
     def farewell(self) -> tuple[str, str, int, int]:
         """ARGV that removes this client's row at once."""
-        return self.client, "", int(LIFE_SECONDS * 1000), 0
+        return self.client, "", int(LIFE_SECONDS * 1000), int(LIFE_SECONDS * 1000)
 
     def others(self, reply: Any) -> dict[str, float]:
         """Requests in flight from all other clients by endpoint, each recent failure counted as one request.
 
-        A sum may be older than this client's newest row, so what is taken off is the row that was there when it was made.
         Raises ValueError when the reply is not the script's.
         """
         try:
             now_ms, at_ms, text = reply
             self._rows.append((float(now_ms), self._sent))
-            own: Mapping[str, Mapping[str, Any]] = next(
-                (row for written, row in reversed(self._rows) if written <= float(at_ms)), {}
-            )
+            return self._without(float(at_ms), text)
         except (AttributeError, TypeError) as error:
             raise ValueError(f"not a heartbeat's reply: {error}") from error
-        return self._without(own, text)
 
     def glance(self, total: str | bytes | None) -> dict[str, float] | None:
         """The same from the field `total` as it stands, if this client's row did not change since it was written.
@@ -106,12 +104,15 @@ class Heartbeat:
         if not total:
             return None
         try:
-            text = total.decode() if isinstance(total, bytes) else total
-            return self._without(self._sent, text.partition(" ")[2])
+            at_ms, _, text = (total.decode() if isinstance(total, bytes) else total).partition(" ")
+            return self._without(float(at_ms), text)
         except ValueError:
             return None
 
-    def _without(self, own: Mapping[str, Mapping[str, Any]], text: str | bytes) -> dict[str, float]:
+    def _without(self, at_ms: float, text: str | bytes) -> dict[str, float]:
+        """What was served was summed at `at_ms`, so of that the row is taken off that was there then."""
+        own, summed = self._sent, [row for written, row in self._rows if written <= at_ms]
+        mine = summed[-1].get("w", {}) if summed else {}
         try:
             total = json.loads(text)
             counts, failed = (
@@ -120,7 +121,6 @@ class Heartbeat:
             )
             for name, value in failed.items():
                 counts[name] = counts.get(name, 0.0) + value
-            mine = own.get("w", {})
             served = {}
             for name, (count, work) in (total.get("w") or {}).items():
                 less = mine.get(name, (0.0, 0.0))

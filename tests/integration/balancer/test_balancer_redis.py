@@ -185,34 +185,58 @@ def test_counts_are_shared_and_taken_back(lab, follow):
     assert eventually(lambda: two.status().clients == 1)
 
 
+def written(row):
+    return json.dumps(row, separators=(",", ":"))
+
+
 def beat(lab, client, row, max_age=60_000):
     reply = lab.client.eval(
-        SCRIPT, 1, lab.keys.inflight, client, row if isinstance(row, str) else json.dumps(row), 3000, max_age
+        SCRIPT, 1, lab.keys.inflight, client, row if isinstance(row, str) else written(row), 3000, max_age
     )
     return json.loads(reply[2])
 
 
-def test_the_sum_is_that_of_all_rows_at_every_beat(lab):
+@pytest.mark.parametrize("write", [written, json.dumps], ids=["as the library writes", "with blanks"])
+def test_counts_are_those_of_all_rows_at_every_beat_and_what_was_served_when_summed_anew(lab, write):
     rng = random.Random(1)
     rows = {}
-    for _ in range(300):
+    for turn in range(300):
         client = rng.choice("xyz")
         rows[client] = {
             "n": {name: rng.randrange(5) for name in (A, B) if rng.random() < 0.7},
             "f": {A: round(rng.random(), 2)} if rng.random() < 0.3 else {},
             "w": {name: [round(rng.random(), 2), round(rng.random(), 4)] for name in (A, B) if rng.random() < 0.7},
         }
-        total = beat(lab, client, rows[client])
+        anew = turn % 7 == 0
+        total = beat(lab, client, write(rows[client]), max_age=0 if anew else 60_000)
+        if anew:
+            summed = dict(rows)
+        assert total["clients"] == len(rows)
         for kind in "nf":
             for name in (A, B):
                 assert total[kind].get(name, 0) == pytest.approx(sum(row[kind].get(name, 0) for row in rows.values()))
         for name in (A, B):
             for i in (0, 1):
-                expected = sum(row["w"].get(name, (0, 0))[i] for row in rows.values())
+                expected = sum(row["w"].get(name, (0, 0))[i] for row in summed.values())
                 assert total["w"].get(name, (0, 0))[i] == pytest.approx(expected, abs=1e-9)
     assert beat(lab, "x", rows["x"], max_age=0)["clients"] == 3
     beat(lab, "x", "")
-    assert beat(lab, "y", rows["y"])["clients"] == 2
+    total = beat(lab, "y", rows["y"])
+    assert (total["clients"], total["n"][A]) == (2, sum(rows[client]["n"].get(A, 0) for client in "yz"))
+    beat(lab, "y", "")
+    beat(lab, "z", "")
+    assert not lab.client.exists(lab.keys.inflight)
+
+
+def test_clients_that_come_and_go_make_redis_read_no_other_row(lab):
+    beat(lab, "first", {"n": {A: 1}})
+    before = lab.client.info("commandstats")["cmdstat_hgetall"]["calls"]
+    for n in range(50):
+        assert beat(lab, f"{n}", {"n": {A: 1}})["n"] == {A: n + 2}
+    for n in range(50):
+        beat(lab, f"{n}", "")
+    assert beat(lab, "first", {"n": {A: 1}})["n"] == {A: 1}
+    assert lab.client.info("commandstats")["cmdstat_hgetall"]["calls"] == before
 
 
 NONSENSE = [

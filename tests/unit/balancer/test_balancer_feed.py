@@ -252,13 +252,15 @@ def test_a_client_without_requests_beats_less_than_once_a_second_and_soon_not_at
     assert not session.resting(), "a request is in flight"
 
 
-def test_from_an_older_sum_the_older_row_is_taken_off():
+def test_of_what_was_served_the_row_is_taken_off_that_was_summed_and_of_the_counts_the_newest():
     beat = Heartbeat()
-    beat.arguments({"a": 10}, {})
+    beat.arguments({"a": 10}, {}, {"a": (1.0, 0.5)})
     beat.others(reply(1, 1000, 1000, {"n": {"a": 10}}))
-    beat.arguments({}, {})
-    # Another client had it summed at 1900, when this client's row still said 10.
-    assert beat.others(reply(2, 2000, 1900, {"n": {"a": 10}}, {"n": {"a": 2}})) == {"a": 2.0}
+    beat.arguments({"a": 4}, {}, {"a": (3.0, 1.5)})
+    total = json.dumps({"clients": 2, "n": {"a": 6}, "f": {}, "w": {"a": [5.0, 2.5]}})
+    assert (beat.others([2000, 1900, total]), beat.served) == ({"a": 2.0}, {"a": (4.0, 2.0)})
+    assert (beat.glance(f"1900 {total}"), beat.served) == ({"a": 2.0}, {"a": (4.0, 2.0)})
+    assert (beat.glance(f"2100 {total}"), beat.served) == ({"a": 2.0}, {"a": (2.0, 1.0)})
 
 
 @pytest.mark.parametrize("nonsense", [None, [], [1, 2], [1, 2, "{"], ["x", 2, "{}"], [1, 2, "[]"], [1, 2, '{"n": 3}']])
