@@ -3,6 +3,7 @@
 The daemon and Redis are real. Prometheus is synthetic: it answers at once and whole, as forty thousand scraped servers would cost more
 than what is measured. The daemon's own metrics are scraped every 15 s, as the shipped PodMonitor does, and that is in its figures.
 
+With BENCH_BESIDE, the folder of another checkout, its daemon carries 1,000 of the same policies first: a ratio holds on any machine.
 BENCH_POLICIES asks for one size alone, BENCH_TICKS changes how long it is watched.
 """
 
@@ -29,6 +30,8 @@ from lab.redis import RedisServer
 
 SIZES = {500: (256.0, 1.5), 2000: (384.0, 4.0)}
 """The most memory, MB (that of manifests/base is 256), and the most CPU seconds a tick, by the number of policies."""
+RATIO = 0.36
+"""The most CPU for one of 2,000 policies, of what 95a846f takes: 4 s for them where it takes 5.6 s for 1,000."""
 INSTANCES = 20
 TICKS = int(os.environ.get("BENCH_TICKS", "8"))
 INTERVAL_SECONDS = 15
@@ -118,8 +121,8 @@ def scrape(url: str) -> list[float]:
     return [float(values[name]) for name in (f"{ticks}_count", f"{ticks}_sum", done)]
 
 
-def measure(report: Report, size: int, namespaces: int) -> None:
-    """One row, and its checks."""
+def measure(report: Report, size: int, namespaces: int, beside: str = "") -> float:
+    """One row, and its checks; none for the daemon of another checkout. Returns the CPU seconds of a policy in a tick."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
         policies = folder / "policies"
@@ -142,7 +145,7 @@ def measure(report: Report, size: int, namespaces: int) -> None:
         daemon = stack.enter_context(
             Process.start(
                 "trimtab",
-                [sys.executable, "-m", "controller", "run", *flags],
+                ["env", f"--chdir={beside or '.'}", sys.executable, "-m", "controller", "run", *flags],
                 log=folder / "daemon.log",
                 ready=http_ready(f"http://127.0.0.1:{listen}/healthz"),
             )
@@ -161,10 +164,12 @@ def measure(report: Report, size: int, namespaces: int) -> None:
         for line in late[:3]:
             print(str(line)[:300], file=sys.stderr)
     report.row(
-        namespaces=namespaces, policies=size, instances=size * INSTANCES, ticks=ticks,
+        daemon=beside or "this", namespaces=namespaces, policies=size, instances=size * INSTANCES, ticks=ticks,
         cpu_s_per_tick=round(used / max(ticks, 1.0), 2), seconds_per_tick=round(seconds / max(ticks, 1.0), 2),
         cpu_percent=round(100 * used / elapsed, 1), peak_mb=round(peak, 1),
     )  # fmt: skip
+    if beside:
+        return used / max(published, 1.0)
     where = f"{size} policies, {namespaces} namespace{'s' if namespaces > 1 else ''}"
     memory, cpu = SIZES[min(known for known in SIZES if known >= min(size, max(SIZES)))]
     report.check(f"{where}: ticks", ticks, f">= {TICKS - 1}", ticks >= TICKS - 1)
@@ -172,14 +177,18 @@ def measure(report: Report, size: int, namespaces: int) -> None:
     report.check(f"{where}: missed ticks and problems", len(late), "0", not late)
     report.check(f"{where}: peak memory, MB", round(peak, 1), f"<= {memory:.0f}", peak <= memory)
     report.check(f"{where}: CPU seconds a tick", round(used / max(ticks, 1.0), 2), f"<= {cpu}", used <= cpu * ticks)
+    return used / max(published, 1.0)
 
 
 def main() -> int:
     report = Report("many")
     sizes = [int(asked)] if (asked := os.environ.get("BENCH_POLICIES")) else [*SIZES]
+    other = measure(report, 1000, 1, beside) if (beside := os.environ.get("BENCH_BESIDE")) else None
     for size in sizes:
-        for namespaces in (1, size) if size == sizes[0] else (1,):
-            measure(report, size, namespaces)
+        for namespaces in (1, size) if size == min(SIZES) else (1,):
+            seconds = measure(report, size, namespaces)
+    if other:
+        report.check(f"CPU of a policy, of that of {beside}", seconds / other, f"<= {RATIO}", seconds <= RATIO * other)
     return report.finish()
 
 

@@ -158,7 +158,8 @@ class App:
         self._ticked_at |= dict.fromkeys((policy.key for policy in due), started)
         if due := [*(policy for policy in policies if policy.key in early), *due]:
             cpu = time.process_time()
-            report = self.loop.tick(due, Deadline(started + TICK_SHARE * interval))
+            with _no_collector():
+                report = self.loop.tick(due, Deadline(started + TICK_SHARE * interval))
             self._tell_load(report, busy=(time.process_time() - cpu) / max(time.monotonic() - started, 1e-3))
         if self.last_good:
             # What is read comes into force with the next tick; written now, it would be missing.
@@ -335,6 +336,16 @@ def calm_collector() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG, 20, 20)
+
+
+@contextlib.contextmanager
+def _no_collector() -> Iterator[None]:
+    """A tick makes as many values as it frees of the last one: in its end the cycle collector sees no reason to look at them."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
 
 
 def _each_second(policy: LoadPolicy) -> bool:

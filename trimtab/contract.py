@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -253,6 +253,10 @@ class Ranking:
     """How full the servers are on average: 0 idle, 1 full. None when they do not tell."""
 
 
+def _as_json(document: Any) -> str:
+    return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+
 def ranking_document(
     *,
     policy: str,
@@ -266,8 +270,12 @@ def ranking_document(
     asleep: bool = False,
     wake_seconds: float | None = None,
     utilisation: float | None = None,
+    write: Callable[[Any], str] = _as_json,
 ) -> str:
     """The ranking document as text; the same arguments give the same bytes.
+
+    Args:
+        write: makes JSON of it.
 
     Raises:
         ValueError: a number is not finite.
@@ -300,7 +308,7 @@ def ranking_document(
             for row in endpoints
         ],
     }
-    return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    return write(document)
 
 
 def parse_ranking(text: str | bytes) -> Ranking:

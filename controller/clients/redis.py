@@ -25,6 +25,7 @@ from redis.retry import Retry
 from controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, Unreachable
 from controller.settings import Settings, read_secret
 from trimtab.contract import Keys
+from trimtab.queue.link import command
 from trimtab.redis_url import Place, slot_of
 from trimtab.redis_url import words as plain_words
 
@@ -87,6 +88,17 @@ def _place(settings: Settings, *, text: bool = True) -> Place:
         raise ConfigError(f"--redis-url: {error}") from error
 
 
+class _Packer:
+    """Writes a command in a quarter of redis-py's time: a tick of a large fleet has tens of thousands."""
+
+    @staticmethod
+    def pack(name: str, *arguments: str | bytes | float) -> list[bytes]:
+        parts = [
+            one if isinstance(one, bytes) else str(one).encode(errors="replace") for one in (*name.split(), *arguments)
+        ]
+        return [command(parts)]
+
+
 def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
     timeout = settings.redis_timeout_seconds
     options: dict[str, Any] = {
@@ -99,6 +111,7 @@ def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
         "health_check_interval": 0,  # a health check nests its own retries into those of the command
         "retry": Retry(NoBackoff(), 1, supported_errors=(exceptions.ConnectionError,)),
         "client_name": "trimtab-controller",
+        "command_packer": _Packer(),
     }
     url = settings.redis_url
     if settings.redis_password_file:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
 from statistics import median_high, median_low
 from typing import NamedTuple
 
+from controller.model.immutable import replace
 from controller.model.memory import InstanceMemory, Memory
 from controller.model.sample import Fresh, Sample, Signal, fresh_values
 from controller.model.snapshot import Instance, ServiceSnapshot
@@ -263,15 +264,8 @@ def learn(fleet: tuple[Member, ...], window: float, now: float, *, trusted: bool
         if new is not None:
             new = min(new, most) if most > 0.0 else new
             before = new if memory.capacity is None else memory.capacity
-            # Written out: dataclasses.replace takes several times as long, and this runs for each of 20,000 instances.
-            memory = InstanceMemory(
-                uid=memory.uid,
-                capacity=before + SMOOTHING * (new - before),
-                endpoint=memory.endpoint,
-                routable=memory.routable,
-                serving_since=memory.serving_since,
-                known=told,
-            )
+            capacity = before + SMOOTHING * (new - before)
+            memory = InstanceMemory(memory.uid, capacity, memory.endpoint, memory.routable, memory.serving_since, told)
         elif told != memory.known:
             memory = replace(memory, known=told)
         members.append(m if memory is m.memory else Member(m.name, m.seen, memory, m.facts))

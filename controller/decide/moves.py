@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.plan import Actuator, Change, Hold, Plan
 from controller.model.reason import Code, Reason
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from controller.decide.members import Member, learn, members_of
 from controller.decide.outliers import faults_of
 from controller.decide.slo import measure
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.memory import InstanceFault, Memory
 from controller.model.plan import ServiceLevel
 from controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known

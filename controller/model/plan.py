@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import field as field_
-from dataclasses import replace
 from enum import StrEnum
 from typing import Any, Protocol
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.reason import Code, Reason, plain
 from controller.model.snapshot import HpaSpec
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field, fields, is_dataclass, replace
+from dataclasses import field, fields, is_dataclass
 from enum import Enum, unique
 from typing import Any
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 
 
 @unique

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import field, replace
+from dataclasses import field
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 
 
 @immutable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from operator import attrgetter
 from typing import assert_never
@@ -123,11 +123,23 @@ def fresh_of(samples: Mapping[Signal, Sample], signal: Signal) -> float | None:
     return sample.value if isinstance(sample, Fresh) else None
 
 
-def freshness(samples: Mapping[Signal, Sample]) -> Mapping[str, int]:
-    """How many are fresh, stale, absent and invalid."""
+def any_fresh(samples: Mapping[Signal, Sample]) -> bool:
+    """Whether one of them is."""
     if type(samples) is Samples:
-        return {"fresh" if samples.fresh else "stale": len(samples)} if samples else {}
-    return Counter(type(sample).__name__.lower() for sample in samples.values())
+        return samples.fresh and bool(samples.signals)
+    return any(isinstance(sample, Fresh) for sample in samples.values())
+
+
+def freshness(instances: Iterable[Mapping[Signal, Sample]]) -> Mapping[str, int]:
+    """How many of their samples are fresh, stale, absent and invalid."""
+    counts, fresh = Counter[str](), 0
+    for samples in instances:
+        if type(samples) is Samples and samples.fresh:
+            fresh += len(samples.signals)
+        else:
+            counts.update(type(sample).__name__.lower() for sample in samples.values())
+    counts["fresh"] += fresh
+    return counts
 
 
 def fresh_values(samples: Mapping[Signal, Sample]) -> tuple[dict[Signal, float], float | None, bool]:

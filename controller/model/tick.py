@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.outcome import Outcome, Result
 from controller.model.plan import Actuator, Hold, Plan
 from controller.model.reason import Code

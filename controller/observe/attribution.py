@@ -243,9 +243,11 @@ def missing_text(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
 def _columns(answer: Answer[Row]) -> Mapping[_Place, _Column]:
     """By place."""
     columns = defaultdict[_Place, _Column](_Column)
+    last, column = None, _Column()
     for row, value in zip(answer.labels, answer.numbers, strict=True):
         place, name, more = row
-        column = columns[place]
+        if place is not last:  # a place's series stand together, as a rule
+            last, column = place, columns[place]
         values = column.values
         if name in values:
             column.several[name] = column.several.get(name, 1) + 1

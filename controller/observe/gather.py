@@ -208,10 +208,11 @@ def instances_of(
         if kube.selected:
             names |= {pod.name for pod in pods}
     rules, instances, samples = policy.spec.instances, [], samples_of(wants, metrics, names, at)
+    template, selector, key = rules.endpoint, rules.selector, rules.key
     for name in sorted(names):
         pod = pod_of.get(name) or (None if named else pod_of.get(host(name)))
-        labels = {**rules.selector, rules.key: name, **metrics.labels.get(name, {})}
-        endpoint = endpoint_of(rules.endpoint, labels, pod.ip if pod else None)
+        labels = {**selector, key: name, **metrics.labels.get(name, {})}
+        endpoint = endpoint_of(template, labels, pod.ip if pod else None)
         if endpoint is not None and not _may_receive(policy, endpoint, labels, pod, kube):
             if pod is None and not isinstance(kube.pods, Unknown):
                 continue
@@ -312,14 +313,8 @@ def _host_of(endpoint: str) -> str:
 
 
 def _instance(name: str, endpoint: str | None, pod: Pod | None, signals: Mapping[Signal, Sample]) -> Instance:
+    if pod is None:
+        return Instance(name, endpoint, signals)
     return Instance(
-        name=name,
-        endpoint=endpoint,
-        signals=signals,
-        ready=pod.ready if pod else None,
-        uid=pod.uid if pod else None,
-        terminating=pod.terminating if pod else False,
-        created_at=pod.created_at if pod else None,
-        ready_at=pod.ready_at if pod else None,
-        pod=pod.name if pod else None,
+        name, endpoint, signals, pod.ready, pod.uid, pod.terminating, pod.created_at, pod.ready_at, pod.name
     )

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import lru_cache
 from traceback import clear_frames
 from typing import Any, TypeVar
+from urllib.parse import quote_plus
 
 import requests
 from prometheus_api_client import PrometheusConnect
@@ -61,12 +63,25 @@ class _Session(requests.Session):
 
     answer: requests.Response | None = None
 
+    def prepare_request(self, request: requests.Request) -> requests.PreparedRequest:
+        # The library would go through a long query twice more, letter by letter.
+        params, request.params = request.params, {}
+        prepared = super().prepare_request(request)
+        if params:
+            prepared.url = (
+                f"{prepared.url}?{'&'.join(f'{name}={_quoted(str(value))}' for name, value in params.items())}"
+            )
+        return prepared
+
     def request(self, *args: Any, **options: Any) -> requests.Response:
         self.answer = None
         with _others_read():
             # Following a redirect would hand credentials on, and a login page is no metric.
             self.answer = super().request(*args, **options | {"allow_redirects": False})
         return self.answer
+
+
+_quoted = lru_cache(maxsize=1024)(quote_plus)
 
 
 @contextmanager

@@ -7,12 +7,12 @@ rate, upwards: twice the replicas or four.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field, replace
+from dataclasses import field
 from enum import StrEnum
 from math import ceil
 from typing import Literal
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 
 UP_FACTOR, UP_LEAST = 2, 4
 
@@ -127,8 +127,7 @@ def _plain(
     kept = tuple(e for e in history.recommendations if e.at >= at - window_seconds)
     stable = max([desired, *(e.replicas for e in kept)])
     able = "ReadyForNewScale" if stable == desired else "ScaleDownStabilized"
-    # Written out, as this runs for each minute of a replay: dataclasses.replace takes several times as long.
-    remembered = History((*kept, Event(at, desired)), history.added, history.removed, history.scaled_to_zero)
+    remembered = replace(history, recommendations=(*kept, Event(at, desired)))
     least, most = bounds
     fastest = max(UP_FACTOR * current, UP_LEAST)
     after = least if stable < least else min(stable, most, fastest)

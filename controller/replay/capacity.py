@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import accumulate, groupby
 from math import exp, isnan, log, nan, sqrt
 from statistics import median
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.past import MINUTE
 from controller.replay.history import History
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields, replace
+from dataclasses import fields
 from itertools import pairwise
 from math import isnan, nan
 from statistics import median
 
 from controller.decide.members import PROOF
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.past import MINUTE, Column, Past
 from controller.model.sample import Signal
 from controller.policy.section import Slo

@@ -8,9 +8,9 @@ stabilisation and rate. That makes a write of the bounds an act of its own.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field, replace
+from dataclasses import field
 
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.replay.behavior import Behavior, Event, History, normalise
 from controller.replay.replicas import (
     AverageValue,

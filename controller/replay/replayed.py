@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from math import isnan
 
 from controller.decide.replicas.rules import in_force
 from controller.decide.replicas.warmup import DEFAULT_SECONDS
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.past import Column, Past
 from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy, Scaling

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import ceil
 
 from controller.decide.decide import decide
+from controller.model.immutable import replace
 from controller.model.memory import Memory
 from controller.model.sample import Fresh, Sample, Signal
 from controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ResourceTarget, ScaleView, ServiceSnapshot

@@ -14,7 +14,7 @@ from controller.model.plan import Plan
 from controller.model.problem import Problem
 from controller.model.reason import WAITING
 from controller.model.record import decision, detail
-from controller.model.sample import Invalid, Sample, describe, freshness
+from controller.model.sample import Invalid, Sample, any_fresh, describe
 from controller.model.snapshot import Instance, ServiceSnapshot
 from controller.model.tick import PolicyTick, TickReport
 from controller.report.health import Health
@@ -147,7 +147,7 @@ def gap(seen: ServiceSnapshot, service: Service) -> Problem | None:
     if seen.metrics_problem is not None:
         return None
     serving = {i.name: i for i in seen.instances if i.serving}
-    reporting = {name for name, instance in serving.items() if "fresh" in freshness(instance.signals)}
+    reporting = {name for name, instance in serving.items() if any_fresh(instance.signals)}
     silent = service.reporting - reporting
     if seen.instances_complete:
         silent &= serving.keys()

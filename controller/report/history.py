@@ -9,10 +9,11 @@ import time
 from array import array
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from math import isnan, nan
 from typing import Any, TypeAlias
 
+from controller.model.immutable import replace
 from controller.model.plan import Change, Plan
 from controller.model.reason import Code
 from controller.model.record import figures, instances, notes, standing, weights

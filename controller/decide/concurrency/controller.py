@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import fsum
 
 from controller.decide.concurrency.rule import LimitInputs, Period, default, follow, half, next_limit
 from controller.decide.moves import Move, with_moves
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.memory import ConcurrencyState
 from controller.model.plan import Overload, Plan
 from controller.model.reason import Code, Reason

@@ -6,10 +6,8 @@ that is raised by a tenth from below 80 % of the SLO stays inside it, and one th
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from controller.decide.slo import exceeded
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.memory import ConcurrencyState
 from controller.model.reason import Code, Reason
 from controller.policy.schema import Concurrency

@@ -6,12 +6,12 @@ that is new has had nothing before, and one that is gone keeps what it had.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import ceil, fsum
 
 from controller.decide.members import Member
 from controller.decide.replicas.due import apart
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.replicas import ArrivalsState
 from controller.model.sample import Signal, fresh_value
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from controller.decide.moves import Move
 from controller.decide.replicas.floor import Floor
 from controller.decide.replicas.guards import MAX, MIN
 from controller.decide.replicas.warmup import Coming
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.reason import Code, Reason
 from controller.policy.schema import Bound, Scaling
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from controller.decide.moves import Move, TargetMove, with_moves
 from controller.decide.outliers import failing_from
@@ -15,6 +14,7 @@ from controller.decide.replicas.guards import MAX, MIN, OF_TARGETS, Limits, guar
 from controller.decide.replicas.pressure import overload, pressure, unhelpful
 from controller.decide.replicas.rules import rules_of
 from controller.decide.view import UNWATCHED, ServiceView
+from controller.model.immutable import replace
 from controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from controller.model.reason import Code, Reason
 from controller.model.replicas import ArrivalsState, NeededState, ReplicasState

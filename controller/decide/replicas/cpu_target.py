@@ -6,10 +6,9 @@ minutes over the SLO lower it by a day's points, and bar the way up for a week.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from controller.decide.moves import TargetMove
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.reason import Code
 from controller.model.replicas import CpuTargetState
 from controller.model.snapshot import HpaView

@@ -8,12 +8,12 @@ enough to do until the end.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import ceil
 from math import floor as whole
 
 from controller.decide.replicas.floor import Floor, highest_floor
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.reason import Code, Reason
 from controller.model.replicas import ArrivalsState
 from controller.model.snapshot import DueWork

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.reason import Code, Reason
 from controller.model.sample import Absent, Signal
 from controller.model.snapshot import HpaView, Known, NotAsked, Unknown

@@ -6,7 +6,6 @@ request meets a server that ends. Only fresh data say that nobody uses a service
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import fsum
 
 from controller.decide.replicas import controller, due, may_touch, schedule
@@ -15,6 +14,7 @@ from controller.decide.replicas.rules import rules_of
 from controller.decide.replicas.warmup import ENOUGH, warm_up_seconds
 from controller.decide.slo import named
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.plan import Actuator, Change, Hold, Plan, ScaleWrite
 from controller.model.reason import Code, Reason
 from controller.model.replicas import IdleState, ReplicasState

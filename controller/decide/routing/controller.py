@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from math import fsum, inf, isclose
 
 from controller.decide.members import UTILISATIONS, Facts, Member, estimate
 from controller.decide.outliers import slow_from
 from controller.decide.routing.ejection import Ejections, eject
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.memory import RoutingState
 from controller.model.plan import Breakdown, Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
 from controller.model.reason import Code, Reason

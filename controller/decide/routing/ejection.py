@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from math import fsum
 
 from controller.decide.members import Member
 from controller.decide.outliers import FULL, by_tokens, failing_from, response_time, slow_from
 from controller.decide.view import ServiceView
-from controller.model.immutable import immutable
+from controller.model.immutable import immutable, replace
 from controller.model.memory import InstanceFault, Record
 from controller.model.reason import Code, Reason
 from controller.policy.schema import Spec

@@ -11,6 +11,7 @@ from controller.model.sample import (
     Samples,
     Signal,
     Stale,
+    any_fresh,
     describe,
     fresh_of,
     fresh_value,
@@ -53,7 +54,12 @@ def test_samples_of_one_age_are_as_if_made_one_by_one(signals, fresh):
     one_by_one = {signal: samples[signal] for signal in signals}
     assert dict(samples) == one_by_one
     assert [s for s in Signal if s in samples] == [s for s in Signal if s in one_by_one]
-    for read in (fresh_values, freshness, lambda told: [fresh_of(told, signal) for signal in Signal]):
+    for read in (
+        fresh_values,
+        any_fresh,
+        lambda told: freshness([told]),
+        lambda told: [fresh_of(told, s) for s in Signal],
+    ):
         assert read(samples) == read(one_by_one)
     with pytest.raises(KeyError):
         samples[Signal.QUEUE]
