@@ -17,7 +17,7 @@ from controller.model.immutable import immutable, replace
 from controller.model.past import MINUTE
 from controller.replay.history import History
 
-PILES = ((0.0, 3600.0), (0.0, 60.0), (0.0, 0.0), (20.0, 3600.0))
+PILES = ((0.0, 3600.0), (0.0, 60.0), (0.0, 0.0), (30.0, 3600.0))
 """Seconds of full work that may pile up before the SLO breaks, and that pile up beyond at the most: users give up, or wait on."""
 SPREADS = (0.005, 0.02, 0.04, 0.08)
 """By how much more load, as a share, three of four minutes break instead of half."""
