@@ -13,7 +13,8 @@ from unittest.mock import patch
 
 from bench.report import Report
 from bench.scaling import prometheus, synthetic
-from bench.scaling.__main__ import OURS, outcome
+from bench.scaling.__main__ import LOAD, OURS, outcome
+from bench.scaling.kinds import KINDS
 from controller.decide.replicas import arrivals, demand, target
 from controller.decide.replicas.target import learn
 from controller.model.replicas import TargetState
@@ -36,20 +37,20 @@ class Rule(NamedTuple):
 
 
 class Figures(NamedTuple):
-    """Replica-hours, percent of the requests over the SLO, and replicas that were stopped before they served."""
+    """Replica-hours, percent of the requests over the SLO, replicas that were stopped before they served, and the most over those that were needed."""
 
     hours: float
     percent: float
     unused: float
+    over_need: float
 
     def __str__(self) -> str:
-        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.unused:.0f}"
+        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.unused:.0f}, {self.over_need:.1f} x"
 
     def clearly_worse_than(self, other: Figures) -> bool:
-        """By a twentieth of the hours, by one request in a hundred, or by three replicas."""
-        return (
-            self.hours >= 1.05 * other.hours or self.percent >= other.percent + 1.0 or self.unused >= other.unused + 3
-        )
+        """By a twentieth of the hours, by one request in a hundred, by three replicas, or by half of those that are needed."""
+        costs = self.hours >= 1.05 * other.hours or self.over_need >= other.over_need + 0.5
+        return costs or self.percent >= other.percent + 1.0 or self.unused >= other.unused + 3
 
 
 def _without_cliff(*args: Any, **options: Any) -> TargetState | None:
@@ -60,9 +61,10 @@ def _without_cliff(*args: Any, **options: Any) -> TargetState | None:
 # fmt: off
 RULES = (
     Rule("arrivals are counted, not a rate", "event", "cache", prometheus, {"OF_LLM": {*prometheus.OF_LLM} - {Signal.ARRIVED}}),
-    Rule("half of the trend", "event", "room", arrivals, {"TREND_PART": 0.0}),
-    Rule("a rise is above the last three minutes", "noise", "cache", arrivals, {"CALM_SECONDS": 0.0}),
+    Rule("half of the trend", "waves:3", "computing", arrivals, {"TREND_PART": 0.0}),
+    Rule("a rise is above the last three minutes", "hump", "computing", arrivals, {"CALM_SECONDS": 0.0}),
     Rule("what usually comes on top", "waves", "web", arrivals, {"USUAL": 0.0}),
+    Rule("but not while the load stands still", "event:2", "computing", arrivals, {"STILL_SECONDS": inf}),
     Rule("what waits in the servers", "noise", "slots", demand, {"_waiting": lambda *_: 0.0}, first=4),
     Rule("at most a fifth above what arrives", "event", "cache", arrivals, {"MOST": inf}),
     Rule("what was needed is kept for five minutes", "waves", "cache", demand, {"highest_of_late": lambda _, now, at, __: ((at, now),)}),
@@ -71,9 +73,10 @@ RULES = (
     Rule("it is followed a little at a time", "waves", "few", target, {"FARTHEST": inf}),
     Rule("70 % full, where a server says how full it is", "event", "web", target, {"FULL": 0.0}),
     Rule("while the SLO has room, more is tried", "waves", "room", target, {"TRIED": 1.0, "WARNED": 1.0}),
+    Rule("but not just after a backlog", "event:2", "answers", target, {"_recovered": lambda *_: True}),
     Rule("up to 40 % more near the SLO", "waves", "room", target, {"NEAR": inf}),
     Rule("not past three times the token time", "hump", "computing", target, {"MOST_SLOWER": inf}),
-    Rule("where the SLO broke is remembered", "waves", "slots", target, {"learn": _without_cliff}),
+    Rule("where the SLO broke is remembered", "event", "web", target, {"learn": _without_cliff}),
     Rule("so is where requests begin to wait", "noise", "few", target, {"SOME": inf}),
     Rule("a cliff below the usual work is tried again", "noise", "cache", target, {"_lifted": lambda cliff, *_: cliff}, during="prompts"),
     Rule("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
@@ -82,11 +85,10 @@ RULES = (
 
 
 def figures(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:
-    runs = [
-        outcome(synthetic.make(synthetic.PREFIX + trace), fleet, OURS, seed, 15.0, first=first, during=during)
-        for seed in SEEDS
-    ]
-    return Figures(fmean(r.hours for r in runs), fmean(100.0 * r.share for r in runs), fmean(r.unused for r in runs))
+    made, kind = synthetic.make(synthetic.PREFIX + trace), KINDS[fleet]
+    runs = [outcome(made, fleet, OURS, seed, 15.0, first=first, during=during) for seed in SEEDS]
+    each = [(r.hours, 100.0 * r.share, r.unused, r.over_need(made.to_mean(LOAD * kind.knee[0]), kind)) for r in runs]
+    return Figures(*map(fmean, zip(*each, strict=True)))
 
 
 def main() -> int:

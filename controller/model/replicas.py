@@ -43,6 +43,7 @@ class TargetState:
         cliff: the most that it may be given, as the SLO broke above; None where it never did.
         recent: (instant, work) of the last minutes, the most first.
         errors: the share of the requests that fail, a mean over hours: so many say nothing of the load.
+        broken_at: when the SLO was last seen broken.
     """
 
     at: float
@@ -53,6 +54,7 @@ class TargetState:
     cliff: float | None = None
     recent: tuple[tuple[float, float], ...] = ()
     errors: float = 0.0
+    broken_at: float = 0.0
 
 
 @immutable

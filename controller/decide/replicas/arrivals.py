@@ -21,6 +21,8 @@ DARK = -1.0
 """What is remembered of one that others outlast without data: what came to it meanwhile did not come in one tick."""
 CALM_SECONDS = 180.0
 """Only what is above all of these seconds is a rise; the rest is noise, and comes back."""
+STILL_SECONDS = 420.0
+"""No more is usual than the load has moved within as long: one that stands still is on no wave."""
 MOST = 1.2
 """Times what comes now that is expected, where no more came within the last hour: a rise may end before a new replica serves."""
 TREND_PART, USUAL = 0.5, 0.8
@@ -78,8 +80,10 @@ def ahead(state: ArrivalsState, seconds: float, waiting: float = 0.0) -> float:
     apart = max(ceil(seconds / max(every, 1.0)), 1)  # a document in Redis may hold any instants
     grown = sorted(after - before for before, after in zip(rates, rates[apart:], strict=False))
     usual = min(grown[int(USUAL * (len(grown) - 1))], max(rates) - now) if grown else 0.0
+    moved = [now, *(value for at, value in state.minutes if at > state.at - STILL_SECONDS)]
+    usual, most = min(usual, max(moved) - min(moved)), max([MOST * now, *rates])
     now += trend * RATE_SECONDS / 2.0  # as a mean, it is half a minute old
-    return min(now + max(TREND_PART * trend * seconds, usual, waiting), max([MOST * now, *rates]))
+    return min(now + max(TREND_PART * trend * seconds, usual, waiting), max(most, now))
 
 
 def _came(m: Member, before: ArrivalsState, elapsed: float) -> tuple[float, float] | None:

@@ -15,6 +15,7 @@ from controller.decide.outliers import SLOW_TIMES_USUAL
 from controller.decide.replicas.arrivals import RATE_SECONDS
 from controller.decide.series import highest_of_late, rising, with_point
 from controller.decide.view import ServiceView
+from controller.model.immutable import replace
 from controller.model.replicas import TargetState
 from controller.model.sample import Signal, fresh_value
 
@@ -63,26 +64,48 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     line = before.line
     if over <= 1.0 and not _fullness(view):  # a full server bends it
         line = with_point(line, company, seconds, weight=elapsed, kept=0.5 ** (elapsed / LINE_SECONDS))
-    usual = kept * before.usual + (1.0 - kept) * work
     # At least as long as arrivals are a mean: a load that ends shows in the work first.
-    recent = highest_of_late(before.recent, work, at, max(2.0 * window, window + RATE_SECONDS))
-    held, cliff = before.held, before.cliff and before.cliff * (2.0 - kept)  # it may have had another cause
-    alone, more_errors, lately = rising(line), (view.level.errors or 0.0) - before.errors, recent[0][1]
-    busy, broke = work >= before.usual, inf  # a broken server serves less than usual, a full one more
-    if busy and more_errors > slo.most_failed and WARNED * work >= held:  # far below what held, it is not full
-        broke = BROKE * work
-    elif over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0]):
-        held += soon * max((TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))) * lately - held, 0.0)
-        cliff = _lifted(cliff, min(TRIED * lately, usual), soon)
-    # Else the load still rises, and its mean lags behind it.
-    elif over > 1.0 and helps and before.recent and work <= before.recent[0][1]:
-        broke = max(BROKE * lately, LEAST_PART * usual)
-    held = held if broke == inf else min(held or inf, broke)  # also where nothing was known to hold
-    # Not far below what held: one replica that is always slow would take the target down with it, a little each time.
-    waits = max(WAITED * lately, BROKE * held) if busy and _some_wait(view) else inf
-    cliff = min(cliff or inf, broke, waits)
-    length, errors = before.length + soon * (length - before.length), before.errors + (1.0 - kept) * more_errors
-    return TargetState(at, line, length, held, usual, None if cliff == inf else cliff, recent, errors)
+    lately, more_errors = max(2.0 * window, window + RATE_SECONDS), (view.level.errors or 0.0) - before.errors
+    after = TargetState(
+        at,
+        line,
+        before.length + soon * (length - before.length),
+        before.held,
+        kept * before.usual + (1.0 - kept) * work,
+        before.cliff and before.cliff * (2.0 - kept),  # it may have had another cause
+        highest_of_late(before.recent, work, at, lately),
+        before.errors + (1.0 - kept) * more_errors,
+        at if over > 1.0 else before.broken_at,
+    )
+    busy, alone = work >= before.usual, rising(line)  # a broken server serves less than usual, a full one more
+    room = over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0])
+    if busy and more_errors > slo.most_failed and WARNED * work >= before.held:  # far below what held, it is not full
+        after = _broken(after, BROKE * work)
+    elif room and _recovered(after, lately):
+        after = _tried(after, over, soon)
+    elif over > 1.0 and helps and before.recent and work <= before.recent[0][1]:  # else the load still rises
+        after = _broken(after, max(BROKE * after.recent[0][1], LEAST_PART * after.usual))
+    if busy and _some_wait(view):
+        # Not far below what held: one replica that is always slow would take the target down with it, a little each time.
+        return replace(after, cliff=min(after.cliff or inf, max(WAITED * after.recent[0][1], BROKE * after.held)))
+    return after
+
+
+def _recovered(state: TargetState, seconds: float) -> bool:
+    """Whether the SLO has held for so long: what a replica does to clear a backlog is more than it serves in time."""
+    return state.at - state.broken_at >= seconds
+
+
+def _broken(state: TargetState, most: float) -> TargetState:
+    """With no more work than this, also where nothing was known to hold."""
+    return replace(state, held=min(state.held or inf, most), cliff=min(state.cliff or inf, most))
+
+
+def _tried(state: TargetState, over: float, share: float) -> TargetState:
+    """This share of the way to more than was served lately."""
+    served, more = state.recent[0][1], TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))
+    held = state.held + share * max(more * served - state.held, 0.0)
+    return replace(state, held=held, cliff=_lifted(state.cliff, min(TRIED * served, state.usual), share))
 
 
 def _lifted(cliff: float | None, to: float, share: float) -> float | None:
@@ -104,7 +127,9 @@ def _in_tokens(state: TargetState, length: float) -> TargetState:
     """What is known of answers/s, as tokens/s; a line of answers says nothing of tokens."""
     cliff, recent = state.cliff and state.cliff * length, tuple((at, work * length) for at, work in state.recent)
     held, usual = state.held * length, state.usual * length
-    return TargetState(state.at, length=length, held=held, usual=usual, cliff=cliff, recent=recent, errors=state.errors)
+    return replace(
+        state, line=(0.0, 0.0, 0.0, 0.0, 0.0), length=length, held=held, usual=usual, cliff=cliff, recent=recent
+    )
 
 
 def answers(state: TargetState | None, view: ServiceView) -> float | None:

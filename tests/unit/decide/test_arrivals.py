@@ -91,6 +91,9 @@ def states(minutes, now=None):
         pytest.param([20.0] * 59 + [10.0], 10.0, id="falls: no more"),
         pytest.param([10.0, 10.0, 10.0, 40.0, 40.0, 40.0] * 10 + [10.0], 40.0, id="comes and goes: it will be back"),
         pytest.param([10.0] * 50 + [25.0, *[40.0] * 5, 25.0] + [10.0] * 3, 10.0, id="a burst in an hour: not usual"),
+        pytest.param(
+            [10.0, 25.0, 40.0, 40.0, 25.0] * 6 + [10.0] * 8, 10.0, id="it came and went, and stands still now"
+        ),
     ],
 )
 def test_what_usually_comes_on_top_is_expected(minutes, expected):
@@ -106,7 +109,7 @@ def test_a_rise_is_seen_ahead_by_half():
 def test_a_steep_rise_may_end_at_once():
     steep = counted([[server("a", 10.0 * TICK * n + 75.0 * max(n - 30, 0) ** 2)] for n in range(37)])
     risen = rate(steep) - rate(steep, 60.0)
-    assert ahead(steep, 180.0) == pytest.approx(1.2 * (rate(steep) + risen / 2.0), rel=0.05)
+    assert ahead(steep, 180.0) == pytest.approx(rate(steep) + risen / 2.0, rel=0.05), "what comes now"
 
 
 @pytest.mark.parametrize(

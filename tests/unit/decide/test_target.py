@@ -94,6 +94,14 @@ def test_where_the_slo_broke_is_remembered():
     assert later == pytest.approx(after, rel=0.02)
 
 
+def test_what_a_replica_did_to_clear_a_backlog_is_not_tried_again():
+    state, _ = learned([llm(6.0)] * 40)
+    before = state.held
+    state, _ = learned([llm(30.0, ttft=9.0)] * 8, state, 1600.0, helps=False)
+    state, _ = learned([llm(6.0)] * 40, state, 1720.0)
+    assert before <= state.held <= 1.15 * 6.0 / 0.023
+
+
 def test_slow_for_another_reason_it_is_no_cliff():
     state, before = learned([llm(company) for company in (12, 15, 18, 15) * 5])
     _, after = learned([llm(6.0, ttft=9.0)] * 20, state, 1300.0, helps=False)
