@@ -65,7 +65,7 @@ def connect(settings: Settings, *, text: bool = True) -> redis.Redis:
     Raises:
         ConfigError: the password file or the CA file cannot be read, or the URL has an option that redis-py does not know.
     """
-    place = _place(settings, text=text)
+    place = _place(settings, text=text, command_packer=_Packer())
 
     def pool(slot: int) -> redis.ConnectionPool:
         made = redis.BlockingConnectionPool.from_url(place.url, timeout=settings.redis_timeout_seconds, **place.options)
@@ -80,8 +80,8 @@ def connect_asyncio(settings: Settings, policy: str) -> redis.asyncio.Redis:
     return _place(settings).asyncio_client(Keys(policy).ranking, client_name="trimtab-gateway")
 
 
-def _place(settings: Settings, *, text: bool = True) -> Place:
-    options = _options(settings, text=text)
+def _place(settings: Settings, *, text: bool = True, **more: Any) -> Place:
+    options = _options(settings, text=text) | more
     try:
         return Place(settings.redis_url, **options)
     except (ValueError, TypeError) as error:
@@ -111,7 +111,6 @@ def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
         "health_check_interval": 0,  # a health check nests its own retries into those of the command
         "retry": Retry(NoBackoff(), 1, supported_errors=(exceptions.ConnectionError,)),
         "client_name": "trimtab-controller",
-        "command_packer": _Packer(),
     }
     url = settings.redis_url
     if settings.redis_password_file:
