@@ -64,7 +64,7 @@ end
 
 local kept = redis.call('HMGET', key, client, 'total')
 local own = row ~= '' and string.format('%.0f ', now + life) .. row
-local at, text
+local at, text, clients
 if kept[2] then
   local from
   at, from = stamp(kept[2])
@@ -75,14 +75,14 @@ if kept[2] then
       assert(slow and type(sums.n) == 'table' and type(sums.f) == 'table')
       if kept[1] then add_row(sums, split(kept[1], select(2, stamp(kept[1]))), -1) end
       if own then add_row(sums, split(row, 1), 1) end
-      text = cjson.encode(sums):sub(1, -2) .. kept[2]:sub(slow)
+      text, clients = cjson.encode(sums):sub(1, -2) .. kept[2]:sub(slow), tonumber(sums.clients)
     end)
   end
 end
 
 if not own then
   redis.call('HDEL', key, client)
-  if text and redis.call('HLEN', key) > 1 then
+  if text and clients and clients > 0 then
     redis.call('HSET', key, 'total', string.format('%.0f ', at) .. text)
   else
     redis.call('HDEL', key, 'total')
