@@ -306,6 +306,8 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True) -> Iterator
             keep=journal.write if journal else None,
         )
         recall = Recall(settings, log) if daemon and actor else None
+        if recall:
+            closing.callback(recall.forget, ())
         loop = Loop(observer, actor, leader, explainer, recall=recall)
         observer.own = loop.acted
         limits = None

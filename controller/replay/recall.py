@@ -71,11 +71,14 @@ class Recall:
                 found = self._recalled(policy, time.monotonic() - since)
             except Exception as error:  # noqa: BLE001 - the daemon goes on without it
                 why = str(error) if isinstance(error, TrimtabError) else repr(error)
-                self._log.warning("no past", policy=policy.key, message=why, effect="it learns within an hour")
+                if policy.key in self._asked:
+                    self._log.warning("no past", policy=policy.key, message=why, effect="it learns within an hour")
+                continue
+            if policy.key not in self._asked:  # it was forgotten meanwhile
                 continue
             if found is None:
                 self._log.info("no past", policy=policy.key, message="it tells nothing of one replica under load")
-            elif policy.key in self._asked:
+            else:
                 self._found[policy.key] = found
                 self._log.info("past read", policy=policy.key, seconds=round(time.monotonic() - since, 1))
 
