@@ -342,7 +342,7 @@ def calm_collector() -> None:
 
 @contextlib.contextmanager
 def _no_collector() -> Iterator[None]:
-    """A tick makes as many values as it frees of the last one: in its end the cycle collector sees no reason to look at them."""
+    """The cycle collector pauses. A tick frees as many old values as it makes new ones, so afterwards there is little to collect."""
     gc.disable()
     try:
         yield

@@ -89,7 +89,7 @@ def _place(settings: Settings, *, text: bool = True, **more: Any) -> Place:
 
 
 class _Packer:
-    """Writes a command in a quarter of redis-py's time: a tick of a large fleet has tens of thousands."""
+    """Writes a command more quickly than redis-py does: a tick of a large fleet has tens of thousands."""
 
     @staticmethod
     def pack(name: str, *arguments: str | bytes | float) -> list[bytes]:

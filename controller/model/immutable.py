@@ -1,23 +1,25 @@
-"""Dataclasses that are never changed once made. mypy sees to that: a frozen one takes four times as long to make, and a tick makes a million."""
+"""Dataclasses that are never changed once made. mypy checks that, not Python: a frozen one takes four times as long to make."""
 
 from __future__ import annotations
 
+import dataclasses
+from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeVar, dataclass_transform
+from typing import TYPE_CHECKING, Any, TypeVar, cast, dataclass_transform
 
 __all__ = ["immutable", "replace"]
 T = TypeVar("T")
-_VALUES: dict[type, Any] = {}
-"""By class, what reads the fields of one, and its class behind them: so it is a tuple also of one field."""
+_VALUES: dict[type, Callable[[Any], tuple[Any, ...]]] = {}
+"""By class, a function that reads all fields. It reads `__class__` last, so that a single field gives a tuple too."""
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def immutable(kind: type[T]) -> type[T]:
     """In place of `@dataclass(frozen=True, slots=True)`."""
-    made: Any = dataclass(slots=True, unsafe_hash=True)(kind)
-    _VALUES[made] = attrgetter(*(one.name for one in fields(made)), "__class__")
-    return made  # type: ignore[no-any-return]
+    made = dataclass(slots=True, unsafe_hash=True)(kind)
+    _VALUES[made] = attrgetter(*(one.name for one in fields(cast("Any", made))), "__class__")
+    return made
 
 
 if TYPE_CHECKING:
@@ -25,8 +27,10 @@ if TYPE_CHECKING:
 else:
 
     def replace(value: T, /, **changes: Any) -> T:
-        """`dataclasses.replace` for these, in a fifth of the time."""
+        """`dataclasses.replace`, and quicker for these classes."""
         kind = type(value)
+        if kind not in _VALUES:
+            return dataclasses.replace(value, **changes)
         made = kind(*_VALUES[kind](value)[:-1])
         for name, new in changes.items():
             setattr(made, name, new)

@@ -30,7 +30,7 @@ OTHERWISE = 0.01
 USUAL, CLEARLY = 0.04, 6.0
 """Of the spreads the one of most servers, unless another one is so much likelier, as a logarithm."""
 HEADROOM = 2.5
-"""Spreads between the load that breaks half of the minutes and the most that a replica can do: what chance takes."""
+"""Spreads between the load that breaks half of the minutes and the most that a replica can do: the room for random peaks."""
 STEPS, FINER = 24, 4
 SUSTAINED = 10
 """Minutes of a load that count as served."""
@@ -134,7 +134,7 @@ def told(capacity: Capacity, load: Sequence[float], ready: Sequence[float]) -> l
 
 
 def unexplained(capacity: Capacity, history: History) -> set[int]:
-    """The minutes in which the SLO broke, in stretches that their load does not explain: other replicas would not have kept it for sure."""
+    """The minutes in which the SLO broke for another reason than load. More replicas may not have helped in them."""
     chances, found = told(capacity, history.load, history.ready), set[int]()
     for broke, group in groupby(range(len(history)), lambda minute: history.over[minute] > 1.0):
         minutes = [*group]
@@ -147,7 +147,7 @@ def unexplained(capacity: Capacity, history: History) -> set[int]:
 def _chance(capacity: Capacity, piled: float, serving: float) -> float:
     """How likely a minute breaks the SLO after which so many seconds of full work are left over; less than none is idle time.
 
-    Fewer replicas than were seen have fewer to even out chance with: it takes more, by the square root (Halfin and Whitt, 1981).
+    Random peaks even out less among few replicas. So a fleet smaller than the one seen needs more room, by the square root (Halfin and Whitt, 1981).
     """
     spread, more = min(capacity.spread, USUAL), 0.0
     if serving < capacity.among and not capacity.bears:

@@ -100,7 +100,7 @@ def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -
         served = whole + sum(max(0.0, ends - one.ready_at) for one in replicas[whole:]) / MINUTE
         asked.append(float(len(replicas)))
         chance = backlog.after(load, served)
-        if minute in otherwise and chance is not None:  # its cause is not known, so neither is whether more help
+        if minute in otherwise and chance is not None:  # its cause is not known, so more replicas may not help
             chance = 1.0 if served <= history.ready[minute] else None
         over.append(chance)
         last = last if isnan(load) else load

@@ -148,7 +148,6 @@ class _OfPolicies:
     ) -> None:
         self._history, self._read = history, read
         self._labelnames = ("policy", *labels.split())
-        assert labels.split() == sorted(labels.split())  # noqa: S101  as the text has them
         self._name, self._documentation = name, documentation
 
     def describe(self) -> Iterable[Family]:
@@ -183,14 +182,13 @@ class _OfPolicies:
                 yield policy, self._read(service, service.last), service.since
 
     def _text(self, name: str, of_type: str, series: Iterable[tuple[str, Values, float]]) -> bytes:
-        places = ",".join(f'{label}="{"{0}" if label == "policy" else "%s"}"' for label in sorted(self._labelnames))
+        places = ",".join(f'{label}="{{{self._labelnames.index(label)}}}"' for label in sorted(self._labelnames))
         lines = [f"# HELP {name} {self._documentation}\n# TYPE {name} {of_type}\n"]
         for policy, values, _ in series:  # the key of a policy has nothing to escape
             texts = "".join(chain.from_iterable(values))
             labels = values if _escaped(texts) == texts else [tuple(map(_escaped, own)) for own in values]
-            before = f"{name}{{{places.format(policy)}}}"
             lines += [
-                f"{before % own} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
+                f"{name}{{{places.format(policy, *own)}}} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
                 for own, value in zip(labels, values.values(), strict=True)
                 if value is not None
             ]

@@ -34,8 +34,8 @@ JITTER = 0.1
 LIFE_SECONDS = 3.0
 """How long a row outlives its last heartbeat: a dead client's requests are forgotten after this."""
 ANEW_ROWS = 300.0
-"""The server sums anew, what was served and who is gone, as often as it can with so many rows a second. In between it adds only the counts that a
-row changes."""
+"""Rows a second that Redis reads to sum all anew. Only then it sums what was served, and drops who is gone; in between it adds what a row changes
+in the counts."""
 
 SCRIPT = files("trimtab.balancer").joinpath("heartbeat.lua").read_text(encoding="utf-8")
 SHA = sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
@@ -110,7 +110,7 @@ class Heartbeat:
             return None
 
     def _without(self, at_ms: float, text: str | bytes) -> dict[str, float]:
-        """What was served was summed at `at_ms`, so of that the row is taken off that was there then."""
+        """The sum without this client's part. What was served is the sum of `at_ms`, so there the row of that time is taken off."""
         own, summed = self._sent, [row for written, row in self._rows if written <= at_ms]
         mine = summed[-1].get("w", {}) if summed else {}
         try:

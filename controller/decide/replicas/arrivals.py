@@ -22,7 +22,7 @@ DARK = -1.0
 CALM_SECONDS = 180.0
 """Only what is above all of these seconds is a rise; the rest is noise, and comes back."""
 STILL_SECONDS = 420.0
-"""No more is usual than the load has moved within as long: one that stands still is on no wave."""
+"""The usual rise is at most what the load has moved in this time: a flat load expects no wave."""
 MOST = 1.2
 """Times what comes now that is expected, where no more came within the last hour: a rise may end before a new replica serves."""
 TREND_PART, USUAL = 0.5, 0.8

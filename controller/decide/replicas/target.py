@@ -69,13 +69,13 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     after = TargetState(
         at,
         line,
-        before.length + soon * (length - before.length),
-        before.held,
-        kept * before.usual + (1.0 - kept) * work,
-        before.cliff and before.cliff * (2.0 - kept),  # it may have had another cause
-        highest_of_late(before.recent, work, at, lately),
-        before.errors + (1.0 - kept) * more_errors,
-        at if over > 1.0 else before.broken_at,
+        length=before.length + soon * (length - before.length),
+        held=before.held,
+        usual=kept * before.usual + (1.0 - kept) * work,
+        cliff=before.cliff and before.cliff * (2.0 - kept),  # it may have had another cause
+        recent=highest_of_late(before.recent, work, at, lately),
+        errors=before.errors + (1.0 - kept) * more_errors,
+        broken_at=at if over > 1.0 else before.broken_at,
     )
     busy, alone = work >= before.usual, rising(line)  # a broken server serves less than usual, a full one more
     room = over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0])
@@ -97,12 +97,12 @@ def _recovered(state: TargetState, seconds: float) -> bool:
 
 
 def _broken(state: TargetState, most: float) -> TargetState:
-    """With no more work than this, also where nothing was known to hold."""
+    """The state after the SLO broke: a replica gets at most this work."""
     return replace(state, held=min(state.held or inf, most), cliff=min(state.cliff or inf, most))
 
 
 def _tried(state: TargetState, over: float, share: float) -> TargetState:
-    """This share of the way to more than was served lately."""
+    """The state that tries more than was served lately. It moves by this share of the way."""
     served, more = state.recent[0][1], TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))
     held = state.held + share * max(more * served - state.held, 0.0)
     return replace(state, held=held, cliff=_lifted(state.cliff, min(TRIED * served, state.usual), share))

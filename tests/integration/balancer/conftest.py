@@ -1,5 +1,7 @@
 import pytest
-from balancer_lab import ModelServer, RedisLab, free_port
+from balancer_lab import POLICY, ModelServer, RedisLab, free_port
+
+from trimtab import Balancer
 
 
 @pytest.fixture
@@ -38,3 +40,16 @@ def models():
 def refused():
     """The address of nobody."""
     return f"http://127.0.0.1:{free_port()}"
+
+
+@pytest.fixture
+def follow(lab):
+    made = []
+
+    def make(redis=None, **options):
+        made.append(Balancer(POLICY, redis or lab.url, **options))
+        return made[-1]
+
+    yield make
+    for balancer in made:
+        balancer.close()

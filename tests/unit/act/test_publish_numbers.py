@@ -1,0 +1,24 @@
+"""What the daemon writes as a ranking is JSON that every language reads."""
+
+import json
+import math
+
+import pytest
+
+from controller.act.publish import _ranking
+from controller.model.plan import EndpointState, Publish, RankedEndpoint
+
+
+def document(instance, latency):
+    row = RankedEndpoint("http://10.0.0.1:8000", instance, 1, 1.0, EndpointState.SERVING, latency=latency)
+    return _ranking("models/llm", Publish((row,), None, False, 60.0), 1, 1000.0)
+
+
+@pytest.mark.parametrize("latency", [math.nan, math.inf, -math.inf], ids=str)
+def test_a_number_that_is_not_finite_is_refused(latency):
+    with pytest.raises(ValueError, match="not JSON compliant"):
+        document("a", latency)
+
+
+def test_an_instance_may_have_the_name_of_such_a_number():
+    assert json.loads(document("NaN-Infinity", 0.5))["endpoints"][0]["instance"] == "NaN-Infinity"

@@ -1,0 +1,28 @@
+"""`replace` does what that of `dataclasses` does."""
+
+import dataclasses
+
+import pytest
+
+from controller.decide.moves import TargetMove
+from controller.model.immutable import replace
+from controller.model.sample import Absent
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen:
+    number: int
+
+
+@pytest.mark.parametrize(
+    ("value", "changes"),
+    [
+        pytest.param(Absent("one"), {"reason": "other"}, id="a single field"),
+        pytest.param(TargetMove("cpu", 70, 75), {"after": 80}, id="fields of a base class"),
+        pytest.param(Frozen(1), {"number": 2}, id="any other dataclass"),
+    ],
+)
+def test_a_copy_has_the_changes_and_the_value_stays(value, changes):
+    before = dataclasses.asdict(value)
+    assert replace(value, **changes) == dataclasses.replace(value, **changes) != value
+    assert dataclasses.asdict(value) == before
