@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from controller.clients.deadline import Background, Deadline
 from controller.errors import DependencyError, unreadable
@@ -34,10 +35,19 @@ from controller.policy.schema import LoadPolicy
 from controller.settings import Settings
 
 NEAR_SECONDS = 300.0
-"""So long the answer holds to what a selector just misses."""
+"""So long the answer holds to what a selector just misses. Where nothing is found, the pause doubles up to this."""
 CAUSE_SECONDS = 60.0
 """So long the answer holds to what is wrong with targets or the window."""
 _UNKNOWN = (-math.inf, Scraping())
+
+
+class _Diagnosis(NamedTuple):
+    """Of a policy without request figures: since when, until when this holds, the cause, what the selector just misses."""
+
+    since: float
+    until: float = -math.inf
+    cause: str = ""
+    near: str = ""
 
 
 @dataclass(slots=True)
@@ -112,7 +122,7 @@ class _Server:
         scraping: until when it holds, and how its instances are scraped.
         fitting: by preset too, which absent signals there were when the preset's metrics were last found: known gaps are not asked
             after again.
-        causes: of those without request figures, until when the answer holds, the cause, and what the selector just misses.
+        causes: of those without request figures, why.
         ageless: those of which it was told that the age of their samples is not known.
     """
 
@@ -123,7 +133,7 @@ class _Server:
     asked: tuple[dict[str, tuple[Want, ...]], tuple[Question, ...]] = ({}, ())
     scraping: dict[str, tuple[float, Scraping]] = field(default_factory=dict)
     fitting: dict[tuple[str, str | None], frozenset[Signal]] = field(default_factory=dict)
-    causes: dict[str, tuple[float, str, str]] = field(default_factory=dict)
+    causes: dict[str, _Diagnosis] = field(default_factory=dict)
     ageless: set[str] = field(default_factory=set)
 
     def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsAnswer:
@@ -195,12 +205,14 @@ class _Server:
         if metrics.problem is not None or metrics.failed or has_requests(wants, metrics):
             self.causes.pop(policy.key, None)
             return
-        until, why, missed = self.causes.get(policy.key, (-math.inf, "", ""))
+        since, until, why, missed = self.causes.get(policy.key, _Diagnosis(tick.at))
         if tick.at >= until:
             with contextlib.suppress(DependencyError):
                 why = cause(policy, tick.quietly, lambda: self.client.targets(tick.deadline))
                 missed = near_misses(policy, tick.quietly) if not why and not metrics.names() else ""
-            self.causes[policy.key] = tick.at + (CAUSE_SECONDS if why else NEAR_SECONDS), why, missed
+            # Nothing found may be a scrape that failed or is yet to come, or a query without an answer.
+            pause = CAUSE_SECONDS if why else NEAR_SECONDS if missed else min(tick.at - since, NEAR_SECONDS)
+            self.causes[policy.key] = _Diagnosis(since, tick.at + pause, why, missed)
         metrics.cause, metrics.near = why, missed
         if why:
             tick.problems.append(

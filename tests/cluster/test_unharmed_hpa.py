@@ -147,10 +147,15 @@ def test_nothing_is_written_while_the_selector_finds_nothing(steered, daemon, se
     instances = {"selector": {"namespace": steered.namespace, **selector}}
     steered.policy(sections={"instances": instances})
     steered.backlog(9)
-    for _ in range(4):
-        report = daemon.tick()
+    reports = []
+
+    def tells_of_the_label():  # it cannot in a tick just after a scrape that failed
+        reports.append(daemon.tick())
+        return len(reports) >= 4 and label in holds(reports[-1])
+
+    eventually(tells_of_the_label)
+    for report in reports:
         assert "nothing is written before a fresh sample of this service was seen" in holds(report)
-        assert label in holds(report)
         assert not outcome_of(report, "hpa")
     if exists:
         assert steered.hpa()["spec"] == before["spec"]

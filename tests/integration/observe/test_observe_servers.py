@@ -8,7 +8,6 @@ import ipaddress
 import json
 import socket
 import ssl
-from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from cryptography import x509
@@ -355,22 +354,3 @@ def test_headers_that_drip_end_with_the_call(serve, policy):
         (problem,) = reader.read([policy()], AT, Deadline.after(PATIENCE_SECONDS)).problems
         assert "no answer within 0.3 s" in problem
     reader.close()
-
-
-def test_what_a_selector_just_misses_is_asked_once_in_five_minutes(serve, policy):
-    asked = []
-
-    def answer(handler):
-        (query,) = parse_qs(urlsplit(handler.path).query).get("query", [""])
-        found = ()
-        if query == "group by (service) (up{})":
-            asked.append(query)
-            found = [{"metric": {"service": name}, "value": [AT, "1"]} for name in ("other", "chat")]
-        handler.reply({"status": "success", "data": {"resultType": "vector", "result": list(found)}})
-
-    made, reader = policy(selector={"service": "chta"}), MetricsReader(settings(serve(answer).url))
-    for tick in range(21):  # five minutes of ticks, and the first of the next five
-        metrics = reader.read([made], AT + 15.0 * tick, Deadline.after(PATIENCE_SECONDS)).policies[made.key]
-        assert metrics.near == 'there are some with service="chat" or service="other"'
-    reader.close()
-    assert len(asked) == 2

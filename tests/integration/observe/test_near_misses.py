@@ -1,0 +1,60 @@
+"""When Prometheus is asked which series a selector just misses."""
+
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+from support.eventually import PATIENCE_SECONDS
+
+from controller.clients.deadline import Deadline
+from controller.observe.signals import MetricsReader
+from controller.settings import Settings
+
+pytestmark = pytest.mark.integration
+
+AT = 1_790_000_000.0
+HINT = 'there are some with service="chat" or service="other"'
+
+
+def services(*names):
+    result = [{"metric": {"service": name}, "value": [AT, "1"]} for name in names]
+    return lambda handler: handler.reply({"status": "success", "data": {"resultType": "vector", "result": result}})
+
+
+def refusal(handler):
+    handler.reply({"status": "error", "errorType": "execution", "error": "too many samples"}, 422)
+
+
+@pytest.fixture
+def hints(serve, policy):
+    """What so many ticks of 15 s say, and the ticks that asked. Prometheus gives the answers in turn, then the last again."""
+
+    def run(ticks, *answers):
+        asked, said = [], []
+
+        def answer(handler):
+            if parse_qs(urlsplit(handler.path).query).get("query") != ["group by (service) (up{})"]:
+                return services()(handler)
+            asked.append(len(said))
+            return answers[min(len(asked), len(answers)) - 1](handler)
+
+        made, reader = policy(selector={"service": "chta"}), MetricsReader(Settings(prometheus_url=serve(answer).url))
+        for tick in range(ticks):
+            read = reader.read([made], AT + 15.0 * tick, Deadline.after(PATIENCE_SECONDS))
+            said.append(read.policies[made.key].near)
+        reader.close()
+        return said, asked
+
+    return run
+
+
+def test_what_was_found_holds_for_five_minutes(hints):
+    assert hints(21, services("other", "chat")) == ([HINT] * 21, [0, 20])
+
+
+@pytest.mark.parametrize("first", [services(), refusal], ids=["nothing is scraped yet", "the query fails"])
+def test_one_bad_moment_does_not_keep_the_hint_away(hints, first):
+    assert hints(4, first, services("other", "chat")) == (["", HINT, HINT, HINT], [0, 1])
+
+
+def test_where_there_is_nothing_the_pause_doubles_up_to_five_minutes(hints):
+    assert hints(73, services()) == ([""] * 73, [0, 1, 2, 4, 8, 16, 32, 52, 72])
