@@ -4,6 +4,7 @@ In every row: the loop keeps its interval, the other parts go on, nothing drops,
 it is over, and two ticks after the mending all is as before.
 """
 
+import itertools
 import json
 import logging
 import math
@@ -208,14 +209,25 @@ def seqs(w):
 def ticks_until_well(w, mended_at, log, names):
     """How many intervals after the mending the last trouble was over and the HPA written, by the times in the daemon's log.
 
-    Ticks to which a busy machine gave no answer do not count: it is not known in them whether anything is over.
+    Ticks to which a busy machine gave no answer do not count: it is not known in them whether anything is over. The count
+    begins anew after a scrape that timed out, as Prometheus has no samples to give then.
     """
     over = w.main.lines("recovered", log)
     late = [line for line in w.main.lines("problem", log) if is_slow(line) and moment(line) > mended_at]
     busy = {name(line) for line in late} - names
     waited = max((line["after_seconds"] for line in over if name(line) in busy), default=0.0)
     ended = [*(line for line in over if name(line) in names), *writes(w, log)]
-    return (max(map(moment, ended)) - mended_at - waited) / INTERVAL
+    end = max(map(moment, ended))
+    begin = max([mended_at, *(at for at in scraped_again(w, mended_at) if at < end)])
+    return (end - begin - waited) / INTERVAL
+
+
+def scraped_again(w, since):
+    """When, since then, a scrape began that followed a failed one."""
+    query = {"query": f"up[{math.ceil(time.time() - since) + 2}s]"}
+    found = requests.get(f"{w.prometheus.url}/api/v1/query", query, timeout=PATIENCE_SECONDS).json()["data"]["result"]
+    pairs = (pair for series in found for pair in itertools.pairwise(series["values"]))
+    return [at for (_, before), (at, _) in pairs if before == "0"]
 
 
 def moment(line):
@@ -248,7 +260,7 @@ def test_outage(world, row, caplog):
 
     assert abs(ticked - WATCHED_INTERVALS) <= 1, "the loop keeps its interval"
     assert daemon.lines("tick missed", log) == []
-    assert ticks <= RECOVERY_TICKS
+    assert ticks <= RECOVERY_TICKS, [(round(moment(line) - mended_at, 1), line) for line in daemon.lines(since=log)]
     told = refusals(w, log) if row.refusal else troubles(w, row, log)
     assert len(told) == max(1, len(names)), "one line, or one for each policy"
     assert [message(line) for line in told if row.says not in message(line) or "\n" in message(line)] == []
