@@ -21,6 +21,8 @@ class Column(StrEnum):
     """Instances that were scraped, or that Prometheus tried to scrape."""
     SERVING = "serving"
     """Those that answered."""
+    LAST_ROUND = "lastRound"
+    """Instances of the last scrape interval alone: without one that has just gone, but also without one whose scrape was late."""
     RATE = "rate"
     """Requests finished per second."""
     FAILED = "failed"

@@ -38,6 +38,8 @@ WHOLE_SECONDS = 300.0
 """A service that has been scraped for so long has figures of a minute, also with a scrape a minute."""
 NEEDED = frozenset({Column.RATE, Column.SERVING, Column.RUNNING})
 """Without these there is no history; without another one there is less in it."""
+REFINING = frozenset({Column.LAST_ROUND})
+"""Saved days without these fit to days that have them."""
 BRIDGED = 10
 """Minutes of the longest gap of which counters tell what came."""
 SELDOM = {Column.ITL: 5}
@@ -86,7 +88,8 @@ class Questions:
     @property
     def mark(self) -> str:
         """Changes with what is asked: answers to other questions are another history."""
-        return sha256("\n".join(f"{name} {query}" for name, query in self.queries.items()).encode()).hexdigest()[:16]
+        asked = (f"{name} {query}" for name, query in self.queries.items() if name not in REFINING)
+        return sha256("\n".join(asked).encode()).hexdigest()[:16]
 
 
 def ask_about(
@@ -166,6 +169,18 @@ def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> 
     Raises:
         TrimtabError: Prometheus does not answer, or refuses even small questions.
     """
+    columns = _columns(server, asked, since, until)
+    rate, running, margin = columns[Column.RATE], columns[Column.RUNNING], MINUTE * BRIDGED
+    for edge, at in ((0, since), (len(rate) - 1, until)):
+        if isnan(rate[edge]) and not isnan(running[edge]):  # a gap that goes on outside, as over midnight
+            around = _columns(server, asked, at - margin, at + margin)
+            for minute in range(max(edge - BRIDGED, 0), min(edge + BRIDGED + 1, len(rate))):
+                for column in (COUNTED | {Column.SERVING}) & columns.keys() if isnan(rate[minute]) else ():
+                    columns[column][minute] = around[column][minute - edge + BRIDGED]
+    return Past(asked.policy.key, since, columns)
+
+
+def _columns(server: PrometheusServer, asked: Questions, since: int, until: int) -> dict[Column, array[float]]:
     columns, plain = {}, asked.plain if _scraped_once(server, asked, since, until) else {}
     for column, query in asked.queries.items():
         values = array("d", [nan]) * ((until - since) // MINUTE + 1)
@@ -178,7 +193,7 @@ def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> 
             asked.problems += [] if problem in asked.problems else [problem]
         columns[column] = values
     _bridge(server, asked, since, columns)
-    return Past(asked.policy.key, since, columns)
+    return columns
 
 
 def _scraped_once(server: PrometheusServer, asked: Questions, since: int, until: int) -> bool:
@@ -277,6 +292,8 @@ class _Writer:
         answered = " > 0" if self.seen.startswith("up{") else ""
         running = f"count(group by ({key}) ({lately}))"
         up = f"count(max by ({key}) ({lately}) > 0)" if answered else running
+        # A millisecond less, as a range of Prometheus 2 takes in both of its ends.
+        last_round = f"count(group by ({key}) (last_over_time({self.seen}[{duration(every - 0.001)}])))"
         ours = f"and on ({key}) group by ({key}) ({lately})"
         window = self.policy.spec.signals.window
         whole = " ".join(
@@ -284,7 +301,7 @@ class _Writer:
             for scrapes, offset in ((JUST, ""), (PRESENT, f" offset {duration(window)}"))
         )
         return (
-            {Column.RUNNING: running, Column.SERVING: up}
+            {Column.RUNNING: running, Column.SERVING: up, Column.LAST_ROUND: last_round}
             | self._signals(ours, whole)
             | self._tokens()
             | self._workload(ours)

@@ -22,7 +22,7 @@ PILES = ((0.0, 3600.0), (0.0, 60.0), (0.0, 0.0), (30.0, 3600.0))
 SPREADS = (0.005, 0.02, 0.04, 0.08)
 """By how much more load, as a share, three of four minutes break instead of half."""
 PROOF = 10
-"""So many broken minutes are needed, or the limit was not met."""
+"""So many broken minutes are needed, half of them with a load that is sure, or the limit was not met."""
 EXPLAINED = 0.4
 """Of what is surprising in the broken minutes, so much has to come from the load: else something other than load breaks the SLO."""
 OTHERWISE = 0.01
@@ -40,6 +40,8 @@ SELDOM = 0.01
 """Where a limit was met, a load counts as served that breaks the SLO in this share of the minutes."""
 LAG = 3
 """Minutes by which response times may show an older load."""
+JOINING = 2
+"""Minutes after a replica has joined in which the figures are still those of the fleet without it."""
 STEEPEST = 30.0
 SURE = 15.0
 """So many spreads from the limit, a chance is 0 or 1 to six digits."""
@@ -88,10 +90,11 @@ def fit(history: History) -> Capacity | None:
     loads = sorted(load for load, broke in known if broke is not None and load > 0.0)
     if not loads:
         return None
-    judged = [broke for _, broke in known if broke is not None]
+    clear = [(load, None if _blurred(history, minute) else broke) for minute, (load, broke) in enumerate(known)]
+    judged = [broke for _, broke in clear if broke is not None]
     broken = sum(judged)
-    if PROOF <= broken < len(judged):
-        likely, found = max(_limits(known, loads), key=lambda one: one[0])
+    if sum(broke is True for _, broke in known) >= PROOF and PROOF / 2 <= broken < len(judged):
+        likely, found = max(_limits(clear, loads), key=lambda one: one[0])
         share = broken / len(judged)
         surprising = broken * log(share) + (len(judged) - broken) * log(1.0 - share)
         if likely > (1.0 - EXPLAINED) * surprising:
@@ -163,6 +166,18 @@ def _known(history: History, minute: int) -> tuple[float, bool | None]:
     return (load, None) if isnan(load) or isnan(over) else (load, over > 1.0)
 
 
+def _blurred(history: History, minute: int) -> bool:
+    """Whether the response times of a minute may be those of more load on a replica than it shows.
+
+    What has piled up stays in the old replicas when new ones join. And one answer of Prometheus may cover two minutes of a load that rises.
+    """
+    ready, over, load = history.ready, history.over, history.load
+    if min(ready[max(minute - JOINING, 0) : minute + 1]) < ready[minute]:
+        return True
+    after = min(minute + 1, len(history) - 1)
+    return over[after] == over[minute] > 1.0 and load[after] > (1.0 + 2.0 * USUAL) * load[minute]
+
+
 def _limits(known: Known, loads: Sequence[float]) -> Iterator[tuple[float, Capacity]]:
     """For each of `PILES` the limit that fits, the mean of those that do, and how likely the best makes what was seen, as a logarithm."""
     low, high = loads[len(loads) // 4], loads[-1]
@@ -189,10 +204,10 @@ def _wrong(known: Known, capacity: Capacity, most: int) -> int:
     piled, wrong, seconds = 0.0, 0, MINUTE / capacity.half
     bears, limit = capacity.bears, capacity.bears + capacity.piles
     for load, broke in known:
-        if broke is None:
+        if isnan(load):
             continue
         piled += load * seconds - MINUTE
-        if (piled > bears) is not broke:
+        if (piled <= bears) is broke:
             wrong += 1
             if wrong >= most:
                 break
@@ -208,10 +223,10 @@ def _piled(known: Known, capacity: Capacity) -> list[float]:
     piled, found, seconds = 0.0, [], MINUTE / capacity.half
     bears, limit = capacity.bears, capacity.bears + capacity.piles
     for load, broke in known:
-        if broke is None:
+        if isnan(load):
             continue
         piled += load * seconds - MINUTE
-        if broke or piled > QUIET:
+        if broke or (piled > QUIET and broke is not None):
             found.append(piled - bears if broke else bears - piled)
         if piled < 0.0:
             piled = 0.0

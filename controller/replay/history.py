@@ -71,9 +71,9 @@ class History:
 
 def history_of(past: Past, slo: Slo) -> History:
     """What these figures say of a service that promises this."""
-    rate, running = past.column(Column.RATE), past.column(Column.RUNNING)
+    rate, running = past.column(Column.RATE), _running(past)
     serving = [
-        0.0 if isnan(served) and not isnan(there) else served
+        0.0 if isnan(served) and not isnan(there) else min(served, there)
         for served, there in zip(past.column(Column.SERVING), running, strict=True)
     ]
     asked = past.column(Column.ASKED)
@@ -109,16 +109,24 @@ def history_of(past: Past, slo: Slo) -> History:
     )
 
 
+def _running(past: Past) -> list[float]:
+    """Without instances that have just gone: those that the last round of scrapes lacks, and the next minute too."""
+    lately = past.column(Column.RUNNING)
+    each = zip(lately, past.column(Column.LAST_ROUND), [*lately[1:], nan], strict=True)
+    return [max(last, later) if last < there and later < there else there for there, last, later in each]
+
+
 def warm_up_seconds(history: History) -> float | None:
     """How long a new replica took until it served, the usual time; None when none was seen to start."""
     took = []
     for minute, (before, after) in enumerate(pairwise(history.ran), 1):
-        if not after > before or history.ready[minute] >= after:
+        half = (before + after) / 2.0  # of many that start together, the last one is later than usual
+        if not after > before or history.ready[minute] >= half:
             continue
         for later in range(minute + 1, len(history)):
             if history.ran[later] < after:
                 break
-            if history.ready[later] >= after:
+            if history.ready[later] >= half:
                 took.append(float(MINUTE * (later - minute)))
                 break
     return median(took) if took else None

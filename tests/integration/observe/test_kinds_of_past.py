@@ -31,10 +31,16 @@ def fewer(second):
     return ("a", "b", "c") if second < LAST // 2 else ("a", "b")
 
 
+def brief(second):
+    """Two more pods come for 210 seconds of each 450."""
+    return ("a", "b", f"c{second // 450}", f"d{second // 450}") if second % 450 < 210 else ("a", "b")
+
+
 KINDS = {
     "steady": {},
     "replaced": {"pods": replaced},
     "fewer": {"pods": fewer},
+    "brief": {"pods": brief},
     "resets": {"resets": 900},
     "gaps": {"seen": lambda second: second % 7200 < 5400},
     "renamed": {"itl": lambda second: OLD if second < LAST // 2 else NEW},
@@ -145,6 +151,7 @@ def told(backfilled_prometheus, tmp_path_factory):
         pytest.param("steady", 2.0 * HOURS, 0, id="without kube-state-metrics"),
         pytest.param("replaced", 2.0 * HOURS, 0, id="pods that are gone"),
         pytest.param("fewer", 2.5 * HOURS, 0, id="one that is gone"),
+        pytest.param("brief", (2.0 + 2.0 * 210 / 450) * HOURS, 0, id="pods that come and go all the time"),
         pytest.param("resets", 2.0 * HOURS, 0, id="counters that begin anew"),
         pytest.param("renamed", 2.0 * HOURS, 0, id="a metric with another name since yesterday"),
         pytest.param("twice", 2.0 * HOURS, 0, id="a second job scraped it for half an hour"),

@@ -119,11 +119,13 @@ def test_what_ran_and_what_a_replica_serves(replay, began):
     assert len(service["series"]["at"]) == len(service["series"]["policy"]) == len(service["series"]["ran"])
 
 
-def test_servers_too_busy_to_be_scraped_tell_it_with_the_next_scrape(backfilled_prometheus, began, replay):
-    busy = backfilled_prometheus("\n".join(past(began, gap=range(4000, 5800), busy=range(10200, 10500))))
+@pytest.mark.parametrize("midnight", [0, 10320], ids=["within a day", "over midnight, where two queries meet"])
+def test_servers_too_busy_to_be_scraped_tell_it_with_the_next_scrape(backfilled_prometheus, began, replay, midnight):
+    began = began // 86400 * 86400 - midnight
+    urls = (backfilled_prometheus("\n".join(past(began, busy=busy))) for busy in (range(10200, 10500), range(0)))
     found, whole = (
-        json.loads(replay(settings=settings))["services"][0]
-        for settings in (Settings(prometheus_url=busy, kubernetes="off"), None)
+        json.loads(replay(settings=Settings(prometheus_url=url, kubernetes="off"), since="2d ago"))["services"][0]
+        for url in urls
     )
     assert found["covered"] == whole["covered"]
     assert found["capacity"]["per_second"] == pytest.approx(whole["capacity"]["per_second"], rel=0.05)
