@@ -1,7 +1,8 @@
 """`make bench-scaling BENCH_PAST=3 TRACE=...`: what the first hour of a policy costs, with and without what history knows.
 
 The hour of a trace comes again and again. A fleet of a fixed size serves it for BENCH_PAST hours, and a real Prometheus keeps what it showed. Then
-Trimtab takes over, for three hours: as new, and with what the daemon reads of the past when a policy begins.
+Trimtab takes over, for three hours: as new, and with what the daemon reads of the past when a policy begins. Figures are means of BENCH_SEEDS (6)
+runs with other arrivals: one alone is off by 7 % or so.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import fmean
 
 from bench.replay.fleet import Given, Recorder, policy, read_back
 from bench.report import Report
@@ -41,18 +43,19 @@ def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
     given = policy(fleet, MOST)
     state = recalled(given, read_back(given, truth, begins + 3600 * hours))
     report.check(f"{fleet}: the past tells what to begin with", state is not None, "yes", ok=state is not None)
-    each = round(3600.0 / SYNC_SECONDS)
+    each, shape = round(3600.0 / SYNC_SECONDS), again(trace, HOURS).to_mean(LOAD * kind.knee[0])
     for name, begin in (("as new", None), ("with its past", state)):
-        scaler = Trimtab(kind, scrape)
-        if begin is not None:
-            scaler.begin(begin, begins + 3600.0 * hours)
-        shape = again(trace, HOURS).to_mean(LOAD * kind.knee[0])
-        found = play(shape, kind, scaler, first=RAN, seed=2, scrape_seconds=scrape)
-        first, *others = (sum(found.replicas[each * n : each * (n + 1)]) / each for n in range(HOURS))
-        usual = sum(others) / len(others)
+        found = []
+        for seed in range(2, 2 + int(os.environ.get("BENCH_SEEDS", "6"))):  # the past had seed 1
+            scaler = Trimtab(kind, scrape)
+            if begin is not None:
+                scaler.begin(begin, begins + 3600.0 * hours)
+            found.append(play(shape, kind, scaler, first=RAN, seed=seed, scrape_seconds=scrape))
+        first = fmean(fmean(one.replicas[:each]) for one in found)
+        usual = fmean(fmean(one.replicas[each:]) for one in found)
         report.row(
             fleet=fleet, trace=trace.name, begins=name, first_hour=round(first, 2), others=round(usual, 2),
-            over_slo_percent=round(100.0 * found.share, 1),
+            over_slo_percent=round(100.0 * fmean(one.share for one in found), 1),
         )  # fmt: skip
         if begin is not None:
             words = f"{fleet}: replicas of the first hour / of the others"
