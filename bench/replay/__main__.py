@@ -6,6 +6,7 @@ into a real Prometheus, and replay reads that. Then the replicas that the policy
 With TRACE, it shows what replay says of a fleet that served a recorded trace instead (`shown.py`).
 
 BENCH_FLEETS (cache,computing) chooses the kinds of `bench/scaling/kinds.py`; BENCH_HOURS (2.5) is the length of a day, BENCH_SEED (1) makes other ones.
+BENCH_SHAPE (`waves`, `steps`, `noise`) lays that shape over each hour. With BENCH_RAN=keda, KEDA scaled the fleet of the history, by running requests.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ import sys
 import time
 from math import isnan
 
-from bench.replay.fleet import Given, Recorder, days, policy, read_back
+from bench.replay.fleet import Given, Recorder, days, policy, read_back, shaped
 from bench.replay.shown import show
 from bench.report import Report
 from bench.scaling.kinds import KINDS
+from bench.scaling.scalers import Keda
 from bench.scaling.service import play
 from bench.scaling.traces import Trace
 from controller.model.past import MINUTE
@@ -27,12 +29,15 @@ from controller.replay.replayed import replayed
 DAYS, LOAD, RAN, MOST = 2, 2.3, 4, 16
 """The mean load is what so many replicas just serve; at noon it is more than twice as much."""
 SCRAPE_SECONDS = 30.0
+TARGET = 0.75
+"""KEDA's: of the requests that a replica has inside at its SLO."""
 
 
 def judge(report: Report, fleet: str, trace: Trace) -> None:
     kind, seconds = KINDS[fleet], int(trace.seconds)
     begins = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
-    truth = Recorder(kind, Given([RAN]), begins, SCRAPE_SECONDS)
+    keda = os.environ.get("BENCH_RAN") == "keda"
+    truth = Recorder(kind, Keda("running", TARGET * kind.knee[1]) if keda else Given([RAN]), begins, SCRAPE_SECONDS)
     ran = play(trace, kind, truth, first=RAN, scrape_seconds=SCRAPE_SECONDS)
     given = policy(fleet, MOST)
     said = replayed(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
@@ -68,8 +73,10 @@ def main() -> int:
         return show(os.environ["TRACE"])
     report, fleets = Report("replay"), os.environ.get("BENCH_FLEETS", "cache,computing").split(",")
     hours, seed = float(os.environ.get("BENCH_HOURS", "2.5")), int(os.environ.get("BENCH_SEED", "1"))
+    trace, shape = days(DAYS, hours, seed), os.environ.get("BENCH_SHAPE")
+    trace = shaped(trace, shape, seed) if shape else trace
     for fleet in fleets:
-        judge(report, fleet, days(DAYS, hours, seed).to_mean(LOAD * KINDS[fleet].knee[0]))
+        judge(report, fleet, trace.to_mean(LOAD * KINDS[fleet].knee[0]))
     return report.finish()
 
 

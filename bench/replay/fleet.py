@@ -8,15 +8,17 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from math import pi, sin
+from math import ceil, pi, sin
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 
 import yaml
 
+from bench.scaling import synthetic
 from bench.scaling.kinds import KINDS
 from bench.scaling.server import Kind, Server, exposed
-from bench.scaling.service import Scaler, Seeing
+from bench.scaling.service import SYNC_SECONDS, Replica, Scaler, Seeing
 from bench.scaling.traces import Trace
 from controller.model.past import Past
 from controller.observe.past import ask_about, read
@@ -38,6 +40,16 @@ def days(count: int, hours: float, seed: int) -> Trace:
             sun = max(0.0, sin(2.0 * pi * (minute / minutes - 0.25)))
             rates.append((0.25 + busy * sun) * rng.gauss(1.0, 0.04))
     return Trace("days", [60.0 * n for n in range(len(rates))], rates)
+
+
+def shaped(trace: Trace, shape: str, seed: int) -> Trace:
+    """Such days, with another hour of a shape of `bench/scaling/synthetic.py` laid over each of their hours."""
+    factors = list[float]()
+    for hour in range(ceil(len(trace.at) / 60)):
+        made = synthetic.make(f"{synthetic.PREFIX}{shape}:{100 * seed + hour}")
+        rates = [made(60.0 * minute) for minute in range(60)]
+        factors += (rate / fmean(rates) for rate in rates)
+    return Trace(shape, trace.at, [rate * factor for rate, factor in zip(trace.rate, factors, strict=False)])
 
 
 POLICY = """\
@@ -123,8 +135,8 @@ class Recorder:
         for pod in seeing.pods:
             self._servers[pod.name] = pod.server
             since = self._written.get(pod.name, -1.0)
-            if pod.ready_at > seeing.at:
-                self._up(pod.name, seeing.at, 0)
+            for at in self._failed(pod, seeing.at):
+                self._up(pod.name, at, 0)
             for scrape in [s for s in pod.scrapes if s.at > since]:
                 self._written[pod.name] = scrape.at
                 self._up(pod.name, scrape.at, 1)
@@ -146,6 +158,12 @@ class Recorder:
             yield f"# TYPE {name} unknown"
             yield from lines
         yield "# EOF"
+
+    def _failed(self, pod: Replica, now: float) -> list[float]:
+        """The scrapes since the last look that came before it served: in the same rhythm as its later ones."""
+        at = pod.scraped_at - ceil((pod.scraped_at - now) / self.every) * self.every
+        instants = (at - n * self.every for n in reversed(range(ceil(SYNC_SECONDS / self.every))))
+        return [one for one in instants if max(now - SYNC_SECONDS, pod.created_at) < one < pod.ready_at]
 
     def _up(self, pod: str, at: float, up: int) -> None:
         self.lines["up"].append(f'up{{{LABELS},pod="{pod}"}} {up} {self.begins + at:.3f}')
