@@ -57,12 +57,14 @@ def is_whole(tick):
 
 
 def plan(stage):
-    """As `trimtab plan` prints it, without the half second that a new process takes."""
-    said = io.StringIO()
+    """As `trimtab plan` prints it, without the half second that a new process takes. None when a busy machine gave it no answer."""
+    said, complaint = io.StringIO(), io.StringIO()
     looks = [flag for flag in stage.flags if not flag.startswith(("--listen", "--journal", "--log-format"))]
-    with contextlib.redirect_stdout(said):
-        assert main(["plan", "-o", "json", *looks]) == 0
-    return json.loads(said.getvalue())["plans"][0]
+    with contextlib.redirect_stdout(said), contextlib.redirect_stderr(complaint):
+        status = main(["plan", "-o", "json", *looks])
+    if status and "no answer" not in complaint.getvalue():
+        pytest.fail(complaint.getvalue())
+    return None if status else json.loads(said.getvalue())["plans"][0]
 
 
 def test_each_change_that_plan_prints_is_the_one_that_the_next_tick_makes(stage):
@@ -72,7 +74,7 @@ def test_each_change_that_plan_prints_is_the_one_that_the_next_tick_makes(stage)
             stage.slow_down(0, 4.0)
         seq = stage.ranking()["seq"]
         eventually(lambda seq=seq: stage.ranking()["seq"] > seq)
-        said = plan(stage)
+        said = eventually(lambda: plan(stage))
         plans.append((said["at"], moves(said["changes"])))  # `at`: when the tick is due that it foretells
     eventually(lambda: journal(stage)[-1]["at"] >= plans[-1][0])
     ticks = journal(stage)
