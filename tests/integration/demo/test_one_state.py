@@ -21,7 +21,8 @@ On the same samples they are equal, whatever was seen before: each round of `ben
 """
 EARLY_SECONDS = 0.5
 """Half the interval. After a tick that was late, the next one comes earlier than `plan` expects it."""
-LOAD = (Phase("usual", 20.0, 40.0), Phase("double", 90.0, 80.0))
+LOAD = (Phase("usual", 20.0, 40.0), Phase("double", 900.0, 80.0))
+"""It outlasts the tests on a busy machine too: without load nothing is decided, and the journal gets no line."""
 
 
 @pytest.fixture(scope="module")
