@@ -22,6 +22,7 @@ from bench.report import Report
 from bench.scaling.kinds import KINDS
 from bench.scaling.scalers import Keda
 from bench.scaling.service import play
+from bench.scaling.synthetic import SHAPES
 from bench.scaling.traces import Trace
 from controller.model.past import MINUTE
 from controller.replay.replayed import replayed
@@ -74,6 +75,9 @@ def main() -> int:
     report, fleets = Report("replay"), os.environ.get("BENCH_FLEETS", "cache,computing").split(",")
     hours, seed = float(os.environ.get("BENCH_HOURS", "2.5")), int(os.environ.get("BENCH_SEED", "1"))
     trace, shape = days(DAYS, hours, seed), os.environ.get("BENCH_SHAPE")
+    if os.environ.get("BENCH_RAN", "") not in {"", "keda"} or (shape and shape not in SHAPES):
+        print(f"BENCH_RAN may be keda; BENCH_SHAPE one of {', '.join(SHAPES)}", file=sys.stderr)
+        return 2
     trace = shaped(trace, shape, seed) if shape else trace
     for fleet in fleets:
         judge(report, fleet, trace.to_mean(LOAD * KINDS[fleet].knee[0]))

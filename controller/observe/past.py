@@ -39,7 +39,7 @@ WHOLE_SECONDS = 300.0
 NEEDED = frozenset({Column.RATE, Column.SERVING, Column.RUNNING})
 """Without these there is no history; without another one there is less in it."""
 REFINING = frozenset({Column.LAST_ROUND})
-"""Saved days without these fit to days that have them."""
+"""Columns that only make others more exact. Saved days that lack them are still used."""
 BRIDGED = 10
 """Minutes of the longest gap of which counters tell what came."""
 SELDOM = {Column.ITL: 5}

@@ -42,6 +42,8 @@ LAG = 3
 """Minutes by which response times may show an older load."""
 JOINING = 2
 """Minutes after a replica has joined in which the figures are still those of the fleet without it."""
+RISE = 1.0 + 2.0 * USUAL
+"""With so many times the load of the minute before, a minute is clearly the fuller one."""
 STEEPEST = 30.0
 SURE = 15.0
 """So many spreads from the limit, a chance is 0 or 1 to six digits."""
@@ -167,15 +169,15 @@ def _known(history: History, minute: int) -> tuple[float, bool | None]:
 
 
 def _blurred(history: History, minute: int) -> bool:
-    """Whether the response times of a minute may be those of more load on a replica than it shows.
+    """Whether the response times of a minute may belong to a higher load than its own.
 
-    What has piled up stays in the old replicas when new ones join. And one answer of Prometheus may cover two minutes of a load that rises.
+    When new replicas join, the queue stays in the old ones. And one answer of Prometheus may cover a fuller minute too.
     """
     ready, over, load = history.ready, history.over, history.load
     if min(ready[max(minute - JOINING, 0) : minute + 1]) < ready[minute]:
         return True
     after = min(minute + 1, len(history) - 1)
-    return over[after] == over[minute] > 1.0 and load[after] > (1.0 + 2.0 * USUAL) * load[minute]
+    return over[after] == over[minute] > 1.0 and load[after] > RISE * load[minute]
 
 
 def _limits(known: Known, loads: Sequence[float]) -> Iterator[tuple[float, Capacity]]:
@@ -207,7 +209,7 @@ def _wrong(known: Known, capacity: Capacity, most: int) -> int:
         if isnan(load):
             continue
         piled += load * seconds - MINUTE
-        if (piled <= bears) is broke:
+        if (piled <= bears) is broke:  # told wrong; never so where `broke` is None
             wrong += 1
             if wrong >= most:
                 break

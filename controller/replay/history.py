@@ -110,7 +110,7 @@ def history_of(past: Past, slo: Slo) -> History:
 
 
 def _running(past: Past) -> list[float]:
-    """Without instances that have just gone: those that the last round of scrapes lacks, and the next minute too."""
+    """Instances by minute. One that the last round of scrapes lacks has gone, unless it is there in the next minute."""
     lately = past.column(Column.RUNNING)
     each = zip(lately, past.column(Column.LAST_ROUND), [*lately[1:], nan], strict=True)
     return [max(last, later) if last < there and later < there else there for there, last, later in each]
