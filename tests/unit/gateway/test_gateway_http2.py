@@ -2,6 +2,7 @@
 
 import logging
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -45,22 +46,17 @@ pieces = st.one_of(
 )
 
 
-@pytest.fixture
-def silent(caplog):
-    caplog.set_level(logging.ERROR)
-    yield
-    assert caplog.records == []
-
-
 @given(sent=st.lists(pieces, max_size=25), cuts=st.lists(st.integers(0, 100_000), max_size=8))
 def test_whatever_a_peer_sends_nothing_is_left_of_it(sent, cuts):
     failed = []
-    logging.getLogger("gateway").addFilter(failed.append)  # an exception is logged, and ends one call
     peer, data = Peer(), b"".join(sent)
-    for begin, end in pairwise([0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]):
-        peer.sends(data[begin:end])
-        peer.followers.look()
-    peer.leaves()
+    with patch.object(
+        logging.getLogger("gateway"), "filters", [failed.append]
+    ):  # an exception is logged, and ends one call
+        for begin, end in pairwise([0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]):
+            peer.sends(data[begin:end])
+            peer.followers.look()
+        peer.leaves()
     assert (peer.left(), failed) == ({}, [])
 
 
