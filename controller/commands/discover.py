@@ -108,7 +108,7 @@ def scraped(ask: Ask) -> list[ModelServer]:
         models = {place: names for place, names in _exporting(ask, preset).items() if place not in places}
         places |= models.keys()
         if models:
-            either = " or ".join(_spellings(preset.requires[0]))
+            either = " or ".join(_lately(preset.requires[0]))
             # The age of the newest sample just before the next one: the scrape interval, also of a target that is new.
             every = f"max_over_time((time() - timestamp(up))[5m:1s]) and up and on ({_ONE}) ({either})"
             targets = ((series, models.get(_one(series.labels))) for series in ask(every).series)
@@ -125,9 +125,9 @@ def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozens
     wanted = (*preset.requires, *SIGNS.get(preset.name, ()))
     # By exact names, as Google's managed Prometheus refuses a matcher on them.
     query = " or ".join(
-        f'label_replace(group by ({MODEL}, {_ONE}) ({spelling}), "metric", "{name}", "", "")'
+        f'label_replace(group by ({MODEL}, {_ONE}) ({series}), "metric", "{name}", "", "")'
         for name in wanted
-        for spelling in _spellings(name)
+        for series in _lately(name)
     )
     metrics, models = (
         defaultdict[tuple[str | None, ...], set[str]](set),
@@ -139,9 +139,9 @@ def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozens
     return {place: frozenset(models[place]) for place, names in metrics.items() if names.issuperset(wanted)}
 
 
-def _spellings(name: str) -> tuple[str, ...]:
-    """A native histogram has no `_count`."""
-    return (name, name.removesuffix("_count")) if name.endswith("_count") else (name,)
+def _lately(name: str) -> list[str]:
+    """A metric's series, also where the last scrapes failed, as those of a busy server do. A native histogram has no `_count`."""
+    return [f"last_over_time({spelling}[5m])" for spelling in dict.fromkeys([name, name.removesuffix("_count")])]
 
 
 def similar(ask: Ask, only: Sequence[str]) -> list[str]:

@@ -5,11 +5,16 @@ import json
 import pytest
 import requests
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.exporters import Exporters
+from support.exporters import VLLM, Exporters
 
 from lab.prometheus import PrometheusServer
 
 pytestmark = pytest.mark.integration
+
+
+def answers(prometheus, query):
+    found = requests.get(f"{prometheus.url}/api/v1/query", params={"query": query}, timeout=PATIENCE_SECONDS)
+    return found.json()["data"]["result"]
 
 
 @pytest.fixture(scope="module")
@@ -22,8 +27,7 @@ def prometheus(tmp_path_factory):
         other = exporters.target("opentelemetry", "shop-1", service="shop", namespace="shops")
         targets = [*vllm, *twice, fastapi, mlserver, other]
         with PrometheusServer.start(tmp_path_factory.mktemp("prometheus"), targets=targets) as running:
-            url, query = f"{running.url}/api/v1/query", {"query": f"count(up == 1) == {len(targets)}"}
-            eventually(lambda: requests.get(url, params=query, timeout=PATIENCE_SECONDS).json()["data"]["result"])
+            eventually(lambda: answers(running, f"count(up == 1) == {len(targets)}"))
             yield running
 
 
@@ -91,6 +95,19 @@ def test_no_file_is_replaced_without_a_flag(init, tmp_path):
     assert (tmp_path / "fleet" / "web.api.yaml").exists()
     assert init("--overwrite").returncode == 0
     assert "vllm" in policy.read_text()
+
+
+def test_a_server_whose_last_scrape_failed_is_found_and_one_that_is_gone_is_not(command, tmp_path):
+    with Exporters(busy=VLLM) as exporters:
+        targets = [exporters.target("busy", "llm-1", service="llm"), exporters.target("vllm", "old-1", service="old")]
+        with PrometheusServer.start(tmp_path / "prometheus", targets=targets) as running:
+            eventually(lambda: answers(running, "count(vllm:num_requests_running) == 2"))
+            exporters.texts["busy"] = "this is no metric"
+            running.set_targets(targets[:1])
+            eventually(lambda: answers(running, "count(up) == 1 and absent(vllm:num_requests_running)"))
+            done = command("init", "--kubernetes=off", f"--prometheus-url={running.url}", tmp_path / "fleet")
+    assert done.returncode == 0, done.stderr
+    assert [path.name for path in (tmp_path / "fleet").iterdir()] == ["models.llm.yaml"]
 
 
 def test_a_namespace_without_model_servers_is_told_with_those_that_have_some(init, prometheus):

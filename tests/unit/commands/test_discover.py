@@ -39,7 +39,7 @@ def exporting(*metrics):
     labels = {"job": "llm", "instance": "10.0.0.1:8000"}
 
     def ask(query):
-        asked = re.findall(r'\(([\w:]+)\), "metric", "([\w:]+)"', query)
+        asked = re.findall(r'\(([\w:]+)\[5m\]\)\), "metric", "([\w:]+)"', query)
         found = [{"metric": name} for metric, name in asked if metric in metrics] if asked else [{}]
         return Answer([{**labels, **name} for name in found], [15.0] * len(found))
 
