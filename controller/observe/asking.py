@@ -58,7 +58,7 @@ class Asking:
     problems: list[Problem] = field(default_factory=list)
     down: DependencyError | None = None
     answered: bool = False
-    _in_a_row: int = 0
+    _in_a_row: list[DependencyError] = field(default_factory=list)
     _series: int = 0
     _unanswered: list[tuple[Question, DependencyError]] = field(default_factory=list)
 
@@ -156,7 +156,8 @@ class Asking:
         if self.down is not None:
             raise self.down
         if self.deadline.expired():
-            self.down = TimedOut(SYSTEM, f"{self.server.url}: no time left in the tick")
+            late = TimedOut(SYSTEM, f"{self.server.url}: no time left in the tick")
+            self.down = self._in_a_row[-1] if self._in_a_row and not self.answered else late  # what took the time
             raise self.down
         try:
             answer = call()
@@ -164,11 +165,11 @@ class Asking:
             self.down = error
             raise
         except (Unreachable, TimedOut) as error:
-            self._in_a_row += 1
-            if self._in_a_row >= (1 if self.habits.silent and not self.answered else PATIENCE):
+            self._in_a_row.append(error)
+            if len(self._in_a_row) >= (1 if self.habits.silent and not self.answered else PATIENCE):
                 self.down = error
             raise
-        self.answered, self._in_a_row = True, 0
+        self.answered, self._in_a_row = True, []
         return answer
 
     def _fail(self, want: Want, error: DependencyError) -> None:

@@ -30,7 +30,7 @@ RECOVERY_TICKS = 2
 
 PROMETHEUS, REDIS, KUBERNETES = "Prometheus", "Redis", "Kubernetes"
 SCALED, ALL = frozenset({"chat"}), frozenset({"chat", "plain"})
-SLOW = ("no answer", "not complete after", "came too slowly")
+SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "still waiting")
 """What a busy machine makes the daemon say of parts that are well."""
 
 
@@ -315,10 +315,10 @@ def writes(w, log, result="done"):
 
 
 def troubles(w, row, log):
-    """What the log says to be wrong, without what a busy machine adds."""
+    """What the log says to be wrong, without what a busy machine adds, or a tick in the middle of which a part began to hang."""
     about_time = row.says.startswith("no answer")
     lines = w.main.lines("problem", log)
-    return [line for line in lines if not is_slow(line) or (about_time and line["system"] == row.system)]
+    return [line for line in lines if not is_slow(line) or (about_time and name(line) == (row.system, None))]
 
 
 def is_slow(line):

@@ -313,6 +313,14 @@ def test_a_server_that_fails_is_asked_twice_and_then_once_a_tick(serve, policy):
     reader.close()
 
 
+def test_a_failure_that_took_the_whole_tick_is_named_as_the_cause(serve, policy):
+    server = serve(lambda h: h.reply(b"", 503))
+    reader = MetricsReader(settings(server.url))
+    over_after_one_call = Deadline(PATIENCE_SECONDS, lambda: PATIENCE_SECONDS * len(server.requests))
+    assert reader.read([policy()], AT, over_after_one_call).problems == [f"Prometheus: {server.url}: HTTP 503"]
+    reader.close()
+
+
 def test_ten_policies_of_ten_instances_cost_as_much_as_one(serve, policy):
     instances = [
         {"metric": {"service": f"p{p}", "pod": f"p{p}-{i}"}, "value": [AT, str(AT - 1)]}
