@@ -3,24 +3,25 @@
 import contextlib
 import io
 import json
+from unittest.mock import patch
 
 import pytest
 from support.eventually import eventually
 
 from controller.cli import main
+from controller.decide.decide import decide
+from controller.replay.recorded import snapshot_of
 from lab.demo.stage import Stage
 from lab.load import Phase
 
 pytestmark = pytest.mark.integration
 
 PLANS = 50
-ONE_SCRAPE = 2
-"""So many plans may name a limit or a bound that the next tick sets otherwise: a scrape between the two tips a threshold.
+NOT_EXPLAINED = 2
+"""So many plans may differ from their tick for no reason that the journal shows: it rounds, and does not keep all of a pod.
 
-On the same samples they are equal, whatever was seen before: each round of `bench/fuzz` checks it.
+On the very same samples they are equal, whatever was seen before: each round of `bench/fuzz` checks it.
 """
-EARLY_SECONDS = 0.5
-"""Half the interval. After a tick that was late, the next one comes earlier than `plan` expects it."""
 LOAD = (Phase("usual", 20.0, 40.0), Phase("double", 900.0, 80.0))
 """It outlasts the tests on a busy machine too: without load nothing is decided, and the journal gets no line."""
 
@@ -69,21 +70,32 @@ def plan(stage):
 
 
 def test_each_change_that_plan_prints_is_the_one_that_the_next_tick_makes(stage):
+    """Unless a scrape or a request between the two has tipped a threshold, as happens more often on a busy machine.
+
+    Then the state that `plan` has read must lead to the tick's changes, given what the tick saw.
+    """
     plans = []
     for number in range(PLANS):
         if number == PLANS // 5:
             stage.slow_down(0, 4.0)
         seq = stage.ranking()["seq"]
         eventually(lambda seq=seq: stage.ranking()["seq"] > seq)
-        said = eventually(lambda: plan(stage))
-        plans.append((said["at"], moves(said["changes"])))  # `at`: when the tick is due that it foretells
-    eventually(lambda: journal(stage)[-1]["at"] >= plans[-1][0])
-    ticks = journal(stage)
-    done = [(said, next(tick for tick in ticks if tick["at"] >= at - EARLY_SECONDS)) for at, said in plans]
-    both = [(said, moves(tick["changes"])) for said, tick in done if is_whole(tick)]
-    assert any(did for _, did in both)
-    wrong = [(said, did) for said, did in both if said.items() - did.items()]
-    assert len(wrong) <= ONE_SCRAPE, wrong
+        with patch("controller.loop.decide", wraps=decide) as decided:
+            said = moves(eventually(lambda: plan(stage))["changes"])
+        policy, _, state = decided.call_args.args
+        assert state.at is not None, "plan has read the daemon's state"
+        plans.append((said, state))
+    eventually(lambda: journal(stage)[-1]["at"] > plans[-1][1].at)
+    ticks, came_true, wrong = journal(stage), [], []
+    for said, state in plans:
+        tick = next(tick for tick in ticks if tick["at"] > state.at)
+        did = moves(tick["changes"])
+        came_true += said.items() & did.items()
+        if is_whole(tick) and said.items() - did.items():
+            again = moves(decide(policy, snapshot_of(tick), state)[0].as_dict()["changes"])
+            wrong += [(said, did, again)] if again != did else []
+    assert came_true
+    assert len(wrong) <= NOT_EXPLAINED, wrong
 
 
 def numbers(stage):
