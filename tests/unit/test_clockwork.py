@@ -27,7 +27,7 @@ def test_a_tick_that_raises_is_told_and_the_next_one_comes():
     reasons, twice = [], threading.Event()
 
     def broken():
-        if len(reasons) >= 2:
+        if sum("boom" in reason for reason in reasons) >= 2:  # a busy machine adds those that did not start
             twice.set()
         raise RuntimeError("boom")
 
@@ -37,7 +37,7 @@ def test_a_tick_that_raises_is_told_and_the_next_one_comes():
         assert twice.wait(10)
     finally:
         clockwork.stop()
-    assert "boom" in reasons[0]
+    assert "a tick raised RuntimeError('boom')" in reasons
 
 
 def test_stop_waits_for_the_running_tick():
