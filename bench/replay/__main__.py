@@ -6,7 +6,8 @@ into a real Prometheus, and replay reads that. Then the replicas that the policy
 With TRACE, it shows what replay says of a fleet that served a recorded trace instead (`shown.py`).
 
 BENCH_FLEETS (cache,computing) chooses the kinds of `bench/scaling/kinds.py`; BENCH_HOURS (2.5) is the length of a day, BENCH_SEED (1) makes other ones.
-BENCH_SHAPE (`waves`, `steps`, `noise`) lays that shape over each hour. With BENCH_RAN=keda, KEDA scaled the fleet of the history, by running requests.
+BENCH_SHAPE (`waves`, `steps`, `noise`) lays that shape over each hour. BENCH_RAN (4) is the number of replicas in the history,
+or `keda`: KEDA scaled them, by running requests.
 """
 
 from __future__ import annotations
@@ -34,12 +35,13 @@ TARGET = 0.75
 """KEDA's: of the requests that a replica has inside at its SLO."""
 
 
-def judge(report: Report, fleet: str, trace: Trace) -> None:
+def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
+    """`size`: the replicas of the history; None when KEDA scaled them."""
     kind, seconds = KINDS[fleet], int(trace.seconds)
     begins = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
-    keda = os.environ.get("BENCH_RAN") == "keda"
-    truth = Recorder(kind, Keda("running", TARGET * kind.knee[1]) if keda else Given([RAN]), begins, SCRAPE_SECONDS)
-    ran = play(trace, kind, truth, first=RAN, scrape_seconds=SCRAPE_SECONDS)
+    first = size or RAN
+    truth = Recorder(kind, Given([size]) if size else Keda("running", TARGET * kind.knee[1]), begins, SCRAPE_SECONDS)
+    ran = play(trace, kind, truth, first=first, scrape_seconds=SCRAPE_SECONDS)
     given = policy(fleet, MOST)
     said = replayed(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
     if said.capacity is None:
@@ -47,7 +49,7 @@ def judge(report: Report, fleet: str, trace: Trace) -> None:
         return
     ours = said.runs["policy"]
     late = (said.history.begins - begins) // MINUTE - 1
-    replicas = [RAN] * max(late, 0) + [RAN if isnan(count) else int(count) for count in ours.replicas]
+    replicas = [first] * max(late, 0) + [first if isnan(count) else int(count) for count in ours.replicas]
     again = Recorder(kind, Given(replicas), begins, SCRAPE_SECONDS)
     play(trace, kind, again, first=replicas[0], scrape_seconds=SCRAPE_SECONDS)
     over, allowed = sum(again.over), 10.0 * seconds / 86400.0
@@ -59,6 +61,7 @@ def judge(report: Report, fleet: str, trace: Trace) -> None:
     report.row(
         fleet=fleet, who="the policy", hours=round(sum(again.replicas) / 60.0, 1), hours_said=round(ours.hours, 1),
         minutes_over=over, minutes_said=ours.minutes_over,
+        said_to_hold=sum(broke and chance == 0.0 for broke, chance in zip(again.over[max(late, 0) :], ours.over, strict=False)),
     )  # fmt: skip
     off = abs(said.runs["ran"].hours / ran.hours - 1.0)
     report.check(f"{fleet}: replica-hours of what ran, off by", off, "<= 0.01", off <= 0.01)
@@ -75,12 +78,13 @@ def main() -> int:
     report, fleets = Report("replay"), os.environ.get("BENCH_FLEETS", "cache,computing").split(",")
     hours, seed = float(os.environ.get("BENCH_HOURS", "2.5")), int(os.environ.get("BENCH_SEED", "1"))
     trace, shape = days(DAYS, hours, seed), os.environ.get("BENCH_SHAPE")
-    if os.environ.get("BENCH_RAN", "") not in {"", "keda"} or (shape and shape not in SHAPES):
-        print(f"BENCH_RAN may be keda; BENCH_SHAPE one of {', '.join(SHAPES)}", file=sys.stderr)
+    ran = os.environ.get("BENCH_RAN") or str(RAN)
+    if not (ran == "keda" or (ran.isdecimal() and int(ran))) or (shape and shape not in SHAPES):
+        print(f"BENCH_RAN may be keda or a number; BENCH_SHAPE one of {', '.join(SHAPES)}", file=sys.stderr)
         return 2
     trace = shaped(trace, shape, seed) if shape else trace
     for fleet in fleets:
-        judge(report, fleet, trace.to_mean(LOAD * KINDS[fleet].knee[0]))
+        judge(report, fleet, trace.to_mean(LOAD * KINDS[fleet].knee[0]), None if ran == "keda" else int(ran))
     return report.finish()
 
 

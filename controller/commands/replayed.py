@@ -165,7 +165,11 @@ def _capacity(verdict: Replayed) -> str:
     size = f" ({tokens} written each)" if history.tokens else ""
     if capacity.reached:
         return f"One replica serves {capacity.per_second:.3g} requests/s{size} within the SLO; a new one takes {verdict.warm_up:.0f} s."
-    return f"One replica has served {capacity.per_second:.3g} requests/s{size} within the SLO; more was never tried."
+    served = f"One replica has served {capacity.per_second:.3g} requests/s{size} within the SLO; more was never tried."
+    fewest = min(_counts(verdict.runs.get("policy", verdict.runs["ran"])), default=0.0)
+    if (less := capacity.tried(fewest)) < (1.0 - GAIN) * capacity.per_second:
+        return f"{served} In a fleet of {fewest:.0f}, peaks even out less: it counts with {less:.3g}."
+    return served
 
 
 def _counts(run: Run) -> list[float]:

@@ -6,7 +6,7 @@ from math import ceil, isnan
 
 from controller.model.past import MINUTE
 from controller.replay.behavior import History as Remembered
-from controller.replay.capacity import Capacity
+from controller.replay.capacity import Capacity, Floor
 from controller.replay.history import History
 from controller.replay.hpa import Hpa, Seen, sync
 from controller.replay.player import Run, Scaler, Seeing, play
@@ -29,12 +29,12 @@ def fixed(history: History, capacity: Capacity, warm_up: float, bounds: Bounds, 
     first, allowed = history.part(0, half), _not_kept(ours.part(0, half))
     tried = list[tuple[int, float, float]]()
     for target in (part * capacity.per_second for part in reversed(PARTS)):
-        run = play(first, capacity, warm_up, _target(target, bounds))
+        run = play(first, capacity, warm_up, _target(target, bounds, capacity))
         tried.append((max(_not_kept(run) - allowed, 0), run.hours, target))
         if not tried[-1][0]:
             break  # lower ones cost more
     *_, target = min(tried)
-    return target, play(history, capacity, warm_up, _target(target, bounds))
+    return target, play(history, capacity, warm_up, _target(target, bounds, capacity))
 
 
 def _not_kept(run: Run) -> int:
@@ -60,16 +60,16 @@ def last_week(history: History, capacity: Capacity, warm_up: float, bounds: Boun
     return play(history, capacity, warm_up, scaler)
 
 
-def _target(target: float, bounds: Bounds) -> Scaler:
-    """An HPA or KEDA on requests/s, shared out by `target`."""
+def _target(target: float, bounds: Bounds, capacity: Capacity) -> Scaler:
+    """An HPA or KEDA on requests/s, shared out by `target`. Like the policy, it gives no replica more than was tried."""
     hpa = Hpa((AverageValue(max(1, round(1000.0 * target))),), *bounds)
-    remembered = Remembered()
+    remembered, floor = Remembered(), Floor(capacity)
 
     def scaler(seeing: Seeing) -> int:
         nonlocal remembered
         asked = len(seeing.replicas)
         seen = Seen(Replicas(asked, asked), (), (round(1000.0 * seeing.load),))
         done, remembered = sync(hpa, seen, remembered, at=seeing.at)
-        return done.desired
+        return max(done.desired, min(floor.after(seeing.load), bounds[1]))
 
     return scaler

@@ -8,9 +8,10 @@ at milliseconds.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby
-from math import exp, isnan, log, nan, sqrt
+from math import ceil, exp, isnan, log, nan, sqrt
 from statistics import median
 
 from controller.model.immutable import immutable, replace
@@ -31,11 +32,15 @@ USUAL, CLEARLY = 0.04, 6.0
 """Of the spreads the one of most servers, unless another one is so much likelier, as a logarithm."""
 HEADROOM = 2.5
 """Spreads between the load that breaks half of the minutes and the most that a replica can do: the room for random peaks."""
+DEVIATIONS = 1.645
+"""The requests inside a fleet exceed their mean by so many of its square roots, 5 % of the time."""
 STEPS, FINER = 24, 4
 SUSTAINED = 10
 """Minutes of a load that count as served."""
 NEARBY, TOLERATED = 0.05, 0.05
 """So near to such a load, as a share of it, the SLO may have broken in this share of the minutes."""
+KEPT = 5
+"""Minutes for which a replica stays after it was needed, as under an HPA."""
 SELDOM = 0.01
 """Where a limit was met, a load counts as served that breaks the SLO in this share of the minutes."""
 LAG = 3
@@ -59,7 +64,8 @@ class Capacity:
         half: requests/s at which half of its minutes break the SLO, or the highest that it has served.
         reached: whether the limit was met; else more was never tried.
         bears, piles: one of `PILES`; likewise `spread`.
-        among: so many replicas served when the limit was met.
+        among: so many replicas served when the limit was met, or under that highest load.
+        peaks: how far above that load its random peaks went, as a share; the fewer requests at a time, the further.
     """
 
     half: float
@@ -68,6 +74,7 @@ class Capacity:
     piles: float = 0.0
     spread: float = SPREADS[0]
     among: float = 0.0
+    peaks: float = HEADROOM * USUAL
 
     @property
     def per_second(self) -> float:
@@ -80,6 +87,17 @@ class Capacity:
         if self.bears:  # single minutes with more even out
             return self.half
         return self.half * (1.0 - min(self.spread, USUAL) * log(1.0 / SELDOM - 1.0))
+
+    def uneven(self, replicas: float) -> float:
+        """By how much, as a share, random peaks are higher among so many replicas than in the fleet that was seen.
+
+        They even out less among few, by the square root (Halfin and Whitt, 1981).
+        """
+        return sqrt(self.among / max(replicas, 1.0)) - 1.0 if max(replicas, 1.0) < self.among else 0.0
+
+    def tried(self, replicas: float) -> float:
+        """Where the limit was not met: the load that one of so many replicas is known to serve."""
+        return self.half / (1.0 + self.peaks * self.uneven(replicas))
 
 
 Known = Sequence[tuple[float, bool | None]]
@@ -103,7 +121,12 @@ def fit(history: History) -> Capacity | None:
             among = median(ready for ready, (_, broke) in zip(history.ready, known, strict=True) if broke)
             return replace(found, among=among)
     served = _served(known)
-    return Capacity(served, reached=False) if served else None
+    if not served:
+        return None
+    near = [minute for minute, (load, _) in enumerate(known) if load >= (1.0 - NEARBY) * served]
+    found = Capacity(served, reached=False, among=median(history.ready[minute] for minute in near))
+    inside = [history.inside[minute] for minute in near if history.inside[minute] > 0.0]
+    return replace(found, peaks=DEVIATIONS / sqrt(max(median(inside), 1.0))) if inside else found
 
 
 class Backlog:
@@ -124,12 +147,31 @@ class Backlog:
         if isnan(load) or isnan(ready):
             self.left = 0.0
             return None
-        piled = (self.left + load / capacity.half * MINUTE) / serving - MINUTE
+        serves = capacity.half if capacity.reached else capacity.tried(serving)
+        piled = (self.left + load / serves * MINUTE) / serving - MINUTE
         if not capacity.reached:  # what came beyond may have piled up
             self.left = max(0.0, piled) * serving
             return None if piled > NEARBY * MINUTE else 0.0  # it was a mean: single minutes had more
         self.left = min(max(0.0, piled), capacity.bears + capacity.piles) * serving
         return _chance(capacity, piled, serving)
+
+
+class Floor:
+    """Where the limit was not met: the replicas that keep each one within what was tried, also when a little more comes."""
+
+    def __init__(self, capacity: Capacity) -> None:
+        self._capacity, self._loads = capacity, deque[float](maxlen=KEPT)
+
+    def after(self, load: float) -> int:
+        """So many, after a minute with this load; 0 where the limit is known."""
+        if self._capacity.reached:
+            return 0
+        self._loads.append((1.0 + NEARBY) * load)
+        most = max(self._loads)
+        count = ceil(most / self._capacity.half)
+        while count * self._capacity.tried(count) < most:
+            count += 1
+        return count
 
 
 def told(capacity: Capacity, load: Sequence[float], ready: Sequence[float]) -> list[float | None]:
@@ -150,13 +192,9 @@ def unexplained(capacity: Capacity, history: History) -> set[int]:
 
 
 def _chance(capacity: Capacity, piled: float, serving: float) -> float:
-    """How likely a minute breaks the SLO after which so many seconds of full work are left over; less than none is idle time.
-
-    Random peaks even out less among few replicas. So a fleet smaller than the one seen needs more room, by the square root (Halfin and Whitt, 1981).
-    """
-    spread, more = min(capacity.spread, USUAL), 0.0
-    if serving < capacity.among and not capacity.bears:
-        more = spread * (sqrt(capacity.among / max(serving, 1.0)) - 1.0)
+    """How likely a minute breaks the SLO after which so many seconds of full work are left over; less than none is idle time."""
+    spread = min(capacity.spread, USUAL)
+    more = 0.0 if capacity.bears else spread * capacity.uneven(serving)
     steep = ((piled - capacity.bears) / MINUTE + HEADROOM * more) / (spread + more)
     return 1.0 / (1.0 + exp(-min(max(steep, -STEEPEST), STEEPEST)))
 

@@ -54,10 +54,12 @@ class Run:
     Args:
         replicas: asked for, so those that start cost too.
         over: how likely the SLO broke, 1 or 0 where it was seen; None where it is not known.
+        serving: those of the replicas that served, where it was played.
     """
 
     replicas: tuple[float, ...]
     over: tuple[float | None, ...]
+    serving: tuple[float, ...] = ()
 
     @property
     def hours(self) -> float:
@@ -76,7 +78,7 @@ class Run:
 
     def part(self, first: int, last: int) -> Run:
         """Some of its minutes."""
-        return Run(self.replicas[first:last], self.over[first:last])
+        return Run(self.replicas[first:last], self.over[first:last], self.serving[first:last])
 
 
 def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:
@@ -84,7 +86,7 @@ def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -
     first = next((int(count) for count in history.ran if not isnan(count) and count >= 1.0), 1)
     since = history.begins - 86400.0
     replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(first)]
-    made, last, asked, over = first, 0.0, list[float](), list[float | None]()
+    made, last, asked, serving, over = first, 0.0, list[float](), list[float](), list[float | None]()
     backlog, otherwise = Backlog(capacity), unexplained(capacity, history)
     for minute, load in enumerate(history.load):
         ends = float(history.begins + MINUTE * minute)
@@ -99,12 +101,13 @@ def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -
         whole = len(_ready(replicas, at))
         served = whole + sum(max(0.0, ends - one.ready_at) for one in replicas[whole:]) / MINUTE
         asked.append(float(len(replicas)))
+        serving.append(served)
         chance = backlog.after(load, served)
         if minute in otherwise and chance is not None:  # its cause is not known, so more replicas may not help
             chance = 1.0 if served <= history.ready[minute] else None
         over.append(chance)
         last = last if isnan(load) else load
-    return Run(tuple(asked), tuple(over))
+    return Run(tuple(asked), tuple(over), tuple(serving))
 
 
 def _ready(replicas: Sequence[Replica], at: float) -> Sequence[Replica]:

@@ -28,6 +28,8 @@ APART = 3
 """One of so many parts of the history, the last one, is kept apart to test the rest on it."""
 SHORT_DAYS, GAPS = 1.9, 0.1
 """A history that is shorter, or lacks more of its minutes, is told to be so."""
+LESS, MATTERS = 0.1, 10
+"""A replica may serve so much less than was found. That is told where so many more minutes a day would break the SLO."""
 
 
 @immutable
@@ -118,6 +120,7 @@ def replayed(policy: LoadPolicy, past: Past, found: HpaView | None = None) -> Re
         steered = Steered(policy, rules, history, service, found)
         runs["policy"] = play(history, capacity, warm_up, steered)
         moves = tuple(steered.moves)
+        notes += _doubt(history, capacity, runs["policy"])
         if found is not None:
             standing = Standing(found, service)
             if standing.unplayed:
@@ -151,6 +154,17 @@ def _limits(history: History) -> Iterator[str]:
         yield f"only {len(history) / 60:.3g} hours of history: no night, weekend or month's end may be in it"
     if (unseen := history.seen.count(False) / len(history)) > GAPS:
         yield f"{unseen:.0%} of the minutes have no figures: replica-hours leave out gaps of more than 10 minutes"
+
+
+def _doubt(history: History, capacity: Capacity, run: Run) -> Iterator[str]:
+    """How much the minutes over the SLO depend on a limit that was found just right."""
+    if not capacity.reached:
+        return
+    weaker = told(replace(capacity, half=(1.0 - LESS) * capacity.half), history.load, run.serving)
+    most = round(sum(max(one or 0.0, other or 0.0) for one, other in zip(run.over, weaker, strict=True)))
+    if most - run.minutes_over > MATTERS * len(history) / DAY:
+        then = f"{most:,} minutes are over the SLO with this policy, not {run.minutes_over:,}"
+        yield f"what a replica serves is known to about {LESS:.0%}: if it is so much less, {then}"
 
 
 def _unjudged(slo: Slo, past: Past, history: History) -> Iterator[str]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from math import ceil
-
 from controller.decide.decide import decide
 from controller.model.immutable import replace
 from controller.model.memory import Memory
@@ -11,7 +9,7 @@ from controller.model.sample import Fresh, Sample, Signal
 from controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ResourceTarget, ScaleView, ServiceSnapshot
 from controller.policy.schema import LoadPolicy, Scaling
 from controller.replay.autoscaler import Autoscaler
-from controller.replay.capacity import NEARBY
+from controller.replay.capacity import NEARBY, Floor
 from controller.replay.history import History
 from controller.replay.player import Seeing
 from controller.replay.shown import Curve, Look, Service
@@ -53,7 +51,7 @@ class Steered:
         self.moves: list[tuple[float, str]] = []
         """When a bound moved, and why."""
         self._over, self._apart = Curve(history, history.told), Curve(history, history.apart)
-        self._capacity = service.capacity
+        self._capacity, self._floor = service.capacity, Floor(service.capacity)
         self._written, slo = history.per_request[1], policy.spec.slo
         self._promised = dict(slo.tokens)
         if not self._promised or "latency" in slo.model_fields_set:
@@ -64,7 +62,7 @@ class Steered:
         asked, look, hpa = len(seeing.replicas), self._service(seeing), self._hpa
         if self._as_before(seeing):
             return self._asked(seeing, look)
-        signals, serving = self._signals(look, broke=seeing.broke), len(seeing.ready)
+        signals, serving = self._signals(look, len(seeing.ready), broke=seeing.broke), len(seeing.ready)
         instances = tuple(
             Instance(one.name, one.name, signals, True, one.name, created_at=one.created_at, ready_at=one.ready_at)
             if n < serving
@@ -86,9 +84,8 @@ class Steered:
         return self._asked(seeing, look)
 
     def _asked(self, seeing: Seeing, look: Look) -> int:
-        """By the HPA. Where no limit was ever met, as many as keep each one within what was seen, also when a little more comes."""
-        spec = self._hpa.spec
-        least = 0 if self._capacity.reached else ceil((1.0 + NEARBY) * seeing.load / self._capacity.half)
+        """By the HPA. Where no limit was ever met, at least as many as keep each one within what was seen."""
+        spec, least = self._hpa.spec, self._floor.after(seeing.load)
         return max(self._autoscaler(spec, seeing, look), min(least, spec.max_replicas))
 
     def _as_before(self, seeing: Seeing) -> bool:
@@ -105,11 +102,11 @@ class Steered:
         recent.append((seeing.at, seeing.load))
         return False
 
-    def _signals(self, look: Look, *, broke: bool) -> dict[Signal, Sample]:
+    def _signals(self, look: Look, serving: int, *, broke: bool) -> dict[Signal, Sample]:
         found = {Signal.RATE: look.rate, Signal.ERRORS: 0.0, Signal.IN_FLIGHT: look.inside, Signal.CPU: look.cpu}
         if look.rate:
             late = BROKEN + look.left / max(self._promised.values()) if broke else 0.0
-            if not self._capacity.reached and look.rate > (1.0 - NEARBY) * self._capacity.half:
+            if not self._capacity.reached and look.rate > (1.0 - NEARBY) * self._capacity.tried(serving):
                 late = NO_ROOM
             over = max(self._over(look.rate) or 0.0, late)
             found |= {signal: over * seconds for signal, seconds in self._promised.items()}

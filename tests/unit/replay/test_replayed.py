@@ -6,6 +6,7 @@ import pytest
 from past_world import BEGINS, past, policy
 
 from controller.commands.replayed import as_text, words
+from controller.model.past import Column
 from controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 from controller.policy.section import Slo
 from controller.replay.baselines import fixed, last_week
@@ -82,6 +83,47 @@ def test_fewer_replicas_than_were_seen_break_the_slo_sooner_and_more_of_them_no_
     assert one == pytest.approx(0.5)
     assert one > two > four == pytest.approx(nine)
     assert fit(history_of(past(ran=5), SLO)).among == 5
+
+
+def test_a_load_that_many_replicas_served_is_not_promised_of_few():
+    capacity = fit(history_of(past(peak=12.0, ran=6), SLO))
+    one, two, six, nine = (told(capacity, [capacity.half * count], [count])[0] for count in (1.0, 2.0, 6.0, 9.0))
+    assert (capacity.reached, one, two, six, nine) == (False, None, None, 0.0, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("inside", "share"),
+    [
+        pytest.param(30.0, 0.70, id="few requests at a time"),
+        pytest.param(3000.0, 0.96, id="many"),
+        pytest.param(nan, 0.87, id="not counted"),
+    ],
+)
+def test_one_replica_alone_needs_more_room_the_fewer_requests_it_has_at_a_time(inside, share):
+    world = past(peak=12.0, ran=6)
+    world.columns[Column.IN_FLIGHT][:] = [inside] * 2880
+    capacity = fit(history_of(world, SLO))
+    assert capacity.tried(1.0) / capacity.half == pytest.approx(share, abs=0.01)
+
+
+@pytest.mark.parametrize("name", ["policy", "fixed"])
+def test_nor_does_any_scaler_save_by_it(name):
+    verdict = replayed(policy(minReplicas=1), past(days=0.6, ran=16, peak=12.0))
+    run, load, capacity = verdict.runs[name], verdict.history.load, verdict.capacity
+    assert min(run.replicas) < 8
+    assert "peaks even out less" in as_text(verdict, None)
+    assert all(
+        count * capacity.tried(count) >= came for count, came in zip(run.replicas[1:], load, strict=False) if count < 12
+    )
+
+
+@pytest.mark.parametrize(
+    ("least", "doubts"), [pytest.param(1, True, id="near the limit"), pytest.param(12, False, id="with much room")]
+)
+def test_it_is_told_where_the_bad_minutes_depend_on_a_limit_that_was_found_just_right(least, doubts):
+    verdict = replayed(policy(minReplicas=least), past(days=0.7))
+    assert verdict.capacity.reached
+    assert ("if it is so much less" in as_text(verdict, None)) is doubts
 
 
 def test_what_ends_after_a_long_queue_did_not_come_then():
