@@ -110,7 +110,8 @@ def scraped(ask: Ask) -> list[ModelServer]:
         if models:
             either = " or ".join(_lately(preset.requires[0]))
             # The age of the newest sample just before the next one: the scrape interval, also of a target that is new.
-            every = f"max_over_time((time() - timestamp(up))[5m:1s]) and up and on ({_ONE}) ({either})"
+            age = "time() - timestamp(up)"
+            every = f"(max_over_time(({age})[5m:1s]) or {age}) and up and on ({_ONE}) ({either})"
             targets = ((series, models.get(_one(series.labels))) for series in ask(every).series)
             servers += [
                 ModelServer(preset, series.labels, series.value, names)

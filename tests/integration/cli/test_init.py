@@ -1,12 +1,17 @@
 """`trimtab init` with nothing but a real Prometheus, which scrapes what real servers printed under its operator's labels."""
 
 import json
+from contextlib import closing
 
 import pytest
 import requests
 from support.eventually import PATIENCE_SECONDS, eventually
-from support.exporters import VLLM, Exporters
+from support.exporters import E2E, VLLM, Exporters
 
+from controller.clients.deadline import Deadline
+from controller.commands.discover import scraped
+from controller.observe.prometheus import PrometheusServer as Client
+from controller.settings import Settings
 from lab.prometheus import PrometheusServer
 
 pytestmark = pytest.mark.integration
@@ -108,6 +113,15 @@ def test_a_server_whose_last_scrape_failed_is_found_and_one_that_is_gone_is_not(
             done = command("init", "--kubernetes=off", f"--prometheus-url={running.url}", tmp_path / "fleet")
     assert done.returncode == 0, done.stderr
     assert [path.name for path in (tmp_path / "fleet").iterdir()] == ["models.llm.yaml"]
+
+
+def test_a_server_is_found_from_its_first_scrape_on(prometheus):
+    newest = max(series["values"][0][0] for series in answers(prometheus, f"{E2E}_count[2h]"))
+    server = Client(prometheus.url, Settings(prometheus_url=prometheus.url))
+    with closing(server):
+        server.begin()
+        found = scraped(lambda query: server.ask(query, newest + 0.001, Deadline.after(PATIENCE_SECONDS)))
+    assert sum(one.preset.name == "vllm" for one in found) == 4
 
 
 def test_a_namespace_without_model_servers_is_told_with_those_that_have_some(init, prometheus):
