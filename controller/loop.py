@@ -106,8 +106,10 @@ class Loop:
         """Goes on from this replica's own memory while it leads, else from what the leader has written."""
         key, service = policy.key, snapshot.services[policy.key]
         own = self.memories.get(key, Memory())
+        # The leader may have had a tick while a command read, and a laptop's clock may be behind.
+        newest = snapshot.at if self.actor else self.now() + policy.spec.interval
         # What this replica wrote itself it need not read back: others may write there too.
-        shared = None if key in self.acted else from_text(snapshot.states.get(key, ""), key, snapshot.at)
+        shared = None if key in self.acted else from_text(snapshot.states.get(key, ""), key, newest)
         if acts:
             self.acted.add(key)
         if shared is not None and shared.at is not None and shared.at >= (own.at or 0.0):

@@ -17,7 +17,7 @@ import pytest
 import requests
 from fault_world import INTERVAL, is_settled, jitter_ratio
 from support.daemon import interval_kept
-from support.eventually import PATIENCE_SECONDS, eventually
+from support.eventually import PATIENCE_SECONDS, SLOW, eventually
 
 from lab.proxy import Answer, Hang, Refuse
 
@@ -30,8 +30,6 @@ RECOVERY_TICKS = 2
 
 PROMETHEUS, REDIS, KUBERNETES = "Prometheus", "Redis", "Kubernetes"
 SCALED, ALL = frozenset({"chat"}), frozenset({"chat", "plain"})
-SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "still waiting")
-"""What a busy machine makes the daemon say of parts that are well."""
 
 
 @dataclass(frozen=True)

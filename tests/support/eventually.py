@@ -10,6 +10,8 @@ PATIENCE_SECONDS = 180.0
 """How long a test waits for anything that must come. On a busy machine a process may need a minute to start; only a test that fails waits so long."""
 HASTY_SECONDS = 1.5
 """The limit of a call where a test lets it pass: a server that is well answers sooner, on a busy machine too."""
+SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "still waiting")
+"""What a busy machine makes Trimtab say of parts that are well."""
 
 
 def eventually(condition, timeout_seconds=PATIENCE_SECONDS, every_seconds=0.05):

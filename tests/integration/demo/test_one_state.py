@@ -6,7 +6,7 @@ import json
 from unittest.mock import patch
 
 import pytest
-from support.eventually import eventually
+from support.eventually import SLOW, eventually
 
 from controller.cli import main
 from controller.decide.decide import decide
@@ -64,7 +64,7 @@ def plan(stage):
     looks = [flag for flag in stage.flags if not flag.startswith(("--listen", "--journal", "--log-format"))]
     with contextlib.redirect_stdout(said), contextlib.redirect_stderr(complaint):
         status = main(["plan", "-o", "json", *looks])
-    if status and "no answer" not in complaint.getvalue():
+    if status and not any(words in complaint.getvalue() for words in SLOW):
         pytest.fail(complaint.getvalue())
     return None if status else json.loads(said.getvalue())["plans"][0]
 

@@ -100,6 +100,18 @@ def test_a_command_and_a_standby_decide_what_the_daemon_decides(seed):
     assert changed > TICKS / 4
 
 
+@pytest.mark.parametrize(
+    "clock",
+    [pytest.param([-40.0, 0.0], id="a tick came while it read"), pytest.param([-5.0, -5.0], id="its clock is behind")],
+)
+def test_a_command_goes_on_from_a_state_that_is_newer_than_its_start(clock):
+    world = World(1)
+    plan(loop(world))
+    times = (world.at + seconds for seconds in clock)
+    command = Loop(world, None, Role(), Role(), now=lambda: next(times))
+    assert plan(command) == plan(loop(world, acts=False))
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_a_daemon_that_was_killed_goes_on_as_if_it_had_not_been(seed):
     def story(*kills):
