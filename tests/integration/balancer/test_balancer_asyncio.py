@@ -1,8 +1,9 @@
 """The asyncio form against a real Redis."""
 
 import asyncio
-import gc
 import socket
+import subprocess
+import sys
 
 import pytest
 import redis.asyncio
@@ -149,21 +150,35 @@ def test_redis_is_not_up_yet(lab):
     asyncio.run(main())
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+CLOSED_LOOP = """
+import asyncio, sys
+from trimtab import AsyncBalancer
+
+balancer = AsyncBalancer(sys.argv[1], sys.argv[2], wait_seconds=10)
+first = asyncio.new_event_loop()
+first.run_until_complete(balancer.start())
+first.close()
+print(balancer.status().state, flush=True)
+next_endpoint = input()
+
+async def main():
+    while balancer.pick().endpoint != next_endpoint:
+        await asyncio.sleep(0.01)
+    await balancer.close()
+
+asyncio.run(main())
+"""
+
+
 def test_a_loop_that_was_closed_with_the_task_in_it(lab):
-    """As `loop.close()` does after `run_until_complete()`."""
+    """As `loop.close()` does after `run_until_complete()`. In a process of its own: Python tells of what is left at any later time."""
     lab.publish(1, {A: 1.0})
-    balancer = AsyncBalancer(POLICY, lab.url, wait_seconds=10)
-    first = asyncio.new_event_loop()
-    first.run_until_complete(balancer.start())
-    first.close()
-    assert balancer.status().state is State.LAST_GOOD
-    lab.publish(2, {B: 1.0})
-
-    async def main():
-        await eventually(lambda: balancer.pick().endpoint == B)
-        await balancer.close()
-
-    asyncio.run(main())
-    del first
-    gc.collect()  # what the loop has left is told of now, and not in another test
+    command = [sys.executable, "-c", CLOSED_LOOP, POLICY, lab.url]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        try:
+            assert program.stdout.readline().strip() == State.LAST_GOOD
+            lab.publish(2, {B: 1.0})
+            program.communicate(B, timeout=PATIENCE_SECONDS)
+        finally:
+            program.kill()
+    assert program.returncode == 0

@@ -1,7 +1,8 @@
 """One queue that is made at import, and an event loop for each call: Celery's tasks, Flask's and Django's views, notebooks."""
 
 import asyncio
-import gc
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -66,13 +67,21 @@ def test_no_connection_is_left_open(server, redis, policy):
     until(lambda: len(redis.client_list()) <= before)
 
 
-@pytest.mark.filterwarnings(
-    "ignore::pytest.PytestUnraisableExceptionWarning"
-)  # such a loop leaves its sockets to Python
-def test_a_loop_that_was_only_closed(queue):
-    loop = asyncio.new_event_loop()
-    loop.run_until_complete(queue.enqueue(b"x"))
-    loop.close()
-    assert asyncio.run(queue.enqueue(b"x"))
-    del queue
-    gc.collect()
+CLOSED_LOOP = """
+import asyncio, sys
+from redis.asyncio import Redis
+from trimtab import AsyncRequestQueue
+
+policy, url, given = sys.argv[1:]
+queue = AsyncRequestQueue(policy, redis=url if given == "url" else Redis.from_url(url), keeper=url)
+loop = asyncio.new_event_loop()
+loop.run_until_complete(queue.enqueue(b"x"))
+loop.close()
+assert asyncio.run(queue.enqueue(b"x"))
+"""
+
+
+@pytest.mark.parametrize("given", ["url", "client"])
+def test_a_loop_that_was_only_closed(server, policy, given):
+    """In a process of its own: such a loop leaves its sockets to Python, which tells of them at any later time."""
+    subprocess.run([sys.executable, "-c", CLOSED_LOOP, policy, server.url, given], check=True, timeout=PATIENCE_SECONDS)
