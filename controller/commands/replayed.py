@@ -168,7 +168,7 @@ def _capacity(verdict: Replayed) -> str:
     served = f"One replica has served {capacity.per_second:.3g} requests/s{size} within the SLO; more was never tried."
     fewest = min(_counts(verdict.runs.get("policy", verdict.runs["ran"])), default=0.0)
     if (less := capacity.tried(fewest)) < (1.0 - GAIN) * capacity.per_second:
-        return f"{served} In a fleet of {fewest:.0f}, peaks even out less: it counts with {less:.3g}."
+        return f"{served} In a fleet of {fewest:.0f}, peaks even out less: each is trusted with {less:.3g}."
     return served
 
 

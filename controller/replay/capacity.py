@@ -39,7 +39,7 @@ SUSTAINED = 10
 """Minutes of a load that count as served."""
 NEARBY, TOLERATED = 0.05, 0.05
 """So near to such a load, as a share of it, the SLO may have broken in this share of the minutes."""
-KEPT = 5
+KEPT_MINUTES = 5
 """Minutes for which a replica stays after it was needed, as under an HPA."""
 SELDOM = 0.01
 """Where a limit was met, a load counts as served that breaks the SLO in this share of the minutes."""
@@ -160,7 +160,7 @@ class Floor:
     """Where the limit was not met: the replicas that keep each one within what was tried, also when a little more comes."""
 
     def __init__(self, capacity: Capacity) -> None:
-        self._capacity, self._loads = capacity, deque[float](maxlen=KEPT)
+        self._capacity, self._loads = capacity, deque[float](maxlen=KEPT_MINUTES)
 
     def after(self, load: float) -> int:
         """So many, after a minute with this load; 0 where the limit is known."""

@@ -28,7 +28,7 @@ APART = 3
 """One of so many parts of the history, the last one, is kept apart to test the rest on it."""
 SHORT_DAYS, GAPS = 1.9, 0.1
 """A history that is shorter, or lacks more of its minutes, is told to be so."""
-LESS, MATTERS = 0.1, 10
+LESS, MORE_MINUTES = 0.1, 10
 """A replica may serve so much less than was found. That is told where so many more minutes a day would break the SLO."""
 
 
@@ -162,7 +162,7 @@ def _doubt(history: History, capacity: Capacity, run: Run) -> Iterator[str]:
         return
     weaker = told(replace(capacity, half=(1.0 - LESS) * capacity.half), history.load, run.serving)
     most = round(sum(max(one or 0.0, other or 0.0) for one, other in zip(run.over, weaker, strict=True)))
-    if most - run.minutes_over > MATTERS * len(history) / DAY:
+    if most - run.minutes_over > MORE_MINUTES * len(history) / DAY:
         then = f"{most:,} minutes are over the SLO with this policy, not {run.minutes_over:,}"
         yield f"what a replica serves is known to about {LESS:.0%}: if it is so much less, {then}"
 
