@@ -19,7 +19,7 @@ from pathlib import Path
 from support.eventually import PATIENCE_SECONDS
 
 FOLDER = Path(__file__).parent / "releases"
-EARLIER = ("c0f410a", "95a846f")
+EARLIER = ("c0f410a", "95a846f", "864f028")
 TODAY = "today"
 
 

@@ -84,6 +84,8 @@ def arguments(name: str, value: Any, *, bound: bool = False) -> Entries:
     for place, given in enumerate(list(inspect.signature(value).parameters.values())[bound:], start=1):
         by_name = given.kind in (given.KEYWORD_ONLY, given.VAR_KEYWORD) or is_dataclass(value)
         default = "required" if given.default is given.empty else f"default {given.default!r}"
+        if inspect.isfunction(given.default):  # its repr holds an address, which differs in each process
+            default = "default is a function"
         if given.kind in (given.VAR_POSITIONAL, given.VAR_KEYWORD):
             default = "any number"
         if not given.name.startswith("_"):
@@ -290,11 +292,16 @@ def breaks(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
+def record() -> None:
+    """Add today's surface to `surface.txt`. An entry that now accepts more is promised in its wider form."""
+    today = surface()
+    recorded = read(HERE / "surface.txt")
+    broken = breaks(recorded, today).keys() - read(HERE / "breaks.txt").keys()
+    promised = today | {name: recorded[name] for name in broken if name in recorded}
+    lines = (f"{name}: {description}\n" for name, description in sorted(promised.items()))
+    (HERE / "surface.txt").write_text("".join(lines), encoding="utf-8")
+
+
 if __name__ == "__main__":
     sys.path.insert(0, str(ROOT))
-    promised = {
-        name: said for name, said in read(HERE / "surface.txt").items() if name not in read(HERE / "breaks.txt")
-    }
-    (HERE / "surface.txt").write_text(
-        "".join(f"{name}: {said}\n" for name, said in sorted((surface() | promised).items())), encoding="utf-8"
-    )
+    record()
