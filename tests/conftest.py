@@ -1,3 +1,21 @@
-"""What every test has: reported skips, and control planes to ask for."""
+"""Plugins and fixtures that every test has."""
 
-pytest_plugins = ["pytester", "plugins.skips", "plugins.logs", "plugins.planes", "plugins.properties", "plugins.tls"]
+import pytest
+
+from lab.clock import VirtualClock
+
+pytest_plugins = [
+    "pytester",
+    "plugins.tiers",
+    "plugins.isolation",
+    "plugins.skips",
+    "plugins.planes",
+    "plugins.properties",
+    "plugins.tls",
+]
+
+
+@pytest.fixture
+def clock():
+    """A virtual clock for this test alone."""
+    return VirtualClock()

@@ -1,0 +1,48 @@
+"""Assign each test to exactly one tier, and give it that tier's timeout. `--tier NAME` runs one tier."""
+
+import pytest
+
+TIMEOUT_SECONDS = {"fast": 120, "integration": 300, "cluster": 300, "realtime": 600}
+"""These only end a test that hangs, so they leave room for a heavily loaded machine. No assertion relies on them."""
+
+FAST_FOLDERS = frozenset({"unit", "surface", "compat", "virtual_time"})
+CONTROL_PLANE_FIXTURES = frozenset({"cluster", "scaling_cluster"})
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--tier", action="append", choices=list(TIMEOUT_SECONDS), help="run only this tier; may be given repeatedly"
+    )
+
+
+def tier_of(item):
+    """Return the tier of a test: by the `realtime` marker, else by its fixtures, else by its folder."""
+    if item.get_closest_marker("realtime"):
+        return "realtime"
+    if item.get_closest_marker("cluster") or CONTROL_PLANE_FIXTURES & set(getattr(item, "fixturenames", ())):
+        return "cluster"
+    return "fast" if _folder_of(item.path, item.config) in FAST_FOLDERS else "integration"
+
+
+def _folder_of(path, config):
+    """Return the name of the folder directly below `tests/` that holds `path`; None for any other path."""
+    tests = config.rootpath / "tests"
+    return path.relative_to(tests).parts[0] if tests in path.parents else None
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Save the fast tier the seconds that importing all other tests takes."""
+    if config.getoption("tier") == ["fast"] and collection_path.is_dir():
+        folder = _folder_of(collection_path, config)
+        if folder is not None and folder not in FAST_FOLDERS:
+            return True
+    return None
+
+
+def pytest_collection_modifyitems(config, items):
+    for item in items:
+        if not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS[tier_of(item)]))
+    if wanted := config.getoption("tier"):
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in wanted])
+        items[:] = [item for item in items if tier_of(item) in wanted]
