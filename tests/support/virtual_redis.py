@@ -1,0 +1,64 @@
+"""A real Redis whose wall clock follows a `VirtualClock`, and stands still otherwise.
+
+`TIME`, key expiry and the timeouts of blocking commands are all in virtual time. A small library, compiled here and
+preloaded into the server, reads the time from a memory-mapped file, so this needs Linux and a C compiler.
+"""
+
+import mmap
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from support.redis_lab import RedisServer
+
+from lab.clock import START, VirtualClock
+
+SOURCE = Path(__file__).parent / "skewed" / "virtual_clock.c"
+
+
+class VirtualRedis(RedisServer):
+    """`redis-server` on a virtual wall clock. Use it as a context manager, then `follow` a clock."""
+
+    def __init__(self, folder: Path, *options: str, program: str = "redis-server") -> None:
+        super().__init__(folder, *options, program=program)
+        clock_file = folder / "clock"
+        clock_file.write_bytes(bytes(8))
+        with clock_file.open("r+b") as file:
+            self._epoch_microseconds = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
+        self._clock: VirtualClock | None = None
+        self._set_time(START)
+        self.command = ["env", f"LD_PRELOAD={_compile(folder)}", f"VIRTUAL_CLOCK_FILE={clock_file}", *self.command]
+
+    def follow(self, clock: VirtualClock) -> None:
+        """Take the time from `clock` from now on, instead of any earlier one."""
+
+        def copy_time() -> None:
+            if self._clock is clock:
+                self._set_time(clock.time())
+
+        self._clock = clock
+        clock.on_change(copy_time)
+        copy_time()
+
+    def reset(self) -> None:
+        """Drop all keys, clients and statistics, and restart the server if a test has killed it."""
+        if self.process is None:
+            self.start()
+        with self.client() as client:
+            client.client_kill_filter(_type="normal", skipme=True)
+            client.client_kill_filter(_type="pubsub")
+            client.flushall()
+            client.config_resetstat()
+
+    def _set_time(self, epoch_seconds: float) -> None:
+        self._epoch_microseconds[0] = round(epoch_seconds * 1e6)
+
+
+def _compile(folder: Path) -> Path:
+    compiler = shutil.which("cc")
+    if compiler is None:
+        pytest.skip("no C compiler for Redis in virtual time (Debian, Ubuntu: apt-get install gcc libc6-dev)")
+    library = folder / "virtual_clock.so"
+    subprocess.run([compiler, "-shared", "-fPIC", "-o", str(library), str(SOURCE)], check=True)
+    return library
