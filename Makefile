@@ -21,9 +21,8 @@ $(VENV)/.ready: hack/constraints/all.txt pyproject.toml
 tools:  ## prometheus and redis-server, from Debian's packages when absent
 	@hack/tools.sh
 
-cluster:  ## a Kubernetes control plane and helm for tests, built once from published Go modules
-	@hack/cluster/build.sh
-	@hack/helm/build.sh
+cluster:  ## a Kubernetes control plane and helm for tests: KUBEBUILDER_ASSETS if set, else installed from conda-forge
+	@hack/cluster.sh
 
 demo: env tools  ## the whole loop on real parts, about a minute
 	@$(BIN)/python -m lab.demo

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 API_SERVER = ("etcd", "kube-apiserver", "kubectl")
 CONTROLLERS = "kube-controller-manager"
-_SOURCE = Path(__file__).parents[2] / "hack" / "cluster"
+SCALED_OBJECT_CRD = Path(__file__).with_name("scaledobject-crd.yaml")
+_PINS = Path(__file__).parents[2] / "hack" / "constraints" / "cluster.txt"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,8 +28,15 @@ class Binaries:
 
     @property
     def definitions(self) -> list[Path]:
-        """Files of custom resources that the API server should know: KEDA's ScaledObject, if `make cluster` made the folder."""
-        return sorted(self.folder.glob("*.yaml"))
+        """Return the CRDs to install: those in the folder, plus our ScaledObject unless the folder defines one."""
+        files = sorted(self.folder.glob("*.yaml"))
+        defines_scaled_object = any("scaledobjects.keda.sh" in file.read_text() for file in files)
+        return files if defines_scaled_object else [*files, SCALED_OBJECT_CRD]
+
+    @property
+    def helm(self) -> str | None:
+        """Return the path of helm, from the folder or else from PATH; None if neither has it."""
+        return shutil.which("helm", path=self.folder) or shutil.which("helm")
 
     @property
     def note(self) -> str:
@@ -40,7 +49,7 @@ class Binaries:
         )
 
 
-def find_binaries(environ: Mapping[str, str] = os.environ, source: Path = _SOURCE) -> Binaries | str:
+def find_binaries(environ: Mapping[str, str] = os.environ, pins: Path = _PINS) -> Binaries | str:
     """The first of KUBEBUILDER_ASSETS and the cache folder that is complete, or the reason why there is none."""
     assets = environ.get("KUBEBUILDER_ASSETS", "")
     if assets:
@@ -54,7 +63,7 @@ def find_binaries(environ: Mapping[str, str] = os.environ, source: Path = _SOURC
         / "trimtab"
         / "cluster"
     )
-    key = _key(source)
+    key = _cache_key(pins)
     candidates = [root / key] if key else sorted(root.glob("kubernetes-*-etcd-*"), key=_versions, reverse=True)
     for folder in candidates:
         if all(os.access(folder / program, os.X_OK) for program in (*API_SERVER, CONTROLLERS)):
@@ -62,20 +71,12 @@ def find_binaries(environ: Mapping[str, str] = os.environ, source: Path = _SOURC
     return "no kube-apiserver found; run `make cluster`"
 
 
-def _key(source: Path) -> str:
-    """The cache folder's name as hack/cluster/build.sh makes it; empty when the sources are not here."""
-    versions = []
-    for module, folder in (("k8s.io/kubernetes", "kubernetes"), ("go.etcd.io/etcd/server/v3", "etcd")):
-        file = source / folder / "go.mod"
-        match = (
-            re.search(rf"^\s*(?:require\s+)?{re.escape(module)}\s+(v\S+)", file.read_text(), re.MULTILINE)
-            if file.is_file()
-            else None
-        )
-        if match is None:
-            return ""
-        versions.append(match[1])
-    return f"kubernetes-{versions[0]}-etcd-{versions[1]}"
+def _cache_key(pins: Path) -> str:
+    """Return the name that hack/cluster.sh gives the cache folder; empty outside a source checkout."""
+    if not pins.is_file():
+        return ""
+    versions = dict(line.split("=") for line in pins.read_text().split())
+    return f"kubernetes-{versions['kubernetes-server']}-etcd-{versions['etcd']}-helm-{versions['kubernetes-helm']}"
 
 
 def _versions(folder: Path) -> list[int]:
