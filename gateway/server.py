@@ -16,6 +16,7 @@ from gateway.http2 import Peers
 from gateway.tls import Certificate
 from gateway.waiting import WAIT_REQUESTS, WAIT_SECONDS, Waiting
 from trimtab import AsyncBalancer
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 LOOK_SECONDS = 0.2
 LOOKS_A_SECOND = 5
@@ -38,10 +39,13 @@ async def serve(
     certificate: Certificate | None = None,
     wait_seconds: float = WAIT_SECONDS,
     wait_requests: int = WAIT_REQUESTS,
+    *,
+    clock: Clock = SYSTEM_CLOCK,
 ) -> None:
     """Answer Envoy on `listen`, HOST:PORT, until SIGTERM or SIGINT. With a certificate, TLS is answered there, too.
 
-    So many requests may wait for a service that sleeps, each for so long.
+    So many requests may wait for a service that sleeps, each for so long. That wait is measured on `clock`;
+    connection timeouts are measured on the running event loop's clock.
 
     Raises:
         RuntimeError: it cannot listen there.
@@ -50,7 +54,7 @@ async def serve(
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     followers = Followers()
-    waiting = Waiting(balancer, followers, wait_seconds, wait_requests)
+    waiting = Waiting(balancer, followers, wait_seconds, wait_requests, clock=clock)
     peers = Peers(services(balancer, followers, waiting))
     async with balancer:
         try:

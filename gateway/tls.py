@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import ssl
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from logging import getLogger
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 LIFE = timedelta(days=3650)
 
@@ -29,9 +31,9 @@ def certificate(wanted: bool, file: str, key: str) -> Certificate | None:
 class Certificate:
     """What the picker shows. Files are read for each connection, so they may be replaced while it runs."""
 
-    def __init__(self, file: str = "", key: str = "") -> None:
+    def __init__(self, file: str = "", key: str = "", *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._files = file, key
-        self._context = _context(file, key) if file else _made()
+        self._context = _context(file, key) if file else _made(clock.now())
 
     def context(self) -> ssl.SSLContext:
         """For one more connection."""
@@ -51,13 +53,13 @@ def _context(file: str, key: str) -> ssl.SSLContext:
     return context
 
 
-def _made() -> ssl.SSLContext:
+def _made(now: datetime) -> ssl.SSLContext:
     """One that is signed by itself. Nothing is written to disk, which may be read-only."""
     from cryptography import x509  # noqa: PLC0415 - a large package, for those who want this
     from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
     from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
 
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "trimtab-gateway")])
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
     builder = builder.not_valid_before(now - timedelta(days=1)).not_valid_after(now + LIFE)

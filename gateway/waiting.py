@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from math import ceil
 from typing import TYPE_CHECKING
 
 from gateway.calls import Followers
 from trimtab import AsyncBalancer
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer import State
 
 if TYPE_CHECKING:
@@ -37,7 +37,10 @@ class Waiting:
         followers: Followers,
         seconds: float = WAIT_SECONDS,
         requests: int = WAIT_REQUESTS,
+        *,
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        self._clock = clock
         self._balancer = balancer
         self._followers = followers
         self._most = requests
@@ -52,7 +55,7 @@ class Waiting:
 
     def enter(self, request: Request) -> bool:
         """Keep one more; False when there are too many."""
-        now = time.monotonic()
+        now = self._clock.monotonic()
         self.closed, self._began_at = True, self._began_at or now
         self._balancer.ask_for_servers()
         if len(self._until) >= self._most or not self.seconds:
@@ -73,7 +76,7 @@ class Waiting:
         self.closed = self.closed or self._balancer.asleep
         if not self.closed:
             return
-        now, status = time.monotonic(), self._balancer.status()
+        now, status = self._clock.monotonic(), self._balancer.status()
         if status.asleep or status.state is State.NONE:
             self._there_at = 0.0
             if self._until or self._inherited:
@@ -96,5 +99,5 @@ class Waiting:
         """In how many seconds there should be a server."""
         usual, most = RETRY_SECONDS
         takes = self._balancer.status().wake_seconds
-        left = usual if takes is None else ceil(takes - (time.monotonic() - self._began_at))
+        left = usual if takes is None else ceil(takes - (self._clock.monotonic() - self._began_at))
         return min(max(left, 1), most)

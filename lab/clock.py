@@ -64,6 +64,10 @@ class VirtualClock(Clock):
         """Return the virtual monotonic time."""
         return self._monotonic
 
+    def cpu_time(self) -> float:
+        """Return zero: computing takes no virtual time."""
+        return 0.0
+
     @property
     def elapsed(self) -> float:
         """Virtual seconds since this clock was created."""
@@ -223,23 +227,34 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, clock: VirtualClock, *, auto_advance: bool = True) -> None:
         self._virtual_clock = clock
-        super().__init__(_Selector(clock, auto_advance=auto_advance))
+        self._virtual_selector = _Selector(clock, auto_advance=auto_advance)
+        super().__init__(self._virtual_selector)
 
     def time(self) -> float:
         """Return the virtual monotonic time."""
         return self._virtual_clock.monotonic()
+
+    async def advance(self, seconds: float) -> None:
+        """Let `seconds` pass, running each of the loop's timers at its due time, even if `auto_advance` is off."""
+        selector = self._virtual_selector
+        auto_advance = selector.auto_advance
+        selector.auto_advance = True
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            selector.auto_advance = auto_advance
 
 
 class _Selector(selectors.DefaultSelector):  # type: ignore[misc,valid-type,unused-ignore]
     def __init__(self, clock: VirtualClock, *, auto_advance: bool) -> None:
         super().__init__()
         self._clock = clock
-        self._auto_advance = auto_advance
+        self.auto_advance = auto_advance
 
     def select(self, timeout: float | None = None) -> Any:
         if timeout is None or timeout <= 0:
             return super().select(timeout)
-        if not self._auto_advance:
+        if not self.auto_advance:
             return super().select(POLL_SECONDS)
         ready = super().select(0)
         if not ready:

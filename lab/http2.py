@@ -16,6 +16,7 @@ from gateway.http2 import Peers
 from gateway.server import services
 from gateway.waiting import Waiting
 from trimtab import AsyncBalancer
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 PATHS = (picker.PATH, endpoints.PATH, health.CHECK, health.WATCH, b"/nothing")
 
@@ -58,10 +59,11 @@ class Answer:
 class Peer:
     """One connection to a picker with two servers. It is the connection's transport, too."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.balancer = AsyncBalancer("models/fuzz", fallback=["http://10.0.0.1:8000", "http://10.0.0.2:8000"])
+        self.balancer._core.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
         self.followers = Followers()
-        self.waiting = Waiting(self.balancer, self.followers)
+        self.waiting = Waiting(self.balancer, self.followers, clock=clock)
         made = services(self.balancer, self.followers, self.waiting)
         self.peers = Peers({path: partial(self._count, make) for path, make in made.items()})
         self.calls = 0

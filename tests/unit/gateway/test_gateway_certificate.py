@@ -1,5 +1,7 @@
 """Certificates given as files, of which some are of no use."""
 
+import shutil
+
 import pytest
 
 from controller.cli import main
@@ -37,7 +39,8 @@ def test_files_of_no_use_are_named(files, monkeypatch, capsys, flags, told):
     assert told in capsys.readouterr().err
 
 
-def test_new_files_are_used_and_broken_ones_are_not(files, caplog):
+def test_new_files_are_used_and_broken_ones_are_not(files, tmp_path, caplog):
+    files = shutil.copytree(files, tmp_path / "copy")  # other tests share the originals
     shown = certificate(False, str(files / "one.crt"), str(files / "one.key"))
     before = shown.context()
     (files / "one.crt").write_bytes(b"half written")

@@ -10,6 +10,7 @@ from grpc_health.v1 import health_pb2
 from gateway.frames import Flag, Kind, frame
 from gateway.messages import _CLASSES, ProcessingRequest
 from gateway.picker import DESTINATION, PATH, SERVED
+from lab.clock import VirtualClock
 from lab.http2 import Peer, whole
 
 BROKEN = "10.0.0.1:8000"
@@ -24,7 +25,7 @@ class Gateway:
     """Sends one request after the other. One server may always fail."""
 
     def __init__(self, broken=""):
-        self.peer, self._number, self._broken = Peer(), -1, broken
+        self.peer, self._number, self._broken = Peer(VirtualClock()), -1, broken
 
     def request(self, served="", **headers):
         """Which server was chosen."""

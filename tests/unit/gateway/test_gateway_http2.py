@@ -146,13 +146,17 @@ def test_what_peers_make_the_picker_hold_has_a_limit(monkeypatch):
 
 
 def test_a_connection_of_no_use_is_closed():
-    silent, idle, busy = Peer(), Peer(), Peer()
-    silent._connection._greeted = False
-    busy.asks(1, PATHS[0], REQUEST, ends=False)
-    for _ in range(http2.IDLE_SECONDS + http2.GREETING_SECONDS + 1):
-        for peer in (silent, idle, busy):
+    peers = {"silent": Peer(), "not reading": Peer(), "idle": Peer(), "busy": Peer()}
+    peers["silent"]._connection._greeted = False
+    peers["not reading"]._connection.pause_writing()
+    peers["busy"].asks(1, PATHS[0], REQUEST, ends=False)
+    closed_at_second = {}
+    for second in range(1, 1000):
+        for name, peer in peers.items():
             peer.peers.check()
-    assert (silent.closed, idle.closed, busy.closed) == (True, True, False)
+            if peer.closed:
+                closed_at_second.setdefault(name, second)
+    assert closed_at_second == {"silent": 11, "not reading": 61, "idle": 611}
 
 
 def test_a_peer_that_is_asked_to_leave_may_end_what_it_has_begun():

@@ -1,6 +1,5 @@
 """Requests for a service that sleeps, before the picker: kept until the proxy knows a server, for a time, and so many at most."""
 
-import time
 from base64 import b64encode
 
 import pytest
@@ -17,14 +16,17 @@ from trimtab.contract import Endpoint, ranking_document
 EDS = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
 BODY = ProcessingRequest(request_body={"body": b"x" * 5000}).SerializeToString()
+INSTANT = 2**-10
+"""A step that is exact in floating point, and shorter than anything that the gateway measures."""
 
 
 class Service(Peer):
     """A gateway's connection to a picker, and the ranking that this reads."""
 
-    def __init__(self, seconds=600.0, requests=1000):
-        super().__init__()
-        self.waiting._most, self.waiting.seconds = requests, seconds
+    def __init__(self, clock, requests=1000):
+        super().__init__(clock)
+        self._clock = clock
+        self.waiting._most = requests
         self._seq = 0
 
     def publish(self, *names, **more):
@@ -33,18 +35,22 @@ class Service(Peer):
         document = ranking_document(
             policy="models/fuzz",
             seq=self._seq,
-            published_at=time.time(),
-            valid_for=60.0,
+            published_at=self._clock.time(),
+            valid_for=3600.0,
             limit=None,
             panic=False,
             endpoints=rows,
             **more,
         )
-        assert self.balancer._feed.offer(document, time.time())
+        assert self.balancer._feed.offer(document, self._clock.time())
 
     def look(self):
         self.followers.look()
         self.waiting.look()
+
+    def look_after(self, seconds):
+        self._clock.advance(seconds)
+        self.look()
 
     def said(self, number):
         """Each answer to one request, by its kind."""
@@ -57,8 +63,8 @@ class Service(Peer):
         return found
 
 
-def test_requests_wait_for_the_first_server_in_their_order():
-    service = Service()
+def test_requests_wait_for_the_first_server_in_their_order(clock):
+    service = Service(clock)
     service.publish(asleep=True)
     for number in (1, 3, 5):
         service.asks(number, PATH, HEADERS, ends=False)
@@ -74,8 +80,8 @@ def test_requests_wait_for_the_first_server_in_their_order():
     assert not service.left()
 
 
-def test_nothing_goes_to_a_server_before_the_proxy_knows_it():
-    service = Service()
+def test_nothing_goes_to_a_server_before_the_proxy_knows_it(clock):
+    service = Service(clock)
     service.publish(asleep=True)
     service.asks(1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False)
 
@@ -104,8 +110,8 @@ def test_nothing_goes_to_a_server_before_the_proxy_knows_it():
     [(None, "10"), (25.0, "25"), (400.0, "60"), (0.5, "1")],
     ids=["unknown", "known", "long", "short"],
 )
-def test_one_too_many_is_refused_and_told_when_to_come_back(wake_seconds, says):
-    service = Service(requests=1)
+def test_one_too_many_is_refused_and_told_when_to_come_back(clock, wake_seconds, says):
+    service = Service(clock, requests=1)
     service.publish(asleep=True, wake_seconds=wake_seconds)
     service.asks(1, PATH, HEADERS, ends=False)
     service.asks(3, PATH, HEADERS, ends=False)
@@ -115,18 +121,66 @@ def test_one_too_many_is_refused_and_told_when_to_come_back(wake_seconds, says):
     assert option["header"] == {"key": "retry-after", "raw_value": b64encode(says.encode()).decode()}
 
 
-def test_who_waits_for_too_long_is_refused():
-    service = Service(seconds=0.001)
+def test_each_held_request_is_refused_exactly_ten_minutes_after_it_arrived(clock):
+    service = Service(clock)
     service.publish(asleep=True)
     service.asks(1, PATH, HEADERS, ends=False)
-    time.sleep(0.002)
-    service.look()
-    assert "immediate_response" in service.said(1)[-1]
+    service.look_after(100)
+    service.asks(3, PATH, HEADERS, ends=False)
+
+    def refused():
+        return [number for number in (1, 3) if "immediate_response" in service.said(number)[-1]]
+
+    service.look_after(500 - INSTANT)
+    assert refused() == []
+    service.look_after(INSTANT)
+    assert refused() == [1]
+    service.look_after(100 - INSTANT)
+    assert refused() == [1]
+    service.look_after(INSTANT)
+    assert refused() == [1, 3]
     assert len(service.waiting) == 0
 
 
-def test_a_client_that_leaves_waits_no_longer():
-    service = Service()
+@pytest.mark.parametrize("step_seconds", [-3600, 3600])
+def test_a_wall_clock_step_does_not_change_how_long_a_request_is_held(clock, step_seconds):
+    service = Service(clock)
+    service.publish(asleep=True)
+    service.asks(1, PATH, HEADERS, ends=False)
+    clock.step_wall_clock(step_seconds)
+    service.look_after(600 - INSTANT)
+    assert len(service.waiting) == 1
+    service.look_after(INSTANT)
+    assert len(service.waiting) == 0
+
+
+def test_held_requests_are_released_after_five_seconds_if_the_proxy_never_acknowledges_the_servers(clock):
+    service = Service(clock)
+    service.publish(asleep=True)
+    service.asks(1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False)
+    service.asks(3, PATH, HEADERS, ends=False)
+    service.look_after(30)
+    service.publish("http://10.0.0.1:8000")
+    service.look()
+    service.look_after(5)
+    assert len(service.said(3)) == 1
+    service.look_after(INSTANT)
+    assert "request_headers" in service.said(3)[1]
+
+
+@pytest.mark.parametrize(("elapsed_seconds", "retry_after"), [(0, 25), (10, 15), (10.5, 15), (24, 1), (100, 1)])
+def test_retry_after_counts_down_from_the_first_held_request(clock, elapsed_seconds, retry_after):
+    service = Service(clock)
+    service.publish(asleep=True, wake_seconds=25.0)
+    service.look_after(50)  # the cold start only begins with the first request
+    service.asks(1, PATH, HEADERS, ends=False)
+    service.look_after(elapsed_seconds)
+    service.asks(3, PATH, HEADERS, ends=False)
+    assert service.waiting.retry_after() == retry_after
+
+
+def test_a_client_that_leaves_waits_no_longer(clock):
+    service = Service(clock)
     service.publish(asleep=True)
     service.asks(1, PATH, HEADERS, ends=False)
     assert len(service.waiting) == 1
@@ -134,9 +188,9 @@ def test_a_client_that_leaves_waits_no_longer():
     assert len(service.waiting) == 0
 
 
-def test_a_body_that_comes_meanwhile_is_sent_back_in_its_turn():
+def test_a_body_that_comes_meanwhile_is_sent_back_in_its_turn(clock):
     """Other gateways send it along."""
-    service = Service()
+    service = Service(clock)
     service.publish(asleep=True)
     service.asks(1, PATH, HEADERS, BODY, BODY, ends=False)
     assert len(service.said(1)) == 1
@@ -147,16 +201,16 @@ def test_a_body_that_comes_meanwhile_is_sent_back_in_its_turn():
     assert not service.left()
 
 
-def test_a_service_without_servers_that_does_not_sleep_is_answered_at_once():
-    service = Service()
+def test_a_service_without_servers_that_does_not_sleep_is_answered_at_once(clock):
+    service = Service(clock)
     service.publish()
     service.asks(1, PATH, HEADERS, ends=False)
     (answer,) = service.said(1)
     assert "headers" not in answer["immediate_response"]
 
 
-def test_bodies_that_wait_have_a_limit():
-    service = Service()
+def test_bodies_that_wait_have_a_limit(clock):
+    service = Service(clock)
     service.publish(asleep=True)
     large = ProcessingRequest(request_body={"body": bytes(1 << 20)}).SerializeToString()
     for number in range(1, 2 * 80, 2):

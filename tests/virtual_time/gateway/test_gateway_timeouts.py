@@ -1,0 +1,222 @@
+"""The running gateway's timeouts, on real loopback sockets in virtual time.
+
+Time stands still while a test awaits bytes, so a slow machine cannot make a timeout fire.
+"""
+
+import asyncio
+import signal
+import socket
+import ssl
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+
+import pytest
+from cryptography import x509
+
+from gateway import door
+from gateway.frames import HEAD, PREFACE, Flag, Kind, frame
+from gateway.messages import ProcessingRequest
+from gateway.picker import PATH
+from gateway.server import serve
+from gateway.tls import Certificate
+from lab.clock import VirtualEventLoop
+from lab.http2 import headers, whole
+from trimtab import AsyncBalancer
+from trimtab.contract import ranking_document
+
+POLICY = "models/llm"
+MARGIN_SECONDS = 0.001
+"""The server polls every 0.2 s, which is not exact in floating point, so each limit is checked just before and after."""
+
+
+class Client:
+    """One TCP connection to the gateway."""
+
+    def __init__(self, connection):
+        self.socket = connection
+
+    async def greet(self):
+        """Exchange the HTTP/2 preface and settings."""
+        self.socket.sendall(PREFACE + frame(Kind.SETTINGS, 0, 0))
+        await self.receive(Kind.SETTINGS)
+        await self.drain()
+
+    async def start_request(self):
+        """Send the headers of a request, and return the first reply."""
+        message = whole(ProcessingRequest(request_headers={}).SerializeToString())
+        self.socket.sendall(frame(Kind.HEADERS, Flag.END_HEADERS, 1, headers(PATH)) + frame(Kind.DATA, 0, 1, message))
+        return await self.receive(Kind.DATA)
+
+    async def receive(self, kind):
+        """Return the payload of the next frame of this kind."""
+        while True:
+            received_kind, payload = await self._read_frame()
+            if received_kind == kind:
+                return payload
+
+    async def drain(self):
+        """Return the data that the gateway has sent so far, using a ping as the end marker."""
+        self.socket.sendall(frame(Kind.PING, 0, 0, b"drained?"))
+        data = b""
+        while (received := await self._read_frame()) != (Kind.PING, b"drained?"):
+            kind, payload = received
+            if kind == Kind.DATA:
+                data += payload
+        return data
+
+    async def _read_frame(self):
+        head, _, _ = HEAD.unpack(await self._read(HEAD.size))
+        return head & 0xFF, await self._read(head >> 8)
+
+    async def _read(self, size):
+        data = b""
+        while len(data) < size:
+            chunk = await asyncio.get_running_loop().sock_recv(self.socket, size - len(data))
+            assert chunk, "the gateway closed the connection"
+            data += chunk
+        return data
+
+
+class Gateway:
+    """`serve` on a virtual event loop, for a service that is scaled to zero."""
+
+    def __init__(self, clock, runner, stack):
+        self._clock = clock
+        self._runner = runner
+        self._stack = stack
+        self.listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.accepted = {}
+        """The gateway's end of each connection, by the client's address."""
+        self.task = None
+
+    def start(self, **options):
+        balancer = AsyncBalancer(POLICY)
+        balancer._core.clock = self._clock.monotonic
+        now = self._clock.time()
+        ranking = ranking_document(
+            policy=POLICY, seq=1, published_at=now, valid_for=3600, limit=None, panic=False, endpoints=[], asleep=True
+        )
+        assert balancer._feed.offer(ranking, now)
+        self.task = self._runner.get_loop().create_task(serve(balancer, "127.0.0.1:0", clock=self._clock, **options))
+
+    def run(self, coroutine):
+        return self._runner.run(coroutine)
+
+    def run_until(self, condition):
+        """Run the event loop while the time stands still."""
+
+        async def spin():
+            while not condition():  # noqa: ASYNC110 - the gateway has no event to wait for
+                await asyncio.sleep(0)
+
+        self.run(spin())
+
+    def advance_to(self, elapsed_seconds):
+        self.run(self._runner.get_loop().advance(elapsed_seconds - self._clock.elapsed))
+
+    def connect(self):
+        connection = self._stack.enter_context(socket.create_connection(self.listener.getsockname()))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setblocking(False)
+        self.run_until(lambda: connection.getsockname() in self.accepted)
+        return Client(connection)
+
+    def has_closed(self, client):
+        return self.accepted[client.socket.getsockname()].fileno() == -1
+
+    def stop(self):
+        if not self.task.done():
+            signal.raise_signal(signal.SIGTERM)
+        while not self.task.done():
+            self.advance_to(self._clock.elapsed + 1)
+        self.advance_to(self._clock.elapsed + 60)  # ends what is left of unfinished handshakes
+        self.task.result()
+
+
+@pytest.fixture
+def gateway(clock, monkeypatch):
+    with ExitStack() as stack:
+        runner = stack.enter_context(asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock, auto_advance=False)))
+        gateway = Gateway(clock, runner, stack)
+        enter = door.Door._enter
+
+        def record_and_enter(self, peer):
+            gateway.accepted[peer.getpeername()] = peer
+            return enter(self, peer)
+
+        monkeypatch.setattr(door, "_sockets", lambda *_: [gateway.listener])
+        monkeypatch.setattr(door.Door, "_enter", record_and_enter)
+        yield gateway
+        gateway.stop()
+
+
+def assert_closed_at(gateway, client, seconds):
+    gateway.advance_to(seconds - MARGIN_SECONDS)
+    assert not gateway.has_closed(client)
+    gateway.advance_to(seconds + MARGIN_SECONDS)
+    assert gateway.has_closed(client)
+
+
+def test_a_held_request_is_refused_at_the_first_poll_after_the_configured_wait(gateway):
+    gateway.start(wait_seconds=30.1)
+    client = gateway.connect()
+    gateway.run(client.greet())
+    gateway.run(client.start_request())
+    gateway.advance_to(30.2 - MARGIN_SECONDS)
+    assert gateway.run(client.drain()) == b""
+    gateway.advance_to(30.2 + MARGIN_SECONDS)
+    assert b"the model is starting; try again in 10 s" in gateway.run(client.drain())
+
+
+def test_a_plaintext_client_that_sends_nothing_is_disconnected_after_eleven_seconds(gateway):
+    gateway.start()
+    assert_closed_at(gateway, gateway.connect(), 11)
+
+
+def test_a_client_that_sends_nothing_to_a_tls_port_is_disconnected_after_ten_seconds(gateway):
+    gateway.start(certificate=Certificate())
+    assert_closed_at(gateway, gateway.connect(), 10)
+
+
+def test_a_stalled_tls_handshake_is_aborted_after_ten_seconds(gateway, monkeypatch):
+    certificate = Certificate()
+    context = certificate.context()
+    handshakes = []
+    monkeypatch.setattr(certificate, "context", lambda: handshakes.append(context) or context)
+    gateway.start(certificate=certificate)
+    client = gateway.connect()
+    gateway.advance_to(3)
+    client.socket.sendall(door.HANDSHAKE)
+    gateway.run_until(lambda: handshakes)
+    assert_closed_at(gateway, client, 13)
+
+
+def test_an_idle_connection_is_sent_goaway_and_closed_after_611_seconds(gateway):
+    gateway.start()
+    client = gateway.connect()
+    gateway.run(client.greet())
+    assert_closed_at(gateway, client, 611)
+    gateway.run(client.receive(Kind.GOAWAY))
+
+
+def test_sigterm_gives_open_requests_three_seconds(gateway):
+    gateway.start()
+    client = gateway.connect()
+    gateway.run(client.greet())
+    gateway.run(client.start_request())
+    signal.raise_signal(signal.SIGTERM)
+    gateway.run(client.receive(Kind.GOAWAY))
+    assert_closed_at(gateway, client, 3)
+    assert gateway.task.done()
+
+
+def test_a_generated_certificate_is_valid_from_yesterday_for_ten_years(clock):
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = Certificate(clock=clock).context().wrap_bio(to_server, to_client, server_side=True)
+    client = ssl._create_unverified_context().wrap_bio(to_client, to_server)
+    for side in (client, server, client):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    presented = x509.load_der_x509_certificate(client.getpeercert(binary_form=True))
+    assert presented.not_valid_before_utc == clock.now() - timedelta(days=1)
+    assert presented.not_valid_after_utc == clock.now() + timedelta(days=3650)
