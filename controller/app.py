@@ -8,8 +8,6 @@ import os
 import signal
 import socket
 import sys
-import threading
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -46,10 +44,12 @@ from controller.policy.store import PolicySet, PolicyStore
 from controller.replay.recall import Recall
 from controller.report.explainer import Explainer
 from controller.report.health import Health
+from controller.report.history import History
 from controller.report.http import HttpServer
 from controller.report.metrics import Metrics
 from controller.settings import Settings
 from trimtab import __version__
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 POD_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
@@ -84,6 +84,7 @@ class App:
     metrics: Metrics
     health: Health
     log: FilteringBoundLogger
+    clock: Clock
     limits: LimitLoop | None = None
     clockwork: Clockwork | None = None
     restorer: Restorer | None = None
@@ -106,7 +107,7 @@ class App:
         """One tick over these policies, however recently they had one; as patient as all its calls together."""
         self._tell_faults(self.store.current)
         patience = self.settings.prometheus_timeout_seconds + self.settings.kubernetes_timeout_seconds
-        return self.loop.tick(policies, Deadline.after(2.0 * patience))
+        return self.loop.tick(policies, Deadline.after(2.0 * patience, self.clock))
 
     def run(self) -> None:
         """Turn the loop until SIGTERM or SIGINT; the running tick is finished first.
@@ -114,7 +115,7 @@ class App:
         Raises:
             TrimtabError: the port is taken.
         """
-        stop = threading.Event()
+        stop = self.clock.event()
 
         def on_signal(number: int, _frame: FrameType | None) -> None:
             self.log.info("stopping", signal=signal.Signals(number).name)
@@ -147,39 +148,40 @@ class App:
 
     def tick(self) -> None:
         """One turn: take up changed policies, then tick those that are due."""
-        started = time.monotonic()
+        started = self.clock.monotonic()
         self._reload()
         policies = self.policies
         interval = shortest_interval(policies)
+        deadline = Deadline(started + TICK_SHARE * interval, self.clock)
         early, self._early = self._early, frozenset()
         # A tick out of turn moves no later one.
         due = [policy for policy in policies if policy.key not in early and self._is_due(policy, started)]
         due = self.load.first(due, self._ticked_at, started)
         self._ticked_at |= dict.fromkeys((policy.key for policy in due), started)
         if due := [*(policy for policy in policies if policy.key in early), *due]:
-            cpu = time.process_time()
+            cpu = self.clock.cpu_time()
             with _no_collector():
-                report = self.loop.tick(due, Deadline(started + TICK_SHARE * interval))
-            self._tell_load(report, busy=(time.process_time() - cpu) / max(time.monotonic() - started, 1e-3))
+                report = self.loop.tick(due, deadline)
+            self._tell_load(report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3))
         if self.last_good:
             # What is read comes into force with the next tick; written now, it would be missing.
             self.last_good.write(self.store)
             self.last_good.read(self.store)
         if self.restorer:
-            self.restorer.tick(self.loop.leader.fence(), Deadline(started + TICK_SHARE * interval))
+            self.restorer.tick(self.loop.leader.fence(), deadline)
         self._tell_lead()
-        self.metrics.duration.observe(time.monotonic() - started)
+        self.metrics.duration.observe(self.clock.monotonic() - started)
 
     def _before_stop(self) -> None:
         fence = self.loop.leader.fence()
         if self.loop.actor is None or fence is None:
             return
-        for outcome in self.loop.actor.before_stop(self.policies, fence, Deadline.after(PARTING_SECONDS)):
+        for outcome in self.loop.actor.before_stop(self.policies, fence, Deadline.after(PARTING_SECONDS, self.clock)):
             self.log.info("parting", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
 
     def turn(self) -> None:
         """Move the adaptive limits of the policies that are in force, and see who waits for a service that sleeps."""
-        deadline = Deadline.after(LIMIT_TURN_SECONDS)
+        deadline = Deadline.after(LIMIT_TURN_SECONDS, self.clock)
         if self.limits:
             self.limits.turn(self.policies, deadline)
             if self.limits.watch:
@@ -265,12 +267,13 @@ class App:
 
 
 @contextlib.contextmanager
-def build(settings: Settings, *, dry_run: bool, daemon: bool = True) -> Iterator[App]:
+def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Clock = SYSTEM_CLOCK) -> Iterator[App]:
     """Load the policies, construct every part and close it in the end. Asks Redis only if a policy file is faulty.
 
     Args:
         dry_run: build no actor, so that nothing can be written.
         daemon: False for a command that only looks: it seeks no lead, and what it decides is kept in no journal.
+        clock: the source of time for every part.
 
     Raises:
         ConfigError: a setting is wrong, or no policy may be in force.
@@ -284,20 +287,21 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True) -> Iterator
         patience = min(settings.redis_timeout_seconds, REDIS_SHARE * shortest_interval(store.policies))
         redis = connect_redis(replace(settings, redis_timeout_seconds=patience))
         closing.callback(redis.close)
-        last_good = LastGood(redis, installation)
+        last_good = LastGood(redis, installation, clock)
         last_good.read(store)
         policies = store.load().policies
-        metrics, health = Metrics(), Health(shortest_interval(policies))
+        metrics = Metrics(History(clock=clock))
+        health = Health(shortest_interval(policies), clock)
         metrics.keep(policies)
         kube = KubeApi.connect(settings)
         if kube:
             closing.callback(kube.close)
-        observer = Observer(settings, kube=kube, redis=redis)
+        observer = Observer(settings, kube=kube, redis=redis, clock=clock)
         closing.callback(observer.close)
-        actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation)
+        actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation, clock=clock)
         if actor:
             closing.callback(actor.close)
-        leader = _leader(settings, kube, lambda: app.hurry(())) if daemon and not dry_run else Solo()
+        leader = _leader(settings, kube, lambda: app.hurry(()), clock) if daemon and not dry_run else Solo()
         explainer = Explainer(
             log=log,
             metrics=metrics,
@@ -305,23 +309,25 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True) -> Iterator
             systems=("Prometheus", "Redis", *(("Kubernetes",) if kube else ())),
             keep=journal.write if journal else None,
         )
-        recall = Recall(settings, log) if daemon and actor else None
+        recall = Recall(settings, log, clock) if daemon and actor else None
         if recall:
             closing.callback(recall.forget, ())
-        loop = Loop(observer, actor, leader, explainer, recall=recall)
+        loop = Loop(observer, actor, leader, explainer, now=clock.time, recall=recall)
         observer.own = loop.acted
         limits = None
         if not dry_run:
             quick = _quick_redis(settings, closing)
-            write, tell = LimitWriter(quick).write, LimitExplainer(log, metrics)
-            limits = LimitLoop(partial(read_counters, quick), write, leader.fence, tell, time.monotonic)
+            write, tell = LimitWriter(quick).write, LimitExplainer(log, metrics, clock)
+            limits = LimitLoop(partial(read_counters, quick), write, leader.fence, tell, clock)
             loop.on_snapshot = (limits.on_snapshot,)
         restorer = None
         if kube and actor:
-            restorer = Restorer(kube, actor, installation, log, policies)
+            restorer = Restorer(kube, actor, installation, log, policies, clock=clock)
             restorer.changed(policies, store.current.stopped())
         kept = None if dry_run else last_good
-        app = App(settings, store, kube, redis, loop, metrics, health, log, limits, restorer=restorer, last_good=kept)
+        app = App(
+            settings, store, kube, redis, loop, metrics, health, log, clock, limits, restorer=restorer, last_good=kept
+        )
         if limits and kube:
             limits.watch = ReadyWatch(
                 partial(observer.ready.read, kube), app.hurry, partial(who_waits, quick), loop.memories
@@ -363,7 +369,7 @@ def _quick_redis(settings: Settings, closing: contextlib.ExitStack) -> Redis:
     return redis
 
 
-def _leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None]) -> Leader:
+def _leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:
     if not (settings.leader_election or settings.shares):
         return Solo()
     if kube is None:
@@ -372,11 +378,11 @@ def _leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None
         )
     identity = settings.identity or socket.gethostname()
     # The same pod name may come back (a StatefulSet's): only with the process' start is it this replica's alone.
-    unique = f"{identity}_{os.getpid()}_{time.time_ns():x}"
+    unique = f"{identity}_{os.getpid()}_{int(clock.time() * 1e9):x}"
     namespace = settings.lease_namespace or _own_namespace()
     if settings.shares:
-        return SharingLeader(kube, namespace=namespace, identity=unique, changed=changed)
-    return LeaseLeader(kube, namespace=namespace, identity=unique)
+        return SharingLeader(kube, namespace=namespace, identity=unique, changed=changed, clock=clock)
+    return LeaseLeader(kube, namespace=namespace, identity=unique, clock=clock)
 
 
 def _installation(settings: Settings) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +22,7 @@ from controller.observe.gather import Observer
 from controller.policy.schema import LoadPolicy, Mode
 from controller.replay.recall import Recall
 from controller.report.explainer import Explainer
+from trimtab._clock import SYSTEM_CLOCK
 
 Planned = Sequence[tuple[LoadPolicy, Plan]]
 
@@ -38,7 +38,7 @@ class Loop:
     actor: Actor | None
     leader: Leader
     explainer: Explainer
-    now: Callable[[], float] = time.time
+    now: Callable[[], float] = SYSTEM_CLOCK.time
     on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
     """Called with what each tick sees, by what runs each second between two of them."""
     recall: Recall | None = None

@@ -30,6 +30,10 @@ class Clock:
         """Return seconds since an arbitrary start. Use it for durations and deadlines, because it never jumps."""
         return time.monotonic()
 
+    def cpu_time(self) -> float:
+        """Return the CPU seconds that this process has used."""
+        return time.process_time()
+
     def now(self) -> datetime:
         """Return the wall-clock time in UTC."""
         return datetime.fromtimestamp(self.time(), UTC)

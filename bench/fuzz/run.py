@@ -37,6 +37,7 @@ from controller.report.health import Health
 from controller.report.logs import configure
 from controller.report.metrics import Metrics
 from controller.settings import Settings
+from lab.clock import VirtualClock
 from trimtab.contract import Keys
 
 START, INTERVAL_SECONDS = 1_800_000_000.0, 15.0
@@ -104,7 +105,8 @@ class _Round:
     def __init__(self, seed: int, teams: int, ticks: int) -> None:
         # One for each source of answers: they are read in threads, and a seed must give the same round again.
         self.rngs = {name: Random(f"{seed} {name}") for name in ("files", "redis", "kubernetes")}
-        self.ticks, self.at = ticks, START
+        self.ticks = ticks
+        self.clock = VirtualClock(START)
         good = [PolicyFile(f"{n}.yaml", json.dumps(made).encode()) for n, made in enumerate(honest())]
         last = settle(good).policies
         files = self.rngs["files"]
@@ -140,14 +142,14 @@ class _Round:
                 keep=_keep,
             )
             with contextlib.closing(Actor(settings, kube=kube, redis=self.store.client())) as actor:
-                loop = Loop(observer, actor, Solo(), explainer, now=lambda: self.at)
+                loop = Loop(observer, actor, Solo(), explainer, now=self.clock.time)
                 client = self.store.client(text=False)
                 limits = LimitLoop(
                     partial(read_counters, client),
                     LimitWriter(client).write,
                     loop.leader.fence,
                     LimitExplainer(log, metrics),
-                    lambda: self.at,
+                    self.clock,
                 )
                 loop.on_snapshot = (self._look,)
                 for _ in range(self.ticks):
@@ -162,7 +164,7 @@ class _Round:
 
     def _look(self, _policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
         """What `trimtab plan` says just before a tick that sees the same: it knows of the ticks before by their document alone."""
-        beside = Loop(_Seen(snapshot), None, Solo(), _Seen(snapshot), now=lambda: self.at)
+        beside = Loop(_Seen(snapshot), None, Solo(), _Seen(snapshot), now=self.clock.time)
         self.foretold = beside.tick(self.policies, Deadline.after(60.0)).plans
         scales = {key: known(service.scale) for key, service in snapshot.services.items()}
         self.asked = {key: scale.spec_replicas for key, scale in scales.items() if scale is not None}
@@ -171,7 +173,7 @@ class _Round:
         }
 
     def _tick(self, loop: Loop, limits: LimitLoop) -> None:
-        self.at += INTERVAL_SECONDS
+        self.clock.advance(INTERVAL_SECONDS)
         self.store.ticks += 1
         self.cluster.begin()
         report = loop.tick(self.policies, Deadline.after(60.0))

@@ -7,7 +7,6 @@ in a third, after what goes to Redis, the queues of others.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 
 import redis as redis_py
@@ -16,7 +15,7 @@ from controller.act.lane import EVENT, HPA, PUBLISH, STATE, Lane, Task, asks
 from controller.act.output import OUTPUT, OutputWriter, system_of
 from controller.act.publish import TOGETHER, Publisher
 from controller.act.scaling import ScalingWriter
-from controller.clients.deadline import Deadline
+from controller.clients.deadline import Background, Deadline
 from controller.clients.kube import SYSTEM as KUBERNETES
 from controller.clients.kube import KubeApi
 from controller.clients.redis import SYSTEM as REDIS
@@ -28,6 +27,7 @@ from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy, Mode
 from controller.scaler.read import POLICY
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 GRACE_SECONDS = 1.0  # for the last call of a lane to be cut and its outcome to be written down
 GRACE_SHARE = 0.1  # of the time left, if that is less: a short interval has no second to spare
@@ -38,15 +38,20 @@ class Actor:
     """Writes to Redis and Kubernetes. Logs nothing: outcomes say what happened."""
 
     def __init__(
-        self, settings: Settings, *, kube: KubeApi | None, redis: redis_py.Redis, installation: str = ""
+        self,
+        settings: Settings,
+        *,
+        kube: KubeApi | None,
+        redis: redis_py.Redis,
+        installation: str = "",
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
-        self._publisher = Publisher(redis)
+        self._publisher = Publisher(redis, clock)
         self._outputs = OutputWriter(settings, redis)
-        self._scaling = ScalingWriter(kube, settings.identity, installation) if kube else None
+        self._scaling = ScalingWriter(kube, settings.identity, installation, clock) if kube else None
         self._told: dict[str, tuple[int, int | None]] = {}
         """Policy -> the limit that a queue of others was last told, and the default limit, where one is known."""
-        self._pool = ThreadPoolExecutor(max_workers=3, thread_name_prefix="trimtab-act")
-        self._busy: dict[str, Future[None]] = {}
+        self._calls = {system: Background[None](system, clock) for system in (REDIS, KUBERNETES, OUTPUT)}
 
     def act(
         self,
@@ -75,11 +80,11 @@ class Actor:
             work[OUTPUT] = lambda lane: self._output_all(planned, lane, lanes[0])
             lanes.append(Lane(OUTPUT, fence, deadline))
         grace = max(LEAST_GRACE_SECONDS, min(GRACE_SECONDS, GRACE_SHARE * deadline.remaining_seconds()))
+        cutoff = Deadline.after(deadline.remaining_seconds() + grace, deadline.clock)
         for lane in lanes:
-            busy = self._busy.get(lane.system)
-            if busy is None or busy.done():
-                self._busy[lane.system] = self._pool.submit(work[lane.system], lane)
-        wait([self._busy[lane.system] for lane in lanes], timeout=deadline.remaining_seconds() + grace)
+            self._calls[lane.system].start(partial(work[lane.system], lane))
+        for lane in lanes:
+            self._calls[lane.system].wait(cutoff)
         # A lane that is still busy may add to its outcomes later: what it has by now is what counts.
         done = {key: outcomes for lane in lanes for key, outcomes in tuple(lane.outcomes.items())}
         unwritten = done.get(("", STATE), ())
@@ -115,8 +120,7 @@ class Actor:
             self._scaling.forget(kept)
 
     def close(self) -> None:
-        """Let go of the threads; one that hangs is not waited for."""
-        self._pool.shutdown(wait=False, cancel_futures=True)
+        """Close the connections to external queues. A write that hangs is not waited for."""
         self._outputs.close()
 
     def _publish_all(self, planned: Sequence[Task], states: Sequence[tuple[LoadPolicy, Memory]], lane: Lane) -> None:
@@ -149,7 +153,7 @@ class Actor:
 
     def _output_all(self, planned: Sequence[Task], lane: Lane, publishing: Lane) -> None:
         """After the publishes, so that a leader whose epoch Redis refuses writes no queue either."""
-        wait([self._busy[REDIS]], timeout=lane.deadline.remaining_seconds())
+        self._calls[REDIS].wait(lane.deadline)
         for policy, plan in planned:
             if asks(OUTPUT, policy, plan):  # each in a lane of its own: one queue's outage is no other's
                 published = publishing.outcomes.get((policy.key, PUBLISH), ())

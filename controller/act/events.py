@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
-from collections.abc import Callable
-from datetime import UTC, datetime
 
 from controller.act.lane import EVENT
 from controller.clients.deadline import Deadline
@@ -14,6 +11,7 @@ from controller.errors import DependencyError
 from controller.model.outcome import Outcome, Result
 from controller.model.snapshot import HpaView
 from controller.printable import printable
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 EVENTS_API = "events.k8s.io/v1"
 ADOPTED, RESCALED, HELD, RELEASED = "TrimtabAdopted", "TrimtabRescaled", "TrimtabHeld", "TrimtabReleased"
@@ -28,7 +26,7 @@ NOTE_LIMIT_BYTES = 1000
 class Recorder:
     """Posts Events, each (object, reason, what it is about) once per quiet time, and of each object never more than a trickle."""
 
-    def __init__(self, kube: KubeApi, identity: str, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, kube: KubeApi, identity: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._kube = kube
         self._identity = identity[:128] or "trimtab"
         self._clock = clock
@@ -38,7 +36,7 @@ class Recorder:
 
     def wanted(self, namespace: str, name: str, reason: str, about: str) -> bool:
         """Whether this Event is new enough to be posted; `about` tells it from others of its reason."""
-        now = self._clock()
+        now = self._clock.monotonic()
         self._posted = {key: at for key, at in self._posted.items() if now - at < QUIET_SECONDS[key[2]]}
         return (namespace, name, reason, about) not in self._posted and self._left(namespace, name, now) >= 1
 
@@ -73,7 +71,7 @@ class Recorder:
         return [Outcome(policy, EVENT, Result.DONE, reason)]
 
     def _post(self, live: HpaView, reason: str, note: str, *, about: str, warns: bool, deadline: Deadline) -> None:
-        now, place = self._clock(), (live.namespace, live.name)
+        now, place = self._clock.monotonic(), (live.namespace, live.name)
         self._posted[*place, reason, about] = now
         self._tokens = {key: self._tokens[key] for key in self._tokens if self._left(*key, now) < BURST}
         self._tokens[place] = (
@@ -90,7 +88,7 @@ class Recorder:
             "apiVersion": EVENTS_API,
             "kind": "Event",
             "metadata": {"name": f"{live.name[:200].rstrip('.-')}.{secrets.token_hex(8)}", "namespace": live.namespace},
-            "eventTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),  # six digits, or the server refuses
+            "eventTime": self._clock.now().strftime("%Y-%m-%dT%H:%M:%S.%fZ"),  # six digits, or the server refuses
             "reportingController": "trimtab",
             "reportingInstance": self._identity,
             "action": reason.removeprefix("Trimtab"),

@@ -6,14 +6,14 @@ A manifest that is applied once more, as by each deployment, is no reason to sto
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
 from controller.model.snapshot import HpaView
 from controller.scaler.read import INSTALLATION, MANAGER, handed_over, holders, values
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 SOON_SECONDS = 600.0
 """Undone a second time within so long is a fight; once is a deployment."""
@@ -35,7 +35,7 @@ class _Record:
 class Fights:
     """Of one policy, by HPA. In memory only: after a restart a fight is found out again."""
 
-    def __init__(self, installation: str, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, installation: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._installation = installation
         self._clock = clock
         self._records: dict[str, _Record] = {}
@@ -52,7 +52,7 @@ class Fights:
         record = self._records.get(live.name)
         if record is None:
             return None
-        now, stands = self._clock(), _stands(live)
+        now, stands = self._clock.monotonic(), _stands(live)
         if stands != record.stands:
             who = self._who(live, record.stands)
             if who is None or now < record.quiet_until:

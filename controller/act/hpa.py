@@ -18,6 +18,7 @@ from controller.model.snapshot import HpaView, Scaler
 from controller.scaler import manifest
 from controller.scaler.kinds import HPA
 from controller.scaler.read import PAUSED, POLICY, read, steered_by, with_status
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +41,9 @@ class Written:
 class HpaWriter:
     """Remembers which HPAs are put back again and again, so as not to fight. What the API server does not do is a `DependencyError`."""
 
-    def __init__(self, kube: KubeApi, *, installation: str = "") -> None:
+    def __init__(self, kube: KubeApi, *, installation: str = "", clock: Clock = SYSTEM_CLOCK) -> None:
         self._kube = kube
+        self._clock = clock
         self._installation = installation
         self._fights: dict[str, Fights] = {}
         """By policy."""
@@ -83,7 +85,7 @@ class HpaWriter:
         deadline: Deadline,
     ) -> Written:
         name = f"{scaler.word} {write.name}"
-        fights = self._fights.setdefault(policy, Fights(self._installation))
+        fights = self._fights.setdefault(policy, Fights(self._installation, self._clock))
         if live is not None and (fight := fights.quiet(live)):
             return Written(Result.REFUSED, f"{name}: {fight}", live, held=True)
         path = path_of(scaler.api, scaler.plural, write.namespace, write.name)

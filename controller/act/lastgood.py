@@ -7,7 +7,6 @@ counts only for policies whose file is there and has a fault.
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import redis
@@ -16,6 +15,7 @@ from controller.clients.redis import redis_errors
 from controller.errors import DependencyError
 from controller.policy.load import as_text, from_text
 from controller.policy.store import PolicyStore
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 MAX_BYTES = 4 << 20
 AGAIN_SECONDS = 300.0
@@ -34,7 +34,8 @@ class LastGood:
         installation: this installation's name, as several may share a Redis.
     """
 
-    def __init__(self, client: redis.Redis, installation: str) -> None:
+    def __init__(self, client: redis.Redis, installation: str, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
         self._client: Any = client
         self._key = key_of(installation)
         self._asked = False
@@ -56,7 +57,7 @@ class LastGood:
     def write(self, store: PolicyStore) -> None:
         """Keep what is in force now, unless it was kept lately, or what was kept is still to be read."""
         state = store.current
-        young = time.monotonic() - self._written_at < AGAIN_SECONDS
+        young = self._clock.monotonic() - self._written_at < AGAIN_SECONDS
         if (state.hash == self._written and young) or not self._asked:
             return
         try:
@@ -64,4 +65,4 @@ class LastGood:
                 self._client.set(self._key, as_text(state.loaded))
         except DependencyError:
             return
-        self._written, self._written_at = state.hash, time.monotonic()
+        self._written, self._written_at = state.hash, self._clock.monotonic()

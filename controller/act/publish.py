@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha1
 from importlib.resources import files
@@ -21,6 +20,7 @@ from controller.model.fence import Fence
 from controller.model.memory import Memory, forget
 from controller.model.plan import Publish
 from controller.policy.schema import LoadPolicy
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import Endpoint, Keys, ranking_document
 
 ATTEMPTS = 5
@@ -55,7 +55,7 @@ class Publisher:
     What Redis does not do, or not answer, is a `DependencyError`.
     """
 
-    def __init__(self, client: redis.Redis, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, client: redis.Redis, clock: Clock = SYSTEM_CLOCK) -> None:
         self._client = client
         self._clock = clock
         self._script = client.register_script(SCRIPT)  # sends itself anew after SCRIPT FLUSH and restarts
@@ -147,9 +147,9 @@ class Publisher:
     def _refused_for_long(self, policy: str, fence: Fence) -> bool:
         epoch, since = self._refused.get(policy, (None, 0.0))
         if epoch != fence.epoch:
-            since = self._clock()
+            since = self._clock.monotonic()
             self._refused[policy] = fence.epoch, since
-        return self._clock() - since >= REFUSED_SECONDS
+        return self._clock.monotonic() - since >= REFUSED_SECONDS
 
     def _reply(
         self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool

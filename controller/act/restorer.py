@@ -6,8 +6,7 @@ force. A faulty file, an empty folder and one that cannot be read take nothing a
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 
@@ -23,6 +22,7 @@ from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy, Mode
 from controller.scaler.kinds import KINDS
 from controller.scaler.read import INSTALLATION, POLICY, read_all, reference_of
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 SETTLE_SECONDS = 60.0
 """So long a set of policies must stand before HPAs are given back: a file that is only being replaced is back in time."""
@@ -44,7 +44,7 @@ class Restorer:
     installation: str
     log: FilteringBoundLogger
     policies: Sequence[LoadPolicy]
-    clock: Callable[[], float] = time.monotonic
+    clock: Clock = SYSTEM_CLOCK
     settle_seconds: float = SETTLE_SECONDS
     _namespaces: set[str] = field(default_factory=set)
     _look_at: float | None = None
@@ -58,7 +58,7 @@ class Restorer:
         self._stopped = stopped
         self._namespaces |= {policy.metadata.namespace for policy in self.policies}
         self.policies = policies
-        self._look_at = self.clock() + self.settle_seconds
+        self._look_at = self.clock.monotonic() + self.settle_seconds
 
     def tick(self, fence: Fence | None, deadline: Deadline) -> None:
         """Look, if it is time; nothing is asked of the API server otherwise."""
@@ -66,8 +66,8 @@ class Restorer:
             self._led = False
             return
         if not self._led:  # the one that led before may have left something
-            self._led, self._look_at = True, self.clock() + self.settle_seconds
-        if self._look_at is None or self.clock() < self._look_at or deadline.expired():
+            self._led, self._look_at = True, self.clock.monotonic() + self.settle_seconds
+        if self._look_at is None or self.clock.monotonic() < self._look_at or deadline.expired():
             return
         if "" in self._stopped:  # a file that cannot be read may hold any policy
             return
@@ -76,9 +76,9 @@ class Restorer:
             done = [self._give_back(live, fence, deadline) for live in self._hpas(deadline)]
         except DependencyError:
             done = [False]  # the tick before has said so
-        self._look_at = None if all(done) else self.clock() + RETRY_SECONDS
+        self._look_at = None if all(done) else self.clock.monotonic() + RETRY_SECONDS
         if all(done) and self._denied:  # perhaps for a moment only
-            self._look_at = self.clock() + DENIED_SECONDS
+            self._look_at = self.clock.monotonic() + DENIED_SECONDS
         elif all(done):  # nothing of ours is left there
             self._namespaces.clear()
             self._told.clear()

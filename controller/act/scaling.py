@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Sequence
 from functools import partial
 
@@ -18,6 +17,7 @@ from controller.model.plan import Plan
 from controller.model.reason import AS_WANTED, Code
 from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy
+from trimtab._clock import Clock
 
 Told = list[tuple[str, Written]]
 
@@ -25,10 +25,11 @@ Told = list[tuple[str, Written]]
 class ScalingWriter:
     """Writes what scales the services."""
 
-    def __init__(self, kube: KubeApi, identity: str, installation: str) -> None:
-        self._hpas = HpaWriter(kube, installation=installation)
+    def __init__(self, kube: KubeApi, identity: str, installation: str, clock: Clock) -> None:
+        self._clock = clock
+        self._hpas = HpaWriter(kube, installation=installation, clock=clock)
         self._sleep = SleepWriter(kube, self._hpas)
-        self._events = Recorder(kube, identity)
+        self._events = Recorder(kube, identity, clock)
         self._failed: dict[str, float] = {}
         """Policy -> when the last write of its HPA was begun, unless it succeeded."""
 
@@ -58,7 +59,7 @@ class ScalingWriter:
         """Let go of an HPA whose policy is gone; `renamed`: another policy steers it from now on."""
         if not renamed and (woken := self._sleep.wake(live, lane.deadline)):
             return [Outcome(policy, HPA, Result.REFUSED, f"HPA {live.name}: policy {policy} is gone; {woken}")]
-        written = self._hpas.give_back(live, at=time.time(), renamed=renamed, deadline=lane.deadline)
+        written = self._hpas.give_back(live, at=self._clock.time(), renamed=renamed, deadline=lane.deadline)
         reason = RELEASED if written.result is Result.DONE else HELD
         events = self._events.tell(policy, live, reason, written.detail, lane.deadline)
         return [Outcome(policy, HPA, written.result, written.detail), *events]
@@ -66,7 +67,7 @@ class ScalingWriter:
     def _scale(self, policy: LoadPolicy, plan: Plan, lane: Lane, told: Told) -> list[Outcome]:
         """Write one HPA, or its workload's replicas; `told` gets what an Event should tell of it."""
         scaling, at, fence, deadline = policy.spec.scaling, plan.at, lane.fence, lane.deadline
-        self._failed[policy.key] = time.monotonic()
+        self._failed[policy.key] = self._clock.monotonic()
         if plan.scale is not None:
             written = self._sleep.write(plan.scale, at=at, fence=fence, deadline=deadline)
         elif plan.hpa is not None and scaling is not None:

@@ -5,8 +5,6 @@ The mark stands before the replicas go, and goes after they are back: wherever t
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 from controller.act.hpa import HpaWriter, Written
 from controller.clients.deadline import Deadline
 from controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, path_of
@@ -68,7 +66,7 @@ class SleepWriter:
         return f"woken with {after} replicas" if asleep and self._start(live, path, after, deadline) else ""
 
     def _stop(self, live: HpaView, path: str, deadline: Deadline) -> None:
-        self._mark(live, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), deadline)
+        self._mark(live, deadline.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ"), deadline)
         try:
             self._scale(path, 0, deadline, force=True)
         except (Conflict, Denied, NotFound, Rejected):  # what had no answer may have been done

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, TypeVar
 
 from controller.errors import TimedOut
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 T = TypeVar("T")
 
@@ -21,16 +22,16 @@ class Deadline:
     """A moment on the monotonic clock, so that a step of the wall clock neither shortens nor extends a tick."""
 
     at: float
-    clock: Callable[[], float] = time.monotonic
+    clock: Clock = SYSTEM_CLOCK
 
     @classmethod
-    def after(cls, seconds: float, clock: Callable[[], float] = time.monotonic) -> Deadline:
+    def after(cls, seconds: float, clock: Clock = SYSTEM_CLOCK) -> Deadline:
         """The deadline `seconds` from now."""
-        return cls(clock() + seconds, clock)
+        return cls(clock.monotonic() + seconds, clock)
 
     def remaining_seconds(self) -> float:
         """Seconds left, never negative."""
-        return max(0.0, self.at - self.clock())
+        return max(0.0, self.at - self.clock.monotonic())
 
     def expired(self) -> bool:
         """Whether nothing is left."""
@@ -48,9 +49,12 @@ class Background(Generic[T]):
         system: the system that is called, as a user would name it.
     """
 
-    def __init__(self, system: str) -> None:
+    def __init__(self, system: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self.system = system
+        self._clock = clock
         self._last: Future[T] | None = None
+        self._finished = clock.event()
+        self._finished.set()
         self._refused = False
 
     def start(self, work: Callable[[], T]) -> None:
@@ -58,11 +62,16 @@ class Background(Generic[T]):
         self._refused = self.busy()
         if not self._refused:
             self._last = Future()
-            threading.Thread(target=_run, args=(self._last, work), name=f"observe {self.system}", daemon=True).start()
+            self._finished = self._clock.event()
+            self._clock.start_thread(partial(_run, self._last, work, self._finished), f"call {self.system}")
 
     def busy(self) -> bool:
         """Whether the last call has not returned yet."""
-        return self._last is not None and not self._last.done()
+        return not self._finished.is_set()
+
+    def wait(self, deadline: Deadline) -> bool:
+        """Wait for the last call until the deadline, and return whether it has finished."""
+        return self._finished.wait(deadline.remaining_seconds())
 
     def result(self, deadline: Deadline) -> T:
         """What the call returned. It can be asked for once, as a large answer is not kept.
@@ -74,15 +83,16 @@ class Background(Generic[T]):
         call = self._last
         if call is None or self._refused:
             raise TimedOut(self.system, "still waiting for the last call")
-        wait([call], deadline.remaining_seconds())
-        if not call.done():
+        if not self.wait(deadline):
             raise TimedOut(self.system, "no answer within the tick")
         self._last = None
         return call.result()
 
 
-def _run(call: Future[T], work: Callable[[], T]) -> None:
+def _run(call: Future[T], work: Callable[[], T], finished: threading.Event) -> None:
     try:
         call.set_result(work())
     except BaseException as error:  # noqa: BLE001 - raised again in the thread that asks for the result
         call.set_exception(error)
+    finally:
+        finished.set()

@@ -20,6 +20,7 @@ from urllib3.exceptions import HTTPError, NewConnectionError
 from urllib3.exceptions import TimeoutError as WireTimeout
 
 from controller.errors import Conflict, Denied, DependencyError, NotFound, Rejected, Throttled, TimedOut, Unreachable
+from trimtab._clock import SYSTEM_CLOCK, Clock, Timer
 
 _BY_STATUS: Mapping[int, type[DependencyError]] = {
     HTTPStatus.UNAUTHORIZED: Denied,
@@ -46,19 +47,19 @@ class Limits:
         most_bytes: how large its answer may be.
     """
 
-    def __init__(self, seconds: float, most_bytes: int) -> None:
+    def __init__(self, seconds: float, most_bytes: int, clock: Clock = SYSTEM_CLOCK) -> None:
         self.seconds = seconds
         self.expired = False
         self._most_bytes = most_bytes
         self._lock = threading.Lock()
         self._over = False
         self._sock: Any = None
-        self._timer = threading.Timer(seconds, self._expire)
-        self._timer.daemon = True
+        self._clock = clock
+        self._timer: Timer | None = None
 
     def __enter__(self) -> Self:
         _calling.limits = self
-        self._timer.start()
+        self._timer = self._clock.call_later(self.seconds, self._expire)
         return self
 
     def __exit__(
@@ -105,7 +106,8 @@ class Limits:
         return bytes(content)
 
     def _end(self) -> None:
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         with self._lock:
             self._over = True
 

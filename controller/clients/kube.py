@@ -193,7 +193,7 @@ class KubeApi:
         url = f"{self._client.configuration.host}{path}" + (f"?{urlencode(query)}" if query else "")
         data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
         headers = self._headers(None if data is None else content_type)
-        with Limits(seconds, BODY_LIMIT_BYTES) as limits:
+        with Limits(seconds, BODY_LIMIT_BYTES, deadline.clock) as limits:
             try:
                 response = self._client.rest_client.pool_manager.urlopen(
                     method, url, body=data, headers=headers, timeout=seconds, retries=False, redirect=False

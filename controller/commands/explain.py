@@ -16,6 +16,7 @@ from controller.journal.read import Record, after, policies
 from controller.policy.store import PolicyStore
 from controller.printable import say
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK
 
 
 def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, now: datetime | None = None) -> int:
@@ -35,7 +36,7 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
             "explain reads the daemon's journal, and --journal (TRIMTAB_JOURNAL) does not say where that is. On a cluster, ask the "
             f"daemon: kubectl exec -n NAMESPACE deploy/trimtab -- python -m controller explain {policy}"
         )
-    moment, folder = now or datetime.now().astimezone(), Path(settings.journal)
+    moment, folder = now or SYSTEM_CLOCK.now().astimezone(), Path(settings.journal)
     wanted = moment.timestamp() if at is None else instant(at, moment)
     key = key_of(settings, folder, policy)
     record, since = _recorded(folder, key, wanted)

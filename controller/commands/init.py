@@ -6,7 +6,6 @@ import json
 import os
 import shlex
 import sys
-import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -24,6 +23,7 @@ from controller.observe.cluster import Cluster, Port, read_cluster
 from controller.observe.prometheus import PrometheusServer
 from controller.printable import say
 from controller.settings import Settings, Url, flag
+from trimtab._clock import SYSTEM_CLOCK
 
 PATIENCE_SECONDS = 60.0
 MANIFESTS = Path("manifests")
@@ -52,7 +52,7 @@ def init(
     Raises:
         TrimtabError: Prometheus does not answer, or the folder cannot be written.
     """
-    cluster, fleet, problems = look(settings, only, time.time())
+    cluster, fleet, problems = look(settings, only, SYSTEM_CLOCK.time())
     files = {
         f"{service.namespace}.{service.name}.yaml": draft.policy(
             service, asked=bool(cluster.ports) and not cluster.refused

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from controller.policy.load import LoadedPolicy, parse
 from controller.policy.store import PolicyStore
 from controller.printable import say
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK
 
 DAYS = "10d"
 """What Prometheus keeps as people install it."""
@@ -70,7 +70,7 @@ def look_back(settings: Settings, names: Sequence[str], wanted: Wanted, now: dat
     Raises:
         TrimtabError: there is no such policy or time, a file cannot be used, or Prometheus does not answer.
     """
-    known, store, recalled = _recall(settings, names, wanted, now or datetime.now().astimezone())
+    known, store, recalled = _recall(settings, names, wanted, now or SYSTEM_CLOCK.now().astimezone())
     documents, parts, failed = list[str](), list[str](), False
     changes = wanted.suggest or wanted.write
     for one, verdict in judged(recalled, wanted.gpu_hour, changes=changes, many=len(known) > 1 and len(names) != 1):
@@ -149,10 +149,12 @@ def _written(told: str | None) -> tuple[LoadedPolicy, ...]:
 def _found(settings: Settings, begins: int, at: int) -> list[LoadedPolicy]:
     """A policy for each model server that Prometheus knew at last, as `init` would write it."""
     server, step = PrometheusServer(settings.prometheus_url, settings), 5 * MINUTE
-    last, young = min(time.time(), float(at + MINUTE)), None
+    last, young = min(server.clock.time(), float(at + MINUTE)), None
     with suppress(DependencyError):  # `look` says it, and what to do
         server.begin()
-        known = server.range("count(up)", begins + (at - begins) % step, at, step, Deadline.after(PATIENCE_SECONDS))
+        known = server.range(
+            "count(up)", begins + (at - begins) % step, at, step, Deadline.after(PATIENCE_SECONDS, server.clock)
+        )
         last = known[-1][0] if known else last
         young = too_young(server, "metrics", at)
     server.close()

@@ -12,12 +12,13 @@ from controller.policy.schema import Mode
 from controller.printable import say
 from controller.report.logs import configure
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 
-def plan(settings: Settings, *, as_json: bool) -> int:
+def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:
     """Print what one tick would change, with reasons. 0, or 1 when a policy is faulty or a system could not be asked."""
     configure("console", "critical", sys.stderr)  # the plan itself is the output
-    with build(settings, dry_run=True, daemon=False) as app:
+    with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
     problems = (*(f"rejected: {fault}" for fault in app.store.current.faults), *report.snapshot.problems)
     if as_json:

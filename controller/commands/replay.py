@@ -17,6 +17,7 @@ from controller.policy.store import PolicyStore
 from controller.printable import say
 from controller.replay.recorded import Replayed, has_inputs, replay
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK
 
 MOST_SHOWN = 40
 
@@ -40,7 +41,7 @@ def run(settings: Settings, policy: str, *, since: str | None, as_json: bool, no
     rules = next((p for p in PolicyStore(Path(settings.policies)).load().policies if p.key == key), None)
     if rules is None:
         raise ConfigError(f"{key}: the journal knows it, the folder {settings.policies} has no such policy")
-    begun = 0.0 if since is None else instant(since, now or datetime.now().astimezone())
+    begun = 0.0 if since is None else instant(since, now or SYSTEM_CLOCK.now().astimezone())
     records = after(folder, key, begun)
     replayed = list(replay(rules, records))
     if not replayed:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from dataclasses import asdict
 from typing import Any
 
@@ -24,21 +23,22 @@ from controller.report.logs import configure
 from controller.scaler.may_write import refusal
 from controller.scaler.read import ASLEEP
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 
 READ_SECONDS = 6.0
 
 
-def status(settings: Settings, *, as_json: bool, watch_seconds: float | None) -> int:
+def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, clock: Clock = SYSTEM_CLOCK) -> int:
     """Print the state of every policy, again and again if `watch_seconds` is given. 0, or 1 when a policy is faulty or a system did not answer."""
     configure("console", "critical", sys.stderr)
-    with build(settings, dry_run=True, daemon=False) as app:
+    with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         while True:
             app.store.refresh()
             state, problems = _state(app)
             warnings = list(map(str, app.store.current.warnings))
             shown = {"policies": state, "problems": problems, "warnings": warnings}
-            text = json.dumps(shown, indent=2) if as_json else _text(state)
+            text = json.dumps(shown, indent=2) if as_json else _text(state, app.clock.time())
             if watch_seconds is not None and sys.stdout.isatty():
                 sys.stdout.write("\x1b[H\x1b[2J")
             say(text)
@@ -47,11 +47,12 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None) ->
                 say(f"trimtab: {problem}", sys.stderr)
             if watch_seconds is None:
                 return 1 if problems else 0
-            time.sleep(watch_seconds)
+            app.clock.sleep(watch_seconds)
 
 
 def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
-    snapshot = app.loop.observer.observe(app.store.policies, time.time(), Deadline.after(READ_SECONDS))
+    now = app.clock.time()
+    snapshot = app.loop.observer.observe(app.store.policies, now, Deadline.after(READ_SECONDS, app.clock))
     problems = [*(f"rejected: {fault}" for fault in app.store.current.faults), *snapshot.problems]
     states = []
     for policy in app.store.policies:
@@ -62,7 +63,7 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
             "policy": policy.key,
             "mode": policy.spec.mode.value,
             "ranking": None if ranking is None else asdict(ranking),
-            "age_seconds": None if ranking is None else max(0.0, time.time() - ranking.published_at),
+            "age_seconds": None if ranking is None else max(0.0, app.clock.time() - ranking.published_at),
             "limit": None if published is None else published.limit,
         }
         if state["limit"] == 0:
@@ -95,11 +96,11 @@ def _hpa_now(view: HpaView) -> dict[str, Any]:
             "conditions": [asdict(condition) for condition in view.conditions]}  # fmt: skip
 
 
-def _text(states: list[dict[str, Any]]) -> str:
-    return "\n\n".join("\n".join(_policy_lines(state)) for state in states)
+def _text(states: list[dict[str, Any]], now: float) -> str:
+    return "\n\n".join("\n".join(_policy_lines(state, now)) for state in states)
 
 
-def _policy_lines(state: dict[str, Any]) -> list[str]:
+def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     lines = [f"{state['policy']} ({state['mode']})"]
     ranking = state["ranking"]
     if ranking is None:
@@ -119,16 +120,16 @@ def _policy_lines(state: dict[str, Any]) -> list[str]:
         f"  slo      {name}: promised, and cannot be measured: {why}" for name, why in state["not_measured"].items()
     ]
     why = f": {state['limit_reason']}" if "limit_reason" in state else ""
-    lines.append(f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_queue(state['queue'])}")
+    lines.append(f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_queue(state['queue'], now)}")
     if state["hpa"] is not None:
         lines.append(f"  hpa      {_hpa(state['hpa'])}")
     return lines
 
 
-def _queue(queue: dict[str, Any] | None) -> str:
+def _queue(queue: dict[str, Any] | None, now: float) -> str:
     if not queue or "depth" not in queue:
         return ""
-    due = "".join(f", {step['requests']} due in {(step['at'] - time.time()) / 3600:.1f} h" for step in queue["due"][:1])
+    due = "".join(f", {step['requests']} due in {(step['at'] - now) / 3600:.1f} h" for step in queue["due"][:1])
     return f", {queue['in_flight']} in flight, {queue['depth']} waiting{due}"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -26,6 +25,7 @@ from controller.printable import say
 from controller.scaler.kinds import KINDS
 from controller.scaler.read import INSTALLATION, read, read_all
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import InvalidDocument, Keys, parse_ranking
 
 PATIENCE_SECONDS = 120.0
@@ -38,7 +38,7 @@ HOUSEKEEPING = {"counters", "wake"}
 """Keys of a queue that hold no request, result or dead letter."""
 
 
-def uninstall(settings: Settings, installation: str, *, queues: bool) -> int:
+def uninstall(settings: Settings, installation: str, *, queues: bool, clock: Clock = SYSTEM_CLOCK) -> int:
     """Undo what the Trimtab of namespace `installation` did. 0, or 1 when something could not be undone yet, or there was nothing.
 
     Args:
@@ -47,7 +47,8 @@ def uninstall(settings: Settings, installation: str, *, queues: bool) -> int:
     Raises:
         TrimtabError: it still runs, or a system does not answer.
     """
-    kube, deadline = KubeApi.connect(settings), Deadline.after(PATIENCE_SECONDS)
+    kube = KubeApi.connect(settings)
+    deadline = Deadline.after(PATIENCE_SECONDS, clock)
     found = left = False
     if kube is None:
         say("HPAs and ScaledObjects are not looked at: without Kubernetes", sys.stderr)
@@ -62,7 +63,7 @@ def uninstall(settings: Settings, installation: str, *, queues: bool) -> int:
             kube.delete(path_of(lease.API, "leases", installation, lease.NAME), deadline=deadline)
             say(f"{installation}: Lease {lease.NAME}: deleted")
             found = True
-    if deleted := _clean(connect(settings), installation, queues=queues, may_run=kube is None):
+    if deleted := _clean(connect(settings), installation, queues=queues, may_run=kube is None, now=clock.time()):
         say(f"Redis: keys deleted: {deleted}")
     elif not found:
         say(f"no Trimtab was found in namespace {installation}", sys.stderr)
@@ -77,11 +78,11 @@ def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
         running = [pod["metadata"]["name"] for pod in pods if not pod["metadata"].get("deletionTimestamp")]
         if running:
             raise ConfigError(f"Trimtab still runs in {installation} ({running[0]}): first `kubectl delete -k FOLDER`")
-        time.sleep(1.0)
+        deadline.clock.sleep(1.0)
     with contextlib.suppress(NotFound):  # one outside the cluster has no pod there
         held = kube.get(path_of(lease.API, "leases", installation, lease.NAME), deadline=deadline).get("spec") or {}
         if held.get("holderIdentity") and held.get("renewTime"):
-            silent = time.time() - datetime.fromisoformat(held["renewTime"]).timestamp()
+            silent = deadline.clock.time() - datetime.fromisoformat(held["renewTime"]).timestamp()
             if silent < (held.get("leaseDurationSeconds") or 0):
                 raise ConfigError(
                     f"Trimtab still runs: {held['holderIdentity']} holds the Lease {lease.NAME}. Stop it first"
@@ -119,15 +120,15 @@ def _give_back(kube: KubeApi, live: HpaView, deadline: Deadline) -> tuple[bool, 
         return True, f"{namespace}: HPA {name}: deleted, as Trimtab had created it; its workload keeps its replicas"
     for _ in range(ATTEMPTS):
         live = read(kube.get(path, deadline=deadline))
-        written = HpaWriter(kube).give_back(live, at=time.time(), renamed=False, deadline=deadline)
+        written = HpaWriter(kube).give_back(live, at=deadline.clock.time(), renamed=False, deadline=deadline)
         if written.result is Result.DONE:
             return True, f"{namespace}: {written.detail}"
         if woken:  # the HPA looks every 15 s
-            time.sleep(1.0)
+            deadline.clock.sleep(1.0)
     return False, f"{namespace}: {written.detail}. Then run this command again"
 
 
-def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool) -> int:
+def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, now: float) -> int:
     """Delete the keys of every policy that this installation has had; how many. Requests stay, and what others put there."""
     own, parts = key_of(installation), defaultdict[str, list[str]](list)
     deleted = 0
@@ -142,7 +143,7 @@ def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool) -> int
                 _, of_queue, name = part.partition("queue:")
                 parts[Keys(policy).queue(name.partition(":")[0]).prefix if of_queue else ""].append(key)
         rankings = [redis.get(key) for key in parts.get("", ()) if may_run and key.endswith("}:ranking")]
-    _refuse_young(rankings)
+    _refuse_young(rankings, now)
     with redis_errors():
         for queue, names in parts.items():
             if queue and not queues and {key.rpartition(":")[2] for key in names} - HOUSEKEEPING:
@@ -152,12 +153,12 @@ def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool) -> int
         return deleted + int(redis.unlink(own))
 
 
-def _refuse_young(rankings: Sequence[Any]) -> None:
+def _refuse_young(rankings: Sequence[Any], now: float) -> None:
     """Without Kubernetes, only a young ranking tells that a daemon still runs."""
     for text in rankings:
         with contextlib.suppress(InvalidDocument):
             ranking = parse_ranking(str(text))
-            if time.time() - ranking.published_at < YOUNG_SECONDS:
+            if now - ranking.published_at < YOUNG_SECONDS:
                 raise ConfigError(
                     f"Trimtab still runs: it has just ranked {ranking.policy}. Stop it, and wait a minute"
                 )

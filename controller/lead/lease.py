@@ -11,7 +11,6 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -21,6 +20,7 @@ from controller.clients.kube import KubeApi, path_of
 from controller.errors import Conflict, DependencyError, NotFound
 from controller.lead.leader import Leader
 from controller.model.fence import Fence
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 API = "coordination.k8s.io/v1"
 NAME = "trimtab-controller"
@@ -49,7 +49,7 @@ class LeaseLeader(Leader):
         identity: str,
         name: str = NAME,
         timing: Timing | None = None,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._kube = kube
         self._collection = path_of(API, "leases", namespace)
@@ -78,7 +78,7 @@ class LeaseLeader(Leader):
     def is_leader(self) -> bool:
         """Whether this replica may act at this instant."""
         held = self._held
-        return held is not None and not self._wake.is_set() and self._clock() < held[1]
+        return held is not None and not self._wake.is_set() and self._clock.monotonic() < held[1]
 
     def fence(self) -> Fence | None:
         """The right to act; None when another replica has it."""
@@ -110,7 +110,7 @@ class LeaseLeader(Leader):
     def _compete(self) -> None:
         """One look at the Lease; renews it when it is ours, takes it when it is free or has expired."""
         deadline = Deadline.after(self._timing.renew / 2.5, self._clock)
-        asked_at = self._clock()  # the right to act counts from before the call, whenever its answer comes
+        asked_at = self._clock.monotonic()  # the right to act counts from before the call, whenever its answer comes
         try:
             lease = self._kube.get(self._path, deadline=deadline)
         except NotFound:
@@ -171,10 +171,10 @@ class LeaseLeader(Leader):
     def _expired(self, lease: dict[str, Any]) -> bool:
         version = str((lease.get("metadata") or {}).get("resourceVersion", ""))
         if self._seen is None or self._seen[0] != version:
-            self._seen = (version, self._clock())
+            self._seen = (version, self._clock.monotonic())
             return False
         duration = (lease.get("spec") or {}).get("leaseDurationSeconds") or self._timing.lease
-        return self._clock() - self._seen[1] >= float(duration)
+        return self._clock.monotonic() - self._seen[1] >= float(duration)
 
     def _release(self) -> None:
         """Empty the holder, so that another replica takes over at once."""

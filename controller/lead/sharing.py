@@ -95,7 +95,7 @@ class SharingLeader(LeaseLeader):
     def status(self) -> str:
         """One line for logs and `status`."""
         seat = self._seat
-        if self._wake.is_set() or seat is None or self._clock() >= seat.until:
+        if self._wake.is_set() or seat is None or self._clock.monotonic() >= seat.until:
             return super().status()
         others = ", ".join(_short(name) for name in seat.shares.rows if name != self._identity)
         return f"shares the policies with {others or 'nobody yet'}, epoch {seat.shares.epoch}"
@@ -105,7 +105,7 @@ class SharingLeader(LeaseLeader):
         seat, now = self._seat, self._taken
         if self._wake.is_set() or seat is None or now is None or now.shares.epoch != taken.shares.epoch:
             return False
-        return seat.since == taken.since and self._clock() < seat.until
+        return seat.since == taken.since and self._clock.monotonic() < seat.until
 
     def _compete(self) -> None:
         before = self._seat
@@ -133,7 +133,7 @@ class SharingLeader(LeaseLeader):
 
     def _renew(self, deadline: Deadline) -> _Seat | None:
         """Renew our row, and remove the rows of silent replicas. None while a replica without `--shares` leads."""
-        asked_at, seat, taken = self._clock(), self._seat, self._taken
+        asked_at, seat, taken = self._clock.monotonic(), self._seat, self._taken
         lease = self._read(deadline)
         holder, shares = (lease.get("spec") or {}).get("holderIdentity") or "", _shares_of(lease)
         if shares is None and holder and not self._expired(lease):
@@ -157,7 +157,7 @@ class SharingLeader(LeaseLeader):
 
     def _silent(self, shares: Shares) -> set[str]:
         """The replicas without a sign of life for a whole lease, by our own clock."""
-        now, beats = self._clock(), {name: (row.since, row.beat) for name, row in shares.rows.items()}
+        now, beats = self._clock.monotonic(), {name: (row.since, row.beat) for name, row in shares.rows.items()}
         known = {name: seen for name, seen in self._beats.items() if seen[0] == beats.get(name)}
         self._beats = {name: known.get(name, (beat, now)) for name, beat in beats.items() if name != self._identity}
         return {name for name, (_, since) in self._beats.items() if now - since >= self._timing.lease}

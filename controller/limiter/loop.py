@@ -7,7 +7,6 @@ is, and each tick keeps it alive.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -28,6 +27,7 @@ from controller.model.snapshot import Known, Reading, Snapshot, Unknown
 from controller.policy.schema import LoadPolicy
 from controller.report.metrics import Metrics
 from controller.report.problems import ProblemLog
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 LOOP = "limit, each second"
 
@@ -48,7 +48,7 @@ class LimitLoop:
     write: Callable[[LimitMove, Fence], Outcome]
     fence: Callable[[], Fence | None]
     explain: Callable[[SecondReport], None]
-    clock: Callable[[], float]
+    clock: Clock
     watch: ReadyWatch | None = None
     states: dict[str, LimitState] = field(default_factory=dict)
     inputs: dict[str, LimitInputs] = field(default_factory=dict)
@@ -90,7 +90,9 @@ class LimitLoop:
                 problems[view.reason if isinstance(view, Unknown) else "not asked"] = None
                 continue
             try:
-                move, self.states[key] = next_second(policy, view.value, self.inputs.get(key), state, self.clock())
+                move, self.states[key] = next_second(
+                    policy, view.value, self.inputs.get(key), state, self.clock.monotonic()
+                )
                 if move is not None and not deadline.expired():
                     moves.append((move, self.write(move, fence)))
             except LostLease as error:
@@ -141,7 +143,7 @@ class LimitExplainer:
 
     log: FilteringBoundLogger
     metrics: Metrics
-    now: Callable[[], float] = time.time
+    clock: Clock = SYSTEM_CLOCK
     problems: ProblemLog = field(init=False)
 
     def __post_init__(self) -> None:
@@ -159,4 +161,4 @@ class LimitExplainer:
         for bug in report.bugs:
             self.log.error("bug", exc_info=bug, message="please report this; the limit of this policy stays as it is")
         failed = [outcome.detail for _, outcome in report.moves if outcome.result is Result.FAILED]
-        self.problems.report([Problem(LOOP, line) for line in (*report.problems, *failed)], self.now())
+        self.problems.report([Problem(LOOP, line) for line in (*report.problems, *failed)], self.clock.time())

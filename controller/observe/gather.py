@@ -40,6 +40,7 @@ from controller.policy.address import is_within
 from controller.policy.schema import LoadPolicy
 from controller.scaler.objects import SYSTEM as KUBERNETES
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 T = TypeVar("T")
 Views = tuple[dict[str, T], list[Problem]]
@@ -61,8 +62,10 @@ class Observer:
         redis: a client with `decode_responses=True`.
     """
 
-    def __init__(self, settings: Settings, *, kube: KubeApi | None, redis: redis.Redis) -> None:
-        self._metrics = MetricsReader(settings)
+    def __init__(
+        self, settings: Settings, *, kube: KubeApi | None, redis: redis.Redis, clock: Clock = SYSTEM_CLOCK
+    ) -> None:
+        self._metrics = MetricsReader(settings, clock)
         self._kube = kube
         self._redis = redis
         self.ready = ReadyPods()
@@ -70,10 +73,10 @@ class Observer:
         """What each policy scales: not every tick has all of them."""
         self.own: Collection[str] = ()
         """The policies whose state need not be read, as this replica has written it."""
-        self._metrics_call: Background[MetricsAnswer] = Background(PROMETHEUS)
-        self._kube_call: Background[Views[KubeView]] = Background(KUBERNETES)
-        self._pods_call: Background[dict[str, Reading[Pods]]] = Background(KUBERNETES)
-        self._redis_call: Background[Views[RedisView]] = Background(REDIS)
+        self._metrics_call: Background[MetricsAnswer] = Background(PROMETHEUS, clock)
+        self._kube_call: Background[Views[KubeView]] = Background(KUBERNETES, clock)
+        self._pods_call: Background[dict[str, Reading[Pods]]] = Background(KUBERNETES, clock)
+        self._redis_call: Background[Views[RedisView]] = Background(REDIS, clock)
 
     def observe(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> Snapshot:
         """The snapshot at the instant `at`, seconds since the epoch. An outage is a value in it, not an exception."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from array import array
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -110,7 +109,9 @@ def ask_about(
         seen = seen or f"{metric}{{{selector}}}"
         step = max(5 * MINUTE, (until - since) // 5000 // MINUTE * MINUTE)
         begin = until - (until - since) // step * step  # so that the end is one of the instants
-        there = server.range(f"count({metric}{{{selector}}})", begin, until, step, Deadline.after(PATIENCE_SECONDS))
+        there = server.range(
+            f"count({metric}{{{selector}}})", begin, until, step, Deadline.after(PATIENCE_SECONDS, server.clock)
+        )
         if there:
             seen = f"{metric}{{{selector}}}"
             break
@@ -155,8 +156,10 @@ def too_young(server: PrometheusServer, what: str, until: float, series: str = "
         what: how a person calls them.
         until: the end of the last whole minute; what has come since counts too.
     """
-    ends, step = min(time.time(), until + MINUTE), 5.0
-    there = server.range(f"count({series})", ends - WHOLE_SECONDS, ends, step, Deadline.after(PATIENCE_SECONDS))
+    ends, step = min(server.clock.time(), until + MINUTE), 5.0
+    there = server.range(
+        f"count({series})", ends - WHOLE_SECONDS, ends, step, Deadline.after(PATIENCE_SECONDS, server.clock)
+    )
     if not there or there[0][0] < ends - WHOLE_SECONDS + step:
         return None
     has, needs = f"{ends - there[0][0] + step:.0f} seconds of {what}", f"{WHOLE_SECONDS / MINUTE:.0f} minutes"
@@ -201,7 +204,9 @@ def _scraped_once(server: PrometheusServer, asked: Questions, since: int, until:
     if not asked.twice or asked.patience.expired():
         return False
     try:
-        hours = server.range(asked.twice, since, until + HOUR, HOUR, Deadline.after(asked.patience.cap(QUICK_SECONDS)))
+        hours = server.range(
+            asked.twice, since, until + HOUR, HOUR, Deadline.after(asked.patience.cap(QUICK_SECONDS), server.clock)
+        )
     except (Rejected, TimedOut):
         return False
     return bool(hours) and not any(count for _, count in hours)
@@ -221,7 +226,9 @@ def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Map
         ends = since + MINUTE * gap[-1]
         for column, query in asked.over(float(MINUTE * len(gap))).items():
             if column in told and not asked.patience.expired():
-                found = server.ask(query, ends, Deadline.after(asked.patience.cap(PATIENCE_SECONDS))).series
+                found = server.ask(
+                    query, ends, Deadline.after(asked.patience.cap(PATIENCE_SECONDS), server.clock)
+                ).series
                 for n in gap if found else ():
                     columns[column][n] = float(f"{found[0].value:.6g}")
         if not isnan(rate[gap[0]]):
@@ -238,10 +245,10 @@ def _fill(
     done = len(values) - 1 if column is Column.GPUS else 0  # the last one counts
     while done < len(values) and not asked.patience.expired():
         span = min(asked.spans.get(column, DAY), len(values) - done)
-        begin, began = since + MINUTE * done, time.monotonic()
+        begin, began = since + MINUTE * done, server.clock.monotonic()
         smallest = span <= LEAST
         try:
-            limit = Deadline.after(asked.patience.cap(PATIENCE_SECONDS if smallest else QUICK_SECONDS))
+            limit = Deadline.after(asked.patience.cap(PATIENCE_SECONDS if smallest else QUICK_SECONDS), server.clock)
             # At the same instants however long the pieces are. Each covers the minutes that end with it.
             first, last = (-(-(begin + MINUTE * n) // every) * every for n in (0, span - 1))
             points = server.range(query, first, last, every, limit)
@@ -250,7 +257,7 @@ def _fill(
                 raise
             asked.spans[column] = span // 2
             continue
-        if time.monotonic() - began > QUICK_SECONDS / 2:
+        if server.clock.monotonic() - began > QUICK_SECONDS / 2:
             asked.spans[column] = max(LEAST, span // 2)
         for at, value in points:
             after = round((at - since) / MINUTE) + 1
@@ -262,7 +269,9 @@ def _fill(
 
 def _scraping(server: PrometheusServer, policy: LoadPolicy, at: float) -> Scraping:
     """How the service was scraped at that instant."""
-    return scrapings(Asking(server, at, Deadline.after(PATIENCE_SECONDS), {}, Habits()), [policy])[policy.key]
+    return scrapings(Asking(server, at, Deadline.after(PATIENCE_SECONDS, server.clock), {}, Habits()), [policy])[
+        policy.key
+    ]
 
 
 def _native(server: PrometheusServer, policy: LoadPolicy, selector: str, at: float) -> bool:
@@ -271,7 +280,7 @@ def _native(server: PrometheusServer, policy: LoadPolicy, selector: str, at: flo
 
     def there(ending: str) -> bool:
         query = " or ".join(f"count({name}{ending}{{{selector}}})" for name in sorted(names))
-        return bool(server.ask(query, at, Deadline.after(PATIENCE_SECONDS)).series)
+        return bool(server.ask(query, at, Deadline.after(PATIENCE_SECONDS, server.clock)).series)
 
     return bool(names) and not there("_count") and there("")
 

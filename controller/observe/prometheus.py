@@ -24,6 +24,7 @@ from controller.errors import ConfigError, Denied, DependencyError, Rejected, Ti
 from controller.observe.answers import Answer, Labels, LabelSets, parsed, vector
 from controller.printable import printable
 from controller.settings import Settings, Url, bare, read_secret
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 SYSTEM = "Prometheus"
 BODY_MAX_BYTES = 4 << 20
@@ -103,7 +104,8 @@ class PrometheusServer:
             certificates are no secret and hold for every server.
     """
 
-    def __init__(self, url: str, settings: Settings) -> None:
+    def __init__(self, url: str, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.clock = clock
         self.url = Url(url).rstrip("/")
         self._settings = settings
         self._own = self.url == settings.prometheus_url.rstrip("/")
@@ -194,7 +196,7 @@ class PrometheusServer:
 
     def _asked(self, call: Callable[[], A], seconds: float) -> A:
         """The call, within the limits of time and size, and with our own errors."""
-        with _READING, Limits(seconds, BODY_MAX_BYTES) as limits:
+        with _READING, Limits(seconds, BODY_MAX_BYTES, self.clock) as limits:
             try:
                 return call()
             except Exception as error:  # whatever it is, it is this server's answer that made it

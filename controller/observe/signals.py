@@ -33,6 +33,7 @@ from controller.policy.pace import paced
 from controller.policy.presets import load_preset
 from controller.policy.schema import LoadPolicy
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 NEAR_SECONDS = 300.0
 """So long the answer holds to what a selector just misses. Where nothing is found, the pause doubles up to this."""
@@ -66,7 +67,8 @@ class MetricsReader:
     unreachable or hangs is asked once and costs one timeout a tick.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
         self._settings = settings
         self._servers: dict[str, _Server] = {}
 
@@ -78,7 +80,8 @@ class MetricsReader:
         self._drop_idle(by_url)
         for url, theirs in by_url.items():
             if url not in self._servers:
-                self._servers[url] = _Server(PrometheusServer(url, self._settings))
+                client = PrometheusServer(url, self._settings, self._clock)
+                self._servers[url] = _Server(client, Background(SYSTEM, self._clock))
             server = self._servers[url]
             server.call.start(partial(server.read, theirs, at, deadline))
         for url, theirs in by_url.items():
@@ -127,7 +130,7 @@ class _Server:
     """
 
     client: PrometheusServer
-    call: Background[MetricsAnswer] = field(default_factory=lambda: Background(SYSTEM))
+    call: Background[MetricsAnswer]
     habits: Habits = field(default_factory=Habits)
     wants: dict[str, tuple[LoadPolicy, Scraping, tuple[Want, ...]]] = field(default_factory=dict)
     asked: tuple[dict[str, tuple[Want, ...]], tuple[Question, ...]] = ({}, ())

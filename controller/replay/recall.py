@@ -6,10 +6,9 @@ Read in a thread beside the ticks, one policy after the other. Whatever goes wro
 from __future__ import annotations
 
 import threading
-import time
+from collections import deque
 from collections.abc import Collection
 from dataclasses import replace
-from queue import SimpleQueue
 
 from structlog.typing import FilteringBoundLogger
 
@@ -22,6 +21,7 @@ from controller.observe.prometheus import PrometheusServer
 from controller.policy.schema import LoadPolicy
 from controller.replay.recalled import NEEDED, recalled
 from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 DAY_SECONDS = 86400
 PATIENCE_SECONDS = 60.0
@@ -33,22 +33,26 @@ USEFUL_SECONDS = 600.0
 class Recall:
     """Finds what to begin with."""
 
-    def __init__(self, settings: Settings, log: FilteringBoundLogger) -> None:
-        self._settings, self._log = settings, log
+    def __init__(self, settings: Settings, log: FilteringBoundLogger, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._settings = settings
+        self._log = log
+        self._clock = clock
         self._found: dict[str, ReplicasState] = {}
         self._asked: dict[str, float] = {}
-        self._waiting: SimpleQueue[LoadPolicy] = SimpleQueue()
-        self._thread: threading.Thread | None = None
+        self._waiting: deque[LoadPolicy] = deque()
+        self._reading = False
+        self._lock = threading.Lock()
 
     def begin(self, policy: LoadPolicy) -> None:
         """Look for the past of a policy of which nothing is remembered: once."""
         if policy.spec.scaling is None or policy.key in self._asked:
             return
-        self._asked[policy.key] = time.monotonic()
-        self._waiting.put(policy)
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="recall", daemon=True)
-            self._thread.start()
+        self._asked[policy.key] = self._clock.monotonic()
+        with self._lock:
+            self._waiting.append(policy)
+            if not self._reading:
+                self._reading = True
+                self._clock.start_thread(self._run, "recall")
 
     def take(self, policy: str) -> ReplicasState | None:
         """What was found since the last call."""
@@ -61,14 +65,19 @@ class Recall:
                 self._asked.pop(key)
                 self._found.pop(key, None)
 
+    def _next_policy(self) -> LoadPolicy | None:
+        """Return the next policy to read; None tells the reading thread to end."""
+        with self._lock:
+            self._reading = bool(self._waiting)
+            return self._waiting.popleft() if self._waiting else None
+
     def _run(self) -> None:
-        while True:
-            policy = self._waiting.get()
+        while policy := self._next_policy():
             since = self._asked.get(policy.key)
             if since is None:
                 continue
             try:
-                found = self._recalled(policy, time.monotonic() - since)
+                found = self._recalled(policy, self._clock.monotonic() - since)
             except Exception as error:  # noqa: BLE001 - the daemon goes on without it
                 why = str(error) if isinstance(error, TrimtabError) else repr(error)
                 if policy.key in self._asked:
@@ -80,15 +89,18 @@ class Recall:
                 self._log.info("no past", policy=policy.key, message="it tells nothing of one replica under load")
             else:
                 self._found[policy.key] = found
-                self._log.info("past read", policy=policy.key, seconds=round(time.monotonic() - since, 1))
+                self._log.info("past read", policy=policy.key, seconds=round(self._clock.monotonic() - since, 1))
 
     def _recalled(self, policy: LoadPolicy, waited: float) -> ReplicasState | None:
         if waited > USEFUL_SECONDS:
             raise TimedOut("Prometheus", f"the past of other policies took {waited:.0f} s")
-        server = PrometheusServer(policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings)
+        server = PrometheusServer(
+            policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings, self._clock
+        )
         try:
             server.begin()
-            patience, until = Deadline.after(PATIENCE_SECONDS), int(time.time()) // MINUTE * MINUTE
+            patience = Deadline.after(PATIENCE_SECONDS, self._clock)
+            until = int(self._clock.time()) // MINUTE * MINUTE
             asked = ask_about(server, policy, until - DAY_SECONDS, until)
             queries = {column: query for column, query in asked.queries.items() if column in NEEDED}
             past = read(server, replace(asked, queries=queries, patience=patience), until - DAY_SECONDS, until)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 MISSED_INTERVALS = 3
 SHORTEST_PATIENCE_SECONDS = 30.0
@@ -18,7 +19,7 @@ class Health:
     """
 
     interval_seconds: float
-    clock: Callable[[], float] = time.monotonic
+    clock: Clock = SYSTEM_CLOCK
     last_tick: float = 0.0
     policies: int = 0
     ticked: bool = False
@@ -29,11 +30,11 @@ class Health:
     """That there are more policies than one tick carries; empty when there are not."""
 
     def __post_init__(self) -> None:
-        self.last_tick = self.clock()
+        self.last_tick = self.clock.monotonic()
 
     def tick_done(self, policies: int, asked: Iterable[str], failed: Iterable[str]) -> None:
         """Record one finished tick, whatever came of it."""
-        self.last_tick = self.clock()
+        self.last_tick = self.clock.monotonic()
         self.policies = policies
         if not self.ticked:
             self.waiting_for = set(asked)
@@ -42,7 +43,7 @@ class Health:
 
     def alive(self) -> tuple[bool, str]:
         """Whether the loop still turns, and a sentence."""
-        age = self.clock() - self.last_tick
+        age = self.clock.monotonic() - self.last_tick
         patience = max(MISSED_INTERVALS * self.interval_seconds, SHORTEST_PATIENCE_SECONDS)
         return age <= patience, f"last tick {age:.1f} s ago, at most {patience:.0f} s allowed"
 

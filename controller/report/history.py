@@ -5,7 +5,6 @@ Ticks write it and the HTTP server's thread reads it, without a lock: each value
 
 from __future__ import annotations
 
-import time
 from array import array
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
@@ -21,6 +20,7 @@ from controller.model.sample import Signal, fresh_of
 from controller.model.snapshot import ServiceSnapshot, known
 from controller.model.tick import PolicyTick, TickReport
 from controller.policy.schema import LoadPolicy
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 MOST_TICKS = 240
 """An hour at an interval of 15 s."""
@@ -54,7 +54,7 @@ class Service:
     """
 
     policy: LoadPolicy | None = None
-    since: float = field(default_factory=time.time)
+    since: float = 0.0
     last: PolicyTick | None = None
     past: deque[_Past] = field(default_factory=lambda: deque(maxlen=MOST_TICKS))
     moves: deque[tuple[float, bool, Change]] = field(default_factory=lambda: deque(maxlen=MOST_MOVES))
@@ -142,7 +142,8 @@ class Service:
 class History:
     """By policy."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.clock = clock
         self.services: dict[str, Service] = {}
         self.elsewhere: Mapping[str, str] = {}
         """By policy, the replica that looks after it instead of this one."""
@@ -151,16 +152,19 @@ class History:
         """These are the policies in force; what others have left is forgotten."""
         in_force = {policy.key: policy for policy in policies}
         most = min(MOST_TICKS, max(1, MOST_TICKS_OF_ALL // max(1, len(in_force))))
-        services = {key: self.services.get(key) or Service() for key in in_force}
+        services = {key: self.services.get(key) or self._new_service() for key in in_force}
         for key, service in services.items():
             service.policy = in_force[key]
             if service.past.maxlen != most:
                 service.past = deque(service.past, most)
         self.services = services
 
+    def _new_service(self) -> Service:
+        return Service(since=self.clock.time())
+
     def add(self, tick: TickReport) -> list[tuple[Service, PolicyTick]]:
         """One finished tick; what is remembered of its policies."""
-        parts = [(self.services.setdefault(part.plan.policy, Service()), part) for part in tick.parts()]
+        parts = [(self.services.setdefault(part.plan.policy, self._new_service()), part) for part in tick.parts()]
         for service, part in parts:
             service.add(part)
         return parts

@@ -6,7 +6,6 @@ import asyncio
 import json
 import socket
 import threading
-import time
 from collections import deque
 from http import HTTPStatus
 from importlib.resources import files
@@ -126,11 +125,15 @@ class HttpServer:
             return HTTPStatus.OK, files(__package__).joinpath("page", name).read_bytes(), content_type
         document = self._look(request.path)
         if document is not None:
-            return HTTPStatus.OK, json.dumps({"now": time.time(), **document}, separators=(",", ":")).encode(), JSON
+            return (
+                HTTPStatus.OK,
+                json.dumps({"now": self._history.clock.time(), **document}, separators=(",", ":")).encode(),
+                JSON,
+            )
         return HTTPStatus.NOT_FOUND, b"try /, /metrics, /healthz or /readyz\n", TEXT
 
     def _look(self, path: str) -> dict[str, Any] | None:
         """What the page asks for: all services, or one by its name."""
         if path == "/services":
             return {"services": self._history.overview(), "elsewhere": self._history.elsewhere}
-        return self._history.service(path.removeprefix("/services/"), time.time())
+        return self._history.service(path.removeprefix("/services/"), self._history.clock.time())

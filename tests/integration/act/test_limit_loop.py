@@ -22,6 +22,7 @@ from controller.model.plan import Publish
 from controller.model.snapshot import Known, Unknown
 from controller.observe.redis import read_redis
 from controller.policy.schema import Concurrency, LoadPolicy
+from lab.clock import VirtualClock
 from trimtab import RequestQueue
 from trimtab.contract import Keys
 
@@ -87,13 +88,14 @@ class Loop:
     """The loop with its real parts, turned by hand on a clock of its own."""
 
     def __init__(self, client, policy, ready=4):
-        self.now, self.policy = 100.0, policy
+        self.policy = policy
+        self.clock = VirtualClock()
         write = LimitWriter(client).write
-        self.loop = LimitLoop(partial(read_counters, client), write, leads, lambda _: None, lambda: self.now)
+        self.loop = LimitLoop(partial(read_counters, client), write, leads, lambda _: None, self.clock)
         self.loop.inputs[policy.key] = LimitInputs(ready)
 
     def turn(self, seconds=1.0):
-        self.now += seconds
+        self.clock.advance(seconds)
         return self.loop.turn([self.policy], Deadline.after(PATIENCE_SECONDS))
 
 
@@ -273,7 +275,7 @@ def test_of_many_idle_queues_some_are_read_each_second_and_all_that_work(binary,
         read.append([one.metadata.name for one in asked])
         return read_counters(binary, asked)
 
-    turns = LimitLoop(note, LimitWriter(binary).write, leads, lambda _: None, lambda: 100.0)
+    turns = LimitLoop(note, LimitWriter(binary).write, leads, lambda _: None, VirtualClock())
     for _ in range(6):
         works(busy, 1)
         turns.turn(policies, Deadline.after(PATIENCE_SECONDS))

@@ -212,28 +212,26 @@ def test_a_publish_whose_reply_was_lost_is_nothing_foreign(redis):
     assert not publisher.foreign[POLICY]
 
 
-def test_an_epoch_that_no_leader_has_locks_the_leader_out_for_half_a_minute_only(redis):
-    now = [100.0]
-    publisher = Publisher(redis, lambda: now[0])
+def test_an_epoch_that_no_leader_has_locks_the_leader_out_for_half_a_minute_only(redis, clock):
+    publisher = Publisher(redis, clock)
     publisher.publish(POLICY, make_publish(1.0), at=1.0, fence=leads(3))
     redis.hset(KEYS.fence, "epoch", 9)
     for _ in range(3):
         with pytest.raises(LostLease, match="epoch 9"):
             publisher.publish(POLICY, make_publish(1.0), at=2.0, fence=leads(3))
-        now[0] += 14.0
+        clock.advance(14.0)
     assert publisher.publish(POLICY, make_publish(1.0), at=3.0, fence=leads(3)) == 2
     assert publisher.foreign == {POLICY: KEYS.fence}
     assert stored(redis) == {"epoch": "3", "seq": "2"}
 
 
-def test_a_replica_that_leads_anew_is_patient_anew(redis):
-    now = [100.0]
-    publisher = Publisher(redis, lambda: now[0])
+def test_a_replica_that_leads_anew_is_patient_anew(redis, clock):
+    publisher = Publisher(redis, clock)
     redis.hset(KEYS.fence, "epoch", 9)
     for epoch in (3, 5):
         with pytest.raises(LostLease):
             publisher.publish(POLICY, make_publish(1.0), at=2.0, fence=leads(epoch))
-        now[0] += 100.0
+        clock.advance(100.0)
 
 
 def test_another_leaders_ranking_is_nothing_foreign(redis):

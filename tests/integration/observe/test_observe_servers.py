@@ -8,6 +8,7 @@ import ipaddress
 import json
 import socket
 import ssl
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -316,7 +317,8 @@ def test_a_server_that_fails_is_asked_twice_and_then_once_a_tick(serve, policy):
 def test_a_failure_that_took_the_whole_tick_is_named_as_the_cause(serve, policy):
     server = serve(lambda h: h.reply(b"", 503))
     reader = MetricsReader(settings(server.url))
-    over_after_one_call = Deadline(PATIENCE_SECONDS, lambda: PATIENCE_SECONDS * len(server.requests))
+    clock = SimpleNamespace(monotonic=lambda: PATIENCE_SECONDS * len(server.requests))
+    over_after_one_call = Deadline(PATIENCE_SECONDS, clock)
     assert reader.read([policy()], AT, over_after_one_call).problems == [f"Prometheus: {server.url}: HTTP 503"]
     reader.close()
 

@@ -6,14 +6,6 @@ from controller.act.fights import Fights
 from controller.scaler.read import read
 
 
-class Clock:
-    def __init__(self):
-        self.now = 0.0
-
-    def __call__(self):
-        return self.now
-
-
 def live(minimum, *owners, maximum=10, installation="here", policy="models/m"):
     fields = {"f:spec": {"f:minReplicas": {}, "f:maxReplicas": {}}}
     marks = {"trimtab/installation": installation} | ({"trimtab/policy": policy} if policy else {})
@@ -35,11 +27,6 @@ def live(minimum, *owners, maximum=10, installation="here", policy="models/m"):
 
 
 @pytest.fixture
-def clock():
-    return Clock()
-
-
-@pytest.fixture
 def fights(clock):
     return Fights("here", clock)
 
@@ -49,7 +36,7 @@ def undone(fights, clock, times, by=("kubectl-replace",), every=60.0):
     said = []
     for _ in range(times):
         fights.wrote(live(4, "trimtab"))
-        clock.now += every
+        clock.advance(every)
         said.append(fights.quiet(live(2, *by)))
     return said
 
@@ -63,7 +50,7 @@ def test_once_is_a_change_of_mind_and_twice_is_a_fight(fights, clock):
 def test_it_is_looked_at_once_however_often_one_looks(fights, clock):
     undone(fights, clock, 1)
     for _ in range(50):
-        clock.now += 15.0
+        clock.advance(15.0)
         assert fights.quiet(live(2, "kubectl-replace")) is None
 
 
@@ -72,10 +59,10 @@ def test_the_quiet_time_is_long_and_grows(fights, clock):
     undone(fights, clock, 1)
     for _ in range(4):
         undone(fights, clock, 1)
-        start = clock.now
+        start = clock.elapsed
         while fights.quiet(live(2, "kubectl-replace")):
-            clock.now += 10.0
-        waits.append(clock.now - start)
+            clock.advance(10.0)
+        waits.append(clock.elapsed - start)
     assert waits[:2] == [600.0, 1200.0]
     assert waits == sorted(waits)
     assert max(waits) <= 3600.0

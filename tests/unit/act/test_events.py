@@ -3,6 +3,7 @@
 from controller.act.events import ADOPTED, BURST, HELD, Recorder
 from controller.clients.deadline import Deadline
 from controller.model.snapshot import HpaSpec, HpaView
+from lab.clock import VirtualClock
 
 
 class Kube:
@@ -20,7 +21,7 @@ def posted(recorder, name, reason, about):
 
 def test_each_adopted_hpa_has_its_event_in_a_fleet_of_any_size():
     kube = Kube()
-    recorder = Recorder(kube, "trimtab", clock=lambda: 0.0)
+    recorder = Recorder(kube, "trimtab", clock=VirtualClock())
     for number in range(40):
         posted(recorder, "noisy", HELD, f"reason {number}")
     for number in range(200):

@@ -9,6 +9,7 @@ from controller.errors import Denied, NotFound, Unreachable
 from controller.model.fence import Fence
 from controller.model.outcome import Outcome, Result
 from controller.policy.schema import LoadPolicy
+from lab.clock import VirtualClock
 
 
 def policy(name="web", *, scaling=True, workload=None, kind="Deployment", mode="enforce"):
@@ -47,10 +48,11 @@ class Bench:
     """A restorer, its clock, the API server and the actor in one."""
 
     def __init__(self, *items, first=None, installation="trimtab"):
-        self.items, self.at, self.asked, self.given = list(items), 0.0, [], []
+        self.items, self.asked, self.given = list(items), [], []
+        self.clock = VirtualClock()
         self.raises, self.result = None, Result.DONE
         first = first or [policy(), policy("other")]
-        self.restorer = Restorer(self, self, installation, structlog.get_logger(), first, clock=lambda: self.at)
+        self.restorer = Restorer(self, self, installation, structlog.get_logger(), first, clock=self.clock)
 
     def get(self, path, *, query=None, deadline):
         del query, deadline
@@ -77,7 +79,7 @@ class Bench:
     def run(self, seconds, fence=LEADS):
         for _ in range(int(seconds)):
             self.restorer.tick(fence, Deadline.after(5))
-            self.at += 1.0
+            self.clock.advance(1.0)
         return self.given
 
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -353,7 +354,7 @@ def test_when_time_is_short_each_policy_is_read_in_some_tick(policy):
     answers = {SCALE.replace("svc", name): scale() for name in targets}
     read_once = set()
     for _ in range(100):
-        clock = count().__next__  # a second passes at each look at the time
+        clock = SimpleNamespace(monotonic=count().__next__)  # a second passes at each look at the time
         views, (problem,) = read_kubernetes(RecordedKube(answers=answers), policies, Deadline(4, clock))
         read_once |= {key for key, view in views.items() if view.scale == Known(ScaleView(3, 3))}
         assert problem.partial

@@ -1,26 +1,12 @@
-import pytest
-
 from controller.report.health import Health
-
-
-class Clock:
-    now = 1000.0
-
-    def __call__(self):
-        return self.now
-
-
-@pytest.fixture
-def clock():
-    return Clock()
 
 
 def test_alive_until_three_intervals_without_a_tick(clock):
     health = Health(15.0, clock)
     health.tick_done(1, ["Redis"], [])
-    clock.now += 45.0
+    clock.advance(45.0)
     assert health.alive()[0]
-    clock.now += 0.1
+    clock.advance(0.1)
     alive, sentence = health.alive()
     assert not alive
     assert sentence == "last tick 45.1 s ago, at most 45 s allowed"
