@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import Awaitable, Iterable, Sequence
 from functools import partial
 from types import TracebackType
@@ -14,6 +13,7 @@ from redis import Redis, RedisCluster
 from redis.asyncio import Redis as AsyncRedis
 from redis.asyncio import RedisCluster as AsyncRedisCluster
 
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
 from trimtab.queue.asynclink import ClusterLink, Ears, connect, persist
@@ -55,6 +55,7 @@ class AsyncRequestQueue(Remade):
         timeout_seconds: float = 5.0,
         max_dead_letters: int = 10_000,
         dead_letter_ttl_seconds: float = 604_800.0,
+        _clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         if keeper is None and not isinstance(redis, str):
             raise ValueError(
@@ -72,9 +73,10 @@ class AsyncRequestQueue(Remade):
             max_dead_letters,
             dead_letter_ttl_seconds,
         )
+        self._clock = _clock
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
-        self._keeper = Keeper(self.protocol, keeper if keeper is not None else str(redis))
+        self._keeper = Keeper(self.protocol, keeper if keeper is not None else str(redis), _clock)
         self._ears = Ears(self._link, f"{self.protocol.keys.waiters}:")
         self._cancels: set[asyncio.Task[bool]] = set()
 
@@ -155,15 +157,15 @@ class AsyncRequestQueue(Remade):
 
     async def take(self, n: int = 1, wait_seconds: float = 0.0) -> list[Job]:
         """Lease up to `n` requests, at most 500, waiting up to `wait_seconds` for the first. Renewed until settled."""
-        end = time.monotonic() + wait_seconds
+        end = self._clock.monotonic() + wait_seconds
         ask = wait_seconds <= 0 or not self._keeper.waker.quiet
         while True:
             jobs = (await self.step([], n))[1] if ask else []
-            began = time.monotonic()
+            began = self._clock.monotonic()
             if jobs or began >= end:
                 return jobs
             ask = await self.idle(end - began)
-            self._keeper.doubt(sys._getframe(1), time.monotonic() - began)  # noqa: SLF001 - the caller's frame
+            self._keeper.doubt(sys._getframe(1), self._clock.monotonic() - began)  # noqa: SLF001 - the caller's frame
 
     async def idle(self, seconds: float) -> bool:
         """Wait until there may be something to take; at most `seconds`. Returns whether to ask for it now."""
@@ -328,4 +330,4 @@ class AsyncRequestQueue(Remade):
                 wire.repeat(arguments)
             return self._link.evaluate(lua, arguments)
 
-        return await persist(call, self.settings.timeout_seconds)
+        return await persist(call, self.settings.timeout_seconds, self._clock.monotonic)

@@ -148,14 +148,16 @@ def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes]) -> DirectL
     raise TypeError(f"redis must be an URL or a client of redis.asyncio, not {type(redis).__name__}")
 
 
-async def persist(call: Callable[[bool], Awaitable[Any]], timeout_seconds: float) -> Any:
+async def persist(
+    call: Callable[[bool], Awaitable[Any]], timeout_seconds: float, clock: Callable[[], float] = time.monotonic
+) -> Any:
     """Make a call until it is answered; see link.persist."""
-    end, tries = time.monotonic() + timeout_seconds, 0
+    end, tries = clock() + timeout_seconds, 0
     while True:
         try:
             return await call(tries > 0)
         except FAILED as error:
-            pause = pause_after(error, tries, end - time.monotonic())
+            pause = pause_after(error, tries, end - clock())
         tries += 1
         await asyncio.sleep(pause)
 

@@ -39,7 +39,7 @@ class Job:
     lost = False
     settling = False
     ends_at = math.inf
-    """When the attempt times out, by `time.monotonic`."""
+    """When the attempt times out, by `Clock.monotonic`."""
     allowed_seconds = math.inf
     timed_out = False
     left_seconds = 0.0

@@ -11,8 +11,8 @@ import logging
 import math
 import os
 import threading
-import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 from weakref import ref
@@ -20,6 +20,7 @@ from weakref import ref
 from redis import Redis, RedisCluster
 from redis import exceptions as redis_errors
 
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue.forgotten import left_behind
 from trimtab.queue.job import Job
 from trimtab.queue.link import CALL_SECONDS, connect
@@ -50,9 +51,11 @@ class Keeper:
 
     Args:
         redis: URL or client. Its calls should end well within a lease.
+        clock: schedules renewals and job timeouts.
     """
 
-    def __init__(self, protocol: Protocol, redis: str | Redis | RedisCluster) -> None:
+    def __init__(self, protocol: Protocol, redis: str | Redis | RedisCluster, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
         self._protocol = protocol
         self._redis = redis
         self._held: dict[bytes, Callable[[], Job | None]] = {}
@@ -67,14 +70,14 @@ class Keeper:
         self._turns = threading.Lock()
         self._start = threading.Lock()
         self._process = 0
-        self._stop = threading.Event()
-        self._stir = threading.Event()
+        self._stop = self._clock.event()
+        self._stir = self._clock.event()
         self._look_at = math.inf
         self._renew_now = False
         self.waker = self._make_waker()
 
     def _make_waker(self) -> Waker:
-        return Waker(self._protocol, self._redis, self._cancel, lambda: self.alone)
+        return Waker(self._protocol, self._redis, self._cancel, lambda: self.alone, self._clock)
 
     def begin(self, take: int, settlements: Sequence[Settlement]) -> Turn:
         """Before each call of `next`; `end` must follow."""
@@ -146,7 +149,7 @@ class Keeper:
     def time_out(self, job: Job, seconds: float) -> None:
         """Count this attempt as failed unless it is settled within so many seconds."""
         job.allowed_seconds = seconds
-        job.ends_at = time.monotonic() + seconds
+        job.ends_at = self._clock.monotonic() + seconds
         if job.ends_at < self._look_at:
             self._stir.set()
 
@@ -167,41 +170,39 @@ class Keeper:
                 return
             self._turns = threading.Lock()
             self._held, self._gone, self._ended, self._kept, self._takes, self.alone = {}, set(), [], [], 0, False
-            self._stop, self._stir = threading.Event(), threading.Event()
+            self._stop, self._stir = self._clock.event(), self._clock.event()
             self.waker = self._make_waker()
             self._process = os.getpid()
-            threading.Thread(
-                target=self._watch, args=(self._stop, self._stir), name="trimtab-leases", daemon=True
-            ).start()
+            self._clock.start_thread(partial(self._watch, self._stop, self._stir), "trimtab-leases")
             self.waker.listen()
 
     def _watch(self, stop: threading.Event, stir: threading.Event) -> None:
         interval = self._protocol.settings.lease_seconds / RENEWALS_PER_LEASE
         link = connect(self._redis, self._protocol.all_keys, min(CALL_SECONDS, interval))
-        renew_at = time.monotonic() + interval
+        renew_at = self._clock.monotonic() + interval
         while True:
             self._look_at = math.inf  # a time-out that is set from here on stirs
             stir.clear()
             self._look_at = min(renew_at, self._first_end())
             if not stop.is_set():
-                stir.wait(max(0.0, self._look_at - time.monotonic()))
+                stir.wait(max(0.0, self._look_at - self._clock.monotonic()))
             if stop.is_set():
                 break
             try:
                 self._end_late()
-                if time.monotonic() >= renew_at:
+                if self._clock.monotonic() >= renew_at:
                     self._end_forgotten()
                     self._renew_now = True
                 if self._renew_now:
                     self._renew_now = False
                     self._renew_once(link)
-                    renew_at = time.monotonic() + interval
+                    renew_at = self._clock.monotonic() + interval
                 self._settle_ended(link)
             except redis_errors.RedisError as error:
-                renew_at = time.monotonic() + interval / 10  # the lease is running out: ask again soon
+                renew_at = self._clock.monotonic() + interval / 10  # the lease is running out: ask again soon
                 log.warning("leases not renewed, trying again: %s", error)
             except Exception:  # whatever it is: without this thread each job that outlasts its lease is done twice
-                renew_at = time.monotonic() + interval / 10
+                renew_at = self._clock.monotonic() + interval / 10
                 log.exception("leases not renewed, trying again")
         link.close()
 
@@ -210,7 +211,7 @@ class Keeper:
         return min((job.ends_at for job in jobs if job is not None and not job.settling), default=math.inf)
 
     def _end_late(self) -> None:
-        now = time.monotonic()
+        now = self._clock.monotonic()
         for key, hold in list(self._held.items()):
             job = hold()
             if job is None or job.settling or now < job.ends_at:

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from redis import Redis, RedisCluster
 
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
 from trimtab.queue.counters import Inspection, inspection
@@ -63,6 +64,7 @@ class RequestQueue(Remade):
         timeout_seconds: float = 5.0,
         max_dead_letters: int = 10_000,
         dead_letter_ttl_seconds: float = 604_800.0,
+        _clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self.settings = Settings(
             default_limit,
@@ -76,9 +78,10 @@ class RequestQueue(Remade):
             max_dead_letters,
             dead_letter_ttl_seconds,
         )
+        self._clock = _clock
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
-        self._keeper = Keeper(self.protocol, redis)
+        self._keeper = Keeper(self.protocol, redis, _clock)
 
     # Producers
 
@@ -190,23 +193,23 @@ class RequestQueue(Remade):
             n: at most 500.
             wait_seconds: how long to wait for the first one. 0: what is there now.
         """
-        end = time.monotonic() + wait_seconds
+        end = self._clock.monotonic() + wait_seconds
         ask = wait_seconds <= 0 or not self._keeper.waker.quiet
         while True:
             jobs = self.step([], n)[1] if ask else []
-            began = time.monotonic()
+            began = self._clock.monotonic()
             if jobs or began >= end:
                 return jobs
             ask = self.idle(end - began)
-            self._keeper.doubt(sys._getframe(1), time.monotonic() - began)  # noqa: SLF001 - the caller's frame
+            self._keeper.doubt(sys._getframe(1), self._clock.monotonic() - began)  # noqa: SLF001 - the caller's frame
 
     def idle(self, seconds: float) -> bool:
         """Block until there may be something to take; at most `seconds`. Returns whether to ask for it now."""
         self._keeper.listen()
         if self._keeper.alone:  # a wake-up would be for others
-            time.sleep(min(seconds, ALONE_PAUSE_SECONDS))
+            self._clock.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        waker, rung = self._keeper.waker, threading.Event()
+        waker, rung = self._keeper.waker, self._clock.event()
         try:
             rung.wait(min(seconds, waker.sleep(rung.set)))
         except BaseException:
@@ -371,4 +374,4 @@ class RequestQueue(Remade):
                 wire.repeat(arguments)
             return self._link.evaluate(lua, arguments)
 
-        return persist(call, self.settings.timeout_seconds)
+        return persist(call, self.settings.timeout_seconds, self._clock.monotonic, self._clock.sleep)

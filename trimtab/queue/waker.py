@@ -15,13 +15,13 @@ import contextlib
 import logging
 import math
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
 from redis import Redis, RedisCluster
 from redis import exceptions as redis_errors
 
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue.link import CALL_SECONDS, Link, connect
 from trimtab.queue.protocol import Protocol, script
 
@@ -59,6 +59,7 @@ class Waker:
     Args:
         cancelled: gets the id of each request that is called off while it is in hand somewhere; None when some may have been missed.
         alone: whether nothing may be taken now. Then a wake-up is for other processes.
+        clock: decides when to poll for work. The two threads block on sockets, so their own waits are in real time.
     """
 
     def __init__(
@@ -67,13 +68,15 @@ class Waker:
         redis: str | Redis | RedisCluster,
         cancelled: Callable[[str | None], None],
         alone: Callable[[], bool],
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._protocol = protocol
         self._redis = redis
         self._cancelled = cancelled
         self._alone = alone
+        self._clock = clock
         self._ask_at = 0.0
-        """When there may be something though nobody is woken, by `time.monotonic`."""
+        """When there may be something though nobody is woken, by `Clock.monotonic`."""
         self._asked = False
         self._empty = False
         self._asleep: dict[Ring, None] = {}
@@ -85,12 +88,12 @@ class Waker:
     @property
     def quiet(self) -> bool:
         """Whether there is nothing to take, as far as this process knows: `sleep` at once."""
-        return self._empty and time.monotonic() < self._ask_at
+        return self._empty and self._clock.monotonic() < self._ask_at
 
     def rest(self, seconds: float) -> None:
         """The script `next` brought nothing, and for so long it will not, unless somebody is woken."""
         self._empty, self._asked = True, False
-        self._ask_at = time.monotonic() + seconds
+        self._ask_at = self._clock.monotonic() + seconds
 
     def stir(self, again: bool) -> None:
         """Something was taken or settled. `again`: it will come back, and nobody will be woken for it."""
@@ -106,7 +109,7 @@ class Waker:
             if self._waits is None:
                 self._waits = threading.Thread(target=self._wait, name="trimtab-wake", daemon=True)
                 self._waits.start()
-        return max(0.0, self._ask_at - time.monotonic())
+        return max(0.0, self._ask_at - self._clock.monotonic())
 
     def get_up(self, ring: Ring) -> bool:
         """After each `sleep`, however it ended. Returns whether to ask for work now."""
@@ -114,7 +117,7 @@ class Waker:
             if ring not in self._asleep:
                 return True
             del self._asleep[ring]
-            now = time.monotonic()
+            now = self._clock.monotonic()
             if now < self._ask_at:
                 return False
             self._ask_at, self._asked = now + IDLE_SECONDS, True  # one asks for all
@@ -163,7 +166,7 @@ class Waker:
             return
         ask_at = self._ask_at
         if ask_at and not link.client.exists(*keys.busy) and self._ask_at == ask_at:
-            self._ask_at = time.monotonic() + IDLE_SECONDS  # what comes from here on wakes
+            self._ask_at = self._clock.monotonic() + IDLE_SECONDS  # what comes from here on wakes
 
     def listen(self) -> None:
         """Hear of cancelled requests, and wake workers as soon as the limit is raised."""
@@ -195,7 +198,7 @@ class Waker:
     def _hear(self, link: Any, channel: Any) -> None:
         poke_at, poked_at = math.inf, -math.inf
         while not self._stop.is_set():
-            now = time.monotonic()
+            now = self._clock.monotonic()
             if now >= poke_at:
                 link.evaluate(script("poke"), [self._protocol.default_limit])
                 poke_at, poked_at = math.inf, now
@@ -209,7 +212,7 @@ class Waker:
             if message["type"] == "subscribe":
                 self._cancelled(None)
             elif name == self._protocol.changed:
-                poke_at = max(time.monotonic(), poked_at + POKE_SECONDS)
+                poke_at = max(self._clock.monotonic(), poked_at + POKE_SECONDS)
             else:
                 self._cancelled(data)
 
