@@ -8,15 +8,16 @@ of that.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, timedelta
 from typing import Any
 
 from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_MAX_INSTANCES, EVENT_JOB_MISSED, JobExecutionEvent
 from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.interval import IntervalTrigger
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
 
 JOB, EARLY, LIMIT = "tick", "early", "limit"
 LATE_SECONDS = 0.5
@@ -29,9 +30,17 @@ class Clockwork:
 
     Args:
         on_missed: told, with a reason, of each tick that did not start or raised.
+        clock: the source of time. APScheduler itself reads the system clock, so a test with another clock must patch it.
     """
 
-    def __init__(self, tick: Callable[[], None], interval_seconds: float, on_missed: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        tick: Callable[[], None],
+        interval_seconds: float,
+        on_missed: Callable[[str], None],
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> None:
+        self._clock = clock
         self._tick = tick
         self._hurried = threading.Event()
         self._on_missed = on_missed
@@ -44,7 +53,7 @@ class Clockwork:
             job_defaults={"misfire_grace_time": None, "coalesce": True, "max_instances": 1},
         )
         self._scheduler.add_listener(self._missed, EVENT_JOB_ERROR | EVENT_JOB_MAX_INSTANCES | EVENT_JOB_MISSED)
-        self._first = datetime.now(UTC)
+        self._first = self._clock.now()
         """Ticks are due at whole intervals from here on."""
         self._scheduler.add_job(tick, self._every(interval_seconds), id=JOB, next_run_time=self._first)
         self._changing = threading.Lock()
@@ -70,19 +79,19 @@ class Clockwork:
         with self._changing:
             job = None if self._stopped.is_set() else self._scheduler.get_job(LIMIT)
             if job is not None and on != (job.next_run_time is not None):
-                job.modify(next_run_time=datetime.now(UTC) if on else None)
+                job.modify(next_run_time=self._clock.now() if on else None)
 
     def run(self, stop: threading.Event) -> None:
         """Tick until `stop` is set, from now on. The ticks have a thread of their own; this one sees when the wall clock is set.
 
         What is awake then runs at once, and counts from there.
         """
-        before = time.time() - time.monotonic()
+        before = self._clock.time() - self._clock.monotonic()
         self.start()
         while not stop.wait(WATCH_SECONDS):
-            now = time.time() - time.monotonic()
+            now = self._clock.time() - self._clock.monotonic()
             if abs(now - before) > LATE_SECONDS:
-                self._first = datetime.now(UTC)
+                self._first = self._clock.now()
                 for job in self._scheduler.get_jobs():
                     if job.next_run_time is not None:
                         job.modify(next_run_time=self._first)
@@ -98,7 +107,7 @@ class Clockwork:
 
         What waits for a whole number of intervals would else come a tick later now and then.
         """
-        now = time.time()
+        now = self._clock.time()
         late = (now - self._first.timestamp()) % self._interval_seconds
         return now - late if late < LATE_SECONDS else now
 
@@ -107,7 +116,7 @@ class Clockwork:
         with self._changing:
             if seconds != self._interval_seconds and not self._stopped.is_set():
                 self._interval_seconds = seconds
-                self._first = datetime.now(UTC)
+                self._first = self._clock.now()
                 self._scheduler.reschedule_job(JOB, trigger=self._every(seconds))
 
     def stop(self) -> None:
@@ -121,7 +130,9 @@ class Clockwork:
         self._tick()
 
     def _every(self, seconds: float) -> IntervalTrigger:
-        return IntervalTrigger(seconds=seconds, start_date=self._first, timezone=UTC)
+        # A trigger that started at `_first` would fire at once unless the clock had moved on since.
+        start = self._first + timedelta(seconds=seconds)
+        return IntervalTrigger(seconds=seconds, start_date=start, timezone=UTC)
 
     def _missed(self, event: Any) -> None:
         what, tell = ("a turn", self._on_turn_missed) if event.job_id == LIMIT else ("a tick", self._on_missed)
