@@ -9,8 +9,6 @@ clocks elect no second leader. What still gets through (a paused process) is ref
 from __future__ import annotations
 
 import random
-import threading
-import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -58,8 +56,9 @@ class LeaseLeader(Leader):
         self._identity = identity
         self._timing = timing or Timing()
         self._clock = clock
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="trimtab-lease", daemon=True)
+        self._wake = clock.event()
+        self._started = False
+        self._finished = clock.event()
         # The elector's thread writes these; `fence` reads (epoch, until) as one tuple, which needs no lock.
         self._held: tuple[int, float] | None = None
         self._seen: tuple[str, float] | None = None  # resourceVersion of another's Lease, and since when we see it
@@ -67,13 +66,14 @@ class LeaseLeader(Leader):
 
     def start(self) -> None:
         """Begin to compete, in the background."""
-        self._thread.start()
+        self._started = True
+        self._clock.start_thread(self._run, "trimtab-lease")
 
     def stop(self) -> None:
         """Stop acting, then give the Lease back; takes no longer than one call."""
         self._wake.set()
-        if self._thread.is_alive():
-            self._thread.join(self._timing.renew)
+        if self._started:
+            self._finished.wait(self._timing.renew)
 
     def is_leader(self) -> bool:
         """Whether this replica may act at this instant."""
@@ -105,7 +105,10 @@ class LeaseLeader(Leader):
                 self._status = f"cannot read the Lease: {type(error).__name__}: {error}"
             pause = self._timing.retry * random.uniform(0.8, 1.2)  # noqa: S311 - spreads replicas, no secret
             self._wake.wait(pause)
-        self._release()
+        try:
+            self._release()
+        finally:
+            self._finished.set()
 
     def _compete(self) -> None:
         """One look at the Lease; renews it when it is ours, takes it when it is free or has expired."""
@@ -133,7 +136,7 @@ class LeaseLeader(Leader):
 
     def _create(self, asked_at: float, deadline: Deadline) -> None:
         self._held = None
-        epoch = first_epoch()
+        epoch = first_epoch(self._clock)
         spec = self._spec(epoch)
         spec["acquireTime"] = spec["renewTime"]
         body = {"apiVersion": API, "kind": "Lease", "metadata": self._metadata, "spec": spec}
@@ -160,7 +163,7 @@ class LeaseLeader(Leader):
         return {
             "holderIdentity": self._identity,
             "leaseDurationSeconds": max(1, round(self._timing.lease)),
-            "renewTime": micro_time(datetime.now(UTC)),
+            "renewTime": micro_time(self._clock.now()),
             "leaseTransitions": epoch,
         }
 
@@ -186,15 +189,15 @@ class LeaseLeader(Leader):
             lease = self._kube.get(self._path, deadline=deadline)
             spec = lease.get("spec") or {}
             if spec.get("holderIdentity") == self._identity and spec.get("leaseTransitions") == held[0]:
-                released = {**spec, "holderIdentity": "", "renewTime": micro_time(datetime.now(UTC))}
+                released = {**spec, "holderIdentity": "", "renewTime": micro_time(self._clock.now())}
                 self._kube.replace(self._path, {**lease, "spec": released}, deadline=deadline)
         except DependencyError:
             return  # it expires by itself
 
 
-def first_epoch() -> int:
+def first_epoch(clock: Clock) -> int:
     """Of a Lease that is made anew."""
-    return int(time.time()) - EPOCH_ZERO
+    return int(clock.time()) - EPOCH_ZERO
 
 
 def micro_time(at: datetime) -> str:

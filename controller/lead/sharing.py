@@ -8,7 +8,6 @@ of the table, and only the policies of that one move.
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -56,7 +55,7 @@ class SharingLeader(LeaseLeader):
     def __init__(self, *args: Any, changed: Callable[[], None], **options: Any) -> None:
         super().__init__(*args, **options)
         self._changed = changed
-        self._answered = threading.Event()
+        self._answered = self._clock.event()
         self._seat: _Seat | None = None
         self._taken: _Taken | None = None
         self._beats: dict[str, tuple[tuple[int, int], float]] = {}
@@ -141,7 +140,7 @@ class SharingLeader(LeaseLeader):
             return None
         if shares is None:  # a deleted Lease is created again, with the replicas that it had
             rows = seat.shares.rows if seat is not None and not lease else {}
-            shares = Shares(_epoch_of(lease) if lease else first_epoch(), rows)
+            shares = Shares(_epoch_of(lease) if lease else first_epoch(self._clock), rows)
         own = shares.rows.get(self._identity)
         knows = taken.shares.epoch if own is not None and taken is not None and taken.since == own.since else 0
         after = shares.renewed(self._identity, knows, self._silent(shares))

@@ -11,16 +11,17 @@ from controller.lead import sharing
 from controller.lead.lease import LeaseLeader, Timing
 from controller.lead.shares import Row, Shares
 from controller.lead.sharing import SharingLeader
+from lab.clock import VirtualClock
 
 MOST = 4
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
 
 
 class Api:
-    """A Lease, with the API server's optimistic concurrency, and a clock. `meanwhile` happens before the next write."""
+    """A Lease, with the API server's optimistic concurrency. `meanwhile` happens before the next write."""
 
     def __init__(self):
-        self.lease, self.version, self.now, self.meanwhile = None, 0, 0.0, None
+        self.lease, self.version, self.meanwhile = None, 0, None
 
     def get(self, _path, **_):
         if self.lease is None:
@@ -49,12 +50,13 @@ class Fleet:
 
     def __init__(self):
         self.api, self.replicas, self.fences, self.made = Api(), {}, [], 0
+        self.clock = VirtualClock()
 
     def add(self, kind=SharingLeader):
         self.made += 1
         options = {"changed": lambda: None} if kind is SharingLeader else {}
         name = f"trimtab-{self.made}_1_{self.made:x}"
-        options |= {"namespace": "models", "identity": name, "timing": Timing(), "clock": lambda: self.api.now}
+        options |= {"namespace": "models", "identity": name, "timing": Timing(), "clock": self.clock}
         self.replicas[name] = kind(self.api, **options)
         return name
 
@@ -77,7 +79,7 @@ class Fleet:
 
     def settle(self, rounds=12):
         for _ in range(rounds):
-            self.api.now += 2.0
+            self.clock.advance(2.0)
             for name in self.replicas:
                 self.beat(name)
                 self.tick(name)
@@ -102,7 +104,7 @@ def turn(fleet, chance):
     """One step of a replica, or a change in the fleet."""
     step, names = chance.choice(STEPS), list(fleet.replicas)
     if step == "wait":
-        fleet.api.now += chance.choice([0.5, 0.5, 1.0, 1.0, 2.0, 5.0, 16.0])
+        fleet.clock.advance(chance.choice([0.5, 0.5, 1.0, 1.0, 2.0, 5.0, 16.0]))
     elif step == "add" and len(names) < MOST:
         fleet.add(chance.choice([SharingLeader, SharingLeader, SharingLeader, LeaseLeader]))
     elif step == "round":
