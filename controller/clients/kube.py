@@ -174,7 +174,12 @@ class KubeApi:
 
     def close(self) -> None:
         """Close idle connections."""
-        self._client.rest_client.pool_manager.clear()
+        manager = self._client.rest_client.pool_manager
+        # `clear` only drops the pools, which leaves their sockets open until they are garbage collected.
+        for key in manager.pools.keys():  # noqa: SIM118 - this container refuses iteration
+            if pool := manager.pools.get(key):
+                pool.close()
+        manager.clear()
 
     def _call(
         self,

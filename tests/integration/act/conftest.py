@@ -2,13 +2,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.eventually import HASTY_SECONDS
+from support.eventually import PATIENCE_SECONDS
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "clients"))
 
-from redis_server import redis_server
-from scripted_api import ScriptedApi, fake_client
 from support.redis_lab import oldest_redis
+from support.scripted_api import ScriptedApi, fake_client
+from support.virtual_redis import VirtualRedis
 
 from controller.clients.kube import KubeApi
 from controller.clients.redis import connect
@@ -17,13 +17,14 @@ from controller.settings import Settings
 
 @pytest.fixture(scope="session")
 def redis_port(tmp_path_factory):
-    with redis_server(tmp_path_factory.mktemp("redis"), program=oldest_redis()) as (port, _):
-        yield port
+    """A Redis whose clock stands still, so that no key expires and every TTL is exact."""
+    with VirtualRedis(tmp_path_factory.mktemp("redis"), program=oldest_redis()) as server:
+        yield server.port
 
 
 @pytest.fixture
 def redis_settings(redis_port):
-    return Settings(redis_url=f"redis://127.0.0.1:{redis_port}/0")
+    return Settings(redis_url=f"redis://127.0.0.1:{redis_port}/0", redis_timeout_seconds=PATIENCE_SECONDS)
 
 
 @pytest.fixture
@@ -35,14 +36,14 @@ def redis(redis_settings):
 
 
 @pytest.fixture
-def api():
-    server = ScriptedApi()
+def api(clock):
+    server = ScriptedApi(clock)
     yield server
     server.close()
 
 
 @pytest.fixture
 def kube(api):
-    client = KubeApi(fake_client(api.url), timeout_seconds=HASTY_SECONDS)
+    client = KubeApi(fake_client(api.url), timeout_seconds=PATIENCE_SECONDS)
     yield client
     client.close()

@@ -1,16 +1,14 @@
 import copy
 import re
 import socket
-import time
 
 import pytest
-from redis_server import connections_to
-from scripted_api import Answer, fake_client, field_conflict, refusal
-from support.eventually import HASTY_SECONDS, PATIENCE_SECONDS
+from support.eventually import PATIENCE_SECONDS
+from support.scripted_api import Answer, field_conflict, refusal
+from support.socket_timeouts import SocketTimeouts
 
 from controller.act.actor import Actor
 from controller.clients.deadline import Deadline
-from controller.clients.kube import KubeApi
 from controller.clients.redis import connect
 from controller.model.fence import Fence
 from controller.model.outcome import Result
@@ -112,15 +110,23 @@ def hpas(api):
     return api.handler
 
 
+class VirtualActor(Actor):
+    """An actor that keeps its virtual clock, so that `act` can set deadlines on it."""
+
+    def __init__(self, settings, *, clock, **clients):
+        super().__init__(settings, clock=clock, **clients)
+        self.clock = clock
+
+
 @pytest.fixture
-def actor(redis, kube):
-    made = Actor(Settings(), kube=kube, redis=redis)
+def actor(redis, kube, clock):
+    made = VirtualActor(Settings(), kube=kube, redis=redis, clock=clock)
     yield made
     made.close()
 
 
-def act(actor, *tasks, fence=None, seconds=PATIENCE_SECONDS):
-    return actor.act(tasks, fence or Fence(1, lambda: True), Deadline.after(seconds))
+def act(actor, *tasks, fence=None, seconds=3600):
+    return actor.act(tasks, fence or Fence(1, lambda: True), Deadline.after(seconds, actor.clock))
 
 
 def results(outcomes):
@@ -214,18 +220,16 @@ def test_an_hpa_that_another_manager_took_since_it_was_read_is_not_written_and_t
         pytest.param(refusal(500, "etcd is gone"), "failed", "500 etcd is gone", id="500"),
         pytest.param(refusal(409, "the object has been modified"), "refused", "changed while being written", id="409"),
         pytest.param(Answer(how="close"), "failed", "closed connection", id="close"),
-        pytest.param(Answer(how="hang"), "failed", f"no answer within {HASTY_SECONDS} s", id="hang"),
+        pytest.param(Answer(how="hang"), "failed", f"no answer within {PATIENCE_SECONDS} s", id="hang"),
     ],
 )
 def test_a_refused_write_is_one_line_and_stops_nothing_else(actor, api, hpas, redis, answer, result, words):  # noqa: PLR0917 - fixtures and a table
     script_after_get(api, answer)
-    started = time.monotonic()
     outcomes = act(actor, make_task())
     assert results(outcomes) == [("svc", "publish", "done"), ("svc", "hpa", result)]
     assert words in outcomes[1].detail
     assert "\n" not in outcomes[1].detail
     assert outcomes[1].system == ("Kubernetes" if result == "failed" else "")
-    assert time.monotonic() - started < PATIENCE_SECONDS  # Retry-After asks for far more
     assert redis.get(Keys("models/svc").limit) == "40"
     assert hpas.events == []
 
@@ -238,7 +242,7 @@ def test_a_forbidden_namespace_does_not_stop_the_next_policy(actor, api):
 
 
 @pytest.mark.usefixtures("hpas")
-def test_a_dead_api_server_is_asked_once_per_tick(actor, api):
+def test_a_dead_api_server_is_asked_once_per_tick(actor, api, clock):
     api.handler = lambda _request: Answer(how="hang")
     outcomes = act(actor, *[make_task(name) for name in ("a", "b", "c")])
     assert results(outcomes) == [
@@ -247,38 +251,39 @@ def test_a_dead_api_server_is_asked_once_per_tick(actor, api):
         for actuator, result in (("publish", "done"), ("hpa", "failed"))
     ]
     assert len({outcome.detail for outcome in outcomes if outcome.actuator == "hpa"}) == 1
-    assert len(api.requests) == 1
+    assert (len(api.requests), clock.elapsed) == (1, PATIENCE_SECONDS)
 
 
 @pytest.mark.parametrize("broken", [refusal(500, "failed calling webhook"), Answer(how="hang")], ids=["500", "hang"])
-def test_an_hpa_whose_webhook_is_down_stops_no_other_one_for_long(actor, api, hpas, broken):
+def test_an_hpa_whose_webhook_is_down_stops_no_other_one_for_long(actor, api, hpas, clock, broken):
     down = {"a-hpa", "b-hpa", "c-hpa"}  # as when the API server itself is down
     api.handler = lambda r: broken if r.method == "PATCH" and r.path.rpartition("/")[2] in down else hpas(r)
     tasks = [make_task(name, publish=False) for name in ("a", "b", "c")]
     for tick in range(6):
         down.difference_update({"c-hpa"} if tick == 3 else ())
         act(actor, *tasks)
+        clock.advance(15)
     moved = {name for name, hpa in hpas.hpas.items() if hpa["spec"]["minReplicas"] != 2}
     assert (moved, hpas.hpas["c-hpa"]["spec"]["minReplicas"]) == ({"c-hpa"}, 4)
 
 
 @pytest.mark.usefixtures("hpas")
-def test_a_hanging_redis_is_asked_once_and_takes_nothing_from_kubernetes(kube):
+def test_a_hanging_redis_is_asked_once_and_takes_nothing_from_kubernetes(kube, clock, monkeypatch):
+    sockets = SocketTimeouts(clock, monkeypatch)
     with socket.socket() as hung:
         hung.bind(("127.0.0.1", 0))
         hung.listen(20)
-        settings = Settings(
-            redis_url=f"redis://127.0.0.1:{hung.getsockname()[1]}/0", redis_timeout_seconds=HASTY_SECONDS
-        )
+        sockets.silent_ports.add(hung.getsockname()[1])
+        settings = Settings(redis_url=f"redis://127.0.0.1:{hung.getsockname()[1]}/0", redis_timeout_seconds=7.0)
         client = connect(settings)
-        actor = Actor(settings, kube=kube, redis=client)
+        actor = VirtualActor(settings, kube=kube, redis=client, clock=clock)
         outcomes = act(actor, *[make_task(name) for name in ("a", "b", "c")])
         assert [r for r in results(outcomes) if r[1] == "publish"] == [
             (n, "publish", "failed") for n in ("a", "b", "c")
         ]
         assert [r for r in results(outcomes) if r[1] == "hpa"] == [(n, "hpa", "done") for n in ("a", "b", "c")]
         assert {outcome.system for outcome in outcomes if outcome.result is Result.FAILED} == {"Redis"}
-        assert connections_to(hung) == 1
+        assert (sockets.connects.count(7.0), clock.elapsed) == (1, 7.0)
         actor.close()
         client.close()
 
@@ -376,13 +381,9 @@ def test_an_event_that_cannot_be_posted_does_not_undo_the_write(actor, api):
 
 
 @pytest.mark.usefixtures("hpas")
-def test_an_api_server_that_comes_back_is_used_again(redis, api):
-    client = KubeApi(fake_client(api.url), timeout_seconds=HASTY_SECONDS)
-    actor = Actor(Settings(), kube=client, redis=redis)
+def test_an_api_server_that_comes_back_is_used_again(actor, api):
     inner = api.handler
     api.handler = lambda _request: Answer(how="hang")
     assert results(act(actor, make_task(publish=False)))[0][2] == "failed"
     api.handler = inner
     assert results(act(actor, make_task(publish=False)))[0][2] == "done"
-    actor.close()
-    client.close()

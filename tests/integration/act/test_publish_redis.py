@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from redis import Redis
 from redis_server import redis_server
+from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import oldest_redis
 
 from controller.act.publish import Publisher
@@ -51,7 +52,7 @@ def test_one_publish_writes_every_key(redis):
     assert redis.get(KEYS.limit) == "40"
     assert stored(redis) == {"epoch": "1", "seq": "1"}
     for key in (KEYS.ranking, KEYS.weights, KEYS.limit):
-        assert 55_000 < redis.pttl(key) <= 60_000
+        assert redis.pttl(key) == 60_000
     assert redis.pttl(KEYS.fence) == -1
 
 
@@ -79,7 +80,7 @@ def test_without_endpoints_the_ranking_stands_and_lives_on(redis):
     publish(redis, Publish(None, 12, panic=False, valid_for_seconds=60.0))
     assert redis.get(KEYS.ranking) == before
     assert redis.zcard(KEYS.weights) == 2
-    assert min(redis.pttl(KEYS.ranking), redis.pttl(KEYS.weights)) > 55_000
+    assert min(redis.pttl(KEYS.ranking), redis.pttl(KEYS.weights)) == 60_000
     assert redis.get(KEYS.limit) == "12"
 
 
@@ -87,7 +88,7 @@ def test_without_a_limit_the_limit_is_not_touched(redis):
     publish(redis, make_publish(1.0, limit=7, valid_for=5.0))
     publish(redis, make_publish(1.0, limit=None))
     assert redis.get(KEYS.limit) == "7"
-    assert redis.pttl(KEYS.limit) <= 5_000
+    assert redis.pttl(KEYS.limit) == 5_000
 
 
 def test_another_replica_goes_on_from_the_stored_seq(redis):
@@ -129,7 +130,7 @@ def test_after_a_failover_the_same_address_leads_to_the_new_master(tmp_path):
         redis_server(tmp_path, program=oldest_redis()) as (before, _),
         redis_server(tmp_path, program=oldest_redis()) as (after, _),
         FaultProxy("127.0.0.1", before) as service,
-        connect(Settings(redis_url=f"redis://{service.address}/0")) as client,
+        connect(Settings(redis_url=f"redis://{service.address}/0", redis_timeout_seconds=PATIENCE_SECONDS)) as client,
         Redis(port=before) as old,
         Redis(port=after) as new,
     ):
@@ -263,7 +264,7 @@ def test_a_reader_never_sees_two_publishes_mixed(redis, redis_settings):
         look = reader.register_script(
             "return {redis.call('GET', KEYS[1]), redis.call('ZCARD', KEYS[2]), redis.call('GET', KEYS[3])}"
         )
-        while not done.is_set():
+        while not (done.is_set() and seen):
             document, members, limit = look(keys=[KEYS.ranking, KEYS.weights, KEYS.limit])
             if document is None:
                 continue
@@ -289,7 +290,7 @@ def test_of_many_writers_the_newest_epoch_wins_and_seq_only_grows(redis, redis_s
     listener = connect(redis_settings)
     channel = listener.pubsub(ignore_subscribe_messages=True)
     channel.subscribe(KEYS.changed)
-    channel.get_message(timeout=1)
+    channel.get_message(timeout=PATIENCE_SECONDS)
     rng = random.Random(7)
     accepted, newest = [], 12
     epochs = [rng.randint(1, newest) for _ in range(7)] + [newest]
@@ -312,7 +313,7 @@ def test_of_many_writers_the_newest_epoch_wins_and_seq_only_grows(redis, redis_s
         writer.join()
     heard = []
     while len(heard) < len(accepted):
-        message = channel.get_message(timeout=1)
+        message = channel.get_message(timeout=PATIENCE_SECONDS)
         assert message is not None, f"heard {len(heard)} of {len(accepted)}"
         heard.append(int(message["data"]))
     assert heard == sorted(seq for seq, _ in accepted)
@@ -333,7 +334,7 @@ def test_overload_is_told_to_producers_and_taken_back(redis, seconds, stored):
     told = replace(make_publish(1.0), overload=Overload("everything runs", seconds))
     publish(redis, told)
     assert redis.get(KEYS.overloaded) == stored
-    assert 55_000 < redis.pttl(KEYS.overloaded) <= 60_000
+    assert redis.pttl(KEYS.overloaded) == 60_000
     assert parse_ranking(redis.get(KEYS.ranking)).retry_after == seconds
     publish(redis, make_publish(1.0))
     assert redis.get(KEYS.overloaded) is None

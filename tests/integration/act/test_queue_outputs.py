@@ -49,7 +49,7 @@ def server(tmp_path):
 
 @pytest.fixture
 def settings(server):
-    return Settings(redis_url=server.url, redis_timeout_seconds=1.0)
+    return Settings(redis_url=server.url, redis_timeout_seconds=PATIENCE_SECONDS)
 
 
 @pytest.fixture

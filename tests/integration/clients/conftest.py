@@ -5,7 +5,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from scripted_api import ScriptedApi
+from support.scripted_api import ScriptedApi
 
 
 @pytest.fixture

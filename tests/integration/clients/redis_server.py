@@ -3,7 +3,7 @@
 import socket
 import subprocess
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import pytest
 import redis
@@ -14,17 +14,6 @@ def free_port():
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         return sock.getsockname()[1]
-
-
-def connections_to(listener):
-    """How many were made to a socket that listens and never answers."""
-    listener.settimeout(0.2)
-    count = 0
-    with suppress(TimeoutError):
-        while True:
-            listener.accept()[0].close()
-            count += 1
-    return count
 
 
 @contextmanager
@@ -62,7 +51,7 @@ def _await_answer(port, process):
                 probe.ping()
             except (redis.AuthenticationError, redis.exceptions.NoPermissionError):
                 return
-            except redis.ConnectionError:
+            except (redis.ConnectionError, redis.TimeoutError):
                 time.sleep(0.02)
             else:
                 return

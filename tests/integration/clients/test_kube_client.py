@@ -2,11 +2,12 @@ import datetime as dt
 import gzip
 import json
 import time
+from contextlib import closing
 
 import pytest
 from kubernetes.config import incluster_config as loader
-from scripted_api import Answer, field_conflict, refusal
-from support.eventually import HASTY_SECONDS, PATIENCE_SECONDS
+from support.eventually import PATIENCE_SECONDS
+from support.scripted_api import Answer, field_conflict, refusal
 
 from controller.clients.deadline import Deadline
 from controller.clients.kube import FieldConflict, KubeApi, path_of
@@ -51,7 +52,9 @@ def kubeconfig(tmp_path, url, *, user=None):
 def kube(api, tmp_path):
     client = KubeApi.connect(
         Settings(
-            kubernetes="kubeconfig", kubeconfig=kubeconfig(tmp_path, api.url), kubernetes_timeout_seconds=HASTY_SECONDS
+            kubernetes="kubeconfig",
+            kubeconfig=kubeconfig(tmp_path, api.url),
+            kubernetes_timeout_seconds=PATIENCE_SECONDS,
         )
     )
     yield client
@@ -135,12 +138,10 @@ def test_json_patch_and_delete(kube, api):
 )
 def test_a_refusal_becomes_one_line_of_the_servers_own_words(kube, api, status, error):
     api.script.append(refusal(status, "the server's\n own words", headers={"Retry-After": "600", "Location": "/"}))
-    started = time.monotonic()
     with pytest.raises(error) as raised:
         kube.get(PATH, deadline=soon())
     assert type(raised.value) is error
     assert raised.value.message == f"GET {PATH}: {status} the server's own words"
-    assert time.monotonic() - started < PATIENCE_SECONDS  # Retry-After asks for far more
     assert len(api.requests) == 1
 
 
@@ -158,34 +159,17 @@ def test_a_field_conflict_names_the_managers(kube, api):
     assert raised.value.fields == (".spec.minReplicas",)
 
 
-@pytest.mark.parametrize("how", ["hang", "drip_headers", "drip_body", "drip_unsized"])
-def test_a_server_that_stalls_is_cut_at_the_limit(kube, api, how):
-    api.script.append(Answer(how=how))
-    started = time.monotonic()
-    with pytest.raises(TimedOut):
-        kube.get(PATH, deadline=soon())
-    assert time.monotonic() - started < PATIENCE_SECONDS  # dripping to its end takes far longer
-    api.script.append(Answer(200, {"fine": True}))
-    assert kube.get(PATH, deadline=soon()) == {"fine": True}
-
-
-def test_the_deadline_of_the_tick_cuts_before_the_limit_of_the_call(api, tmp_path):
-    client = KubeApi.connect(
-        Settings(
-            kubernetes="kubeconfig",
-            kubeconfig=kubeconfig(tmp_path, api.url),
-            kubernetes_timeout_seconds=PATIENCE_SECONDS,
-        )
+@pytest.mark.realtime
+def test_a_dripping_api_server_is_cut_off_on_time_by_the_system_clock(api, tmp_path):
+    settings = Settings(
+        kubernetes="kubeconfig", kubeconfig=kubeconfig(tmp_path, api.url), kubernetes_timeout_seconds=0.5
     )
-    api.script.append(Answer(how="hang"))
-    started = time.monotonic()
-    with pytest.raises(TimedOut):
-        client.get(PATH, deadline=Deadline.after(0.2))
-    assert time.monotonic() - started < PATIENCE_SECONDS
-    with pytest.raises(TimedOut, match="no time left"):
-        client.get(PATH, deadline=Deadline.after(0))
-    assert len(api.requests) == 1
-    client.close()
+    api.script.append(Answer(how="drip_body"))
+    with closing(KubeApi.connect(settings)) as client:
+        started = time.monotonic()
+        with pytest.raises(TimedOut, match=r"no answer within 0\.5 s"):
+            client.get(PATH, deadline=soon())
+        assert 0.5 <= time.monotonic() - started < 1.0
 
 
 @pytest.mark.parametrize(

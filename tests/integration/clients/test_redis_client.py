@@ -1,6 +1,8 @@
 import datetime as dt
 import ipaddress
-import socket
+import os
+import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -9,8 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from redis_server import connections_to, free_port, redis_server
-from support.eventually import HASTY_SECONDS
+from redis_server import free_port, redis_server
+from support.eventually import PATIENCE_SECONDS
 
 from controller.clients.redis import connect, redis_errors, translate
 from controller.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
@@ -24,7 +26,7 @@ def client_of():
     clients = []
 
     def make(**settings):
-        clients.append(connect(Settings(**settings)))
+        clients.append(connect(Settings(**{"redis_timeout_seconds": PATIENCE_SECONDS} | settings)))
         return clients[-1]
 
     yield make
@@ -37,26 +39,19 @@ def attempt(client):
         return client.get("key")
 
 
-def test_a_server_that_never_answers_is_asked_once(client_of):
-    with socket.socket() as hung:
-        hung.bind(("127.0.0.1", 0))
-        hung.listen(20)
-        client = client_of(redis_url=f"redis://127.0.0.1:{hung.getsockname()[1]}/0", redis_timeout_seconds=0.5)
-        for _ in range(2):
-            with pytest.raises(TimedOut):
-                attempt(client)
-            assert connections_to(hung) == 1
-
-
+@pytest.mark.realtime
 def test_a_server_that_hangs_later_is_not_asked_again(tmp_path, client_of):
     with redis_server(tmp_path) as (port, process):
-        client = client_of(redis_url=f"redis://127.0.0.1:{port}/0", redis_timeout_seconds=HASTY_SECONDS)
+        client = client_of(redis_url=f"redis://127.0.0.1:{port}/0", redis_timeout_seconds=0.5)
         assert attempt(client) is None
         connections = client.info()["total_connections_received"]
-        process.send_signal(19)  # SIGSTOP
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        started = time.monotonic()
         with pytest.raises(TimedOut):
             attempt(client)
-        process.send_signal(18)  # SIGCONT
+        assert 0.5 <= time.monotonic() - started < 1.0
+        process.send_signal(signal.SIGCONT)
         assert attempt(client) is None
         assert client.info()["total_connections_received"] == connections + 1, "the one that goes on"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from support.eventually import HASTY_SECONDS, PATIENCE_SECONDS
+from support.eventually import PATIENCE_SECONDS
 
 from controller.clients.deadline import Deadline
 from controller.model.sample import Signal
@@ -30,11 +30,12 @@ def failing(status, text):
 
 
 def hang(handler):
+    handler.server.clock.fire_next_timer()  # the time limit of this query
     handler.server.released.wait()
 
 
 @pytest.fixture
-def world(serve, policy):
+def world(serve, policy, clock):
     """A server on which the query of policy `a` goes wrong, and the answers of three ticks."""
 
     def start(wrong):
@@ -46,13 +47,14 @@ def world(serve, policy):
                 handler.reply(vector(*([one("b")] if "fine_metric" in query else [])))
 
         server = serve(behave)
-        reader = MetricsReader(Settings(prometheus_url=server.url, prometheus_timeout_seconds=HASTY_SECONDS))
+        server.clock = clock
+        reader = MetricsReader(Settings(prometheus_url=server.url, prometheus_timeout_seconds=PATIENCE_SECONDS), clock)
         slow = {name: {"query": f"sum by ($by) (slow_metric_{name}{{$selector}})"} for name in ("rate", "latency")}
         policies = [
             policy("a", signals=slow),
             policy("b", signals={"rate": {"query": "sum by ($by) (fine_metric{$selector})"}}),
         ]
-        answers = [reader.read(policies, AT + 15 * tick, Deadline.after(PATIENCE_SECONDS)) for tick in range(3)]
+        answers = [reader.read(policies, AT + 15 * tick, Deadline.after(3600, clock)) for tick in range(3)]
         reader.close()
         return answers
 
@@ -65,7 +67,7 @@ def world(serve, policy):
         pytest.param(failing(503, "query timed out in expression evaluation"), "timed out", id="too slow"),
         pytest.param(failing(500, "expanding series: corrupted chunk"), "corrupted", id="a fault of its storage"),
         pytest.param(lambda handler: handler.reply(b"<html>", 504), "HTTP 504", id="a proxy gives up"),
-        pytest.param(hang, f"no answer within {HASTY_SECONDS} s", id="no answer"),
+        pytest.param(hang, f"no answer within {PATIENCE_SECONDS} s", id="no answer"),
     ],
 )
 def test_a_failing_query_costs_its_own_policy_only(world, wrong, words):
@@ -87,7 +89,7 @@ def test_a_shared_query_that_one_policys_series_spoil_is_asked_in_parts(serve, p
         else:
             handler.reply(vector(*(one(name) for name in "abde" if f'"{name}' in query or f"|{name}" in query)))
 
-    reader = MetricsReader(Settings(prometheus_url=serve(behave).url))
+    reader = MetricsReader(Settings(prometheus_url=serve(behave).url, prometheus_timeout_seconds=PATIENCE_SECONDS))
     policies = [policy(name, signals={"rate": {"query": "sum by ($by) (metric{$selector})"}}) for name in "abcde"]
     answer = reader.read(policies, AT, Deadline.after(PATIENCE_SECONDS))
     reader.close()
@@ -106,7 +108,12 @@ def test_a_shared_query_that_one_policys_series_spoil_is_asked_in_parts(serve, p
     ],
 )
 def test_what_counts_as_a_partial_answer(serve, policy, said, partial):
-    reader = MetricsReader(Settings(prometheus_url=serve(lambda handler: handler.reply(vector(one("svc")) | said)).url))
+    reader = MetricsReader(
+        Settings(
+            prometheus_url=serve(lambda handler: handler.reply(vector(one("svc")) | said)).url,
+            prometheus_timeout_seconds=PATIENCE_SECONDS,
+        )
+    )
     answer = reader.read([policy()], AT, Deadline.after(PATIENCE_SECONDS))
     reader.close()
     assert (answer.policies["models/svc"].problem is not None) == partial

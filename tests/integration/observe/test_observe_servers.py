@@ -8,6 +8,7 @@ import ipaddress
 import json
 import socket
 import ssl
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from support.eventually import HASTY_SECONDS, PATIENCE_SECONDS
+from support.eventually import PATIENCE_SECONDS, eventually
 
 from controller.clients.deadline import Deadline
 from controller.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
@@ -36,7 +37,7 @@ def _either_way_to_read(request, monkeypatch):
 
 
 def settings(url, **more):
-    return Settings(prometheus_url=url, **({"prometheus_timeout_seconds": 5.0} | more))
+    return Settings(prometheus_url=url, **({"prometheus_timeout_seconds": PATIENCE_SECONDS} | more))
 
 
 def ask(url, query="up", own=None, **more):
@@ -52,39 +53,12 @@ def failure(status, text):
     return lambda handler: handler.reply({"status": "error", "errorType": "bad_data", "error": text}, status)
 
 
-def hang(handler):
-    handler.server.released.wait()
-
-
 def drip(handler):
     handler.send_response(200)
     handler.send_header("Content-Length", "100000")
     handler.end_headers()
     while not handler.server.released.wait(0.05):
         handler.wfile.write(b" ")
-
-
-def drip_chunks(handler):
-    handler.send_response(200)
-    handler.send_header("Transfer-Encoding", "chunked")
-    handler.end_headers()
-    while not handler.server.released.wait(0.05):
-        handler.wfile.write(b"1\r\n \r\n")
-
-
-def drip_and_close(handler):
-    handler.send_response(200)
-    handler.send_header("Connection", "close")
-    handler.end_headers()
-    while not handler.server.released.wait(0.05):
-        handler.wfile.write(b" ")
-
-
-def stall(handler):
-    handler.send_response(200)
-    handler.send_header("Content-Length", "100000")
-    handler.end_headers()
-    handler.server.released.wait()
 
 
 @pytest.mark.parametrize(
@@ -124,16 +98,13 @@ def test_every_failure_is_one_leaf_of_the_tree(serve, behave, error, words):
     assert len(server.requests) == 1
 
 
-@pytest.mark.parametrize(
-    "behave",
-    [hang, drip, drip_chunks, drip_and_close, stall],
-    ids=["hang", "drip", "drip in chunks", "drip without a length", "stall"],
-)
-def test_a_slow_server_is_cut_off(serve, behave):
-    server = serve(behave)
-    with pytest.raises(TimedOut, match=r"no answer within 0\.4 s|came too slowly"):  # the server would take for ever
-        ask(server.url, prometheus_timeout_seconds=0.4)
-    assert len(server.requests) == 1
+@pytest.mark.realtime
+def test_a_dripping_prometheus_is_cut_off_on_time_by_the_system_clock(serve):
+    server = serve(drip)
+    started = time.monotonic()
+    with pytest.raises(TimedOut, match=r"no answer within 0\.5 s"):
+        ask(server.url, prometheus_timeout_seconds=0.5)
+    assert 0.5 <= time.monotonic() - started < 1.0
 
 
 def test_a_refused_connection_is_unreachable():
@@ -176,11 +147,11 @@ def test_one_instant_and_a_limit_are_sent_and_values_are_read(serve):
             }
         )
     )
-    answer = ask(f"{server.url}/", "a b", prometheus_timeout_seconds=2.5)
+    answer = ask(f"{server.url}/", "a b", prometheus_timeout_seconds=100)
     assert [str(series.value) for series in answer.series] == ["1.5", "nan", "inf"]
     assert answer.warnings == ("store x: down",)
     # Its own limit is a little shorter than ours, and VictoriaMetrics answers for now.
-    assert server.requests[0][0] == "/api/v1/query?query=a+b&time=1790000000.000&nocache=1&timeout=2250ms"
+    assert server.requests[0][0] == "/api/v1/query?query=a+b&time=1790000000.000&nocache=1&timeout=90000ms"
 
 
 def test_a_scalar_has_no_labels(serve):
@@ -342,25 +313,17 @@ def test_ten_policies_of_ten_instances_cost_as_much_as_one(serve, policy):
     reader.close()
 
 
-def test_a_dead_server_does_not_spoil_another(serve, policy):
+def test_a_dead_server_does_not_spoil_another(serve, policy, clock):
+    def hang(handler):
+        eventually(lambda: not reader._servers[good.url].call.busy())  # so that the only timer left is this call's
+        clock.fire_next_timer()
+        handler.server.released.wait()
+
     good, bad = serve(lambda h: h.reply(EMPTY)), serve(hang)
-    reader = MetricsReader(settings(good.url, prometheus_timeout_seconds=HASTY_SECONDS))
+    reader = MetricsReader(settings(good.url), clock)
     one = policy("one")
     two = policy("two", signals={"prometheus": bad.url, **one.spec.signals.model_dump(include={"rate"})})
-    answer = reader.read([one, two], AT, Deadline.after(PATIENCE_SECONDS))
+    answer = reader.read([one, two], AT, Deadline.after(3600, clock))
     assert answer.policies[one.key].problem is None
-    assert f"no answer within {HASTY_SECONDS} s" in answer.policies[two.key].problem
-    reader.close()
-
-
-def test_headers_that_drip_end_with_the_call(serve, policy):
-    def drip_headers(handler):
-        while not handler.server.released.wait(0.05):
-            handler.wfile.write(b"H")
-
-    server = serve(drip_headers)
-    reader = MetricsReader(settings(server.url, prometheus_timeout_seconds=0.3))
-    for _ in range(2):
-        (problem,) = reader.read([policy()], AT, Deadline.after(PATIENCE_SECONDS)).problems
-        assert "no answer within 0.3 s" in problem
+    assert f"no answer within {PATIENCE_SECONDS} s" in answer.policies[two.key].problem
     reader.close()

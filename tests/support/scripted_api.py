@@ -10,7 +10,21 @@ from urllib.parse import parse_qsl, urlsplit
 
 import urllib3
 
-DRIPS = 100_000
+DRIP_SECONDS = 0.125
+VIRTUAL_DRIPS = 8
+"""In virtual time a response drips for one second, so a client's limit must be longer than that."""
+
+_OK = b"HTTP/1.1 200 OK\r\n"
+STALLS = {
+    "hang": (b"", b""),
+    "drip_status_line": (b"", b"H"),
+    "drip_headers": (_OK + b"X-Padding: ", b"x"),
+    "stall_body": (_OK + b"Content-Length: 100000\r\n\r\n", b""),
+    "drip_body": (_OK + b"Content-Length: 100000\r\n\r\n", b" "),
+    "drip_chunks": (_OK + b"Transfer-Encoding: chunked\r\n\r\n", b"1\r\n \r\n"),
+    "drip_unsized": (_OK + b"Connection: close\r\n\r\n", b" "),
+}
+"""The ways never to finish a response: what is sent at once, and what is sent at each interval."""
 
 
 @dataclass
@@ -24,7 +38,7 @@ class Request:
 
 @dataclass
 class Answer:
-    """`how` is one of: answer, hang, drip_headers, drip_body, drip_unsized, close."""
+    """`how` is `answer`, `close`, or a key of `STALLS`."""
 
     status: int = 200
     body: object = field(default_factory=dict)
@@ -52,9 +66,13 @@ def field_conflict(*managers, field=".spec.minReplicas"):
 
 
 class ScriptedApi:
-    """Answers from `script` first, then by `handler(request) -> Answer | None`, then 404."""
+    """Answers from `script` first, then by `handler(request) -> Answer | None`, then 404.
 
-    def __init__(self):
+    With a virtual `clock`, a stalled response moves the time forward to the client's time limit.
+    """
+
+    def __init__(self, clock=None):
+        self._clock = clock
         self.requests = []
         self.script = deque()
         self.handler = lambda _request: None
@@ -104,38 +122,33 @@ class ScriptedApi:
             http.close_connection = True
 
     def _send(self, http, answer):
-        body = answer.body if isinstance(answer.body, bytes) else json.dumps(answer.body).encode()
-        if answer.how == "hang":
-            self._released.wait()
-        if answer.how in {"hang", "close"}:
+        if answer.how != "answer":
             http.close_connection = True
+            if answer.how != "close":
+                self._stall(http.wfile, *STALLS[answer.how])
             return
-        if answer.how == "drip_headers":
-            self._drip(http, b"HTTP/1.1 200 OK\r\nX-Padding: " + b"x" * DRIPS)
-            return
+        body = answer.body if isinstance(answer.body, bytes) else json.dumps(answer.body).encode()
         http.send_response(answer.status)
         http.send_header("Content-Type", "application/json")
         for name, value in answer.headers.items():
             http.send_header(name, value)
-        if answer.how == "drip_unsized":
-            http.send_header("Connection", "close")
-            http.end_headers()
-            self._drip(http, b" " * DRIPS)
-            return
-        http.send_header("Content-Length", str(DRIPS if answer.how == "drip_body" else len(body)))
+        http.send_header("Content-Length", str(len(body)))
         http.end_headers()
-        if answer.how == "drip_body":
-            self._drip(http, b" " * DRIPS)
-        else:
-            http.wfile.write(body)
+        http.wfile.write(body)
 
-    def _drip(self, http, content):
-        http.close_connection = True
-        for byte in content:
-            if self._released.wait(0.02):
-                return
-            http.wfile.write(bytes([byte]))
-            http.wfile.flush()
+    def _stall(self, wire, head, drip):
+        """Send `head`, then `drip` at intervals, and never finish the response."""
+        wire.write(head)
+        if self._clock is None:
+            while not self._released.wait(DRIP_SECONDS):
+                wire.write(drip)
+            return
+        for _ in range(VIRTUAL_DRIPS):
+            self._clock.call_later(DRIP_SECONDS, lambda: wire.write(drip))
+            self._clock.fire_next_timer()
+        # Only the client's own time limit is left. If it has none, this raises and the connection is closed.
+        self._clock.fire_next_timer()
+        self._released.wait()
 
 
 def fake_client(url, token=None):
