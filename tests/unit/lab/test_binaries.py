@@ -2,7 +2,7 @@
 
 import pytest
 
-from lab.cluster.binaries import CONTROLLERS, find_binaries
+from lab.cluster.binaries import CONTROLLERS, SCALED_OBJECT_CRD, Binaries, find_binaries
 
 WHOLE = ("etcd", "kube-apiserver", "kubectl", CONTROLLERS)
 
@@ -16,17 +16,13 @@ def fill(folder, programs=WHOLE):
 
 @pytest.fixture
 def source(tmp_path):
-    """A hack/cluster folder with go.mod files."""
-    for name, line in (
-        ("kubernetes", "require k8s.io/kubernetes v1.36.2"),
-        ("etcd", "require (\n\tgo.etcd.io/etcd/server/v3 v3.6.8\n)"),
-    ):
-        (tmp_path / "hack" / name).mkdir(parents=True)
-        (tmp_path / "hack" / name / "go.mod").write_text(f"module x\n\n{line}\n")
-    return tmp_path / "hack"
+    """A file with the pinned versions."""
+    pins = tmp_path / "cluster.txt"
+    pins.write_text("kubernetes-server=1.34.3\nkubernetes-client=1.34.3\netcd=3.4.16\nkubernetes-helm=4.2.0\n")
+    return pins
 
 
-def cache(tmp_path, key="kubernetes-v1.36.2-etcd-v3.6.8"):
+def cache(tmp_path, key="kubernetes-1.34.3-etcd-3.4.16-helm-4.2.0"):
     return tmp_path / "cache" / "trimtab" / "cluster" / key
 
 
@@ -35,14 +31,14 @@ def look(tmp_path, source, **environ):
 
 
 def test_the_cache_folder_of_these_versions(tmp_path, source):
-    fill(cache(tmp_path, "kubernetes-v1.99.0-etcd-v3.6.8"))
+    fill(cache(tmp_path, "kubernetes-1.99.0-etcd-3.4.16-helm-4.2.0"))
     fill(cache(tmp_path))
     found = look(tmp_path, source)
     assert (found.folder, found.has_controllers, found.note) == (cache(tmp_path), True, "")
 
 
 def test_the_home_folder_holds_the_cache_by_default(tmp_path, source):
-    folder = fill(tmp_path / ".cache" / "trimtab" / "cluster" / "kubernetes-v1.36.2-etcd-v3.6.8")
+    folder = fill(tmp_path / ".cache" / "trimtab" / "cluster" / "kubernetes-1.34.3-etcd-3.4.16-helm-4.2.0")
     assert find_binaries({"HOME": str(tmp_path)}, source).folder == folder
 
 
@@ -52,10 +48,10 @@ def test_an_incomplete_cache_does_not_count(tmp_path, source):
 
 
 def test_without_sources_the_newest_complete_folder(tmp_path):
-    for version in ("v1.9.0", "v1.36.2"):
-        fill(cache(tmp_path, f"kubernetes-{version}-etcd-v3.6.8"))
-    fill(cache(tmp_path, "kubernetes-v1.40.0-etcd-v3.6.8"), WHOLE[:2])
-    assert look(tmp_path, tmp_path / "nowhere").folder.name == "kubernetes-v1.36.2-etcd-v3.6.8"
+    for version in ("1.9.0", "1.34.3"):
+        fill(cache(tmp_path, f"kubernetes-{version}-etcd-3.4.16-helm-4.2.0"))
+    fill(cache(tmp_path, "kubernetes-1.40.0-etcd-3.4.16-helm-4.2.0"), WHOLE[:2])
+    assert look(tmp_path, tmp_path / "nowhere").folder.name == "kubernetes-1.34.3-etcd-3.4.16-helm-4.2.0"
 
 
 def test_envtest_assets_come_first_and_say_what_they_lack(tmp_path, source):
@@ -73,3 +69,22 @@ def test_wrong_envtest_assets_are_an_answer_not_a_fallback(tmp_path, source):
     reason = look(tmp_path, source, KUBEBUILDER_ASSETS=str(assets))
     assert reason.startswith(f"KUBEBUILDER_ASSETS={assets} has no kube-apiserver, kubectl;")
     assert "\n" not in reason
+
+
+def test_our_scaled_object_crd_is_used_unless_the_folder_has_one(tmp_path):
+    binaries = Binaries(tmp_path, has_controllers=True)
+    assert binaries.definitions == [SCALED_OBJECT_CRD]
+    (tmp_path / "other.yaml").write_text("metadata: {name: rollouts.argoproj.io}")
+    assert binaries.definitions == [tmp_path / "other.yaml", SCALED_OBJECT_CRD]
+    (tmp_path / "keda.yaml").write_text("metadata: {name: scaledobjects.keda.sh}")
+    assert binaries.definitions == [tmp_path / "keda.yaml", tmp_path / "other.yaml"]
+
+
+def test_helm_comes_from_the_folder_and_else_from_path(tmp_path, monkeypatch):
+    binaries = Binaries(fill(tmp_path / "assets"), has_controllers=True)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    assert binaries.helm is None
+    fill(tmp_path / "bin", ["helm"])
+    assert binaries.helm == str(tmp_path / "bin" / "helm")
+    (binaries.folder / "helm").touch(mode=0o755)
+    assert binaries.helm == str(binaries.folder / "helm")
