@@ -14,6 +14,7 @@ import json
 import os
 import signal
 import subprocess
+from functools import cached_property
 from pathlib import Path
 
 import yaml
@@ -43,6 +44,8 @@ _CONTROLLERS = (  # what Deployments, HPAs and namespaces need; the whole set ta
     "disruption-controller",
 )
 _TRIES = 3
+_TOLERANCE_GATE = "HPAConfigurableTolerance"
+"""Without this feature gate, Kubernetes 1.34 drops the `tolerance` of an HPA, which replay models."""
 
 
 class Cluster(Plane):
@@ -192,6 +195,13 @@ class Cluster(Plane):
         self._metrics_server.register(self._admin, self._ca_bundle())
         self._processes.wait("the controllers", self._is_settled, watched, READY_WITHIN_SECONDS)
 
+    @cached_property
+    def _feature_gates(self) -> list[str]:
+        """Return the flag that enables the tolerance gate, if this release knows it: an unknown gate is fatal."""
+        argv = [self._binaries.path(API_SERVER), "--help"]
+        usage = subprocess.run(argv, capture_output=True, text=True, check=False).stdout  # noqa: S603 - no shell
+        return [f"--feature-gates={_TOLERANCE_GATE}=true"] if _TOLERANCE_GATE in usage else []
+
     def _ca_bundle(self) -> str:
         return base64.b64encode(self.ca_file.read_bytes()).decode()
 
@@ -252,6 +262,7 @@ class Cluster(Plane):
             "--authorization-mode=Node,RBAC",
             "--anonymous-auth=false",
             "--profiling=false",
+            *self._feature_gates,
             f"--client-ca-file={pki / 'ca.crt'}",
             f"--tls-cert-file={pki / 'server.crt'}",
             f"--tls-private-key-file={pki / 'server.key'}",
@@ -273,6 +284,7 @@ class Cluster(Plane):
             f"--kubeconfig={self._kubeconfig('controllers', credentials)}",
             "--secure-port=0",
             "--leader-elect=false",
+            *self._feature_gates,
             f"--controllers={','.join(_CONTROLLERS)}",
             f"--service-account-private-key-file={self._pki / 'service-account.key'}",
             f"--root-ca-file={self._pki / 'ca.crt'}",
