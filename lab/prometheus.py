@@ -49,13 +49,14 @@ class PrometheusServer(Service):
         port: int | None = None,
         program: str | None = None,
         retention: str = "2h",
+        flags: Sequence[str] = (),
     ) -> PrometheusServer:
         """Start Prometheus with its files in `folder`, and wait until it answers queries.
 
         `targets` are scraped at first; see `set_targets`. `scrape_config` holds more fields of the scrape configuration,
         such as `metric_relabel_configs`; `web_config` the web configuration file's content, such as `tls_server_config`
         and `basic_auth_users`. The port is a free one unless given. `retention` is for how long samples are kept, as
-        Prometheus writes times.
+        Prometheus writes times. `flags` are added to its command line.
 
         Raises:
             LabError: there is no `prometheus`, or it did not start.
@@ -83,6 +84,7 @@ class PrometheusServer(Service):
             f"--web.listen-address={host}:{port}",
             "--web.enable-lifecycle",
             "--log.level=warn",
+            *flags,
         ]
         if web_config is not None:
             path = folder / "web.yml"

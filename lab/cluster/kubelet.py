@@ -90,6 +90,11 @@ class Kubelet:
         else:
             self._forced[namespace, pod] = ready
 
+    def ready_pods(self, namespace: str) -> list[str]:
+        """Return the names of a namespace's ready pods, without a call to the API server."""
+        ready = [running.pod["metadata"] for running in tuple(self._pods.values()) if running.ready]
+        return sorted(meta["name"] for meta in ready if meta["namespace"] == namespace)
+
     def _run(self) -> None:
         while not self._stopped.is_set():
             try:

@@ -1,16 +1,16 @@
 """A namespace with workloads and policies on a real control plane, and the real daemon's code to steer it."""
 
 import contextlib
+import io
 import json
 import shutil
 import threading
-import time
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from unittest import mock
 
-import requests
 import structlog
 import yaml
+from support import remote_write
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, deployment
 
@@ -31,81 +31,115 @@ SIGNALS = {
     "utilisation": {"query": "max by ($by) (model_utilisation_ratio{$selector})"},
 }
 
+INTERVAL_SECONDS = 1.0
+"""The interval of every policy, and how far each tick advances the virtual clock."""
+HISTORY_SAMPLES = 10
+"""Samples that a new pod's series start with, so that the first tick can infer the scrape interval."""
+EAGER_TICKS = 10
+"""Ticks that `tick_until` runs back to back. After them it is presumably waiting for Kubernetes, so it pauses."""
+POLL_SECONDS = 0.15
+"""That pause. Shorter wastes CPU, and lets virtual time run further ahead of the control plane's."""
+TIMEOUTS = {f"{system}_timeout_seconds": PATIENCE_SECONDS for system in ("prometheus", "redis", "kubernetes")}
+"""Socket timeouts are in real time, and no test here is about them."""
+
 
 class Exporter:
-    """What the model servers of all namespaces would export, one series per pod that exists, for Prometheus to scrape."""
+    """Writes to Prometheus what the model servers of one namespace would export, one series for each pod.
 
-    def __init__(self, cluster):
-        self._levels = {}
+    Samples are written with their timestamp instead of being scraped, so a tick sees exactly what the test has set.
+    """
+
+    def __init__(self, cluster, namespace, prometheus_url, clock):
         self._cluster = cluster
-        exporter = self
+        self._namespace = namespace
+        self._prometheus_url = prometheus_url
+        self._clock = clock
+        self._level = CALM
+        self._written_at = {}
 
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self):
-                body = exporter.text().encode()
-                self.send_response(200)
-                self.send_header("Content-Type", "text/plain; version=0.0.4")
-                self.send_header("Content-Length", str(len(body)))
-                self.end_headers()
-                with contextlib.suppress(BrokenPipeError):  # a scrape that has timed out
-                    self.wfile.write(body)
+    def set(self, level):
+        """Set the (response time, utilisation) of all pods, and their requests/s if not 10."""
+        self._level = level
 
-            def log_message(self, *_):
-                pass
-
-        self._server = HTTPServer(("127.0.0.1", 0), Handler)
-        self.address = f"127.0.0.1:{self._server.server_port}"
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.1,), daemon=True)
-        self._thread.start()
-
-    def set(self, namespace, level):
-        """The (response time, utilisation) of all pods of a namespace, and their requests/s if not 10; None for no series."""
-        self._levels[namespace] = level
-
-    def text(self):
-        api, lines = self._cluster.api(), []
-        for namespace, level in tuple(self._levels.items()):
-            if level is None:
+    def publish(self):
+        """Write a sample at the current time for each pod that has none yet."""
+        now = self._clock.time()
+        latency, utilisation, *rate = self._level
+        values = {
+            "up": 1,  # what Prometheus writes itself when it scrapes pods one by one
+            "model_latency_seconds": latency,
+            "model_utilisation_ratio": utilisation,
+            "model_requests_per_second": rate[0] if rate else 10,
+        }
+        series = []
+        for pod in self._cluster.api().get(Paths(self._namespace).pods)["items"]:
+            name = pod["metadata"]["name"]
+            if self._written_at.get(name) == now:
                 continue
-            for pod in api.get(Paths(namespace).pods)["items"]:
-                service = pod["metadata"].get("labels", {}).get("app", "")
-                labels = f'namespace="{namespace}",service="{service}",pod="{pod["metadata"]["name"]}"'
-                lines += [
-                    f"up{{{labels}}} 1",  # what Prometheus writes itself when it scrapes pods one by one
-                    f"model_latency_seconds{{{labels}}} {level[0]}",
-                    f"model_utilisation_ratio{{{labels}}} {level[1]}",
-                    f"model_requests_per_second{{{labels}}} {level[2] if len(level) > 2 else 10}",
-                ]
-        return "\n".join(lines) + "\n"
+            count = 1 if name in self._written_at else HISTORY_SAMPLES
+            instants = [now - age * INTERVAL_SECONDS for age in reversed(range(count))]
+            self._written_at[name] = now
+            service = pod["metadata"].get("labels", {}).get("app", "")
+            labels = {"namespace": self._namespace, "service": service, "pod": name}
+            for metric, value in values.items():
+                samples = [remote_write.sample(value, at) for at in instants]
+                series.append(({"__name__": metric, **labels}, samples, []))
+        if series:
+            remote_write.write(self._prometheus_url, series)
 
-    def stop(self):
-        self._server.shutdown()
-        self._thread.join()
-        self._server.server_close()
+    @contextlib.contextmanager
+    def publishing(self):
+        """Publish in the background, for daemons that run in real time."""
+        stopped = threading.Event()
+
+        def publish_until_stopped():
+            while not stopped.wait(INTERVAL_SECONDS / 2):
+                self.publish()
+
+        thread = threading.Thread(target=publish_until_stopped, name="exporter", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join()
+
+
+def repeat_until(step, describe):
+    """Call `step`, which runs a tick, until it returns a truthy value; return that value."""
+    for _ in range(EAGER_TICKS):
+        if result := step():
+            return result
+    return eventually(step, every_seconds=POLL_SECONDS, describe=describe)
 
 
 class Daemon:
     """The daemon, turned by hand: `tick()` is one turn of its real loop."""
 
-    def __init__(self, app, logs):
+    def __init__(self, world, app, logs):
+        self.world = world
         self.app = app
         self.logs = logs
+        self.report = None
 
-    def tick(self):
-        """The report of one tick over all policies."""
+    def tick(self, after_seconds=INTERVAL_SECONDS):
+        """Let Kubernetes settle, advance the clock, publish the metrics, and return the report of a tick over all policies."""
+        eventually(self.world.is_settled, every_seconds=0.02)
+        self.world.clock.advance(after_seconds)
+        self.world.exporter.publish()
         self.app.store.refresh()
-        return self.app.once(self.app.store.policies)
+        self.report = self.app.once(self.app.store.policies)
+        return self.report
 
     def tick_until(self, condition):
         """Ticks until the report fulfils the condition; that report."""
+        repeat_until(lambda: condition(self.tick()), self.describe)
+        return self.report
 
-        def turn():
-            report = self.tick()
-            told = [plan.sentence() for plan in report.plans], report.outcomes[-3:], report.snapshot.problems
-            assert condition(report), told
-            return report
-
-        return eventually(turn, every_seconds=0.25)
+    def describe(self):
+        """Summarize the last tick for a failure message."""
+        report = self.report
+        return str(([plan.sentence() for plan in report.plans], report.outcomes[-3:], report.snapshot.problems))
 
     def decisions(self):
         """What the log says of decisions, as one text."""
@@ -115,18 +149,18 @@ class Daemon:
 class World:
     """One namespace. Every workload and its HPA carry the name of their policy."""
 
-    def __init__(self, cluster, namespace, folder, *, redis, prometheus, exporter):
+    def __init__(self, cluster, namespace, folder, *, redis, prometheus, clock):
         self.cluster = cluster
         self.api = cluster.api()
         self.namespace = namespace
         self.paths = Paths(namespace)
         self.folder = folder
         self.redis = redis
-        self.exporter = exporter
+        self.clock = clock
+        self.exporter = Exporter(cluster, namespace, prometheus.url, clock)
         self.prometheus_url = prometheus.url
         self.policies = folder / "policies"
         self.policies.mkdir(exist_ok=True)
-        exporter.set(namespace, CALM)
         cluster.metrics.set(namespace, "*", 0.7, 0.5 * 2**30)
 
     def policy(self, name="web", kind="Deployment", least=(2, 6), most=(10, 20), sections=None, **scaling):
@@ -139,7 +173,7 @@ class World:
             **scaling,
         }
         spec = {
-            "interval": "1s",
+            "interval": f"{INTERVAL_SECONDS:g}s",
             "instances": {"selector": {"namespace": self.namespace, "service": name}},
             "signals": SIGNALS,
             # In step with the bounds, which move once a second here: nothing is lowered while a pod still warms up.
@@ -167,17 +201,23 @@ class World:
             self.redis.zadd(waiting, {f"job-{n}": n for n in range(depth)})
 
     def deploy(self, name="web", replicas=2):
-        """A Deployment with ready pods, that Prometheus knows."""
+        """A Deployment with ready pods."""
         self.api.post(self.paths.deployments, deployment(name, replicas))
         eventually(lambda: self.ready(name) == replicas)
-        eventually(lambda: self.series() >= replicas)
 
-    def series(self):
-        query = f'count(model_latency_seconds{{namespace="{self.namespace}"}})'
-        url = f"{self.prometheus_url}/api/v1/query"
-        with requests.get(url, params={"query": query}, timeout=PATIENCE_SECONDS) as answer:
-            result = answer.json()["data"]["result"]
-        return int(result[0]["value"][1]) if result else 0
+    def is_settled(self):
+        """Return whether each Deployment is within the bounds of its HPA, with exactly its replicas ready.
+
+        Otherwise, what a tick sees would depend on how fast the control plane is.
+        """
+        workloads = {thing["metadata"]["name"]: thing for thing in self.api.get(self.paths.deployments)["items"]}
+        for scaler in self.api.get(self.paths.hpas)["items"]:
+            spec = scaler["spec"]
+            workload = workloads.get(spec["scaleTargetRef"]["name"])
+            replicas = workload["spec"]["replicas"] if workload else 0
+            if replicas and not spec["minReplicas"] <= replicas <= spec["maxReplicas"]:  # an HPA leaves 0 alone
+                return False
+        return all(map(_is_rolled_out, workloads.values()))
 
     def ready(self, name="web"):
         return self.api.get(f"{self.paths.deployments}/{name}")["status"].get("readyReplicas", 0)
@@ -195,8 +235,10 @@ class World:
             return None
 
     def bounds(self, name="web"):
+        """Return (minReplicas, maxReplicas) of the live HPA; (0, 0) while there is none."""
         live = self.hpa(name)
-        assert live is not None, f"there is no HPA {name} yet"
+        if live is None:
+            return 0, 0
         return live["spec"]["minReplicas"], live["spec"]["maxReplicas"]
 
     def events(self, name="web"):
@@ -220,7 +262,7 @@ class World:
             "identity": "daemon-under-test",
             "lease_namespace": self.namespace,
         }
-        return Settings(**{**base, **changes})
+        return Settings(**{**base, **TIMEOUTS, **changes})
 
     def flags(self):
         """Of a daemon that runs as a process: the whole world is its own."""
@@ -230,33 +272,40 @@ class World:
             f"--redis-url={self.settings().redis_url}",
             "--kubernetes=kubeconfig",
             f"--kubeconfig={self.cluster.kubeconfig}",
+            *(f"--{name.replace('_', '-')}={seconds}" for name, seconds in TIMEOUTS.items()),
         )
+
+    def output_of(self, command, settings=None, **options):
+        """Run a command's function, such as `plan`, on this world's clock, and return what it prints."""
+        self.exporter.publish()
+        keep_logging = mock.patch(f"{command.__module__}.configure")
+        with keep_logging, contextlib.redirect_stdout(io.StringIO()) as output:
+            command(self.settings(**settings or {}), as_json=False, clock=self.clock, **options)
+        return output.getvalue()
 
     @contextlib.contextmanager
     def daemon(self, **settings):
         """The daemon, built by its own composition root."""
-        with structlog.testing.capture_logs() as logs, build(self.settings(**settings), dry_run=False) as app:
+        with (
+            structlog.testing.capture_logs() as logs,
+            build(self.settings(**settings), dry_run=False, clock=self.clock) as app,
+        ):
             try:
-                yield Daemon(app, logs)
+                yield Daemon(self, app, logs)
             finally:
                 app.loop.leader.stop()
 
 
 class History:
-    """Every state that the API server held of some kinds of a namespace, in the order in which it held them, and when.
-
-    `instants` are those at which they were seen, by resourceVersion.
-    """
+    """Records every state of some collections, in the API server's order. A context manager."""
 
     def __init__(self, cluster, *paths):
+        self._cluster = cluster
         self._lock = threading.Lock()
         self._states = []
-        self.instants = {}
         self._stopped = threading.Event()
-        version = cluster.api().get(paths[0])["metadata"]["resourceVersion"]
-        self._threads = [
-            threading.Thread(target=self._follow, args=(cluster, path, version), daemon=True) for path in paths
-        ]
+        self._versions = {path: version_of(cluster.api().get(path)) for path in paths}
+        self._threads = [threading.Thread(target=self._follow, args=(path,), daemon=True) for path in paths]
         for thread in self._threads:
             thread.start()
 
@@ -268,24 +317,35 @@ class History:
         for thread in self._threads:
             thread.join()
 
-    def _follow(self, cluster, path, version):
-        api = cluster.api()
+    def _follow(self, path):
+        session = self._cluster.api()._session
         while not self._stopped.is_set():
-            params = {"watch": "1", "resourceVersion": version, "timeoutSeconds": "1"}
-            with api._session.get(
-                cluster.server + path, params=params, stream=True, timeout=PATIENCE_SECONDS
-            ) as answer:
+            params = {"watch": "1", "resourceVersion": self._versions[path], "timeoutSeconds": "1"}
+            url = self._cluster.server + path
+            with session.get(url, params=params, stream=True, timeout=PATIENCE_SECONDS) as answer:
                 for line in answer.iter_lines():
-                    state = json.loads(line)
-                    version = state["object"]["metadata"]["resourceVersion"]
-                    self.instants[version] = time.monotonic()
+                    event = json.loads(line)
                     with self._lock:
-                        self._states.append((state["type"], state["object"]))
+                        self._states.append((event["type"], event["object"]))
+                    self._versions[path] = version_of(event["object"])
 
     def states(self):
-        """(type of the event, object), by resourceVersion: one order for all kinds."""
+        """Return (event type, object) by resourceVersion, once the watches have caught up with the API server."""
+        for path in self._versions:
+            newest = max(map(version_of, self._cluster.api().get(path)["items"]), default=0)
+            eventually(lambda path=path, newest=newest: self._versions[path] >= newest)
         with self._lock:
-            return sorted(self._states, key=lambda state: int(state[1]["metadata"]["resourceVersion"]))
+            return sorted(self._states, key=lambda state: version_of(state[1]))
+
+
+def _is_rolled_out(workload):
+    status = workload["status"]
+    return status.get("replicas", 0) == status.get("readyReplicas", 0) == workload["spec"]["replicas"]
+
+
+def version_of(thing):
+    """Return the resourceVersion of an object or a list. With one etcd, it orders the writes to all kinds."""
+    return int(thing["metadata"]["resourceVersion"])
 
 
 def outcome_of(report, actuator, result=None):

@@ -1,17 +1,15 @@
 """A fleet that serves a real queue on the pods of a real control plane: what the limit, the weights and the HPA act on.
 
-Each ready pod lends its slots to one pool, first come, first served; serving is sleeping. How busy the slots are is what
+Each ready pod lends its slots to one pool, first come, first served; serving takes virtual time. How busy the slots are is what
 metrics.k8s.io and the exporter say, and how long requests take is measured: the loop is closed through every real part.
 """
 
-import asyncio
-import threading
-import time
+from collections import deque
 
 from acceptance_world import SIGNALS
 from support.eventually import PATIENCE_SECONDS, eventually
 
-from trimtab import AsyncRequestQueue
+from trimtab import RequestQueue
 from trimtab.contract import Keys
 
 SLOTS, SERVICE_SECONDS = 4, 0.15
@@ -19,105 +17,54 @@ LOW, HIGH = 20.0, 90.0
 """Requests/s: two pods at 38 %, and six at 56 %; the HPA aims at 60 %."""
 TARGET = 60
 ENOUGH = 6
+STEPS_PER_SECOND = 20
+"""The resolution of the simulation. The service time is a whole number of steps."""
+SERVICE_STEPS = round(SERVICE_SECONDS * STEPS_PER_SECOND)
+MOST_IN_HAND = 200
+"""Requests that the workers hold at once, whatever the limit allows."""
+LONGEST_PHASE_SECONDS = 90
+"""Virtual time after which a condition that has not come true is a failure."""
 
 
-class Fleet(threading.Thread):
-    """Producer, workers and meters of one world, in a thread. A context manager."""
+class Fleet:
+    """Producer, workers and meters of one world, stepped in virtual time. A context manager.
+
+    The HPA controller runs in real time, so each virtual second ends by waiting until it has read that second's metrics.
+    """
 
     def __init__(self, world, default_limit):
-        super().__init__(name="fleet", daemon=True)
-        self.world, self.default_limit = world, default_limit
-        self.rate, self.pods, self.busy, self.done = LOW, 1, 0, 0
-        self.response, self.fullness = SERVICE_SECONDS, 0.0
+        self.world = world
+        self.rate = LOW
+        self.response = SERVICE_SECONDS
+        self.fullness = 0.0
         self.waiting = 0
         self.seen = []
-        self._waiters = []
-        self._began = threading.Event()
-        self._ended = threading.Event()
-        self.error = None
+        """(limit, weights) as published, after each second."""
+        self._queue = RequestQueue(
+            world.key(),
+            name="web_jobs",
+            redis=world.settings().redis_url,
+            default_limit=default_limit,
+            max_length=100_000,
+            timeout_seconds=PATIENCE_SECONDS,
+            _clock=world.clock,
+        )
+        self._step = 0
+        self._arrivals_due = 0.0
+        self._taken = deque()
+        """(job, step at which it was taken) of requests that wait for a slot."""
+        self._serving = deque()
+        """(job, step at which it was taken, step at which it ends)."""
+        self._busy_cores = 0.0
+        self._metrics_read = False
+        world.cluster.metrics.set(world.namespace, "*", self._cores_per_pod, 0.5 * 2**30)
 
     def __enter__(self):
-        self.start()
-        assert self._began.wait(PATIENCE_SECONDS)
         return self
 
     def __exit__(self, *_):
-        self._ended.set()
-        self.join(30)
-        if self.error:
-            raise self.error
-
-    def run(self):
-        try:
-            asyncio.run(self._run())
-        except Exception as error:  # noqa: BLE001 - told by __exit__
-            self.error = error
-
-    async def _run(self):
-        url = self.world.settings().redis_url
-        queue = AsyncRequestQueue(
-            self.world.key(), name="web_jobs", redis=url, default_limit=self.default_limit, max_length=100_000
-        )
-        stop = asyncio.Event()
-        async with queue:
-            work = asyncio.ensure_future(queue.work(self._serve, concurrency=200, stop=stop, signals=False))
-            produce = asyncio.ensure_future(self._produce(queue))
-            self._began.set()
-            await asyncio.to_thread(self._measure)
-            stop.set()
-            produce.cancel()
-            await asyncio.gather(work, produce, return_exceptions=True)
-
-    async def _produce(self, queue):
-        owed, then = 0.0, time.monotonic()
-        while True:
-            await asyncio.sleep(0.05)
-            now = time.monotonic()
-            owed, then = owed + self.rate * (now - then), now
-            count, owed = int(owed), owed - int(owed)
-            if count:
-                await queue.enqueue_many([b""] * min(count, 500))
-            self.waiting = (await queue.inspect()).waiting
-
-    async def _serve(self, _job):
-        began = time.monotonic()
-        while self.busy >= SLOTS * max(self.pods, 1):
-            turn = asyncio.get_running_loop().create_future()
-            self._waiters.append(turn)
-            await turn
-        self.busy += 1
-        try:
-            await asyncio.sleep(SERVICE_SECONDS)
-        finally:
-            self.busy -= 1
-            self._call()
-        self.done += 1
-        self.response += 0.05 * (time.monotonic() - began - self.response)
-
-    def _call(self):
-        for turn in self._waiters[: SLOTS * max(self.pods, 1) - self.busy]:
-            if not turn.done():
-                turn.set_result(None)
-        del self._waiters[: SLOTS * max(self.pods, 1) - self.busy]
-
-    def _measure(self):
-        """What the world sees of the fleet, and what stands: every quarter of a second."""
-        done, then = self.done, time.monotonic()
-        while not self._ended.wait(0.25):
-            self.pods = self.world.ready()
-            now = time.monotonic()
-            capacity = SLOTS * max(self.pods, 1) * (now - then) / SERVICE_SECONDS
-            share = min((self.done - done) / capacity, 1.0)
-            rate = (self.done - done) / (now - then)
-            done, then = self.done, now
-            self.fullness += 0.3 * (share - self.fullness)
-            self.world.cluster.metrics.set(self.world.namespace, "*", self.fullness, 0.5 * 2**30)
-            level = (self.response, self.fullness, rate / max(self.pods, 1))
-            self.world.exporter.set(self.world.namespace, level)
-            keys = Keys(self.world.key())
-            weights = {k: float(w) for k, w in self.world.redis.zrange(keys.weights, 0, -1, withscores=True)}
-            limit = self.world.redis.get(keys.limit)
-            self.seen.append((None if limit is None else int(limit), weights))
+        self._queue.release([job for job, *_ in (*self._taken, *self._serving)])
+        self._queue.close()
 
     def load(self, rate):
         self.rate = rate
@@ -125,10 +72,68 @@ class Fleet(threading.Thread):
     def drained(self):
         return self.waiting < 20
 
-    def turns(self, count):
-        """Wait for so many looks of the meters."""
-        until = len(self.seen) + count
-        eventually(lambda: len(self.seen) >= until)
+    def run(self, seconds, daemon=None):
+        """Serve for so many virtual seconds. The daemon, if there is one, ticks and moves the limit after each."""
+        for _ in range(seconds):
+            self._serve_one_second()
+            if daemon:
+                daemon.tick(after_seconds=0)
+                daemon.app.turn()
+            self._record_published()
+            self._await_kubernetes()
+
+    def run_until(self, condition, daemon=None):
+        """Serve until the condition holds at the end of a second."""
+        for _ in range(LONGEST_PHASE_SECONDS):
+            self.run(1, daemon)
+            if condition():
+                return
+        raise AssertionError((self.world.ready(), self.world.bounds(), self.waiting, self.fullness, self.seen[-1]))
+
+    def _pods(self):
+        return max(1, len(self.world.cluster.kubelet.ready_pods(self.world.namespace)))
+
+    def _cores_per_pod(self, _pod):
+        self._metrics_read = True
+        return min(1.0, self._busy_cores / self._pods())
+
+    def _serve_one_second(self):
+        pods = self._pods()
+        completed = sum(self._serve_one_step(SLOTS * pods) for _ in range(STEPS_PER_SECOND))
+        self._busy_cores = completed * SERVICE_SECONDS / SLOTS
+        self.fullness = min(1.0, self._busy_cores / pods)
+        self.waiting = self._queue.inspect().waiting
+        self.world.exporter.set((self.response, self.fullness, completed / pods))
+
+    def _serve_one_step(self, slots):
+        """Advance by one step, and return how many requests were completed."""
+        self.world.clock.advance(1 / STEPS_PER_SECOND)
+        self._step += 1
+        arrivals, self._arrivals_due = divmod(self._arrivals_due + self.rate / STEPS_PER_SECOND, 1)
+        if arrivals:
+            self._queue.enqueue_many([b""] * int(arrivals))
+        results = []
+        while self._serving and self._serving[0][2] <= self._step:
+            job, taken_at, _ = self._serving.popleft()
+            results.append((job, b""))
+            self.response += 0.05 * ((self._step - taken_at) / STEPS_PER_SECOND - self.response)
+        room = MOST_IN_HAND - len(self._taken) - len(self._serving)
+        self._taken.extend((job, self._step) for job in self._queue.complete_many(results, take=room))
+        while self._taken and len(self._serving) < slots:
+            self._serving.append((*self._taken.popleft(), self._step + SERVICE_STEPS))
+        return len(results)
+
+    def _record_published(self):
+        keys = Keys(self.world.key())
+        weights = {k: float(w) for k, w in self.world.redis.zrange(keys.weights, 0, -1, withscores=True)}
+        limit = self.world.redis.get(keys.limit)
+        self.seen.append((None if limit is None else int(limit), weights))
+
+    def _await_kubernetes(self):
+        if self.world.hpa():
+            self._metrics_read = False
+            eventually(lambda: self._metrics_read, every_seconds=0.01)
+        eventually(lambda: self.world.ready() == self.world.replicas())
 
 
 def policy(world, **scaling):

@@ -3,14 +3,14 @@
 import time
 
 from support.eventually import PATIENCE_SECONDS
-from twin import PLAIN, STEERED, STEPS, Counted, compared, hpa_writes, killed, never_fewer_than_the_plain_one
+from twin import STEERED, STEPS, Counted, compared, hpa_writes, killed, never_fewer_than_the_plain_one
 
 from controller.clients.deadline import Deadline
 
 
 def test_a_spike_and_its_decay(twin):
     world = twin.world
-    with world.daemon() as daemon, Counted(world) as history:
+    with world.daemon() as daemon, Counted(twin) as history:
         twin.run(daemon, 1.0, lambda: "trimtab/policy" in world.hpa()["metadata"].get("annotations", {}))
         world.backlog(30)
         twin.run(daemon, 6.0, lambda: min(twin.runs()) >= 8 and world.bounds()[0] > 2)
@@ -23,7 +23,7 @@ def test_a_spike_and_its_decay(twin):
 
 def test_a_daemon_that_dies_on_the_way_up_and_one_that_goes_on(twin):
     world = twin.world
-    with Counted(world) as history:
+    with Counted(twin) as history:
         with world.daemon() as daemon:
             twin.run(daemon, 1.0, lambda: "trimtab/policy" in world.hpa()["metadata"].get("annotations", {}))
             world.backlog(30)
@@ -43,7 +43,7 @@ def test_a_daemon_that_dies_on_the_way_up_and_one_that_goes_on(twin):
 def test_a_policy_that_goes_while_its_pods_are_needed(twin):
     world = twin.world
     (world.policies / "other.yaml").write_text((world.policies / "web.yaml").read_text().replace("web", "other"))
-    with world.daemon() as daemon, Counted(world) as history:
+    with world.daemon() as daemon, Counted(twin) as history:
         restorer = daemon.app.restorer
         restorer.settle_seconds = 0.0
         twin.run(daemon, 6.0, lambda: min(twin.runs()) >= 8)
@@ -51,32 +51,33 @@ def test_a_policy_that_goes_while_its_pods_are_needed(twin):
 
         def let_go():
             restorer.changed(daemon.app.store.refresh().policies)
-            restorer.tick(daemon.app.loop.leader.fence(), Deadline.after(PATIENCE_SECONDS))
+            restorer.tick(daemon.app.loop.leader.fence(), Deadline.after(PATIENCE_SECONDS, world.clock))
             return "trimtab/policy" not in world.hpa()["metadata"]["annotations"]
 
         twin.run(daemon, 6.0, let_go)
         assert world.bounds() == (2, 10)
         steered = history.replicas(STEERED)
-        never_fewer_than_the_plain_one(steered, history.replicas(PLAIN))
+        never_fewer_than_the_plain_one(history)
     assert killed(steered) == 0, "the load is as before: the HPA alone keeps what it needs"
 
 
-def local(seconds):
-    return time.strftime("%H:%M", time.gmtime(time.time() + seconds))
+def local(at):
+    return time.strftime("%H:%M", time.gmtime(at))
 
 
 def test_the_edge_of_a_schedule(twin):
     world = twin.world
-    opens_in = 120 + 60 - time.time() % 60  # on a full minute, two to three from now
+    now = world.clock.time()
+    opens_in = 120 + 60 - now % 60  # on a full minute, two to three from now
     window = {
         "name": "office",
-        "from": local(opens_in),
-        "to": local(opens_in + 7200),
+        "from": local(now + opens_in),
+        "to": local(now + opens_in + 7200),
         "timezone": "UTC",
         "minReplicas": 7,
     }
     edge = {"schedules": [window], "warmUp": f"{opens_in - 15:.0f}s", "memory": None, "steps": STEPS}
-    with world.daemon() as daemon, Counted(world) as history:
+    with world.daemon() as daemon, Counted(twin) as history:
         world.policy(least=(2, 8), most=(10, 14), **edge)
         twin.run(daemon, 1.0, lambda: twin.runs() == (7, 2))
         assert "schedule office" in daemon.decisions()

@@ -2,6 +2,7 @@
 
 import pytest
 import requests
+from plugins.planes import start_cluster
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, deployment
 
@@ -60,6 +61,12 @@ class TestMetrics:
 # Python's ssl leaks a socket that is reset between connecting and wrapping, which a kill may just hit.
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <ssl.SSLSocket:pytest.PytestUnraisableExceptionWarning")
 class TestFaults:
+    @pytest.fixture
+    def cluster(self, tmp_path):
+        """A control plane of this test's own, because the test breaks it."""
+        with start_cluster(tmp_path / "plane") as running:
+            yield running
+
     def test_a_paused_api_server_hangs_and_resumes(self, cluster):
         api, hasty = cluster.api(), cluster.api(timeout_seconds=0.5)
         cluster.pause()
@@ -86,6 +93,6 @@ def test_a_program_that_fails_is_named_with_its_last_words(tmp_path):
     try:
         processes.start("etcd", ["/bin/sh", "-c", "echo cannot bind; exit 3"])
         with pytest.raises(StartError, match=r"etcd ended with 3; its last lines:\ncannot bind"):
-            processes.wait("etcd", lambda: False, ["etcd"], 10)
+            processes.wait("etcd", lambda: False, ["etcd"], PATIENCE_SECONDS)
     finally:
         processes.stop()

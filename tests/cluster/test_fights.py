@@ -8,7 +8,7 @@ from support.objects import hpa
 from controller.model.outcome import Result
 
 TICKS_A_MINUTE = 4
-"""The interval is 15 s: a revert each minute comes every fourth tick."""
+"""At the default interval of 15 s, a revert each minute comes every fourth tick."""
 
 
 def by_replace(world, body):

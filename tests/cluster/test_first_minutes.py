@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import requests
-from acceptance_world import ROOT
+from acceptance_world import ROOT, TIMEOUTS
 from support.daemon import Daemon, environment, trimtab
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.exporters import Exporters
@@ -36,20 +36,16 @@ class Person:
         self.folder, self.here = folder, here
         for part in ("manifests", "policies", "charts"):
             shutil.copytree(ROOT / part, folder / part, symlinks=True)
-        self.environ = environment(KUBECONFIG=str(cluster.kubeconfig), **environ)
+        timeouts = {f"TRIMTAB_{name.upper()}": str(seconds) for name, seconds in TIMEOUTS.items()}
+        self.environ = environment(KUBECONFIG=str(cluster.kubeconfig), **timeouts, **environ)
         programs = Path(sys.executable).parent, Path(cluster._binaries.path("kubectl")).parent
         self.environ["PATH"] = ":".join([*map(str, programs), self.environ["PATH"]])
 
     def types(self, command, **environ):
-        """What it prints; it must succeed. Who reads that a server was too busy to answer in time types it again."""
+        """What it prints; it must succeed."""
         for there, here in self.here.items():
             command = re.sub(there, here, command)
-
-        def done():
-            tried = self._runs(command, environ)
-            return None if tried.returncode and "no answer within" in tried.stderr else tried
-
-        ended = eventually(done)
+        ended = self._runs(command, environ)
         assert ended.returncode == 0, f"{command}: {ended.stdout}{ended.stderr}"
         return ended.stdout
 
@@ -114,8 +110,10 @@ def fleet(scaling_cluster, namespace, tmp_path):
 
     def targets():
         pods = api.get(Paths(namespace).pods)["items"]
-        found = [(pod["metadata"]["labels"]["app"], pod["metadata"]["name"], pod["status"]["podIP"]) for pod in pods]
-        assert len(found) == 2 * len(SERVERS)
+        running = [pod for pod in pods if "podIP" in pod["status"]]
+        found = [(pod["metadata"]["labels"]["app"], pod["metadata"]["name"], pod["status"]["podIP"]) for pod in running]
+        if len(found) != 2 * len(SERVERS):
+            return None
         return [exporters.target(SERVERS[a], pod, service=a, namespace=namespace, ip=ip) for a, pod, ip in found]
 
     with Exporters() as exporters, RedisServer.start(tmp_path / "redis") as redis:

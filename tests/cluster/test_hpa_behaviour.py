@@ -91,7 +91,7 @@ def test_lowering_the_maximum_kills_busy_pods_without_a_word(api, paths, use):
     api.apply(f"{paths.hpas}/web", hpa(most=3), "trimtab")
     eventually(lambda: replicas(api, paths) == 3)
     # At once, where every other way down waits for the stabilisation.
-    eventually(lambda: reasons(api, paths)[-1] == "Current number of replicas above Spec.MaxReplicas")
+    eventually(lambda: reasons(api, paths)[-1:] == ["Current number of replicas above Spec.MaxReplicas"])
     eventually(lambda: len(api.get(paths.pods)["items"]) == 3)
 
 

@@ -2,13 +2,13 @@
 
 import json
 
-from acceptance_world import holds, outcome_of
+from acceptance_world import done, holds, outcome_of
 from support.objects import deployment, hpa
 
 
 def test_what_others_write_beside_us_stays(steered, daemon):
     steered.kubectl("apply", body=hpa())
-    daemon.tick()
+    daemon.tick_until(done("hpa"))
     external = {"metric": {"name": "queue"}, "target": {"type": "Value", "value": "30"}}
     theirs = {
         "metadata": {"labels": {"team": "vision"}, "annotations": {"example.com/note": "ours"}},
@@ -45,7 +45,7 @@ def test_an_hpa_that_is_blind_is_not_lowered_and_it_is_said(steered, daemon):
 
 
 def test_hpas_of_two_workloads_with_the_same_labels_are_left_alone(steered, daemon):
-    daemon.tick()
+    daemon.tick_until(done("hpa"))
     double = deployment("double", 1)
     double["spec"]["selector"] = {"matchLabels": {"app": "web"}}
     double["spec"]["template"]["metadata"] = {"labels": {"app": "web"}}
@@ -60,7 +60,7 @@ def test_hpas_of_two_workloads_with_the_same_labels_are_left_alone(steered, daem
 
 
 def test_two_hpas_on_the_same_pods_are_both_left_alone_and_it_is_said(steered, daemon):
-    daemon.tick()
+    daemon.tick_until(done("hpa"))
     other = hpa(name="other")
     other["spec"]["scaleTargetRef"]["name"] = "web"
     steered.kubectl("create", body=other)

@@ -1,10 +1,13 @@
 """The model of the HPA against the real controller, case by case: the same sizes in the same order, the same reasons."""
 
-import re
+import itertools
+import time
 from dataclasses import dataclass
+from datetime import datetime
 
+import acceptance_world
 import pytest
-from plugins.planes import fresh_namespace
+from plugins.planes import HPA_STABILIZATION_SECONDS, HPA_SYNC_SECONDS, fresh_namespace
 from support.eventually import eventually
 from support.objects import Paths, deployment, hpa, utilization
 
@@ -15,7 +18,12 @@ from lab.cluster.binaries import find_binaries
 
 # As the cluster of the tests runs its controller manager.
 CONTROLLER = Controller(
-    Timing(sync=1.0, downscale_stabilization=5.0, cpu_initialization=1.0, initial_readiness_delay=1.0)
+    Timing(
+        sync=HPA_SYNC_SECONDS,
+        downscale_stabilization=HPA_STABILIZATION_SECONDS,
+        cpu_initialization=1.0,
+        initial_readiness_delay=1.0,
+    )
 )
 GIB = 2**30
 ONE_EACH = Direction((RatePolicy("Pods", 1, 1.0),), 0.0)
@@ -36,6 +44,8 @@ class Case:
     metrics: tuple = (Utilization(70),)
     behavior: Behavior | None = None
     pending: int = 0
+    compared_steps: int | None = None
+    """How many sizes are compared, if later ones depend on which pods the ReplicaSet happens to remove."""
 
     def core(self, index):
         return self.cpu if isinstance(self.cpu, float) else self.cpu[index] if index < len(self.cpu) else None
@@ -52,7 +62,7 @@ CASES = {
     "missing-up-holds": Case(4, (1.4, 1.4, None, None), []),
     "missing-up-less": Case(4, (1.9, 1.9, 1.9, None), [8], bounds=(1, 8)),
     "missing-down-holds": Case(4, (0.6, 0.6, None, None), []),
-    "missing-down-less": Case(4, (0.1, 0.1, 0.1, None), [2]),
+    "missing-down-less": Case(4, (0.1, 0.1, 0.1, None), [2], compared_steps=1),
     "pending-up-holds": Case(2, 1.05, [], pending=1),
     "pending-up-less": Case(2, (2.4, 2.4), [6], pending=1, bounds=(1, 6), behavior=Behavior()),
     "larger-of-two": Case(2, 0.1, [4], memory_gib=1.6, bounds=(1, 4), metrics=(Utilization(70), Utilization(80, "memory"))),
@@ -98,7 +108,7 @@ def modelled(case):
         if done.desired != replicas:
             replicas = done.desired
             sizes.append(replicas)
-    return sizes, first
+    return sizes[: case.compared_steps], first
 
 
 def manifest(name, case):
@@ -150,6 +160,10 @@ def fleets(cluster):
             return sum(status.get("readyReplicas", 0) for status in statuses) == expected
 
         eventually(ready)
+        # The controller ignores the CPU of pods that have only just started.
+        statuses = [pod["status"] for pod in api.get(paths.pods)["items"] if pod["status"]["phase"] == "Running"]
+        last_start = max(datetime.fromisoformat(status["startTime"]) for status in statuses).timestamp()
+        eventually(lambda: time.time() > last_start + CONTROLLER.timing.cpu_initialization)
         by_name = {}
         for pod in sorted(api.get(paths.pods)["items"], key=lambda p: p["metadata"]["name"]):
             by_name.setdefault(pod["metadata"]["labels"]["app"], []).append(pod["metadata"]["name"])
@@ -160,29 +174,29 @@ def fleets(cluster):
                 return case.core(order.get(pod, len(order)))
 
             cluster.metrics.set(namespace, f"{name}-*", cores, case.memory_gib * GIB)
-        for name, case in CASES.items():
-            if not waits(case):
+        with acceptance_world.History(cluster, paths.hpas, paths.deployments) as history:
+            for name, case in CASES.items():
                 api.apply(f"{paths.hpas}/{name}", manifest(name, case), "trimtab")
-        yield api, paths
+            yield history
 
 
-def waits(case):
-    """Whether it stands still before it moves: its first reasons pass, so its HPA is made when somebody looks."""
-    return bool(case.sizes) and not modelled(case)[1].rescaled
+def states(history, kind, name):
+    return [thing for _, thing in history.states() if (thing["kind"], thing["metadata"]["name"]) == (kind, name)]
 
 
-def sizes(api, paths, name):
-    """Every size the controller set, in order, from its Events."""
-    events = api.get(
-        paths.events, fieldSelector=f"involvedObject.kind=HorizontalPodAutoscaler,involvedObject.name={name}"
-    )
-    said = [(int(e["metadata"]["resourceVersion"]), e["message"]) for e in events["items"] if e["reason"] == "SuccessfulRescale"]  # fmt: skip
-    return [int(re.search(r"New size: (\d+)", message).group(1)) for _, message in sorted(said)]
+def sizes(history, name):
+    """Return every size that the controller has set, in order."""
+    counts = [CASES[name].replicas, *(thing["spec"]["replicas"] for thing in states(history, "Deployment", name))]
+    changes = [after for before, after in itertools.pairwise(counts) if after != before]
+    return changes[: CASES[name].compared_steps]
 
 
-def reasons(api, paths, name):
-    found = api.get(f"{paths.hpas}/{name}").get("status", {}).get("conditions", ())
-    return {c["type"]: c["reason"] for c in found}
+def first_reasons(history, name):
+    """Return the reasons that the controller gave in its first sync, by condition; None before that sync."""
+    for thing in states(history, "HorizontalPodAutoscaler", name):
+        if conditions := thing.get("status", {}).get("conditions"):
+            return {condition["type"]: condition["reason"] for condition in conditions}
+    return None
 
 
 def agree(first, found):
@@ -194,13 +208,11 @@ def agree(first, found):
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_model_does_what_the_controller_does(fleets, name):
-    api, paths = fleets
     case = CASES[name]
     expected, first = modelled(case)
     assert expected == case.sizes, "the model"
-    if waits(case):
-        api.apply(f"{paths.hpas}/{name}", manifest(name, case), "trimtab")
+    reasons = eventually(lambda: first_reasons(fleets, name))
     if not first.rescaled:
-        eventually(lambda: agree(first, reasons(api, paths, name)))
-    eventually(lambda: sizes(api, paths, name) == expected)
-    assert api.get(f"{paths.deployments}/{name}")["spec"]["replicas"] == (expected or [case.replicas])[-1]
+        assert agree(first, reasons), (first, reasons)
+    eventually(lambda: len(sizes(fleets, name)) >= len(expected))
+    assert sizes(fleets, name) == expected

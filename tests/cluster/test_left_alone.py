@@ -36,9 +36,8 @@ def spike_and_decay(twin, daemon, until=lambda: True):
 
 def replicas(history):
     """Of the steered one, once it is sure that nothing was stopped which the plain one kept."""
-    steered, plain = history.replicas("web"), history.replicas("plain")
-    never_fewer_than_the_plain_one(steered, plain)
-    return steered
+    never_fewer_than_the_plain_one(history)
+    return history.replicas(STEERED)
 
 
 @pytest.mark.parametrize("reserve", [by_keda, by_an_owner, by_a_pause])
@@ -46,7 +45,7 @@ def test_what_is_left_alone_scales_as_if_nobody_were_there(twin, reserve):
     world = twin.world
     words = reserve(world)
     before = hpa_writes(world)
-    with world.daemon() as daemon, Counted(world) as history:
+    with world.daemon() as daemon, Counted(twin) as history:
         spike_and_decay(twin, daemon)
         assert words in daemon.decisions()
         steered = replicas(history)
@@ -72,7 +71,7 @@ class PutBack:
 def test_what_is_put_back_each_minute_stops_nothing_that_the_plain_one_keeps(twin):
     world = twin.world
     theirs = hpa(STEERED, least=2, most=10, memory=None)
-    with world.daemon() as daemon, Counted(world) as history:
+    with world.daemon() as daemon, Counted(twin) as history:
         twin.run(daemon, 1.0, lambda: "trimtab/policy" in world.hpa()["metadata"].get("annotations", {}))
         # What is undone must be wanted again for it to be a fight, and calm wants nothing.
         others = PutBack(daemon, lambda: world.kubectl("apply", body=theirs))

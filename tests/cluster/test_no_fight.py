@@ -1,29 +1,21 @@
 """Limiter, weights and the real HPA on one fleet under a spike, a plateau and a decay: none fights another, alive or killed."""
 
-import pytest
 from acceptance_world import History
 from fight_world import ENOUGH, HIGH, LOW, SLOTS, TARGET, Fleet, direction_changes, policy
-from support.eventually import eventually
 from support.objects import hpa
 
 from trimtab.contract import Keys
 
-LOOKS = 40
-"""The plateau lasts so many looks of the meters, ten seconds of them."""
+PLATEAU_SECONDS = 10
 DITHER = 0.4
 """The limit looks aside for one update at a time, by up to a quarter each way: that is learning, no change of direction."""
 
 
-@pytest.fixture
-def begin(world, start):
-    """Start a daemon, and wait until it steers the limit and the HPA."""
-
-    def steering():
-        daemon = start()
-        eventually(lambda: world.hpa() and world.redis.exists(Keys(world.key()).limit))
-        return daemon.process
-
-    return steering
+def take_control(fleet, daemon):
+    """Run until the daemon has steered the limit and the HPA for two seconds."""
+    world = fleet.world
+    fleet.run_until(lambda: world.hpa() and world.redis.exists(Keys(world.key()).limit), daemon)
+    fleet.run(2, daemon)
 
 
 def grown(world, fleet):
@@ -58,12 +50,11 @@ def check_phase(history, looks):
     assert all(count <= 1 for count in turned.values()), (turned, numbers(history), [limit for limit, _ in looks])
 
 
-def test_a_spike_a_plateau_and_a_decay_turn_nothing_more_than_once(world, begin):
+def test_a_spike_a_plateau_and_a_decay_turn_nothing_more_than_once(world):
     policy(world)
     world.deploy()
-    with Fleet(world, default_limit=SLOTS) as fleet:
-        begin()
-        fleet.turns(8)
+    with Fleet(world, default_limit=SLOTS) as fleet, world.daemon() as daemon:
+        take_control(fleet, daemon)
         stood = fleet.seen[-1][0]
         phases = (
             (HIGH, lambda: grown(world, fleet)),
@@ -75,11 +66,11 @@ def test_a_spike_a_plateau_and_a_decay_turn_nothing_more_than_once(world, begin)
             with History(world.cluster, world.paths.hpas, world.paths.deployments) as history:
                 fleet.load(rate)
                 if until is None:
-                    fleet.turns(LOOKS)
+                    fleet.run(PLATEAU_SECONDS, daemon)
                     assert grown(world, fleet), (world.ready(), world.bounds(), fleet.waiting, fleet.fullness)
                     assert fleet.seen[-1][0] > 1.5 * stood  # the limit has followed the pods
                 else:
-                    eventually(until)
+                    fleet.run_until(until, daemon)
                 check_phase(history, fleet.seen[first:])
 
 
@@ -88,15 +79,15 @@ def alone(world):
     world.api.post(world.paths.hpas, hpa("web", least=2, most=8, cpu=TARGET, memory=None))
     with Fleet(world, default_limit=64) as fleet:
         fleet.load(HIGH)
-        eventually(lambda: grown(world, fleet))
-        fleet.turns(LOOKS // 2)
+        fleet.run_until(lambda: grown(world, fleet))
+        fleet.run(PLATEAU_SECONDS // 2)
         found = world.replicas()
         fleet.load(LOW)
-        eventually(lambda: world.replicas() == 2)
+        fleet.run_until(lambda: world.replicas() == 2)
     return found
 
 
-def test_killed_at_the_worst_moment_of_each_phase_it_is_no_worse_than_the_hpa_alone(world, begin):
+def test_killed_at_the_worst_moment_of_each_phase_it_is_no_worse_than_the_hpa_alone(world):
     policy(world)
     world.deploy()
     needed = min(alone(world), ENOUGH)
@@ -106,23 +97,22 @@ def test_killed_at_the_worst_moment_of_each_phase_it_is_no_worse_than_the_hpa_al
 
     # The workers' own default would starve them: the published one must hold.
     with Fleet(world, default_limit=1) as fleet:
-        process = begin()
-        fleet.turns(8)
-        fleet.load(HIGH)
-        # More is asked for, and not there yet.
-        eventually(lambda: fleet.waiting > 20 or world.replicas() > 2)
-        process.kill()
-        eventually(lambda: served(fleet))
-        process = begin()
-        fleet.turns(LOOKS // 2)
-        process.kill()
+        # Leaving a daemon's block stands for a kill: it writes nothing on its way out.
+        with world.daemon() as daemon:
+            take_control(fleet, daemon)
+            fleet.load(HIGH)
+            # More is asked for, and not there yet.
+            fleet.run_until(lambda: fleet.waiting > 20 or world.replicas() > 2, daemon)
+        fleet.run_until(lambda: served(fleet))
+        with world.daemon() as daemon:
+            take_control(fleet, daemon)
+            fleet.run(PLATEAU_SECONDS // 2, daemon)
         # The limit expires, and what was published for that day holds: as much as the pods can serve, and not one.
-        eventually(lambda: world.redis.get(Keys(world.key()).limit) is None)
-        fleet.turns(LOOKS // 2)
-        eventually(lambda: served(fleet))
-        process = begin()
-        fleet.load(LOW)
-        eventually(lambda: world.replicas() < needed or world.bounds()[0] < ENOUGH)  # it has begun
-        process.kill()
+        fleet.run_until(lambda: world.redis.get(Keys(world.key()).limit) is None)
+        fleet.run(PLATEAU_SECONDS // 2)
+        fleet.run_until(lambda: served(fleet))
+        with world.daemon() as daemon:
+            fleet.load(LOW)
+            fleet.run_until(lambda: world.replicas() < needed or world.bounds()[0] < ENOUGH, daemon)  # it has begun
         stood = world.bounds()[0]
-        eventually(lambda: world.replicas() == stood and fleet.drained())
+        fleet.run_until(lambda: world.replicas() == stood and fleet.drained())

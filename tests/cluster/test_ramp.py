@@ -3,14 +3,13 @@
 import itertools
 
 from acceptance_world import BUSY, CALM, History
-from support.eventually import eventually
 
 STEP = 1
 QUICK = {"replicas": STEP, "every": "1s", "lowerEvery": "1s"}
 
 
 def load(world, level, cpu):
-    world.exporter.set(world.namespace, level)
+    world.exporter.set(level)
     world.cluster.metrics.set(world.namespace, "*", cpu, 0.5 * 2**30)
 
 
@@ -32,22 +31,20 @@ def bounds_and_replicas(history):
     return rows
 
 
-def test_room_is_made_in_steps_filled_by_the_hpa_and_taken_back_with_no_pod_killed_by_a_bound(world, start):
+def test_room_is_made_in_steps_filled_by_the_hpa_and_taken_back_with_no_pod_killed_by_a_bound(world):
     world.policy(least=(2, 3), most=(3, 5), steps=QUICK)
     world.deploy()
     with History(world.cluster, world.paths.hpas, world.paths.deployments) as history:
-        first = start()
-        eventually(lambda: world.hpa() and world.bounds() == (2, 3))
-        load(world, BUSY, cpu=1.5)
-        eventually(lambda: world.bounds()[1] >= 4)
-        first.process.kill()
-        stood = world.bounds()
-        start()
-        eventually(lambda: world.bounds() == (3, 5))
-        eventually(lambda: world.ready() == 5)
-        up = bounds_and_replicas(history)
-        load(world, CALM, cpu=0.1)
-        eventually(lambda: world.bounds() == (2, 3) and world.ready() == 2)
+        with world.daemon() as first:
+            first.tick_until(lambda _: world.bounds() == (2, 3))
+            load(world, BUSY, cpu=1.5)
+            first.tick_until(lambda _: world.bounds()[1] >= 4)
+        stood = world.bounds()  # leaving the block writes nothing, just as a kill would not
+        with world.daemon() as second:
+            second.tick_until(lambda _: world.bounds() == (3, 5) and world.ready() == 5)
+            up = bounds_and_replicas(history)
+            load(world, CALM, cpu=0.1)
+            second.tick_until(lambda _: world.bounds() == (2, 3) and world.ready() == 2)
         rows = bounds_and_replicas(history)
 
     pairs = [bounds for bounds, _ in rows]

@@ -1,22 +1,17 @@
 """The Roles of manifests/: enough for everything that the daemon does, and each verb of each resource needed for something."""
 
-import contextlib
 import json
 import re
-from unittest import mock
 
 import aibrix
 import pytest
 import yaml
-from acceptance_world import ROOT, World, outcome_of, overlay_for
+from acceptance_world import ROOT, outcome_of, overlay_for
 from plugins.planes import fresh_namespace
 from support.eventually import eventually
 from support.objects import deployment, hpa, scaled_object
 
-from controller.lead.lease import Timing
 from controller.model.outcome import Result
-from lab.cluster.api import ApiError
-from trimtab.contract import Keys
 
 KINDS = {"web": "Deployment", "db": "StatefulSet", "llm": "ScaledObject", "vllm": "PodAutoscaler"}
 PLURALS = {"Deployment": "deployments", "StatefulSet": "statefulsets"}
@@ -57,6 +52,12 @@ def without(rules, group, resource, verb):
 COMPONENTS = "components: [../../components/leader-election]"
 
 
+def install(cluster, namespace, folder):
+    """Apply the single-namespace overlay with leader election, and return the kubeconfig of its ServiceAccount."""
+    cluster.kubectl("apply", "-k", str(overlay_for(folder / "tree", namespace, COMPONENTS)))
+    return cluster.kubeconfig_for(namespace, "trimtab")
+
+
 class Governed:
     """A namespace with the single-namespace overlay and its component, and workloads of each kind."""
 
@@ -65,9 +66,7 @@ class Governed:
         self.api = world.api
         self.roles = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{world.namespace}/roles"
         aibrix.define(world.cluster)
-        overlay = overlay_for(folder / "tree", world.namespace, COMPONENTS)
-        world.cluster.kubectl("apply", "-k", str(overlay))
-        self.kubeconfig = world.cluster.kubeconfig_for(world.namespace, "trimtab")
+        self.kubeconfig = install(world.cluster, world.namespace, folder)
         self.account = world.cluster.api_for(world.namespace, "trimtab")
         for name, kind in KINDS.items():
             of = kind if kind in PLURALS else "Deployment"
@@ -77,19 +76,16 @@ class Governed:
             self.api.post(path, workload)
             sleeps = {"least": None, "minReplicas": 0, "idleAfter": "1s"} if name == "web" else {}
             world.policy(name, kind=kind, **sleeps)
-        world.exporter.set(world.namespace, (0.1, 0.3, 0.0))  # nobody uses them
-        eventually(lambda: world.series() >= len(KINDS))
+        world.exporter.set((0.1, 0.3, 0.0))  # nobody uses them
+        eventually(lambda: set(KINDS) <= self._workloads_with_ready_pods())
+        self._create_scalers()
 
-    @contextlib.contextmanager
+    def _workloads_with_ready_pods(self):
+        return {pod.partition("-")[0] for pod in self.world.cluster.kubelet.ready_pods(self.world.namespace)}
+
     def daemon(self):
-        """The daemon with its account's token, a quick Lease, and room for the Events of minutes in seconds."""
-        quick = Timing(lease=3, renew=2, retry=0.2)
-        with (
-            mock.patch("controller.lead.lease.Timing", return_value=quick),
-            mock.patch("controller.act.events.BURST", 100.0),
-            self.world.daemon(kubeconfig=str(self.kubeconfig), leader_election=True) as daemon,
-        ):
-            yield daemon
+        """The daemon with its account's token and a Lease."""
+        return self.world.daemon(kubeconfig=str(self.kubeconfig), leader_election=True)
 
     def may(self, group, resource, verb, name=""):
         """Whether the daemon's ServiceAccount may do this, as the API server says."""
@@ -104,31 +100,26 @@ class Governed:
         live = self.api.get(f"{self.roles}/{role}")
         self.api.put(f"{self.roles}/{role}", {**live, "rules": rules})
 
-    def reset(self):
-        """No HPA, no Lease, and new objects of the other kinds with bounds that must move: all is to be made anew."""
+    def _create_scalers(self):
+        """Create a ScaledObject and a PodAutoscaler with bounds that must move."""
         auto = f"/apis/{aibrix.API}/namespaces/{self.world.namespace}/{aibrix.PLURAL}"
-        scaled, lease = self.world.paths.scaled_objects, f"{self.world.paths.leases}/trimtab-controller"
-        for name in KINDS:
-            self.world.redis.delete(Keys(self.world.key(name)).fence)  # else their deletion is a person's word
-        for path in (*(f"{self.world.paths.hpas}/{name}" for name in KINDS), f"{scaled}/llm", f"{auto}/vllm", lease):
-            try:
-                self.api.delete(path)
-            except ApiError as error:
-                if error.status != 404:
-                    raise
+        scaled = self.world.paths.scaled_objects
         theirs = scaled_object("llm", "llm", minReplicaCount=1, maxReplicaCount=5)
         self.api.post(scaled, theirs, fieldManager="kubectl-client-side-apply")
         theirs = aibrix.pod_autoscaler("vllm", "vllm", minReplicas=1, maxReplicas=5)
         self.api.post(auto, theirs, fieldManager="kubectl-client-side-apply")
 
 
+@pytest.fixture
+def governed(world, tmp_path):
+    return Governed(world, tmp_path)
+
+
 @pytest.fixture(scope="module")
-def governed(cluster, surroundings, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("governed")
+def installed(cluster, tmp_path_factory):
+    """The namespace and the kubeconfig of an installation, for tests that change nothing."""
     with fresh_namespace(cluster) as namespace:
-        world = World(cluster, namespace, folder, **surroundings)
-        yield Governed(world, folder)
-        surroundings["exporter"].set(namespace, None)
+        yield namespace, install(cluster, namespace, tmp_path_factory.mktemp("installed"))
 
 
 def lead(daemon):
@@ -149,7 +140,6 @@ def all_written():
 
 def test_the_roles_are_enough_for_everything_the_daemon_does(governed):
     world = governed.world
-    governed.reset()
     theirs = hpa("db")
     theirs["spec"]["scaleTargetRef"]["kind"] = KINDS["db"]
     world.kubectl("apply", body=theirs)
@@ -168,18 +158,18 @@ def test_the_roles_are_enough_for_everything_the_daemon_does(governed):
         seen = {name: {reason for reason, _ in world.events(name)} for name in KINDS}
         assert seen["web"] >= {"TrimtabRescaled"}
         assert all("TrimtabRescaled" in reasons for reasons in seen.values())
-        eventually(lambda: daemon.tick() and "TrimtabHeld" in {reason for reason, _ in world.events("web")})
+        daemon.tick_until(lambda _: "TrimtabHeld" in {reason for reason, _ in world.events("web")})
         lease = world.api.get(f"{world.paths.leases}/trimtab-controller")["spec"]
         assert lease["holderIdentity"].startswith("daemon-under-test")
-        eventually(
-            lambda: world.api.get(f"{world.paths.leases}/trimtab-controller")["spec"]["renewTime"] > lease["renewTime"]
+        daemon.tick_until(
+            lambda _: (
+                world.api.get(f"{world.paths.leases}/trimtab-controller")["spec"]["renewTime"] > lease["renewTime"]
+            )
         )
     released = world.api.get(f"{world.paths.leases}/trimtab-controller")["spec"]
     assert not released.get("holderIdentity")
     with governed.daemon() as daemon:
         lead(daemon)
-    for name in KINDS:
-        world.backlog(0, name)
 
 
 def complains(daemon, pattern):
@@ -187,31 +177,23 @@ def complains(daemon, pattern):
     leader = daemon.app.loop.leader
     leader.start()
 
-    def look():
-        report = daemon.tick()
+    def matches(report):
         failed = [o.detail for o in report.outcomes if o.result is Result.FAILED]
-        said = [*report.snapshot.problems, *failed, leader.status()]
-        assert any(re.search(pattern, text) for text in said), said
-        return True
+        return any(re.search(pattern, text) for text in (*report.snapshot.problems, *failed, leader.status()))
 
-    eventually(look)
+    daemon.tick_until(matches)
 
 
 @pytest.mark.parametrize(("role", "group", "resource", "verb"), grants(), ids=lambda value: value or "core")
 def test_without_any_one_of_them_something_fails_and_is_said(governed, role, group, resource, verb):
-    governed.reset()
     name = "trimtab-controller" if resource == "leases" else ""
     rules = rules_of(role)
-    assert governed.may(group, resource, verb, name)
+    eventually(lambda: governed.may(group, resource, verb, name))
     governed.put_rules(role, without(rules, group, resource, verb))
-    try:
-        eventually(lambda: not governed.may(group, resource, verb, name))
-        what = re.escape(resource).replace(r"\*", "[a-z]+")  # the server names one of those that a star stands for
-        with governed.daemon() as daemon:
-            complains(daemon, f'cannot {verb} resource "{what}"')
-    finally:
-        governed.put_rules(role, rules)
-        eventually(lambda: governed.may(group, resource, verb, name))
+    eventually(lambda: not governed.may(group, resource, verb, name))
+    what = re.escape(resource).replace(r"\*", "[a-z]+")  # the server names one of those that a star stands for
+    with governed.daemon() as daemon:
+        complains(daemon, f'cannot {verb} resource "{what}"')
 
 
 @pytest.mark.parametrize(
@@ -232,28 +214,28 @@ def test_without_any_one_of_them_something_fails_and_is_said(governed, role, gro
     ],
     ids=" ".join,
 )
-def test_nothing_else_is_allowed(governed, question):
-    namespace = () if "-n" in question else ("-n", governed.world.namespace)
-    answer = governed.world.cluster.kubectl(
-        "auth", "can-i", *question, *namespace, kubeconfig=governed.kubeconfig, check=False
-    )
+def test_nothing_else_is_allowed(cluster, installed, question):
+    namespace, kubeconfig = installed
+    scope = () if "-n" in question else ("-n", namespace)
+    answer = cluster.kubectl("auth", "can-i", *question, *scope, kubeconfig=kubeconfig, check=False)
     assert answer.startswith("no"), answer
 
 
-def test_the_account_is_bound_in_its_namespace_only(governed):
+def test_the_account_is_bound_in_its_namespace_only(cluster, installed):
     """Neither a ClusterRoleBinding nor a RoleBinding elsewhere names it."""
+    namespace, _ = installed
     root = "/apis/rbac.authorization.k8s.io/v1"
     bindings = [
-        *governed.api.get(f"{root}/clusterrolebindings")["items"],
-        *governed.api.get(f"{root}/rolebindings")["items"],
+        *cluster.api().get(f"{root}/clusterrolebindings")["items"],
+        *cluster.api().get(f"{root}/rolebindings")["items"],
     ]
     naming = [
         (b["metadata"].get("namespace"), b["roleRef"]["name"])
         for b in bindings
         for subject in b.get("subjects", ())
-        if subject["name"] == "trimtab" and subject.get("namespace") == governed.world.namespace
+        if subject["name"] == "trimtab" and subject.get("namespace") == namespace
     ]
-    assert sorted(naming) == [(governed.world.namespace, role) for role in sorted(ROLES)]
+    assert sorted(naming) == [(namespace, role) for role in sorted(ROLES)]
 
 
 def test_a_managed_namespace_gets_the_same_rights():

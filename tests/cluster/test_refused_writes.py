@@ -3,11 +3,15 @@
 import json
 import re
 import shlex
+from datetime import timedelta
 
 import pytest
 from acceptance_world import outcome_of
 from support.daemon import trimtab
 from support.objects import hpa
+
+from controller.commands.plan import plan
+from controller.commands.status import status
 
 COMMAND = re.compile(r"kubectl annotate .*$", re.MULTILINE)
 
@@ -26,9 +30,7 @@ def by_helm(world, body):
     if live is None:
         world.api.post(world.paths.hpas, body, fieldManager="helm")
     elif any(live["spec"][name] != value for name, value in body["spec"].items()):
-        world.api.put(
-            f"{world.paths.hpas}/web", {**live, "spec": {**live["spec"], **body["spec"]}}, fieldManager="helm"
-        )
+        world.api.merge(f"{world.paths.hpas}/web", {"spec": body["spec"]}, fieldManager="helm")
 
 
 @pytest.mark.parametrize("deploys", [by_apply, by_server_side_apply, by_helm])
@@ -58,6 +60,7 @@ def by_argo(world):
     """Whatever it is: a program puts its values back for ever."""
     live = world.hpa()
     live["spec"]["minReplicas"] = 3
+    del live["metadata"]["resourceVersion"]  # unconditional: the HPA controller may write the status in between
     world.api.put(f"{world.paths.hpas}/web", live, fieldManager="argocd-controller")
     return "argocd-controller keeps minReplicas"
 
@@ -89,8 +92,12 @@ def test_what_another_has_set_stays_and_is_told_everywhere_the_same(steered, tmp
         assert len(told) >= 1
         assert len({entry["sentence"] for entry in told if "minReplicas" in str(entry["changes"])}) == 0
         assert [note for _, note in world.events() if words in note] == [f"hpa: {hold.reason}"]
-        for command in (["plan"], ["status"], ["explain", "web", f"--journal={journal}"]):
-            assert str(hold.reason) in trimtab(*command, *world.flags()).stdout, command
+        assert str(hold.reason) in world.output_of(plan)
+        assert str(hold.reason) in world.output_of(status, watch_seconds=None)
+        soon = (world.clock.now() + timedelta(seconds=1)).strftime("%Y-%m-%dT%H:%M:%SZ")
+        assert (
+            str(hold.reason) in trimtab("explain", "web", f"--journal={journal}", f"--at={soon}", *world.flags()).stdout
+        )
 
         # Word for word, as a person would copy it from any of these places.
         _, *arguments = shlex.split(COMMAND.search(str(hold.reason)).group())
@@ -115,8 +122,9 @@ def test_an_hpa_that_a_program_keeps_is_not_touched_until_a_person_hands_it_over
 
 def test_looking_writes_nothing(steered, tmp_path):
     journal = tmp_path / "journal"
-    for command in ("plan", "status"):
-        trimtab(command, *steered.flags(), f"--journal={journal}")
+    settings = {"journal": str(journal)}
+    assert steered.key() in steered.output_of(plan, settings)
+    assert steered.key() in steered.output_of(status, settings, watch_seconds=None)
     assert not journal.exists()
     assert steered.hpa() is None
     assert not steered.redis.keys(f"trimtab:{{{steered.key()}}}:*")

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from acceptance_world import BUSY, History
+from acceptance_world import BUSY, History, repeat_until
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import hpa, managers
 
@@ -19,18 +19,17 @@ def turn(daemon):
     app.store.refresh()
     app.restorer.settle_seconds = 0.0
     app.restorer.changed(app.store.policies, app.store.current.stopped())
-    report = app.once(app.store.policies)
-    app.restorer.tick(app.loop.leader.fence(), Deadline.after(PATIENCE_SECONDS))
+    report = daemon.tick()
+    app.restorer.tick(app.loop.leader.fence(), Deadline.after(PATIENCE_SECONDS, app.clock))
     return report
 
 
 def turns_until(daemon, condition):
     def once():
         turn(daemon)
-        assert condition(), daemon.decisions()[-2000:]
-        return True
+        return condition()
 
-    eventually(once, every_seconds=0.25)
+    repeat_until(once, lambda: daemon.decisions()[-2000:])
 
 
 def let_go(world, name="web"):
@@ -184,4 +183,4 @@ def test_a_paused_one_waits(steered):
         world.kubectl("annotate", "hpa", "web", "trimtab/paused-")
         turns_until(daemon, lambda: let_go(world))
         assert world.bounds()[0] == 3
-        world.exporter.set(world.namespace, BUSY)
+        world.exporter.set(BUSY)

@@ -1,4 +1,4 @@
-"""KEDA's ScaledObject, by KEDA's own definition, is steered as an HPA is: its two bounds, and nothing else of it."""
+"""KEDA's ScaledObject is steered as an HPA is: its two bounds, and nothing else of it."""
 
 import json
 import time
@@ -101,7 +101,7 @@ def test_its_bounds_follow_the_load_and_go_back_with_the_policy(steered, keda):
 
 def test_its_minimum_follows_a_schedule(steered, keda):
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
-    opens, closes = (time.strftime("%H:%M", time.gmtime(time.time() + seconds)) for seconds in (-3600, 3600))
+    opens, closes = (time.strftime("%H:%M", time.gmtime(steered.clock.time() + seconds)) for seconds in (-3600, 3600))
     office = {"name": "office", "from": opens, "to": closes, "timezone": "UTC", "minReplicas": 5}
     with steered.daemon() as daemon:
         steered.policy(least=(1, 6), most=(4, 8), scaleTargetRef=REFERENCE, schedules=[office])
@@ -210,7 +210,7 @@ def test_a_person_has_the_last_word_and_is_told_how_to_hand_it_back(steered, ked
 
 def test_scale_to_zero_stays_and_load_raises_the_minimum_for_a_while(steered, keda):
     keda.apply()  # no bounds: 0 and 100
-    steered.exporter.set(steered.namespace, (0.1, 0.0, 0))
+    steered.exporter.set((0.1, 0.0, 0))
     with steered.daemon() as daemon:
         for _ in range(4):
             assert not outcome_of(daemon.tick(), "hpa") or keda.bounds()[0] == 0

@@ -3,6 +3,7 @@
 `SHARES_KILLS=50` kills so many, with the Lease as users have it, and prints how long their policies waited.
 """
 
+import contextlib
 import os
 import random
 import sys
@@ -18,7 +19,9 @@ import yaml
 from acceptance_world import SIGNALS
 from support import quick_lease
 from support.daemon import PROGRAM, Daemon
-from support.eventually import PATIENCE_SECONDS, eventually
+from support.eventually import eventually
+
+from trimtab.contract import Keys
 
 KILLS = int(os.environ.get("SHARES_KILLS", "0"))
 POLICIES = 30
@@ -64,33 +67,33 @@ class Witness:
         return {policy: writes[-1][1] for policy, writes in self.writes.items()}
 
 
+def write_policies(world):
+    for number in range(POLICIES):
+        spec = {
+            "interval": f"{INTERVAL:g}s",
+            "instances": {"selector": {"namespace": world.namespace, "service": "web"}},
+            "signals": SIGNALS,
+            "routing": {},
+        }
+        metadata = {"name": f"p{number}", "namespace": world.namespace}
+        document = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
+        (world.policies / f"p{number}.yaml").write_text(yaml.safe_dump(document))
+
+
 class Fleet:
     """Daemons, each with a Redis user of its own."""
 
     def __init__(self, world):
         self.world, self.daemons, self.started = world, {}, 0
-        world.policies.mkdir(exist_ok=True)
-        for number in range(POLICIES):
-            self._policy(f"p{number}")
+        write_policies(world)
 
-    def _policy(self, name):
-        spec = {
-            "interval": f"{INTERVAL:g}s",
-            "instances": {"selector": {"namespace": self.world.namespace, "service": "web"}},
-            "signals": SIGNALS,
-            "routing": {},
-        }
-        metadata = {"name": name, "namespace": self.world.namespace}
-        document = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
-        (self.world.policies / f"{name}.yaml").write_text(yaml.safe_dump(document))
-
-    def start(self, name, role="--shares"):
+    def start(self, name):
         """One more, or one again."""
         self.started += 1
         self.world.redis.execute_command("ACL", "SETUSER", name, "on", "nopass", "~*", "&*", "+@all")
         url = self.world.settings().redis_url.replace("//", f"//{name}:any@")
         flags = [flag for flag in self.world.flags() if not flag.startswith("--redis-url")]
-        flags += [f"--redis-url={url}", role, f"--lease-namespace={self.world.namespace}", f"--identity={name}"]
+        flags += [f"--redis-url={url}", "--shares", f"--lease-namespace={self.world.namespace}", f"--identity={name}"]
         program = PROGRAM if KILLS else (sys.executable, quick_lease.__file__)
         self.daemons[name] = Daemon(self.world.folder, *flags, name=f"{name}-{self.started}", program=program)
 
@@ -98,16 +101,17 @@ class Fleet:
 
 
 @pytest.fixture
-def fleet(world):
-    world.deploy()
-    made = Fleet(world)
+def fleet(realtime_world):
+    realtime_world.deploy()
+    made = Fleet(realtime_world)
     yield made
     for daemon in made.daemons.values():
         daemon.process.kill()
 
 
 @pytest.fixture
-def witness(world):
+def witness(realtime_world):
+    world = realtime_world
     url = world.settings().redis_url
     made = Witness(redis.Redis.from_url(url, decode_responses=True, socket_timeout=None), world.namespace)
     yield made
@@ -127,14 +131,16 @@ def assert_one_writer(witness):
         assert len(set(epochs)) == len({(epoch, writer) for _, writer, epoch in writes}), policy
 
 
+@pytest.mark.realtime
+@pytest.mark.timeout(600 + 60 * KILLS)
 def test_each_policy_is_acted_on_by_exactly_one_while_daemons_are_killed(fleet, witness):
     chance, waits = random.Random(1), []
     for number in range(3):
         fleet.start(f"trimtab-{number}")
-    for number in range(KILLS or 3):
+    for number in range(KILLS or 2):
         eventually(lambda: shared(witness))
         before = witness.last()
-        victim, paused = chance.choice(sorted(set(before.values()))), number % 5 == 2
+        victim, paused = chance.choice(sorted(set(before.values()))), number % 5 == 1
         process = fleet.daemons[victim].process
         process.pause() if paused else process.kill()
         killed = time.monotonic()
@@ -158,15 +164,66 @@ def taken_over(witness, policies, instant, victim):
     return [] if None in found else found
 
 
+class SteppedFleet(contextlib.ExitStack):
+    """Daemons that tick one after the other in virtual time. `writes` is as in `Witness`, read from Redis after each tick."""
+
+    def __init__(self, world):
+        super().__init__()
+        self.world = world
+        self.apps = {}
+        self.writes = defaultdict(list)
+        self._fences = {}
+        write_policies(world)
+
+    def start(self, name, **role):
+        app = self.enter_context(self.world.daemon(identity=name, **role)).app
+        app.loop.leader.start()
+        self.world.clock.settle()
+        self.apps[name] = app
+
+    def stop(self, name):
+        self.apps.pop(name).loop.leader.stop()
+
+    def run(self, seconds):
+        """Tick every daemon once a second, and return who wrote which policies in the last second."""
+        for _ in range(seconds):
+            self.world.clock.advance(INTERVAL)
+            self.world.exporter.publish()
+            written = {name: self._tick(name) for name in self.apps}
+        return {name: policies for name, policies in written.items() if policies}
+
+    def _tick(self, name):
+        self.apps[name].tick()
+        policies = [self.world.key(f"p{number}") for number in range(POLICIES)]
+        pipeline = self.world.redis.pipeline()
+        for policy in policies:
+            pipeline.hmget(Keys(policy).fence, "epoch", "seq")
+        written = []
+        for policy, fence in zip(policies, pipeline.execute(), strict=True):
+            if fence != self._fences.get(policy, [None, None]):
+                self._fences[policy] = fence
+                self.writes[policy].append((self.world.clock.monotonic(), name, int(fence[0])))
+                written.append(policy)
+        return written
+
+
+HANDOVER_SECONDS = 8
+"""Three renewals of the Lease, and less than its duration: no replica may have to wait for it to expire."""
+
+
 @pytest.mark.skipif(KILLS > 0, reason="only daemons that are killed are looked at")
-def test_a_rolling_upgrade_from_one_leader_and_back_never_has_two_writers(fleet, witness):
-    for number, role in enumerate(["--leader-election"] * 2 + ["--shares"] * 2 + ["--leader-election"] * 2):
-        new = fleet.start(f"trimtab-{number}", role)
-        eventually(lambda: new.get("/readyz")[0] == 200)  # noqa: B023 - as a Deployment waits for it
-        if number >= 2:
-            assert fleet.daemons.pop(f"trimtab-{number - 2}").process.stop(grace_seconds=PATIENCE_SECONDS) == 0
-        eventually(lambda: len(witness.writes) == POLICIES)
-        if number == 3:
-            eventually(lambda: set(witness.last().values()) == {"trimtab-2", "trimtab-3"})
-    eventually(lambda: set(witness.last().values()) in ({"trimtab-4"}, {"trimtab-5"}))
-    assert_one_writer(witness)
+def test_a_rolling_upgrade_from_one_leader_and_back_never_has_two_writers(world):
+    world.deploy()
+    writers = []
+    with SteppedFleet(world) as fleet:
+        for number, role in enumerate(["leader_election"] * 2 + ["shares"] * 2 + ["leader_election"] * 2):
+            fleet.start(f"trimtab-{number}", **{role: True})
+            if number >= 2:
+                fleet.run(1)  # the new replica runs beside both old ones
+                fleet.stop(f"trimtab-{number - 2}")
+            written = fleet.run(HANDOVER_SECONDS)
+            assert sum(map(len, written.values())) == POLICIES
+            writers.append(set(written))
+    assert writers[3] == {"trimtab-2", "trimtab-3"}
+    assert writers[5] in ({"trimtab-4"}, {"trimtab-5"})
+    assert_one_writer(fleet)

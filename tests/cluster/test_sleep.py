@@ -4,7 +4,7 @@ import time
 
 import pytest
 from acceptance_world import holds
-from support.daemon import trimtab
+from support.daemon import Daemon, trimtab
 from support.eventually import eventually
 from support.objects import deployment, hpa
 from test_restored_hpa import let_go, removes, turns_until
@@ -13,6 +13,7 @@ from controller.act.hpa import HpaWriter
 from controller.act.sleep import SleepWriter
 from controller.clients.deadline import Deadline
 from controller.clients.kube import KubeApi
+from controller.commands.status import status
 from controller.errors import Unreachable
 from controller.model.fence import Fence
 from controller.model.outcome import Result
@@ -26,9 +27,13 @@ QUIET = (0.1, 0.0, 0.0)
 
 @pytest.fixture
 def lonely(world):
+    return without_users(world)
+
+
+def without_users(world):
     """Two pods that nobody uses, and a policy that lets them sleep."""
     world.policy(least=None, minReplicas=0, idleAfter="1s")
-    world.exporter.set(world.namespace, QUIET)
+    world.exporter.set(QUIET)
     world.deploy()
     return world
 
@@ -39,7 +44,7 @@ def ranking(world):
 
 def waits(world):
     """Somebody does."""
-    world.redis.set(Keys(world.key()).wanted, time.time(), ex=60)
+    world.redis.set(Keys(world.key()).wanted, world.clock.time(), ex=60)
 
 
 def nobody_waits(world):
@@ -62,7 +67,7 @@ def test_one_cycle(lonely):
         assert ranking(lonely).asleep
         assert marked(lonely)
         assert "the next request wakes it" in holds(daemon.tick())
-        assert "asleep since" in trimtab("status", *lonely.flags()).stdout
+        assert "asleep since" in lonely.output_of(status, watch_seconds=None)
         waits(lonely)
         daemon.tick()
         assert lonely.replicas() == 1
@@ -76,15 +81,17 @@ def test_one_cycle(lonely):
     assert any("replicas 0 -> 1 (somebody waits for a server" in note for note in notes), notes
 
 
-def test_a_wake_waits_for_no_tick(lonely, start):
+@pytest.mark.realtime
+def test_a_wake_waits_for_no_tick(realtime_world):
     """Each second the daemon looks who waits, and whether a server is ready: the next tick is far away here."""
-    daemon = start()
-    eventually(lambda: lonely.replicas() == 0 and lonely.ready() == 0)
-    lonely.policy(least=None, minReplicas=0, idleAfter="1s", sections={"interval": "1h"})
-    eventually(lambda: len(daemon.lines("policies loaded")) == 1 and ranking(lonely).asleep)
-    waits(lonely)
-    eventually(lambda: lonely.ready() == 1)
-    eventually(lambda: ranking(lonely).endpoints)
+    lonely = without_users(realtime_world)
+    with Daemon(lonely.folder, *lonely.flags()) as daemon:
+        eventually(lambda: lonely.replicas() == 0 and lonely.ready() == 0)
+        lonely.policy(least=None, minReplicas=0, idleAfter="1s", sections={"interval": "1h"})
+        eventually(lambda: len(daemon.lines("policies loaded")) == 1 and ranking(lonely).asleep)
+        waits(lonely)
+        eventually(lambda: lonely.ready() == 1)
+        eventually(lambda: ranking(lonely).endpoints)
 
 
 def scaled(*replicas):

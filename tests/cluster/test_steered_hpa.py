@@ -6,7 +6,7 @@ import time
 
 import pytest
 from acceptance_world import BUSY, done, holds, outcome_of
-from support.eventually import PATIENCE_SECONDS, eventually
+from support.eventually import eventually
 from support.objects import hpa, managers, utilization
 
 from controller.clients.kube import KubeApi
@@ -82,17 +82,18 @@ def test_bounds_move_in_steps_and_the_maximum_stays_above_what_runs(steered, dae
     steered.backlog(9)
     seen = [(2, 4)]
     daemon.tick_until(done("hpa"))
-    until = time.monotonic() + PATIENCE_SECONDS
-    while seen[-1] != (6, 8) and time.monotonic() < until:
-        daemon.tick()
+
+    def at_the_ceilings(_report):
         runs = steered.replicas()
         bounds = steered.bounds()
         assert bounds[0] <= bounds[1]
         assert bounds[1] >= runs
         if bounds != seen[-1]:
             seen.append(bounds)
-        eventually(lambda: steered.ready() >= min(steered.bounds()[0], steered.bounds()[1]))
-    assert seen[-1] == (6, 8)
+        eventually(lambda: steered.ready() >= bounds[0])
+        return bounds == (6, 8)
+
+    daemon.tick_until(at_the_ceilings)
     for before, after in itertools.pairwise(seen):
         assert all(0 <= b - a <= 2 for a, b in zip(before, after, strict=True)), seen
 
@@ -199,21 +200,18 @@ def test_a_workload_switched_off_by_hand_stays_off(steered, daemon):
 
 def test_nothing_is_written_while_nothing_changes(steered, daemon, monkeypatch):
     daemon.tick_until(done("hpa"))
-    assert eventually(lambda: steered.hpa().get("status", {}).get("conditions"))
-    eventually(
-        lambda: (
-            {c["type"]: c["reason"] for c in steered.hpa()["status"]["conditions"]}.get("ScalingActive")
-            == "ValidMetricFound"
-        )
-    )
-    version = None
 
-    def settled():
-        nonlocal version
-        before, version = version, steered.hpa()["metadata"]["resourceVersion"]
-        return before == version
+    def has_read_its_metrics():
+        conditions = steered.hpa().get("status", {}).get("conditions", ())
+        return "ValidMetricFound" in {condition["reason"] for condition in conditions}
 
-    eventually(settled, every_seconds=1.5)  # the HPA's own status is still by now
+    def without_status():
+        live = steered.hpa()
+        entries = [entry for entry in live["metadata"]["managedFields"] if entry.get("subresource") != "status"]
+        return live["spec"], live["metadata"]["annotations"], entries
+
+    eventually(has_read_its_metrics)
+    before = without_status()
     calls = []
     whole = KubeApi._call
 
@@ -228,6 +226,6 @@ def test_nothing_is_written_while_nothing_changes(steered, daemon, monkeypatch):
         assert not report.snapshot.problems
     assert set(calls) == {"GET"}
     assert len(calls) == 35 * 3  # HPAs, scale, pods
-    assert steered.hpa()["metadata"]["resourceVersion"] == version
-    steered.exporter.set(steered.namespace, BUSY)  # and it is awake all the same
+    assert without_status() == before
+    steered.exporter.set(BUSY)  # and it is awake all the same
     daemon.tick_until(done("hpa"))

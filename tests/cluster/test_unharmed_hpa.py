@@ -147,13 +147,8 @@ def test_nothing_is_written_while_the_selector_finds_nothing(steered, daemon, se
     instances = {"selector": {"namespace": steered.namespace, **selector}}
     steered.policy(sections={"instances": instances})
     steered.backlog(9)
-    reports = []
-
-    def tells_of_the_label():  # it cannot in a tick just after a scrape that failed
-        reports.append(daemon.tick())
-        return len(reports) >= 4 and label in holds(reports[-1])
-
-    eventually(tells_of_the_label)
+    reports = [daemon.tick() for _ in range(4)]
+    assert label in holds(reports[-1])
     for report in reports:
         assert "nothing is written before a fresh sample of this service was seen" in holds(report)
         assert not outcome_of(report, "hpa")

@@ -1,10 +1,9 @@
 """The same load on two Deployments side by side: one whose HPA is steered, and one with the plain HPA that it was found with."""
 
 import itertools
-import time
+import math
 
-from acceptance_world import History
-from support.eventually import PATIENCE_SECONDS, eventually
+from acceptance_world import History, repeat_until, version_of
 from support.objects import hpa
 
 STEERED, PLAIN = "web", "plain"
@@ -12,8 +11,6 @@ STEPS = {"replicas": 2, "every": "1s", "lowerEvery": "2s"}
 SLO_SECONDS = 0.5
 PER_CORE = 20.0
 """Requests/s that a core serves."""
-LAG_SECONDS = 6.0
-"""Two HPAs look once a second, each at its own moment, and each waits 5 s after the last high recommendation of its own."""
 
 
 class Twin:
@@ -25,34 +22,39 @@ class Twin:
 
     def __init__(self, world, replicas=2, least=2, most=10):
         self.world = world
-        self._ready = {STEERED: replicas, PLAIN: replicas}
         self.cores = 0.5 * replicas
+        self.load_changes = []
+        """The resourceVersion at which each change of the load was made."""
         for name in (STEERED, PLAIN):
             world.deploy(name, replicas)
             world.kubectl("apply", body=hpa(name, least=least, most=most, memory=None))
             world.cluster.metrics.set(world.namespace, f"{name}-*", self._used(name), 0.5 * 2**30)
 
     def _used(self, name):
-        return lambda _pod: min(self.cores / max(1, self._ready[name]), 2.0)
+        return lambda _pod: min(self._cores_per_pod(name), 2.0)
+
+    def _cores_per_pod(self, name):
+        pods = self.world.cluster.kubelet.ready_pods(self.world.namespace)
+        return self.cores / max(1, sum(pod.startswith(f"{name}-") for pod in pods))
 
     def look(self):
-        """Bring what the pods use, and how the steered ones fare, up to date."""
-        self._ready = {name: self.world.ready(name) for name in (STEERED, PLAIN)}
-        full = self.cores / max(1, self._ready[STEERED])
+        """Bring how the steered pods fare up to date."""
+        full = self._cores_per_pod(STEERED)
         response, full = 0.1 if full < 0.85 else 2 * SLO_SECONDS, min(full, 1.0)
-        self.world.exporter.set(self.world.namespace, (response, full, PER_CORE * full))
+        self.world.exporter.set((response, full, PER_CORE * full))
 
     def run(self, daemon, cores, until):
         """Ticks under a load until the condition holds."""
-        self.cores = cores
-        end = time.monotonic() + PATIENCE_SECONDS
-        while True:
+        if cores != self.cores:
+            self.load_changes.append(version_of(self.world.api.get(self.world.paths.deployments)))
+            self.cores = cores
+
+        def step():
             self.look()
             daemon.tick()
-            if until():
-                return
-            assert time.monotonic() < end, (self.world.bounds(), self._ready, daemon.decisions()[-1500:])
-            time.sleep(0.2)
+            return until()
+
+        repeat_until(step, lambda: (self.world.bounds(), self.runs(), daemon.decisions()[-1500:]))
 
     def runs(self):
         """(steered, plain) replicas asked for."""
@@ -60,29 +62,23 @@ class Twin:
 
 
 class Counted(History):
-    """A history of Deployments and HPAs, with the instant at which each state was seen."""
+    """A history of the twin's Deployments and HPAs."""
 
-    def __init__(self, world):
-        self._world = world
+    def __init__(self, twin):
+        world = twin.world
+        self.load_changes = twin.load_changes
         self._first = {name: world.replicas(name) for name in (STEERED, PLAIN)}
         super().__init__(world.cluster, world.paths.deployments, world.paths.hpas)
 
     def replicas(self, name):
-        """[(instant, replicas asked for)] of a Deployment, at each change up to now."""
-        eventually(lambda: self._rows(name)[-1][1] == self._world.replicas(name))
-        return self._rows(name)
-
-    def _rows(self, name):
-        rows = [(0.0, self._first[name])]
+        """[(resourceVersion, replicas asked for)] of a Deployment, at each change up to now."""
+        rows = [(0, self._first[name])]
         for kind, thing in self.states():
             if kind != "DELETED" and thing["kind"] == "Deployment" and thing["metadata"]["name"] == name:
                 count = thing["spec"]["replicas"]
                 if rows[-1][1] != count:
-                    rows.append((self.at(thing), count))
+                    rows.append((version_of(thing), count))
         return rows
-
-    def at(self, thing):
-        return self.instants[thing["metadata"]["resourceVersion"]]
 
     def bounds(self):
         """[(min, max)] of the steered HPA, at each change."""
@@ -105,7 +101,7 @@ def in_steps(bounds, step=2):
 def compared(history):
     """Steered and plain replicas, once it is sure that nothing was stopped which the plain HPA kept."""
     steered, plain = history.replicas(STEERED), history.replicas(PLAIN)
-    never_fewer_than_the_plain_one(steered, plain)
+    never_fewer_than_the_plain_one(history)
     in_steps(history.bounds())
     return steered, plain
 
@@ -115,19 +111,15 @@ def killed(rows):
     return sum(max(0, before - after) for (_, before), (_, after) in itertools.pairwise(rows))
 
 
-def never_fewer_than_the_plain_one(steered, plain):
-    """Whether each step down of the steered one went no lower than the plain one was about then: nothing was stopped
-    that the plain HPA would have kept."""
-    for (_, before), (at, after) in itertools.pairwise(steered):
+def never_fewer_than_the_plain_one(history):
+    """Assert that the steered Deployment never scaled in below where the plain one ended up under the same load."""
+    steered = history.replicas(STEERED)
+    plain = history.replicas(PLAIN)
+    for (_, before), (version, after) in itertools.pairwise(steered):
         if after < before:
-            near = [n for start, end, n in spans(plain) if end >= at - LAG_SECONDS and start <= at + LAG_SECONDS]
-            assert after >= min(near), (at, before, after, near)
-
-
-def spans(rows):
-    """[(from, until, replicas)] of rows with instants."""
-    ends = [at for at, _ in rows[1:]] + [float("inf")]
-    return [(start, end, count) for (start, count), end in zip(rows, ends, strict=True)]
+            load_ends = next((change for change in history.load_changes if change >= version), math.inf)
+            kept = [count for changed, count in plain if changed <= load_ends][-1]
+            assert after >= kept, (steered, plain, history.load_changes)
 
 
 def hpa_writes(world):

@@ -1,7 +1,7 @@
 """The daemon's own adapter and elector on a real API server and on the emulator."""
 
 import pytest
-from support.eventually import PATIENCE_SECONDS, eventually
+from support.eventually import PATIENCE_SECONDS
 from support.objects import hpa
 
 from controller.clients.deadline import Deadline
@@ -60,21 +60,20 @@ def test_a_stale_replace_is_a_conflict(kube, paths):
         kube.replace(f"{paths.leases}/x", {**first, "spec": {"leaseTransitions": 3}}, deadline=soon())
 
 
-def test_one_of_two_leads_and_hands_over_when_it_stops(kube, paths):
-    timing = Timing(lease=6, renew=4, retry=0.1)
-    leaders = [LeaseLeader(kube, namespace=paths.namespace, identity=name, timing=timing) for name in ("a", "b")]
+def test_one_of_two_leads_and_hands_over_when_it_stops(kube, paths, clock):
+    leaders = [LeaseLeader(kube, namespace=paths.namespace, identity=name, clock=clock) for name in ("a", "b")]
     try:
         for leader in leaders:
             leader.start()
-        first = eventually(lambda: next((leader for leader in leaders if leader.is_leader()), None))
+        clock.advance(2 * Timing().lease)
+        (first,) = (leader for leader in leaders if leader.is_leader())
         (second,) = set(leaders) - {first}
-        eventually(lambda: "waits" in second.status())
-        assert not second.is_leader()
+        assert "waits" in second.status()
         epoch = first.fence().epoch
         first.stop()
         assert not first.is_leader()
-        eventually(second.is_leader)
-        assert second.fence().epoch > epoch
+        clock.advance(2 * Timing().retry)
+        assert second.fence().epoch == epoch + 1
     finally:
         for leader in leaders:
             leader.stop()

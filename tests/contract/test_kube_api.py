@@ -31,12 +31,14 @@ class TestApply:
         assert moved["metadata"]["resourceVersion"] != made["metadata"]["resourceVersion"]
         assert moved["metadata"]["uid"] == made["metadata"]["uid"]
 
-    def test_of_the_same_values_changes_nothing(self, api, paths):
-        def versions():
-            return {api.apply(f"{paths.hpas}/web", hpa(), "trimtab")["metadata"]["resourceVersion"] for _ in range(2)}
+    def test_of_the_same_values_changes_nothing(self, plane, api, paths):
+        def apply():
+            return api.apply(f"{paths.hpas}/web", hpa(), "trimtab")["metadata"]["resourceVersion"]
 
-        # The HPA's controller may write its first status between the two.
-        assert eventually(lambda: len(versions()) == 1)
+        apply()
+        if plane.has_controllers:  # without a Deployment, the HPA controller writes the status only once
+            eventually(lambda: api.get(f"{paths.hpas}/web").get("status", {}).get("conditions"))
+        assert apply() == apply()
 
     def test_owns_the_fields_it_sends(self, api, paths):
         made = api.apply(f"{paths.hpas}/web", hpa(cpu=None, memory=None), "trimtab")

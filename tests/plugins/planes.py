@@ -5,33 +5,59 @@ import uuid
 import pytest
 from support.eventually import eventually
 
+from lab.cluster.api import ApiError
 from lab.cluster.binaries import find_binaries
 from lab.cluster.control_plane import Cluster
 from lab.emulator.emulator import Emulator
 
-PLANES = 3
-"""Control planes beside each other when tests run in parallel."""
+HPA_SYNC_SECONDS = 0.25
+"""How often the HPA controller reconciles. Shorter saves waiting, and costs CPU for each HPA."""
+HPA_STABILIZATION_SECONDS = 2.0
+"""How long the HPA controller waits before it scales in. Every scale-in of a test takes this long."""
+KUBELET_PERIOD_SECONDS = 0.1
+"""How often the stand-in kubelet lists pods. Shorter starts pods sooner, and costs CPU all the time."""
+
+ACTIVE_COLLECTIONS = (
+    "/apis/autoscaling/v2/namespaces/{}/horizontalpodautoscalers",
+    "/apis/keda.sh/v1alpha1/namespaces/{}/scaledobjects",
+    "/apis/autoscaling.aibrix.ai/v1alpha1/namespaces/{}/podautoscalers",
+    "/apis/apps/v1/namespaces/{}/deployments",
+    "/apis/apps/v1/namespaces/{}/statefulsets",
+    "/apis/apps/v1/namespaces/{}/replicasets",
+    "/api/v1/namespaces/{}/pods",
+    "/api/v1/namespaces/{}/services",
+)
+"""What keeps a controller busy, or is listed across namespaces by Trimtab. Owners come before what they own."""
 
 
 def pytest_collection_modifyitems(items):
     """In a parallel run a file's tests stay together, and those with a control plane begin first: they take longest."""
-    on_plane = [item for item in items if {"cluster", "scaling_cluster"} & set(getattr(item, "fixturenames", ()))]
-    files = sorted({item.path for item in on_plane})
-    for item in on_plane:
-        item.add_marker(pytest.mark.cluster)
-        item.add_marker(pytest.mark.xdist_group(f"control plane {files.index(item.path) % PLANES}"))
-    for item in set(items).difference(on_plane):
+    for item in items:
+        if {"cluster", "scaling_cluster"} & set(getattr(item, "fixturenames", ())):
+            item.add_marker(pytest.mark.cluster)
         item.add_marker(pytest.mark.xdist_group(str(item.path)))
     items.sort(key=lambda item: item.get_closest_marker("cluster") is None)
 
 
-@pytest.fixture(scope="session")
-def cluster(tmp_path_factory):
-    """A real control plane, started once for the run. Break it only if you mend it."""
+def start_cluster(folder):
+    """Start a control plane with the timing of the tests; skip the test if its programs are not installed."""
     found = find_binaries()
     if isinstance(found, str):
         pytest.skip(found)
-    with Cluster.start(tmp_path_factory.mktemp("cluster") / "plane", binaries=found) as running:
+    running = Cluster.start(
+        folder,
+        binaries=found,
+        hpa_sync_seconds=HPA_SYNC_SECONDS,
+        hpa_downscale_stabilization_seconds=HPA_STABILIZATION_SECONDS,
+    )
+    running.kubelet.period_seconds = KUBELET_PERIOD_SECONDS
+    return running
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory):
+    """A real control plane, shared by the tests of one worker. A test that breaks one calls `start_cluster` instead."""
+    with start_cluster(tmp_path_factory.mktemp("cluster") / "plane") as running:
         yield running
 
 
@@ -75,4 +101,13 @@ class fresh_namespace:  # noqa: N801 - used like a function
 
     def __exit__(self, *_):
         self.plane.metrics.clear(self.name)
-        self.plane.delete_namespace(self.name)
+        if not isinstance(self.plane, Cluster):
+            self.plane.delete_namespace(self.name)
+            return
+        # Deleting the namespace instead would leave its objects visible to the next test for seconds.
+        for collection in ACTIVE_COLLECTIONS:
+            try:
+                self.plane.api().delete(collection.format(self.name), {"gracePeriodSeconds": 0})
+            except ApiError as error:
+                if error.status != 404:  # a custom resource that no test has defined yet
+                    raise

@@ -14,7 +14,7 @@ SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "s
 """What a busy machine makes Trimtab say of parts that are well."""
 
 
-def eventually(condition, timeout_seconds=PATIENCE_SECONDS, every_seconds=0.05):
+def eventually(condition, timeout_seconds=PATIENCE_SECONDS, every_seconds=0.05, describe=None):
     """The first truthy value of `condition()`; AssertionError with its last value or error when there is none in time.
 
     An AssertionError, a refusal or a missing answer inside the condition counts as "not yet".
@@ -29,5 +29,6 @@ def eventually(condition, timeout_seconds=PATIENCE_SECONDS, every_seconds=0.05):
         if value:
             return value
         if time.monotonic() > until:
-            raise AssertionError(f"not true within {timeout_seconds:g} s; {last}")
+            context = f"; {describe()}" if describe else ""
+            raise AssertionError(f"not true within {timeout_seconds:g} s; {last}{context}")
         time.sleep(every_seconds)

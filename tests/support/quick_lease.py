@@ -7,5 +7,5 @@ from controller import cli
 from controller.lead import lease
 
 if __name__ == "__main__":
-    lease.Timing = partial(lease.Timing, lease=9.0, renew=6.0, retry=0.3)
+    lease.Timing = partial(lease.Timing, lease=4.0, renew=3.0, retry=0.3)
     sys.exit(cli.main(sys.argv[1:]))

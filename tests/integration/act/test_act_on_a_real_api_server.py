@@ -22,18 +22,28 @@ TARGETS = (ResourceTarget("cpu", 70), ResourceTarget("memory", 80))
 
 @pytest.fixture
 def kube(cluster):
-    client = KubeApi.connect(Settings(kubernetes="kubeconfig", kubeconfig=str(cluster.kubeconfig)))
+    settings = Settings(
+        kubernetes="kubeconfig", kubeconfig=str(cluster.kubeconfig), kubernetes_timeout_seconds=PATIENCE_SECONDS
+    )
+    client = KubeApi.connect(settings)
     yield client
     client.close()
 
 
 @pytest.fixture
-def step(kube, namespace):
+def step(cluster, kube, namespace):
     """Moves minReplicas of the HPA `web`; None as `before` creates it. Returns the outcomes."""
     client = connect(Settings())
     actor = Actor(Settings(), kube=kube, redis=client)
 
+    def has_status():
+        """Return whether the HPA controller has made its only write, which would conflict with ours."""
+        hpas = cluster.api().get(Paths(namespace).hpas)["items"]
+        return all(found["status"].get("conditions") for found in hpas)
+
     def move(before, after):
+        if cluster.has_controllers:
+            eventually(has_status)
         spec = {
             "instances": {"selector": {"service": "web"}},
             "signals": {"preset": "fastapi"},
@@ -44,9 +54,6 @@ def step(kube, namespace):
         was, will = (None if n is None else HpaSpec("Deployment", "web", n, 10, TARGETS) for n in (before, after))
         plan = Plan(policy.key, 1.0, None, HpaWrite(namespace, "web", was, will, "backlog"))
         outcomes = actor.act([(policy, plan)], Fence(1, lambda: True), Deadline.after(PATIENCE_SECONDS))
-        # The HPA's own controller may write its status meanwhile. Then the next tick looks again.
-        while "it changed while being written" in outcomes[0].detail:
-            outcomes = actor.act([(policy, plan)], Fence(1, lambda: True), Deadline.after(PATIENCE_SECONDS))
         return [(outcome.actuator, outcome.result.value) for outcome in outcomes], outcomes[0].detail
 
     yield move
@@ -97,17 +104,17 @@ def test_adopted_taken_back_left_alone_and_handed_over(step, live, kubectl):
     assert json.loads(live()["metadata"]["annotations"]["trimtab/original"])["minReplicas"] == 3
 
 
-def test_a_lease_changes_hands_with_a_higher_epoch(kube, namespace):
-    timing = Timing(lease=3, renew=2, retry=0.1)
-    first, second = (LeaseLeader(kube, namespace=namespace, identity=name, timing=timing) for name in ("a", "b"))
+def test_a_lease_changes_hands_with_a_higher_epoch(kube, namespace, clock):
+    first, second = (LeaseLeader(kube, namespace=namespace, identity=name, clock=clock) for name in ("a", "b"))
     try:
         first.start()
-        eventually(first.is_leader)
+        clock.settle()
         epoch = first.fence().epoch
         second.start()
-        eventually(lambda: second.status() == "waits, a leads")
+        clock.settle()
+        assert second.status() == "waits, a leads"
         first.stop()
-        eventually(second.is_leader)
+        clock.advance(2 * Timing().retry)
         assert second.fence().epoch == epoch + 1
     finally:
         first.stop()
