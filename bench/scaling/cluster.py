@@ -1,6 +1,6 @@
 """`make bench-scaling.cluster`: an hour of `bench-scaling` on a real control plane, with pods that take 60 s to serve.
 
-The daemon, Prometheus with the preset's queries, the API server with KEDA's definitions and the HPA controller are real. The servers are
+The daemon, Prometheus with the preset's queries, the API server with a ScaledObject CRD and the HPA controller are real. The servers are
 simulated (`pods.py`), and KEDA's operator is a stand-in. Side by side, with the same requests: Trimtab with an HPA of its own, Trimtab over
 an untuned ScaledObject, and ScaledObjects alone. Beside each stands what `bench-scaling` says of the same case.
 
