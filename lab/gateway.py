@@ -99,9 +99,17 @@ class Gateway:
     """Both, for one policy. `url` is what clients call. Also a context manager.
 
     Its ranking must be in Redis already, unless `fallback` gives endpoints to use until then.
+    `change` may edit Envoy's configuration first.
     """
 
-    def __init__(self, folder: Path, policy: str, redis_url: str, fallback: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        policy: str,
+        redis_url: str,
+        fallback: Sequence[str] = (),
+        change: Callable[[Any], None] = lambda _: None,
+    ) -> None:
         self._folder = folder
         self._arguments = [
             policy,
@@ -113,7 +121,7 @@ class Gateway:
         self.url = f"http://127.0.0.1:{self.port}"
         self.picker = self.start_picker()
         try:
-            self.envoy = start_envoy(folder, port=self.port, picker_port=self.picker_port)
+            self.envoy = start_envoy(folder, port=self.port, picker_port=self.picker_port, change=change)
         except BaseException:
             self.picker.kill()
             raise

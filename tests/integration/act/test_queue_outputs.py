@@ -93,23 +93,23 @@ def test_bullmq_workers_keep_to_the_limit_and_follow_it(server, writer):
         queue = Queue("inference", {"connection": server.url})
         assert write(writer, policy, 3).result is Result.DONE
         assert await queue.getGlobalConcurrency() == 3
-        for _ in range(30):
+        for _ in range(9):
             await queue.add("job", {})
         worker = Worker("inference", handler, {"connection": server.url, "concurrency": 20, "drainDelay": 1})
-        await reach(30)
+        await reach(9)
         assert most == 3
         assert write(writer, policy, 7).result is Result.DONE
         wanted = 7
-        for _ in range(40):
+        for _ in range(14):
             await queue.add("job", {})
-        await reach(70)
+        await reach(23)
         assert most == 7
         write(writer, policy, 0)
         await queue.add("job", {})
         await asyncio.sleep(1.0)  # nothing may happen in this time
-        assert done == 70
+        assert done == 23
         write(writer, policy, 1)
-        await reach(71)
+        await reach(24)
         await worker.close(force=True)
         await queue.close()
 

@@ -91,6 +91,7 @@ def world(request, tmp_path, emulator):
         yield World(tmp_path, emulator, stack, **request.param)
 
 
+@pytest.mark.realtime  # the controller must stop the queue before a job has used up its attempts
 def test_what_waits_is_served_when_a_server_is_back_and_nothing_has_died(world):
     stop = threading.Event()
     with RequestQueue(KEY, redis=world.redis.url, backoff_seconds=2.0) as queue:

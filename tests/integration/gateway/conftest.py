@@ -1,7 +1,12 @@
 import json
 
+import grpc
 import pytest
+import requests
+from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
+from envoy.service.ext_proc.v3.external_processor_pb2_grpc import ExternalProcessorStub
 from integration.balancer.balancer_lab import POLICY, ModelServer, RedisLab, eventually, free_port
+from support.eventually import PATIENCE_SECONDS
 
 from lab.gateway import Gateway
 
@@ -12,13 +17,19 @@ class Stage:
     def __init__(self, folder):
         self.redis = RedisLab(folder)
         self.redis.start()
-        self.models = [ModelServer(name) for name in ("one", "two")]
         self._seq = 0
+        self.models = []
+        self.replace_servers()
+        self.gateway = Gateway(folder, POLICY, self.redis.url, change=self._configure_envoy)
+        self.url = self.gateway.url
+
+    def replace_servers(self):
+        """Publish two servers on new ports, so that the picker has no latency or health history of them."""
+        self._stop_servers()
+        self.models = [ModelServer(name) for name in ("one", "two")]
         gone = [f"http://127.0.0.1:{free_port()}" for _ in range(2)]
         self.urls = [model.url for model in self.models] + [*gone, "http://server.example:8000"]
         self.publish(0.5, 0.5)
-        self.gateway = Gateway(folder, POLICY, self.redis.url)
-        self.url = self.gateway.url
 
     def publish(self, *weights, **more):
         """A ranking of the first servers, with these weights."""
@@ -31,13 +42,45 @@ class Stage:
         said = [json.loads(row.partition(" ")[2])["n"] for client, row in rows.items() if client != "total"]
         return said[0] if said else None
 
+    def picker_reply(self):
+        """Return the picker's first reply to a request, bypassing Envoy."""
+        with grpc.insecure_channel(f"127.0.0.1:{self.gateway.picker_port}") as channel:
+            request = ProcessingRequest(request_headers={})
+            return next(ExternalProcessorStub(channel).Process(iter([request]), timeout=PATIENCE_SECONDS))
+
+    def await_both_servers(self):
+        """Wait until Envoy, which has its list from the picker, knows both servers."""
+        addresses = [f"servers::{model.url.removeprefix('http://')}::" for model in self.models]
+
+        def both_known():
+            clusters = requests.get(f"{self._admin_url}/clusters", timeout=PATIENCE_SECONDS).text
+            return all(address in clusters for address in addresses)
+
+        eventually(both_known)
+
+    def extend_timeouts(self, config):
+        """Keep Envoy from bypassing the picker or giving up on a connection just because the machine is slow."""
+        patience = f"{PATIENCE_SECONDS:g}s"
+        resources = config["static_resources"]
+        for chain in resources["listeners"][0]["filter_chains"]:
+            chain["filters"][0]["typed_config"]["http_filters"][0]["typed_config"]["message_timeout"] = patience
+        for cluster in resources["clusters"]:
+            cluster["connect_timeout"] = patience
+
+    def _configure_envoy(self, config):
+        self.extend_timeouts(config)
+        self._admin_url = f"http://127.0.0.1:{config['admin']['address']['socket_address']['port_value']}"
+
     def stop(self):
         self.gateway.__exit__()
+        self._stop_servers()
+        self.redis.stop()
+
+    def _stop_servers(self):
         for model in self.models:
             model.go_on.set()
             model.shutdown()
             model.server_close()
-        self.redis.stop()
 
 
 @pytest.fixture(scope="module")
@@ -50,10 +93,7 @@ def running(tmp_path_factory):
 @pytest.fixture
 def stage(running):
     """Two healthy servers, behind one gateway for all tests of the file."""
-    for model in running.models:
-        model.broken = False
-        model.go_on.clear()
-        model.seen.clear()
-    running.publish(0.5, 0.5)
+    running.replace_servers()
+    running.await_both_servers()
     eventually(lambda: running.in_flight() == {})
     return running

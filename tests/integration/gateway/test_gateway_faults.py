@@ -49,7 +49,7 @@ class Load:
     def __exit__(self, *_):
         self._end.set()
         for thread in self._threads:
-            thread.join(60)
+            thread.join(PATIENCE_SECONDS)
 
 
 @pytest.fixture
@@ -65,6 +65,7 @@ def world(tmp_path):
     redis.stop()
 
 
+@pytest.mark.realtime
 def test_no_request_fails_when_pickers_and_redis_die(world):
     redis, servers, gateways = world
     with Load(gateways[0].url) as first, Load(gateways[1].url) as second:

@@ -132,7 +132,10 @@ def test_clients_connect_anew_after_a_while_and_no_stream_of_http_2_is_broken_of
     port, path = free_port(), b"/stream"
     envoy = start_envoy(tmp_path, port=port, picker_port=stage.gateway.picker_port, change=soon)
     try:
-        with socket.create_connection(("127.0.0.1", port), 60) as connection, requests.Session() as session:
+        with (
+            socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS) as connection,
+            requests.Session() as session,
+        ):
             get = bytes([0x82, 0x86, 0x41, 1]) + b"x" + bytes([0x44, len(path)]) + path
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + frame(1, 5, 1, get))
             answer = frames(connection)
@@ -157,6 +160,7 @@ def test_a_gateway_that_demands_tls_of_the_picker_gets_it(stage, tmp_path):
     """As Envoy AI Gateway is configured: without the picker's answer, requests would fail."""
 
     def demand(config):
+        stage.extend_timeouts(config)
         parts = config["static_resources"]
         tls = {
             "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",

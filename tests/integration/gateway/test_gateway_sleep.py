@@ -1,7 +1,6 @@
 """A service that sleeps behind one URL: the first request waits for its server, whatever it is and whoever waits beside it."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
 
 import pytest
 import requests
@@ -14,18 +13,8 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def sleeping(stage):
     stage.publish(asleep=True, wake_seconds=30.0)
-    eventually(lambda: waits(stage))
-    for model in stage.models:
-        model.seen.clear()
+    eventually(lambda: stage.picker_reply().HasField("override_message_timeout"))
     return stage
-
-
-def waits(stage):
-    """Whether the picker knows that the service sleeps."""
-    with suppress(requests.Timeout):
-        requests.post(stage.url, timeout=0.3)
-        return False
-    return True
 
 
 def ask(stage, path="/ok", **options):
@@ -37,7 +26,7 @@ def test_requests_wait_and_each_reaches_the_first_server_once(sleeping):
     with ThreadPoolExecutor(40) as pool:
         answers = [pool.submit(ask, sleeping, data=body) for body in bodies]
         assert not wait(answers, timeout=0.5).done
-        assert sleeping.redis.client.get(sleeping.redis.keys.wanted)
+        eventually(lambda: sleeping.redis.client.get(sleeping.redis.keys.wanted))
         sleeping.publish(1.0)
         assert {answer.result().status_code for answer in answers} == {200}
     seen = [body for *_, body in sleeping.models[0].seen]

@@ -1,10 +1,11 @@
 """The faults that the emulator puts between a client and itself."""
 
 import threading
+import time
 
 import pytest
 import requests
-from support.eventually import PATIENCE_SECONDS
+from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, hpa
 
 from lab.cluster.api import ApiError
@@ -45,7 +46,7 @@ def test_headers_go_along(emulator):
 
 
 def test_a_hang_lasts_until_it_is_cleared(emulator, api):
-    emulator.faults.add(Fault(hang=True, path="horizontalpodautoscalers"))
+    fault = emulator.faults.add(Fault(hang=True, path="horizontalpodautoscalers", times=3))
     with pytest.raises(requests.Timeout):
         emulator.api(timeout_seconds=0.2).get(PATHS.hpas)
     errors = []
@@ -59,16 +60,17 @@ def test_a_hang_lasts_until_it_is_cleared(emulator, api):
 
     thread = threading.Thread(target=ask)
     thread.start()
+    eventually(lambda: fault.times == 1)  # both requests have arrived
     thread.join(0.2)
     assert thread.is_alive()
     emulator.faults.clear()
-    thread.join(5)
+    thread.join(PATIENCE_SECONDS)
     assert len(errors) == 1
     assert api.get(PATHS.hpas)["items"] == []
 
 
 def test_latency_delays_the_answer(emulator, api):
     emulator.faults.add(Fault(latency_seconds=0.5, path="horizontalpodautoscalers"))
-    with pytest.raises(requests.Timeout):
-        emulator.api(timeout_seconds=0.1).get(PATHS.hpas)
+    started = time.monotonic()
     assert api.get(PATHS.hpas)["items"] == []
+    assert time.monotonic() - started >= 0.5

@@ -69,8 +69,14 @@ def test_it_is_slowed_broken_and_hung_at_run_time(fleet):
     server.lab(speed=1.0, errors=1.0)
     assert post(server) == [500]
     server.lab(errors=0.0, hang=True)
+
+    async def give_up_on_a_hung_request():
+        request = asyncio.create_task(Client("/predict").post(server.endpoint, b"{}"))
+        await asyncio.to_thread(eventually, lambda: server.lab()["inside"] == 1)
+        await asyncio.wait_for(request, 0.2)
+
     with pytest.raises(TimeoutError):
-        asyncio.run(asyncio.wait_for(Client("/predict").post(server.endpoint, b"{}"), 0.2))
+        asyncio.run(give_up_on_a_hung_request())
     assert server.lab()["inside"] == 1
     server.lab(hang=False)
     eventually(lambda: server.lab()["inside"] == 0)
@@ -89,6 +95,7 @@ def test_a_stop_lets_requests_finish_and_its_address_is_given_to_the_next(fleet)
     assert [server.name for server in fleet.servers()] == ["c", "b"]
 
 
+@pytest.mark.realtime
 def test_both_sides_get_the_same_requests_and_trimtabs_follows_ranking_and_limit(fleet, tmp_path):
     one, two = fleet.start("one"), fleet.start("two")
     (tmp_path / "endpoints.json").write_text(json.dumps([one.endpoint, two.endpoint]))
@@ -123,6 +130,7 @@ def test_both_sides_get_the_same_requests_and_trimtabs_follows_ranking_and_limit
     assert all(row["seconds"] >= row["waited"] for row in rows)
 
 
+@pytest.mark.realtime
 def test_a_killed_server_is_retried_elsewhere(fleet, tmp_path):
     one, two = fleet.start("one"), fleet.start("two")
     two.process.kill()

@@ -74,13 +74,14 @@ def test_redis_comes_back_empty_or_full_on_the_same_port(tmp_path):
                 assert client.get("key") == ("value" if persistent else None)
 
 
+@pytest.mark.realtime
 def test_a_paused_redis_hangs_and_goes_on(tmp_path):
     with RedisServer.start(tmp_path) as redis, redis.client(socket_connect_timeout=1) as client:
         client.set("key", "value")
         redis.process.pause()
         before = time.monotonic()
         assert not redis._answers()
-        assert time.monotonic() - before >= 0.9
+        assert 1.0 <= time.monotonic() - before < 1.5
         redis.process.resume()
         assert client.get("key") == "value"
 

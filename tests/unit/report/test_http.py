@@ -11,11 +11,15 @@ from controller.report.health import Health
 from controller.report.history import History
 from controller.report.http import HttpServer
 from controller.report.metrics import Metrics
+from lab.clock import VirtualEventLoop
 
 
 @pytest.fixture
-def server():
-    server = HttpServer(("127.0.0.1", 0), Metrics(), Health(15.0), History())
+def server(clock, monkeypatch):
+    """A server whose timeouts only expire when the test advances the clock."""
+    monkeypatch.setattr("asyncio.new_event_loop", lambda: VirtualEventLoop(clock, auto_advance=False))
+    monkeypatch.setattr("tornado.ioloop.IOLoop.time", lambda _loop: clock.time())
+    server = HttpServer(("127.0.0.1", 0), Metrics(), Health(15.0, clock), History())
     server.start()
     yield server
     server.stop()
@@ -30,7 +34,7 @@ def many_files():
 
 
 def ask(server, path, method="GET"):
-    connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=5)
+    connection = http.client.HTTPConnection("127.0.0.1", server.port)
     try:
         connection.request(method, path)
         answer = connection.getresponse()
@@ -56,7 +60,7 @@ def test_a_taken_port_is_one_line(server):
 
 def slow(server):
     """A connection that has begun a request and does not end it."""
-    connection = socket.create_connection(("127.0.0.1", server.port), timeout=5)
+    connection = socket.create_connection(("127.0.0.1", server.port))
     connection.sendall(b"GET /healthz HTTP/1.1\r\nX-Slow: ")
     return connection
 
@@ -64,11 +68,12 @@ def slow(server):
 @pytest.mark.usefixtures("many_files")
 def test_a_thousand_slow_connections_cost_no_thread_and_a_probe_is_answered(server):
     threads = threading.active_count()
-    connections = [slow(server) for _ in range(1000)]
+    connections = []
     try:
-        assert ask(server, "/healthz")[0] == 200
-        assert threading.active_count() < threads + 100  # other parts of the run have threads here too
-        connections[0].settimeout(5)
+        for _ in range(10):  # in batches that fit the listen backlog, beyond which the kernel retries after a second
+            connections += [slow(server) for _ in range(100)]
+            assert ask(server, "/healthz")[0] == 200
+        assert threading.active_count() <= threads
         with contextlib.suppress(ConnectionResetError):
             assert connections[0].recv(1) == b"", "the oldest make room for the newest"
     finally:
@@ -76,21 +81,19 @@ def test_a_thousand_slow_connections_cost_no_thread_and_a_probe_is_answered(serv
             connection.close()
 
 
-def test_a_request_that_only_drips_is_cut(monkeypatch):
-    monkeypatch.setattr("controller.report.http.REQUEST_SECONDS", 0.2)
-    impatient = HttpServer(("127.0.0.1", 0), Metrics(), Health(15.0), History())
-    impatient.start()
-
-    def drip(connection):
-        while True:
+def test_a_request_that_only_drips_is_cut_after_exactly_five_seconds(server, clock):
+    instant = 2**-10
+    with slow(server) as connection:
+        ask(server, "/healthz")  # a complete request lets the server catch up with what came before it
+        for seconds in (1, 1, 1, 1, 1 - instant):
             connection.sendall(b"x")
-            threading.Event().wait(0.01)
-
-    try:
-        with slow(impatient) as connection, pytest.raises(ConnectionError):
-            drip(connection)
-    finally:
-        impatient.stop()
+            clock.advance(seconds)
+            ask(server, "/healthz")
+        with pytest.raises(BlockingIOError):
+            connection.recv(1, socket.MSG_DONTWAIT)
+        clock.advance(instant)
+        with contextlib.suppress(ConnectionResetError):
+            assert connection.recv(1) == b""
 
 
 @pytest.mark.parametrize(
@@ -104,7 +107,7 @@ def test_a_request_that_only_drips_is_cut(monkeypatch):
 )
 def test_what_is_no_request_for_us_ends_its_own_connection_only(server, request_bytes, capfd):
     address = ("127.0.0.1", server.port)
-    with socket.create_connection(address, timeout=5) as connection, contextlib.suppress(ConnectionError):
+    with socket.create_connection(address) as connection, contextlib.suppress(ConnectionError):
         connection.sendall(request_bytes)
         assert b"200 OK" not in connection.recv(100)
     assert ask(server, "/healthz")[0] == 200

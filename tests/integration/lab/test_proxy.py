@@ -3,17 +3,19 @@ import http.server
 import socket
 import ssl
 import threading
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from support.eventually import PATIENCE_SECONDS
 
 from lab.process import wait_until
 from lab.proxy import Answer, Drip, DropReplies, FaultProxy, Hang, Latency, Refuse, Reset
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.integration, pytest.mark.fault]
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -55,7 +57,7 @@ def proxy(server):
 
 @pytest.fixture
 def client(proxy):
-    connection = http.client.HTTPConnection(proxy.host, proxy.port, timeout=0.5)
+    connection = http.client.HTTPConnection(proxy.host, proxy.port, timeout=PATIENCE_SECONDS)
     yield connection
     connection.close()
 
@@ -87,26 +89,41 @@ def test_it_passes_until_told_otherwise(client, proxy):
         pytest.param(Reset(), ConnectionResetError, False, id="reset"),
         pytest.param(Hang(), TimeoutError, False, id="hang"),
         pytest.param(DropReplies(), TimeoutError, True, id="drop replies"),
-        pytest.param(Latency(1.0), TimeoutError, True, id="latency"),
+        pytest.param(Latency(3600.0), TimeoutError, True, id="latency"),
     ],
 )
 @pytest.mark.parametrize("open_before", [True, False], ids=["open connection", "new connection"])
 def test_a_fault_strikes_and_heals(client, proxy, server, fault, error, reaches, open_before):  # noqa: PLR0917 - fixtures and table
+    def ask_during_fault():
+        client.request("GET", "/during")
+        if error is TimeoutError:  # no reply will ever come, so a short timeout cannot fail on a slow machine
+            wait_until(lambda: proxy.held or server.seen, PATIENCE_SECONDS, "the request to arrive")
+            client.sock.settimeout(0.1)
+        client.getresponse()
+
     if open_before:
         ask(client)
     server.seen.clear()
     proxy.behave(fault)
     with pytest.raises(error):
-        ask(client, "/during")
+        ask_during_fault()
+    client.close()
     proxy.heal()
     assert ask(client, "/after") == (200, b"hello")
     assert server.seen == (["/during", "/after"] if reaches else ["/after"])
 
 
+def test_latency_delays_a_reply_by_at_least_its_duration(client, proxy):
+    proxy.behave(Latency(0.1))
+    started = time.monotonic()
+    assert ask(client) == (200, b"hello")
+    assert time.monotonic() - started >= 0.1
+
+
 def test_what_was_held_back_is_not_delivered_late(client, proxy, server):
     proxy.behave(Hang())
     client.request("GET", "/held")
-    wait_until(lambda: proxy.held, 5, "the request to arrive")
+    wait_until(lambda: proxy.held, PATIENCE_SECONDS, "the request to arrive")
     proxy.heal()
     with pytest.raises((ConnectionError, http.client.HTTPException)):
         client.getresponse()
@@ -119,7 +136,7 @@ def test_a_refused_port_is_the_same_afterwards(proxy):
     before = proxy.port
     proxy.behave(Refuse())
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((proxy.host, before), timeout=1)
+        socket.create_connection((proxy.host, before), timeout=PATIENCE_SECONDS)
     proxy.heal()
     assert proxy.port == before
 
@@ -147,7 +164,7 @@ def test_a_canned_answer_to_some_requests_only(client, proxy, server):
 
 def test_a_head_that_comes_in_pieces_is_forwarded_whole(proxy, server):
     proxy.behave(Answer(500, when=lambda _method, target: target == "/other"))
-    with socket.create_connection((proxy.host, proxy.port), timeout=5) as raw:
+    with socket.create_connection((proxy.host, proxy.port), timeout=PATIENCE_SECONDS) as raw:
         raw.sendall(b"GET /pie")
         raw.sendall(b"ces HTTP/1.1\r\nHost: x\r\n\r\n")
         assert raw.recv(15) == b"HTTP/1.1 200 OK"
@@ -178,7 +195,7 @@ def test_with_a_certificate_it_answers_tls(server, tmp_path):
     context.load_cert_chain(pem)
     trusting = ssl.create_default_context(cafile=pem)
     with FaultProxy(*server.server_address, tls=context) as proxy:
-        client = http.client.HTTPSConnection("localhost", proxy.port, timeout=5, context=trusting)
+        client = http.client.HTTPSConnection("localhost", proxy.port, timeout=PATIENCE_SECONDS, context=trusting)
         assert ask(client) == (200, b"hello")
         proxy.behave(Answer(429, headers={"Retry-After": "1"}))
         assert ask(client)[0] == 429
@@ -187,7 +204,7 @@ def test_with_a_certificate_it_answers_tls(server, tmp_path):
 
 def test_closing_frees_the_port_and_drops_connections(server):
     proxy = FaultProxy(*server.server_address)
-    with socket.create_connection((proxy.host, proxy.port), timeout=5) as raw:
+    with socket.create_connection((proxy.host, proxy.port), timeout=PATIENCE_SECONDS) as raw:
         raw.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         assert raw.recv(4) == b"HTTP"
         proxy.close()
@@ -195,4 +212,4 @@ def test_closing_frees_the_port_and_drops_connections(server):
         with pytest.raises(ConnectionResetError):
             read_to_the_end(raw)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((proxy.host, proxy.port), timeout=1)
+        socket.create_connection((proxy.host, proxy.port), timeout=PATIENCE_SECONDS)

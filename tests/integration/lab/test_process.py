@@ -7,9 +7,12 @@ import time
 from pathlib import Path
 
 import pytest
+from support.eventually import PATIENCE_SECONDS
 
 from lab.ports import can_bind, free_port
 from lab.process import LabError, Process, http_ready, tcp_ready, wait_until
+
+pytestmark = pytest.mark.integration
 
 PYTHON = sys.executable
 
@@ -24,7 +27,7 @@ def gone(pid):
 def test_output_goes_to_the_log_and_stdout_apart_when_asked(tmp_path):
     script = "import sys; print('out'); print('err', file=sys.stderr)"
     process = Process.start("p", [PYTHON, "-c", script], log=tmp_path / "err.log", stdout=tmp_path / "out.log")
-    assert process.wait(10) == 0
+    assert process.wait(PATIENCE_SECONDS) == 0
     process.stop()
     assert (tmp_path / "out.log").read_text() == "out\n"
     assert process.last_lines() == ["err"]
@@ -37,10 +40,11 @@ def test_ending_before_it_is_ready_is_told_with_the_last_lines(tmp_path):
 
 
 def test_not_ready_in_time_is_told_and_the_process_is_gone(tmp_path):
-    script = "import os, time; print(os.getpid(), flush=True); time.sleep(60)"
+    script = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
     log = tmp_path / "log"
 
     def written_but_never_ready():
+        wait_until(log.read_text, PATIENCE_SECONDS, "the process ID")
         return False
 
     with pytest.raises(LabError, match=r"not ready after 0\.5 s"):
@@ -57,16 +61,16 @@ def test_stop_kills_what_ignores_term_and_its_children(tmp_path):
     script = textwrap.dedent("""
         import os, signal, subprocess, sys, time
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
+        child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
         print(child.pid, flush=True)
-        time.sleep(60)
+        time.sleep(600)
     """)
     log = tmp_path / "log"
     ready = lambda: log.exists() and log.read_text().endswith("\n")  # noqa: E731
     process = Process.start("stubborn", [PYTHON, "-c", script], log=log, ready=ready)
     child = int(log.read_text())
     assert process.stop(grace_seconds=0.2) == -signal.SIGKILL
-    wait_until(lambda: gone(child), 5, "the child's end")
+    wait_until(lambda: gone(child), PATIENCE_SECONDS, "the child's end")
     assert process.stop() == -signal.SIGKILL  # again: nothing more happens
 
 
@@ -78,7 +82,7 @@ def test_a_paused_process_answers_nothing_until_resumed_and_can_be_stopped_pause
         process.pause()
         assert not http_ready(url)()
         process.resume()
-        wait_until(http_ready(url), 5, "an answer")
+        wait_until(http_ready(url), PATIENCE_SECONDS, "an answer")
         process.pause()
     assert process.returncode() == -signal.SIGTERM
     assert not tcp_ready("127.0.0.1", port)()
@@ -89,30 +93,30 @@ def test_children_die_with_a_parent_that_is_killed(tmp_path):
         import sys, time
         from pathlib import Path
         from lab.process import Process
-        p = Process.start("c", ["sleep", "60"], log=Path({str(tmp_path / "log")!r}))
+        p = Process.start("c", ["sleep", "600"], log=Path({str(tmp_path / "log")!r}))
         print(p.pid, flush=True)
-        time.sleep(60)
+        time.sleep(600)
     """)
     parent = subprocess.Popen([PYTHON, "-c", script], stdout=subprocess.PIPE)
     with parent, parent.stdout as out:
         child = int(out.readline())
         assert not gone(child)
         parent.kill()
-        wait_until(lambda: gone(child), 5, "the child's end")
+        wait_until(lambda: gone(child), PATIENCE_SECONDS, "the child's end")
 
 
 def test_children_die_with_a_parent_that_ends_without_stopping_them(tmp_path):
     script = textwrap.dedent(f"""
         from pathlib import Path
         from lab.process import Process
-        print(Process.start("c", ["sleep", "60"], log=Path({str(tmp_path / "log")!r})).pid)
+        print(Process.start("c", ["sleep", "600"], log=Path({str(tmp_path / "log")!r})).pid)
     """)
     child = int(subprocess.run([PYTHON, "-c", script], capture_output=True, check=True).stdout)
-    wait_until(lambda: gone(child), 5, "the child's end")
+    wait_until(lambda: gone(child), PATIENCE_SECONDS, "the child's end")
 
 
 def test_a_terminal_interrupt_does_not_reach_it(tmp_path):
-    with Process.start("c", ["sleep", "60"], log=tmp_path / "log") as process:
+    with Process.start("c", ["sleep", "600"], log=tmp_path / "log") as process:
         assert os.getpgid(process.pid) == process.pid != os.getpgid(0)
 
 
