@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import Awaitable, Iterable, Sequence
 from functools import partial
@@ -21,6 +22,7 @@ from trimtab.queue.asyncworker import AsyncHandler, work
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
 from trimtab.queue.keeper import Keeper, Turn
+from trimtab.queue.link import CALL_SECONDS
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
 from trimtab.queue.waker import ALONE_PAUSE_SECONDS
 from trimtab.remade import Remade
@@ -77,7 +79,7 @@ class AsyncRequestQueue(Remade):
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
         self._keeper = Keeper(self.protocol, keeper if keeper is not None else str(redis), _clock)
-        self._ears = Ears(self._link, f"{self.protocol.keys.waiters}:")
+        self._ears = Ears(self._link, f"{self.protocol.keys.waiters}:", timeout_seconds)
         self._cancels: set[asyncio.Task[bool]] = set()
 
     # Producers
@@ -116,6 +118,7 @@ class AsyncRequestQueue(Remade):
                 async with self._ears.on(id) as heard:
                     # Subscribed; now register, and look: whatever ends the request from here on is heard.
                     while True:
+                        heard.clear()
                         result = await self._look(id, register=True)
                         if result is not None:
                             return result
@@ -125,7 +128,18 @@ class AsyncRequestQueue(Remade):
                         except TimeoutError:
                             await self.step([], 0)  # see RequestQueue.wait
         except TimeoutError:
-            raise WaitTimedOut(id, timeout_seconds or 0.0) from None
+            result = await self._sweep_and_look(id) if timeout_seconds else None
+        if result is None:
+            raise WaitTimedOut(id, timeout_seconds or 0.0)
+        return result
+
+    async def _sweep_and_look(self, name: str) -> bytes | None:
+        """Check once more before a timeout. Without workers, waits shorter than LOOK_AGAIN_SECONDS would never see an expiry."""
+        with contextlib.suppress(TimeoutError, QueueUnavailable):
+            async with asyncio.timeout(CALL_SECONDS):
+                await self.step([], 0)
+                return await self._look(name, register=False)
+        return None
 
     async def _look(self, name: str, *, register: bool) -> bytes | None:
         return wire.final(name, await self._call(script("look"), [name.encode(), b"1" if register else b"0"]))

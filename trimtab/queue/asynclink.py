@@ -165,11 +165,15 @@ async def persist(
 class Ears:
     """One subscription connection for all who wait for results in one event loop."""
 
-    def __init__(self, link: DirectLink | ClusterLink, prefix: str) -> None:
-        self._ears = PerLoop(lambda: _Ears(link.client, prefix))
+    def __init__(self, link: DirectLink | ClusterLink, prefix: str, timeout_seconds: float) -> None:
+        self._ears = PerLoop(lambda: _Ears(link.client, prefix, timeout_seconds))
 
     def on(self, request_id: str) -> AbstractAsyncContextManager[asyncio.Event]:
-        """Listen for the end of a request; the event is set when it is heard."""
+        """Listen for the end of a request; the event is set when it is heard, or may have been missed.
+
+        Raises:
+            QueueUnavailable: subscribing failed for `timeout_seconds`.
+        """
         heard: AbstractAsyncContextManager[asyncio.Event] = self._ears.get().on(request_id)
         return heard
 
@@ -179,11 +183,16 @@ class Ears:
 
 
 class _Ears:
-    def __init__(self, client: Any, prefix: str) -> None:
+    def __init__(self, client: Any, prefix: str, timeout_seconds: float) -> None:
         self._client = client
+        self._timeout_seconds = timeout_seconds
         self._prefix = prefix
         self._waiting: dict[str, list[asyncio.Event]] = {}
         self._subscribed: dict[str, asyncio.Event] = {}
+        self._requested: set[str] = set()
+        """Channels for which SUBSCRIBE was sent."""
+        self._subscribing = asyncio.Lock()
+        """Without it, redis-py opens a connection for each concurrent first SUBSCRIBE, and reads only from the last."""
         self._channel: Any = None
         self._task: asyncio.Task[None] | None = None
 
@@ -197,10 +206,9 @@ class _Ears:
         waiting.append(heard)
         try:
             confirmed = self._subscribed.setdefault(name, asyncio.Event())
-            if len(waiting) == 1:
-                await self._channel.subscribe(name)
-                if self._task is None or self._task.done():
-                    self._task = asyncio.create_task(self._listen())
+            await persist(lambda _: self._subscribe(name), self._timeout_seconds)
+            if self._task is None or self._task.done():
+                self._task = asyncio.create_task(self._listen())
             with contextlib.suppress(TimeoutError):  # then looking again every few seconds has to do
                 async with asyncio.timeout(CALL_SECONDS):
                     await confirmed.wait()
@@ -210,14 +218,28 @@ class _Ears:
             if not waiting:
                 self._waiting.pop(name, None)
                 self._subscribed.pop(name, None)
-                with contextlib.suppress(redis_errors.RedisError):
-                    await self._channel.unsubscribe(name)
+                await self._unsubscribe(name)
+
+    async def _subscribe(self, name: str) -> None:
+        try:
+            async with asyncio.timeout(CALL_SECONDS), self._subscribing:
+                if name not in self._requested:
+                    await self._channel.subscribe(name)
+                    self._requested.add(name)
+        except TimeoutError as error:
+            raise redis_errors.TimeoutError(f"no answer within {CALL_SECONDS:g} s") from error
+
+    async def _unsubscribe(self, name: str) -> None:
+        if name in self._requested:
+            self._requested.remove(name)
+            with contextlib.suppress(*FAILED):
+                await self._channel.unsubscribe(name)
 
     async def _listen(self) -> None:
         while self._waiting:
             try:
                 message = await self._channel.get_message(timeout=1.0)
-            except redis_errors.RedisError as error:
+            except FAILED as error:
                 log.info("not listening for results, trying again: %s", error)
                 await asyncio.sleep(0.5)
                 continue
@@ -227,7 +249,7 @@ class _Ears:
             name = name.decode() if isinstance(name, bytes) else name
             if message["type"] == "subscribe" and name in self._subscribed:
                 self._subscribed[name].set()
-            elif message["type"] == "message":
+            if message["type"] in ("message", "subscribe"):  # after a reconnect, a message may have been missed
                 for heard in self._waiting.get(name, ()):
                     heard.set()
 

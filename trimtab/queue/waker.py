@@ -145,7 +145,8 @@ class Waker:
         while not self._stop.is_set():
             with self._changed:
                 if not self._asleep:
-                    self._changed.wait()
+                    if not self._stop.is_set():  # `close` may have notified before this thread took the lock
+                        self._changed.wait()
                     continue
             if self._alone():
                 self._stop.wait(ALONE_PAUSE_SECONDS)

@@ -1,13 +1,12 @@
 """One Redis for these tests; each test has a policy, and so a hash slot, of its own. Both forms run the same tests."""
 
-import asyncio
 import contextlib
 import uuid
 
 import pytest
+from support.eventually import PATIENCE_SECONDS
+from support.queue_forms import FORMS, disconnect_clients, open_queue
 from support.redis_lab import RedisServer, oldest_redis
-
-from trimtab import AsyncRequestQueue, RequestQueue
 
 
 @pytest.fixture(scope="session")
@@ -27,45 +26,31 @@ def policy():
     return f"tests/{uuid.uuid4().hex}"
 
 
-class Blocking:
-    """An AsyncRequestQueue driven from a test that is no coroutine."""
-
-    def __init__(self, policy, **options):
-        self.runner = asyncio.Runner()
-        self.queue = self.run(self._make(policy, options))
-        self.protocol = self.queue.protocol
-
-    async def _make(self, policy, options):
-        return AsyncRequestQueue(policy, **options)
-
-    def run(self, coroutine):
-        return self.runner.run(coroutine)
-
-    def __getattr__(self, name):
-        method = getattr(self.queue, name)
-        return lambda *args, **options: self.run(method(*args, **options))
-
-    def close(self):
-        self.run(self.queue.close())
-        self.runner.close()
+@pytest.fixture(params=FORMS)
+def form(request):
+    return request.param
 
 
-@pytest.fixture(params=["threads", "asyncio"])
-def make(request, server, policy):
-    """A factory of queues of this test's policy; the options are RequestQueue's."""
-    form = {"threads": RequestQueue, "asyncio": Blocking}[request.param]
+@contextlib.contextmanager
+def _queue_factory(form, server, policy):
+    defaults = {"redis": server.url, "timeout_seconds": PATIENCE_SECONDS, "lease_seconds": 600}
     with contextlib.ExitStack() as stack:
+        stack.callback(disconnect_clients, server)
+        yield lambda policy=policy, **options: stack.enter_context(open_queue(form, policy, **defaults | options))
 
-        def build(**options):
-            queue = form(policy, **{"redis": server.url, **options})
-            stack.callback(queue.close)
-            return queue
 
-        yield build
+@pytest.fixture
+def make(form, server, policy):
+    """A factory of queues of this test's policy; the options are RequestQueue's.
+
+    Unless the test sets them, leases and timeouts are too long for a slow machine to trip.
+    """
+    with _queue_factory(form, server, policy) as factory:
+        yield factory
 
 
 @pytest.fixture
 def make_sync(server, policy):
-    """The same for tests of what only threads have, or where the form does not matter."""
-    with contextlib.ExitStack() as stack:
-        yield lambda **options: stack.enter_context(RequestQueue(policy, **{"redis": server.url, **options}))
+    """The same for tests of what only threads have."""
+    with _queue_factory("threads", server, policy) as factory:
+        yield factory
