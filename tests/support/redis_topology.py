@@ -87,7 +87,11 @@ class Watched:
 @contextlib.contextmanager
 def watched_pair(folder, program="redis-server"):
     """A master, its replica, and a Sentinel that watches them. Yields (first, second, sentinel's port)."""
-    with RedisServer(folder / "a", program=program) as first, RedisServer(folder / "b", program=program) as second:
+    no_sync_delay = ("--repl-diskless-sync-delay", "0")
+    with (
+        RedisServer(folder / "a", *no_sync_delay, program=program) as first,
+        RedisServer(folder / "b", *no_sync_delay, program=program) as second,
+    ):
         with second.client() as client:
             client.replicaof("127.0.0.1", first.port)
             until(lambda: client.info("replication")["master_link_status"] == "up")

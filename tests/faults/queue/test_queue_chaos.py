@@ -15,6 +15,7 @@ from trimtab.errors import RequestExpired
 pytestmark = pytest.mark.fault
 
 
+@pytest.mark.realtime
 def test_every_acknowledged_request_ends_and_no_start_exceeds_the_limit(tmp_path):
     seen = chaos(tmp_path, seconds=10)
     assert seen["unfinished"] == 0
@@ -62,12 +63,12 @@ def test_a_worker_with_a_wrong_clock_takes_renews_and_leaves_expired_requests(tm
         assert 5.0 <= counters.service_seconds < 120.0, "a wrong clock in the service time"
 
 
+@pytest.mark.realtime
 def test_all_slots_come_back_after_all_their_holders_were_killed(tmp_path):
-    assert recovery(tmp_path, lease_seconds=1.0) <= 1.0 + 1.0 + 1.0, (
-        "a lease and a second, and one more for a busy machine"
-    )
+    assert recovery(tmp_path, lease_seconds=1.0) <= 1.0 + 1.0, "a lease and a second"
 
 
+@pytest.mark.realtime
 def test_a_worker_that_was_stopped_for_several_leases_is_refused(tmp_path):
     with (
         RedisServer(tmp_path / "redis", *AOF) as server,

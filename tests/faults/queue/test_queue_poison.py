@@ -10,7 +10,7 @@ from support.redis_lab import RedisServer, until
 from trimtab import RequestQueue
 from trimtab.errors import RequestDead
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.fault, pytest.mark.realtime]
 
 WORKER = """
 import asyncio, os, sys, time

@@ -5,7 +5,7 @@ from support.queue_run.jobs import KINDS
 from support.queue_run.run import Run
 from support.releases import EARLIER, TODAY
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.fault, pytest.mark.realtime]
 
 
 @pytest.mark.parametrize("earlier", EARLIER)

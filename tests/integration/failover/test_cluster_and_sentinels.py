@@ -1,6 +1,5 @@
 """What a Redis Cluster and Sentinels ask of their clients, beside failovers."""
 
-import asyncio
 import contextlib
 import socket
 import time
@@ -9,16 +8,18 @@ import pytest
 from redis import Redis
 from support.daemon import trimtab
 from support.eventually import PATIENCE_SECONDS
+from support.queue_forms import FORMS, open_queue
 from support.redis_lab import RedisServer, free_cluster_port, free_port, until
 from support.redis_topology import shard_of, three_shards
 
 from controller.clients.redis import connect, redis_errors
 from controller.errors import DependencyError, Unreachable
 from controller.settings import Settings
-from trimtab import AsyncRequestQueue, Balancer, QueueUnavailable, RequestQueue
+from trimtab import Balancer, QueueUnavailable, RequestQueue
 from trimtab.contract import Keys, ranking_document
 
 pytestmark = pytest.mark.integration
+both_forms = pytest.mark.parametrize("form", FORMS)
 
 POLICIES = ("models/b", "models/c", "models/a")
 """In the order of their shards."""
@@ -64,9 +65,10 @@ def port_of(cluster, key):
     return cluster.client.get_node_from_key(key).port
 
 
-def test_a_database_that_a_cluster_does_not_have_is_named(cluster):
+@both_forms
+def test_a_database_that_a_cluster_does_not_have_is_named(form, cluster):
     url = cluster.url.removesuffix("/0") + "/3"
-    with RequestQueue("models/a", redis=url) as queue, pytest.raises(QueueUnavailable, match="end the URL with /0"):
+    with open_queue(form, "models/a", redis=url) as queue, pytest.raises(QueueUnavailable, match="end the URL with /0"):
         queue.enqueue(b"x")
 
 
@@ -108,16 +110,10 @@ CHOOSE = r"the Sentinel watches chat, main: write one of these .*redis\+sentinel
 
 
 @pytest.mark.parametrize("path", ["", "/other/0"], ids=["none", "unknown"])
-def test_which_of_several_masters_is_asked_for(sentinel, path):
-    with RequestQueue("a/b", redis=sentinel + path) as queue, pytest.raises(QueueUnavailable, match=CHOOSE):
+@both_forms
+def test_which_of_several_masters_is_asked_for(form, sentinel, path):
+    with open_queue(form, "a/b", redis=sentinel + path) as queue, pytest.raises(QueueUnavailable, match=CHOOSE):
         queue.enqueue(b"x")
-
-    async def scenario():
-        async with AsyncRequestQueue("a/b", redis=sentinel + path) as queue:
-            await queue.enqueue(b"x")
-
-    with pytest.raises(QueueUnavailable, match=CHOOSE):
-        asyncio.run(scenario())
     with (
         connect(Settings(redis_url=sentinel + path)) as client,
         pytest.raises(DependencyError, match=CHOOSE),
@@ -126,10 +122,11 @@ def test_which_of_several_masters_is_asked_for(sentinel, path):
         client.get("key")
 
 
-def test_a_server_that_is_no_sentinel_is_named(cluster):
+@both_forms
+def test_a_server_that_is_no_sentinel_is_named(form, cluster):
     url = cluster.url.replace("redis://", "redis+sentinel://")
     with (
-        RequestQueue("a/b", redis=url) as queue,
+        open_queue(form, "a/b", redis=url) as queue,
         pytest.raises(QueueUnavailable, match=r"is no Sentinel .* port 26379"),
     ):
         queue.enqueue(b"x")
@@ -144,7 +141,8 @@ class Guarded(RedisServer):
         return False
 
 
-def test_a_sentinel_needs_no_password_where_its_master_has_one(tmp_path):
+@both_forms
+def test_a_sentinel_needs_no_password_where_its_master_has_one(form, tmp_path):
     with Guarded(tmp_path / "master", "--requirepass", "secret") as master:
         config = tmp_path / "sentinel.conf"
         config.write_text(f"sentinel monitor main 127.0.0.1 {master.port} 1\nsentinel auth-pass main secret\n")
@@ -152,20 +150,21 @@ def test_a_sentinel_needs_no_password_where_its_master_has_one(tmp_path):
         watch.command = ["redis-server", str(config), "--sentinel", "--port", str(watch.port), "--bind", "127.0.0.1"]
         with watch:
             address = f"127.0.0.1:{watch.port}/0"
-            with RequestQueue("a/b", redis=f"redis://:secret@{address}") as queue:
+            with open_queue(form, "a/b", redis=f"redis://:secret@{address}") as queue:
                 assert queue.enqueue(b"x")
             with (
-                RequestQueue("a/b", redis=f"redis://{address}") as queue,
+                open_queue(form, "a/b", redis=f"redis://{address}") as queue,
                 pytest.raises(QueueUnavailable, match="a password is required"),
             ):
                 queue.enqueue(b"x")
 
 
-def test_a_server_that_becomes_a_cluster_is_followed(tmp_path):
-    port = free_cluster_port()
-    with RedisServer(tmp_path / "alone", port=port) as server:
-        queue = RequestQueue(POLICIES[2], redis=server.url, timeout_seconds=PATIENCE_SECONDS)
-        assert queue.enqueue(b"x")
-    with three_shards(tmp_path, replicas=0, first_port=port) as cluster, queue:
-        assert port != port_of(cluster, queue.protocol.limit)
-        assert queue.enqueue(b"x")
+@both_forms
+def test_a_server_that_becomes_a_cluster_is_followed(form, tmp_path):
+    server = RedisServer(tmp_path / "alone", port=free_cluster_port())
+    with open_queue(form, POLICIES[2], redis=server.url, timeout_seconds=PATIENCE_SECONDS) as queue:
+        with server:
+            assert queue.enqueue(b"x")
+        with three_shards(tmp_path, replicas=0, first_port=server.port) as cluster:
+            assert server.port != port_of(cluster, queue.protocol.limit)
+            assert queue.enqueue(b"x")

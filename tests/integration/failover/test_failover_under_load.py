@@ -17,7 +17,7 @@ from lab.prometheus import PrometheusServer
 from trimtab import AsyncRequestQueue, Balancer, QueueError, RequestQueue, UnknownRequest
 from trimtab.contract import Keys
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.realtime]
 
 POLICIES = ("models/a", "models/b", "models/c")
 """One in each shard; the master of the first one dies."""

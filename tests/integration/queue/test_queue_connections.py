@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from redis.asyncio import Redis as AsyncRedis
+from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import until
 
 from trimtab import AsyncRequestQueue
@@ -27,8 +28,8 @@ def burst(queue, redis):
             call.result()
 
 
-def test_a_call_succeeds_after_redis_has_closed_all_connections(make_sync, redis):
-    queue = make_sync()
+def test_a_call_succeeds_after_redis_has_closed_all_connections(make, redis):
+    queue = make()
     burst(queue, redis)
     redis.client_kill_filter(_type="normal")
     assert queue.enqueue(b"y")
@@ -40,11 +41,11 @@ def test_an_application_can_use_the_client_that_it_gave_to_the_queue(make_sync, 
         assert client.ping()
 
 
-def test_both_with_asyncio(server, redis, policy):
+def test_an_asyncio_application_can_use_the_client_that_it_gave_to_the_queue(server, redis, policy):
     async def scenario():
         async with (
             AsyncRedis(port=server.port, max_connections=BURST) as client,
-            AsyncRequestQueue(policy, redis=client, keeper=server.url) as queue,
+            AsyncRequestQueue(policy, redis=client, keeper=server.url, timeout_seconds=PATIENCE_SECONDS) as queue,
         ):
             await asyncio.gather(*(queue.enqueue(b"x") for _ in range(BURST)))
             assert await client.ping()

@@ -18,7 +18,9 @@ def machine(url):  # noqa: C901 - one class, whose rules are its branches
     class QueueMachine(RuleBasedStateMachine):
         def __init__(self):
             super().__init__()
-            self.queue = RequestQueue(f"model/{uuid.uuid4().hex}", redis=url, default_limit=4, max_attempts=3)
+            self.queue = RequestQueue(
+                f"model/{uuid.uuid4().hex}", redis=url, default_limit=4, max_attempts=3, lease_seconds=3600
+            )
             self.limit = 4
             self.known = {}  # id -> waiting, leased, delayed, done, dead
             self.cost = {}

@@ -7,11 +7,14 @@ import socket
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import RedisServer, free_cluster_port, until
-from support.releases import EARLIER, TODAY, Program, Raised
+from support.redis_lab import RedisServer, free_cluster_port, oldest_redis, until
+from support.releases import EARLIER, SAME_FORMAT, TODAY, Program, Raised
+from support.virtual_redis import VirtualRedis
 
 pytestmark = pytest.mark.integration
 LIMIT = 4
+PATIENT = {"lease_seconds": 600, "timeout_seconds": PATIENCE_SECONDS}
+"""Too long for a slow machine to trip."""
 
 
 @pytest.fixture(params=EARLIER)
@@ -24,7 +27,9 @@ def start(server, policy):
     """Start a program of a release on this test's queue."""
     with contextlib.ExitStack() as stack:
         yield lambda release, **options: stack.enter_context(
-            Program(release, server.url, policy, **{"default_limit": LIMIT, "backoff_seconds": 0.05, **options})
+            Program(
+                release, server.url, policy, **{"default_limit": LIMIT, **PATIENT, "backoff_seconds": 0.05, **options}
+            )
         )
 
 
@@ -35,7 +40,7 @@ def ran(redis, policy):
 def test_each_request_ends_once_while_old_and_new_run_side_by_side(start, earlier, redis, policy):
     """A rolling upgrade: what the old ones left, then old producers and workers beside new ones, all in one limit."""
     old, new = start(earlier, job_seconds=0.01), start(TODAY, job_seconds=0.01)
-    names = [old.enqueue(f"left {n}", id=f"left-{n}", priority=n % 3, deadline=60) for n in range(30)]
+    names = [old.enqueue(f"left {n}", id=f"left-{n}", priority=n % 3, deadline=3600) for n in range(30)]
     old.work(threads=6)
     new.work(threads=6)
     for n in range(40):
@@ -69,17 +74,28 @@ def test_the_limit_holds_for_both_whoever_came_first(start, earlier):
     assert (len(new.take(1)), len(old.take(9)), len(new.take(9))) == (1, 1, 0)
 
 
-def test_after_a_rollback_the_old_workers_go_on(start, earlier):
-    old, new = start(earlier), start(TODAY, lease_seconds=0.5)
-    new.enqueue("new")
-    new.take(1)
-    for n in range(LIMIT):
-        old.enqueue(f"old {n}")
-    assert len(old.take(9)) == LIMIT - 1
-    new.kill()
-    assert until(lambda: old.take(9))[0]["payload"] == f"old {LIMIT - 1}"
-    assert old.dead_letters() == []
-    assert old.inspect()["waiting"] == 0
+def test_after_a_rollback_the_old_workers_go_on(earlier, clock, tmp_path):
+    """A release with today's format also takes over what the lost worker held. An older one gets its slot."""
+    with (
+        VirtualRedis(tmp_path, program=oldest_redis()) as server,
+        Program(earlier, server.url, "a/b", default_limit=LIMIT, lease_seconds=3600) as old,
+        Program(TODAY, server.url, "a/b", default_limit=LIMIT, lease_seconds=10) as new,
+    ):
+        server.follow(clock)
+        new.enqueue("new")
+        new.take(1)
+        for n in range(LIMIT):
+            clock.advance(0.125)
+            old.enqueue(f"old {n}")
+        assert len(old.take(9)) == LIMIT - 1
+        new.kill()
+        clock.advance(9)
+        assert old.take(9) == []
+        clock.advance(1)
+        (job,) = old.take(9)
+        expected = ("new", 1) if earlier in SAME_FORMAT else (f"old {LIMIT - 1}", 0)
+        assert (job["payload"], old.inspect()["waiting"]) == expected
+        assert old.dead_letters() == []
 
 
 def test_what_a_lost_old_worker_had_is_done_by_a_new_one(start, earlier):
@@ -106,8 +122,13 @@ def test_an_end_is_the_same_for_old_and_new(start, earlier):
     until(lambda: new.take(9) == [] and new.inspect()["waiting"] == 0)
     for who, release in itertools.product(programs, ("old", "new")):
         assert who.wait(f"{release}-done", timeout_seconds=PATIENCE_SECONDS) == "well"
-        # The earlier releases know no cancelled requests. For them it was given up.
-        for end, error in (("dead", "Dead"), ("late", "Expired"), ("cancelled", "Cancelled" if who is new else "")):
+        # Releases with an older format know no cancelled requests. For them it was given up.
+        knows_cancelled = who is new or earlier in SAME_FORMAT
+        for end, error in (
+            ("dead", "Dead"),
+            ("late", "Expired"),
+            ("cancelled", "Cancelled" if knows_cancelled else ""),
+        ):
             with pytest.raises(Raised, match=f"Request{error}"):
                 who.wait(f"{release}-{end}", timeout_seconds=PATIENCE_SECONDS)
         assert [letter["id"] for letter in who.dead_letters()] == ["old-dead", "new-dead"]
@@ -153,15 +174,15 @@ def elsewhere(request, tmp_path):
 
 
 def test_a_cluster_and_a_user_with_few_rights_allow_it(elsewhere, earlier):
-    with Program(earlier, elsewhere, "a/b") as old, Program(TODAY, elsewhere, "a/b") as new:
-        names = [old.enqueue(f"{n}", id=f"{n}", priority=n, deadline=60) for n in range(4)]
+    with Program(earlier, elsewhere, "a/b", **PATIENT) as old, Program(TODAY, elsewhere, "a/b", **PATIENT) as new:
+        names = [old.enqueue(f"{n}", id=f"{n}", priority=n, deadline=3600) for n in range(4)]
         with Program(earlier, elsewhere, "a/b", lease_seconds=0.5) as lost:
-            assert [job["id"] for job in lost.take(1)] == ["3"]
-        assert [job["id"] for job in old.take(1)] == ["2"]
-        old.fail("2", "again", after_seconds=0.1)
+            assert [job["id"] for job in old.take(1)] == ["3"]
+            assert [job["id"] for job in lost.take(1)] == ["2"]
+        old.fail("3", "again", after_seconds=0.1)
         answer = old.later.wait("0", timeout_seconds=PATIENCE_SECONDS)
         for _ in names:
-            (job,) = new.take(1, wait_seconds=30)
+            (job,) = new.take(1, wait_seconds=PATIENCE_SECONDS)
             new.complete(job["id"], job["payload"])
         assert [new.wait(name, timeout_seconds=PATIENCE_SECONDS) for name in names] == names
         assert answer.result(timeout=PATIENCE_SECONDS) == "0"

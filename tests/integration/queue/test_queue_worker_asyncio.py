@@ -21,7 +21,7 @@ def test_a_web_server_hears_sigterm_too(server, policy):
             worker = asyncio.create_task(queue.work(answer))
             assert await queue.wait(name, timeout_seconds=PATIENCE_SECONDS) == b"ok"
             os.kill(os.getpid(), signal.SIGTERM)
-            await asyncio.wait_for(worker, 10)
+            await asyncio.wait_for(worker, PATIENCE_SECONDS)
 
     async def answer(_):
         return b"ok"
@@ -48,7 +48,7 @@ def test_the_last_worker_hears_sigterm_when_the_first_has_ended(server, policy):
             ended.cancel()
             await asyncio.gather(ended, return_exceptions=True)
             os.kill(os.getpid(), signal.SIGTERM)
-            await asyncio.wait_for(last, 10)
+            await asyncio.wait_for(last, PATIENCE_SECONDS)
 
     async def answer(_):
         return b"ok"
@@ -67,7 +67,7 @@ def test_a_handler_that_is_cancelled_frees_its_place(server, policy):
         return b"ok"
 
     async def service():
-        async with AsyncRequestQueue(policy, redis=server.url) as queue:
+        async with AsyncRequestQueue(policy, redis=server.url, backoff_seconds=0) as queue:
             name = await queue.enqueue(b"x")
             worker = asyncio.create_task(queue.work(answer, concurrency=1))
             assert await queue.wait(name, timeout_seconds=PATIENCE_SECONDS) == b"ok"

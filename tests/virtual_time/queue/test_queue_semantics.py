@@ -2,11 +2,9 @@
 
 import os
 import socket
-import time
 
 import pytest
-from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import until
+from support.queue_forms import stop_renewing
 
 from trimtab.errors import (
     IdReused,
@@ -18,11 +16,8 @@ from trimtab.errors import (
     UnknownRequest,
     WaitTimedOut,
 )
-from trimtab.queue import asynchronous, synchronous
 from trimtab.queue.counters import pack_totals
 from trimtab.queue.protocol import Request, script
-
-pytestmark = pytest.mark.integration
 
 
 def payloads(jobs):
@@ -42,11 +37,13 @@ def test_bytes_come_back_as_they_went(make, payload):
 
 
 @pytest.mark.parametrize("stage", ["waiting", "in flight", "delayed", "done", "expired"])
-def test_an_id_is_one_request_with_one_payload(make, stage):
+def test_an_id_is_one_request_with_one_payload(make, clock, stage):
     queue = make(default_limit=0 if stage == "expired" else 5)
     queue.enqueue(b"tenant A", id="order-1", deadline=0.001 if stage == "expired" else None)
     if stage == "expired":
-        until(lambda: queue.take() == [] and queue.inspect().counters.expired)
+        clock.advance(0.001)
+        assert queue.take() == []
+        assert queue.inspect().counters.expired == 1
     elif stage != "waiting":
         (job,) = queue.take()
         if stage == "done":
@@ -90,16 +87,13 @@ def test_first_come_first_served_within_one_priority(make):
     assert payloads(queue.take(100)) == [b"%d" % number for number in range(20)] + [b"last"]
 
 
-def test_a_higher_priority_starts_first_and_a_long_wait_beats_it(make):
-    patient = make(priority_seconds=30)
-    patient.enqueue(b"low")
-    patient.enqueue(b"high", priority=1)
-    assert payloads(patient.take(2)) == [b"high", b"low"]
-    aging = make(priority_seconds=0.05, name="aging")
-    aging.enqueue(b"low")
-    time.sleep(0.06)  # the wait itself is what is tested
-    aging.enqueue(b"high", priority=1)
-    assert payloads(aging.take(2)) == [b"low", b"high"]
+@pytest.mark.parametrize(("waited_seconds", "order"), [(29.999, [b"high", b"low"]), (30.001, [b"low", b"high"])])
+def test_a_higher_priority_starts_first_and_a_long_wait_beats_it(make, clock, waited_seconds, order):
+    queue = make(priority_seconds=30)
+    queue.enqueue(b"low")
+    clock.advance(waited_seconds)
+    queue.enqueue(b"high", priority=1)
+    assert payloads(queue.take(2)) == order
 
 
 @pytest.mark.parametrize(
@@ -115,10 +109,10 @@ def test_the_limit_in_force(make, redis, limit, expected):
     assert queue.inspect().limit == expected
 
 
-def test_a_limit_that_expires_falls_back_to_the_default(make, redis):
+def test_a_limit_that_expires_falls_back_to_the_default(make, redis, clock):
     queue = make(default_limit=1)
     redis.set(queue.protocol.limit, 10, px=30)
-    until(lambda: not redis.exists(queue.protocol.limit))
+    clock.advance(0.031)
     queue.enqueue_many([b""] * 5)
     assert len(queue.take(5)) == 1
 
@@ -159,11 +153,11 @@ def test_a_cost_above_the_limit_takes_the_whole_limit(make):
 
 
 def test_a_lost_worker_gives_back_its_slot_and_is_told_when_it_returns(make):
-    queue = make(default_limit=1, lease_seconds=0.2)
+    queue = make(default_limit=1)
     queue.enqueue(b"work")
     (stale,) = queue.take()
-    _forget(queue)
-    (again,) = queue.take(wait_seconds=10)  # the limit is full of the dead: reclaim must come first
+    stop_renewing(queue)
+    (again,) = queue.take(wait_seconds=60)  # the limit is full of the dead: reclaim must come first
     assert (again.id, again.attempt) == (stale.id, 2)
     with pytest.raises(LeaseLost) as lost:
         queue.complete(stale, b"stale")
@@ -173,18 +167,14 @@ def test_a_lost_worker_gives_back_its_slot_and_is_told_when_it_returns(make):
     assert queue.inspect().counters.lost == 1
 
 
-def _forget(queue):
-    """Stop renewing, as a worker that was killed would."""
-    getattr(queue, "queue", queue).__dict__["_keeper"]._held.clear()
-
-
-def test_a_poisonous_request_dies_with_its_reason_and_lives_again_when_told(make):
-    queue = make(lease_seconds=0.1, max_attempts=2)
+def test_a_poisonous_request_dies_with_its_reason_and_lives_again_when_told(make, clock):
+    queue = make(max_attempts=2)
     name = queue.enqueue(b"poison")
     for _ in range(3):  # the third time it was alone for sure
-        (job,) = queue.take(wait_seconds=10)
-        _forget(queue)
-    until(lambda: queue.take() == [] and queue.inspect().dead == 1)
+        (job,) = queue.take(wait_seconds=60)
+        stop_renewing(queue)
+    clock.advance(10)
+    assert queue.take() == []
     with pytest.raises(RequestDead, match="lease ran out on attempt 3"):
         queue.wait(name)
     (letter,) = queue.dead_letters()
@@ -197,15 +187,15 @@ def test_a_poisonous_request_dies_with_its_reason_and_lives_again_when_told(make
 
 
 def test_lost_workers_use_up_no_failures(make):
-    queue = make(lease_seconds=0.1, max_attempts=2)
+    queue = make(max_attempts=2)
     queue.enqueue(b"x")
     for _ in range(2):
-        held = queue.take(wait_seconds=10)
-        _forget(queue)
+        held = queue.take(wait_seconds=60)
+        stop_renewing(queue)
         del held
-    (job,) = queue.take(wait_seconds=10)
+    (job,) = queue.take(wait_seconds=60)
     queue.fail(job, "first", after_seconds=0)
-    (job,) = queue.take(wait_seconds=10)
+    (job,) = queue.take(wait_seconds=60)
     queue.fail(job, "second")
     (letter,) = queue.dead_letters()
     assert (letter.reason, letter.attempts) == ("second", 4)
@@ -217,7 +207,7 @@ def test_failures_are_tried_again_after_the_back_off_and_then_given_up(make):
     (job,) = queue.take()
     queue.fail(job, "first")
     assert queue.inspect().delayed == 1
-    (job,) = queue.take(wait_seconds=10)
+    (job,) = queue.take(wait_seconds=60)
     assert job.attempt == 2
     queue.fail(job, "second:\nwith a second line")
     with pytest.raises(RequestDead, match="second:\nwith a second line"):
@@ -235,43 +225,34 @@ def test_a_rejected_request_dies_at_once(make):
 
 
 @pytest.mark.parametrize("limit", [5, 0], ids=["running", "paused"])
-def test_an_expired_request_never_starts_and_its_waiter_is_told(make, limit):
+def test_an_expired_request_never_starts_and_its_waiter_is_told(make, clock, limit):
     queue = make(default_limit=limit)
     late = queue.enqueue(b"late", deadline=0.02)
     good = queue.enqueue(b"good", deadline=60)
-    time.sleep(0.03)  # the passing of the deadline is what is tested
+    clock.advance(0.02)
     assert payloads(queue.take(5)) == ([b"good"] if limit else [])
     with pytest.raises(RequestExpired):
         queue.wait(late)
     with pytest.raises(WaitTimedOut):
-        queue.wait(good, timeout_seconds=0.05)
+        queue.wait(good, timeout_seconds=0)
     assert queue.inspect().counters.expired == 1
 
 
-def test_a_waiter_is_told_of_the_deadline_though_there_is_no_worker(make, monkeypatch):
-    for form in (synchronous, asynchronous):
-        monkeypatch.setattr(form, "LOOK_AGAIN_SECONDS", 0.1)
-    queue = make()
-    name = queue.enqueue(b"x", deadline=0.3)
-    with pytest.raises(RequestExpired):
-        queue.wait(name, timeout_seconds=PATIENCE_SECONDS)
-    assert queue.inspect().counters.expired == 1
-
-
-def test_thousands_that_expired_unseen_are_all_told_and_hide_nothing(make):
+def test_thousands_that_expired_unseen_are_all_told_and_hide_nothing(make, clock):
     """As after a long pause: more than one call of Lua's unpack can carry."""
     queue = make(default_limit=0, max_length=None)
     for _ in range(10):
         queue.enqueue_many([Request(b"late", deadline=0.001)] * 500)
     queue.enqueue(b"good")
     queue.set_limit(5)
-    jobs = until(lambda: queue.take(1))
+    clock.advance(0.001)
+    jobs = [job for _ in range(4) for job in queue.take(1)]  # one call expires at most 1,600
     assert payloads(jobs) == [b"good"]
     seen = queue.inspect()
     assert (seen.counters.expired, seen.waiting, seen.in_flight) == (5000, 0, 1)
 
 
-def test_a_full_queue_refuses_all_or_nothing_and_says_when_to_return(make):
+def test_a_full_queue_refuses_all_or_nothing_and_says_when_to_return(make, clock):
     queue = make(max_length=3, default_limit=100)
     queue.enqueue_many([Request(b"", id="a"), Request(b"", id="b")])
     with pytest.raises(QueueFull) as full:
@@ -281,10 +262,11 @@ def test_a_full_queue_refuses_all_or_nothing_and_says_when_to_return(make):
     assert queue.inspect().waiting == 3
     assert queue.enqueue(b"", id="a") == "a", "a known id takes no place"
     queue.complete_many([(job, b"") for job in queue.take(1)])
+    clock.advance(2)
     queue.enqueue(b"")
     with pytest.raises(QueueFull) as full:
         queue.enqueue(b"")
-    assert 0 < full.value.retry_after_seconds < 60
+    assert full.value.retry_after_seconds == 2, "one start in two seconds"
     assert queue.inspect().counters.refused == 3
 
 
@@ -297,7 +279,7 @@ def test_retry_after_is_the_time_that_the_recent_starts_promise(make, redis):
     redis.hset(queue.protocol.keys.counters, "totals", totals)
     with pytest.raises(QueueFull) as full:
         queue.enqueue_many([b""] * 5)
-    assert full.value.retry_after_seconds == pytest.approx(0.5, abs=0.1), "five places at ten starts a second"
+    assert full.value.retry_after_seconds == 0.5, "five places at ten starts a second"
     assert full.value.depth == 10
     queue.set_limit(0)
     with pytest.raises(QueueFull) as full:
@@ -334,25 +316,16 @@ def test_one_call_tells_each_lost_lease_and_settles_the_rest(make):
     assert queue.wait(two.id) == b"fresh"
 
 
-def test_results_and_ids_are_forgotten_after_their_time(make):
-    queue = make(result_ttl_seconds=1)
+def test_results_and_ids_are_forgotten_after_their_time(make, clock):
+    queue = make(result_ttl_seconds=60)
+    clock.advance(59)
     queue.enqueue(b"", id="x")
     queue.complete(queue.take()[0], b"kept")
+    clock.advance(60)
     assert queue.wait("x") == b"kept"
-
-    def forgotten():
-        # Each end of a request lets the older results go.
-        other = queue.enqueue(b"")
-        (job,) = queue.take()
-        queue.complete(job)
-        assert queue.wait(other) == b""
-        try:
-            queue.wait("x")
-        except UnknownRequest:
-            return True
-        return False
-
-    until(forgotten, every_seconds=0.1)
+    clock.advance(1)  # results expire together, at the end of the next period of 60 s
+    with pytest.raises(UnknownRequest):
+        queue.wait("x")
     queue.enqueue(b"again", id="x")
     assert payloads(queue.take()) == [b"again"]
 
@@ -378,15 +351,15 @@ def test_what_is_called_off_before_it_starts_never_starts(make, redis):
 
 
 @pytest.mark.parametrize("end", ["result", "failure", "lost"])
-def test_what_is_called_off_in_hand_ends_as_cancelled_whatever_its_worker_does(make, redis, end):
-    queue = make(default_limit=1, lease_seconds=0.2 if end == "lost" else 10)
+def test_what_is_called_off_in_hand_ends_as_cancelled_whatever_its_worker_does(make, redis, clock, end):
+    queue = make(default_limit=1)
     queue.enqueue(b"", id="x")
     (job,) = queue.take()
-    with redis.pubsub(ignore_subscribe_messages=True) as channel:
+    with redis.pubsub() as channel:
         channel.subscribe(queue.protocol.keys.cancelled)
-        until(lambda: redis.pubsub_numsub(queue.protocol.keys.cancelled)[0][1])
+        assert channel.get_message(timeout=None)["type"] == "subscribe"
         assert call_off(queue, redis, "x") == b"2"
-        assert until(lambda: channel.get_message(timeout=1))["data"] == b"x"
+        assert channel.get_message(timeout=None)["data"] == b"x"
     renewed = redis.eval(script("renew").text, len(queue.protocol.all_keys), *queue.protocol.all_keys, 200, job.lease)
     assert renewed == b"2"
     assert queue.inspect().in_flight == 1, "its place is taken until its worker lets go"
@@ -395,8 +368,9 @@ def test_what_is_called_off_in_hand_ends_as_cancelled_whatever_its_worker_does(m
     elif end == "failure":
         queue.fail(job, after_seconds=0)
     else:
-        _forget(queue)
-        until(lambda: queue.take() == [] and queue.inspect().in_flight == 0)
+        stop_renewing(queue)
+        clock.advance(10)
+        assert queue.take() == []
     with pytest.raises(RequestCancelled):
         queue.wait("x")
     seen = queue.inspect()
@@ -417,14 +391,16 @@ def test_what_is_in_flight_is_named_with_its_worker(make):
     assert first.seconds >= running[-1].seconds >= 0
 
 
-def test_foreign_members_of_its_keys_stop_no_queue(make, redis):
+def test_foreign_members_of_its_keys_stop_no_queue(make, redis, clock):
     queue = make()
     keys = queue.protocol.keys
     name = queue.enqueue(b"x")
     (job,) = queue.take()
     for key in (keys.leases, keys.earlier_leases, keys.earlier_waiting, keys.delayed, keys.deadlines):
         redis.zadd(key, {"x": 1, "1:2:3": 2})
-    until(lambda: queue.step([], 5) and queue.inspect().waiting == 0)
+    clock.advance(1)
+    queue.step([], 5)
+    assert queue.inspect().waiting == 0
     queue.complete(job, b"y")
     assert queue.wait(name) == b"y"
     assert queue.inspect().in_flight == 0
@@ -446,11 +422,11 @@ def test_scripts_survive_a_flush(make, redis):
     assert queue.wait(name) == b"y"
 
 
-def test_counters_add_up(make):
+def test_counters_add_up(make, clock):
     queue = make(default_limit=10, max_attempts=2, lease_seconds=5)
     queue.enqueue_many([Request(b"", cost=1 + number % 3) for number in range(8)])
     jobs = queue.take(4)
-    time.sleep(0.02)  # so that the integrals have something to integrate
+    clock.advance(2)
     queue.complete(jobs[0])
     queue.fail(jobs[1], after_seconds=60)
     queue.fail(jobs[2], retry=False)
@@ -463,6 +439,6 @@ def test_counters_add_up(make):
     assert count.starts == count.completions + count.failures + count.lost + count.released + seen.in_flight
     assert (count.arrivals, count.starts, count.completions, count.released) == (8, 4, 1, 1)
     assert sum(count.service.values()) == 1
-    assert count.slots_seconds > count.inflight_seconds >= 4 * 0.02
-    assert count.service_quantile_seconds(0.5) >= 0.02
-    assert count.service_seconds >= 0.02
+    assert (count.inflight_seconds, count.slots_seconds) == (4 * 2, (1 + 2 + 3 + 1) * 2)
+    assert count.service_quantile_seconds(0.5) == pytest.approx(2, rel=0.19), "within a bucket of the histogram"
+    assert count.service_seconds == 2

@@ -1,11 +1,6 @@
 """Clients with other settings share a queue, as in each rolling deploy: none shortens or deletes what another wrote."""
 
-import pytest
-from support.redis_lab import until
-
 from trimtab.errors import UnknownRequest
-
-pytestmark = pytest.mark.integration
 
 
 def known(queue, names):
@@ -18,7 +13,7 @@ def known(queue, names):
     return found
 
 
-def test_a_result_lives_for_the_time_that_its_worker_was_told(make):
+def test_a_result_lives_for_the_time_that_its_worker_was_told(make, clock):
     short, long = make(result_ttl_seconds=1), make(result_ttl_seconds=3600)
     kept, dropped = [], []
     for _ in range(5):
@@ -26,17 +21,19 @@ def test_a_result_lives_for_the_time_that_its_worker_was_told(make):
             names.append(queue.enqueue(b""))
             queue.complete(queue.take()[0], b"answer")
     assert all(known(short, kept + dropped))
-    until(lambda: not any(known(long, dropped)))
+    clock.advance(2)
+    assert not any(known(long, dropped))
     assert all(known(short, kept))
 
 
-def test_a_dead_letter_is_kept_as_its_worker_was_told(make):
+def test_a_dead_letter_is_kept_as_its_worker_was_told(make, clock):
     few, brief, many = make(max_dead_letters=1), make(dead_letter_ttl_seconds=1), make()
 
     def bury(queue, count):
         names = queue.enqueue_many([b""] * count)
         for _ in names:
             queue.fail(queue.take()[0], retry=False)
+            clock.advance(0.001)
         return names
 
     kept = bury(many, 3)
@@ -46,9 +43,10 @@ def test_a_dead_letter_is_kept_as_its_worker_was_told(make):
         assert few.take() == []
         return {letter.id for letter in many.dead_letters()}
 
-    until(lambda: not left() & {*brief_ones})
+    clock.advance(5)
+    assert not left() & {*brief_ones}
     assert left() >= {*kept}
-    assert len(left() & {*last_ones}) == 1  # any of them: two that died within one millisecond are equally old
+    assert left() & {*last_ones} == {last_ones[-1]}
 
 
 def test_a_request_keeps_the_place_that_its_producer_gave_it(make):

@@ -1,17 +1,13 @@
 """Work that can wait: requests of people go first, what is due first comes next, and what is nearly late gets its share."""
 
-import threading
-import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from support.eventually import PATIENCE_SECONDS
 
+from lab.clock import START
 from trimtab import QueueFull, RequestExpired
 from trimtab.contract import Keys
-from trimtab.queue import Request
-
-pytestmark = pytest.mark.integration
+from trimtab.queue import Request, protocol
 
 
 def names(jobs):
@@ -29,6 +25,14 @@ def test_requests_go_first_and_then_what_is_due_first(make):
 HOUR = timedelta(hours=1)
 
 
+class FixedDatetime(datetime):
+    """Replaces the client's wall clock, by which a date is converted to seconds from now."""
+
+    @classmethod
+    def now(cls, tz=None):
+        return cls.fromtimestamp(START, tz)
+
+
 @pytest.mark.parametrize(
     "due",
     [
@@ -38,26 +42,27 @@ HOUR = timedelta(hours=1)
         "1h",
         " 60m ",
         HOUR,
-        pytest.param(lambda: datetime.now(UTC) + HOUR, id="date"),
-        pytest.param(lambda: datetime.now() + HOUR, id="date of this machine"),  # noqa: DTZ005 - people do
-        pytest.param(lambda: f"{datetime.now(UTC) + HOUR}", id="text"),
+        pytest.param(lambda: FixedDatetime.now(UTC) + HOUR, id="date"),
+        pytest.param(lambda: FixedDatetime.now() + HOUR, id="date of this machine"),
+        pytest.param(lambda: f"{FixedDatetime.now(UTC) + HOUR}", id="text"),
     ],
 )
-def test_when_it_is_due_is_said_as_people_say_it(make_sync, due):
-    queue = make_sync()
+def test_when_it_is_due_is_said_as_people_say_it(make, clock, monkeypatch, due):
+    queue = make()
+    monkeypatch.setattr(protocol, "datetime", FixedDatetime)
     queue.enqueue(b"x", due=due() if callable(due) else due)
     (seen,) = queue.inspect().due
-    assert abs(seen.at - time.time() - 3600) < 60
+    assert seen.at == pytest.approx(clock.time() + 3600, abs=0.001)
 
 
 @pytest.mark.parametrize("due", ["tomorrow", "8 o'clock", float("nan"), float("inf"), 1e9, object()])
-def test_what_is_no_time_is_refused(make_sync, due):
+def test_what_is_no_time_is_refused(make, due):
     with pytest.raises(ValueError, match="it is seconds from now"):
-        make_sync().enqueue(b"x", due=due)
+        make().enqueue(b"x", due=due)
 
 
-def test_it_is_not_counted_as_a_backlog(make_sync, policy, redis):
-    queue = make_sync()
+def test_it_is_not_counted_as_a_backlog(make, policy, redis):
+    queue = make()
     queue.enqueue(b"x", due=3600)
     assert redis.zcard(Keys(policy).queue("model_requests").waiting) == 0
     seen = queue.inspect()
@@ -66,8 +71,8 @@ def test_it_is_not_counted_as_a_backlog(make_sync, policy, redis):
     assert queue.inspect().counters.waited_seconds == 0.0  # nobody waited for it
 
 
-def test_it_can_wait_again_after_its_worker_gave_it_back(make_sync):
-    queue = make_sync(default_limit=10)
+def test_it_can_wait_again_after_its_worker_gave_it_back(make):
+    queue = make(default_limit=10)
     queue.enqueue(b"later", id="later", due=3600)
     for put_down in (queue.release, lambda jobs: queue.fail(jobs[0], after_seconds=0)):
         jobs = queue.take()
@@ -81,24 +86,26 @@ def test_it_can_wait_again_after_its_worker_gave_it_back(make_sync):
     assert job.attempt == 2
 
 
-def test_it_can_be_cancelled_and_can_expire(make_sync):
-    queue = make_sync()
+def test_it_can_be_cancelled_and_can_expire(make, clock):
+    queue = make()
     assert queue.cancel(queue.enqueue(b"x", due=3600))
-    late = queue.enqueue(b"x", due=3600, deadline=0.05)
+    late = queue.enqueue(b"x", due=3600, deadline=60)
+    clock.advance(60)
+    assert queue.take() == []
     with pytest.raises(RequestExpired):
-        queue.wait(late, timeout_seconds=PATIENCE_SECONDS)
+        queue.wait(late)
     assert (queue.inspect().waiting, queue.inspect().due) == (0, ())
 
 
-def test_the_same_id_is_the_same_request(make_sync):
-    queue = make_sync()
+def test_the_same_id_is_the_same_request(make):
+    queue = make()
     for _ in range(2):
         queue.enqueue(b"x", id="one", due=3600)
     assert queue.inspect().waiting == 1
 
 
-def test_a_batch_does_not_fill_the_line_of_the_others(make_sync):
-    queue = make_sync(max_length=5)
+def test_a_batch_does_not_fill_the_line_of_the_others(make):
+    queue = make(max_length=5)
     queue.enqueue_many([Request(b"x", due=3600) for _ in range(5)])
     with pytest.raises(QueueFull):
         queue.enqueue(b"x", due=3600)
@@ -107,11 +114,11 @@ def test_a_batch_does_not_fill_the_line_of_the_others(make_sync):
         queue.enqueue(b"x")
 
 
-def test_what_is_nearly_late_gets_a_share_of_the_starts(make_sync):
-    queue = make_sync(default_limit=1, max_length=None)
+def test_what_is_nearly_late_gets_a_share_of_the_starts(make, clock):
+    queue = make(default_limit=1, max_length=None)
     queue.enqueue(b"first")
     (job,) = queue.take()
-    time.sleep(0.02)  # a request takes so long
+    clock.advance(1)  # a request takes so long
     queue.complete(job)
     queue.enqueue_many([Request(b"due", due=0.01)] * 20)
     queue.enqueue_many([b"now"] * 100)
@@ -120,14 +127,14 @@ def test_what_is_nearly_late_gets_a_share_of_the_starts(make_sync):
         (job,) = queue.take()
         started.append(job.payload)
         queue.complete(job)
-    assert 5 <= started.count(b"due") <= 11
+    assert started.count(b"due") == 10
 
 
-def test_inspect_says_what_is_due_when_and_whether_that_can_be_done(make_sync):
-    queue = make_sync(default_limit=2)
+def test_inspect_says_what_is_due_when_and_whether_that_can_be_done(make, clock):
+    queue = make(default_limit=2)
     queue.enqueue(b"x")
     (job,) = queue.take()
-    time.sleep(0.1)
+    clock.advance(0.1)
     queue.complete(job)
     assert queue.inspect().due == ()
     for due, count in ((100, 10), (1000, 10), (1010, 10), (5000, 300)):
@@ -142,19 +149,3 @@ def test_inspect_says_what_is_due_when_and_whether_that_can_be_done(make_sync):
     assert [step.in_time for step in queue.inspect().due][:1] == [False]
     queue.set_limit(0)
     assert {step.in_time for step in queue.inspect().due} == {None}
-
-
-def test_idle_workers_do_it(make_sync):
-    queue, stop, done = make_sync(), threading.Event(), []
-
-    def handle(job):
-        done.append(job.id)
-        if len(done) == 20:
-            stop.set()
-
-    worker = threading.Thread(target=queue.work, args=(handle,), kwargs={"threads": 3, "stop": stop, "signals": False})
-    worker.start()
-    time.sleep(0.3)  # they are asleep
-    queue.enqueue_many([Request(b"x", due=3600) for _ in range(20)])
-    worker.join(PATIENCE_SECONDS)
-    assert (len(set(done)), queue.inspect().counters.completions) == (20, 20)

@@ -1,0 +1,36 @@
+"""The clock of the Redis server is set back: by NTP, with a resumed machine, or by a failover to a replica whose clock is behind."""
+
+import pytest
+from support.queue_forms import stop_renewing
+
+from trimtab.errors import RequestExpired
+
+
+@pytest.mark.parametrize("step", [-30, -3600])
+def test_what_was_to_end_soon_still_does(make, clock, step):
+    lost, slow = make(lease_seconds=1), make(lease_seconds=600)
+    queue = make(default_limit=6, lease_seconds=2)
+    ids = queue.enqueue_many([b"lost"] * 3)
+    lost.take(3)
+    stop_renewing(lost)
+    retried = queue.enqueue(b"retried")
+    queue.fail(queue.take()[0], after_seconds=1)
+    queue.enqueue_many([b"slow", b"live"])
+    (held,) = slow.take()
+    (live,) = queue.take()
+    late = queue.enqueue(b"late", deadline=1)
+    clock.step_wall_clock(step)
+    queue.step([], 0)  # the first call after the step moves all expiry times
+    clock.advance(0.5)
+    queue.step([], 0)
+    seen = queue.inspect()
+    assert (seen.in_flight, seen.delayed, seen.waiting) == (5, 1, 1)
+    clock.advance(0.5)
+    jobs = queue.take(5)
+    assert {job.id for job in jobs} == {*ids, retried}
+    with pytest.raises(RequestExpired):
+        queue.wait(late)
+    clock.advance(60)
+    queue.step([], 0)
+    queue.complete(live)
+    slow.complete(held)  # a longer lease lasts as long as it was told
