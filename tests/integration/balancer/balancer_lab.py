@@ -14,9 +14,11 @@ from pathlib import Path
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import free_cluster_port, oldest_redis
 from support.redis_lab import until as eventually
 
+from trimtab import AsyncBalancer
 from trimtab.contract import Endpoint, Keys, ranking_document
 
 POLICY = "models/model-service"
@@ -37,7 +39,7 @@ class RedisLab:
         self.client = redis.Redis(
             port=self.port,
             decode_responses=True,
-            socket_timeout=5,
+            socket_timeout=PATIENCE_SECONDS,
             retry=Retry(NoBackoff(), 0),
             health_check_interval=0,
         )
@@ -80,7 +82,7 @@ class RedisLab:
     def go_on(self):
         os.kill(self.process.pid, signal.SIGCONT)
 
-    def publish(self, seq, weights, *, announce=True, valid_for=60.0, states=None, ago=0.0, **more):
+    def publish(self, seq, weights, *, announce=True, valid_for=600.0, states=None, ago=0.0, **more):
         rows = [
             Endpoint(name, name, rank, weight, (states or {}).get(name, "serving" if weight else "ejected"))
             for rank, (name, weight) in enumerate(weights.items(), start=1)
@@ -103,10 +105,37 @@ class RedisLab:
         return {field for field in self.client.hkeys(self.keys.inflight) if field != "total"}
 
 
+class BlockingBalancer:
+    """A started `AsyncBalancer` with the blocking methods of `Balancer`. Its event loop runs in another thread."""
+
+    def __init__(self, loop_thread, *arguments, **options):
+        self._loop_thread = loop_thread
+        self._balancer = AsyncBalancer(*arguments, **options)
+        self.__enter__()
+
+    def __getattr__(self, name):
+        return getattr(self._balancer, name)
+
+    def pick(self, **options):
+        picked = self._balancer.pick(**options)
+        return self._loop_thread.run(picked) if "wait_seconds" in options else picked
+
+    def close(self):
+        self._loop_thread.run(self._balancer.close())
+
+    def __enter__(self):
+        self._loop_thread.run(self._balancer.start())
+        return self
+
+    def __exit__(self, *_):
+        self.close()
+
+
 class Model(BaseHTTPRequestHandler):
     """`/ok`, `/status/503`, `/refused-by/one`, `/break` (closes without an answer), `/stream` (chunks until told), `/move` and `/whole/move` (redirects)."""
 
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # otherwise each body waits 40 ms for the delayed ACK of its headers
 
     def handle_one_request(self):
         with suppress(ConnectionError):
@@ -126,7 +155,7 @@ class Model(BaseHTTPRequestHandler):
             self.end_headers()
             self.wfile.write(b"5\r\nhello\r\n")
             self.wfile.flush()
-            self.server.go_on.wait(10)
+            self.server.go_on.wait()
             self.wfile.write(b"5\r\nworld\r\n0\r\n\r\n")
             return
         status = int(path.rpartition("/")[2]) if "/status/" in path else 302 if path.endswith("/move") else 200

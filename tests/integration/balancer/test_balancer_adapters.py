@@ -4,6 +4,7 @@ import asyncio
 import gc
 import json
 import socket
+import ssl
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -27,13 +28,20 @@ pytestmark = pytest.mark.integration
 SERVICE = "http://model-service"
 
 
+@pytest.fixture(autouse=True)
+def _skip_loading_certificates(monkeypatch):
+    """No request here uses TLS, and loading the CA bundle for each transport would take most of the time."""
+    for http in (httpx, httpx2):
+        monkeypatch.setattr(http, "create_ssl_context", lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+
+
 class Httpx:
     """Each client behind one face: `send(method, path, **options)` gives (status, body, url)."""
 
     http, ours = httpx, for_httpx
     error = httpx.TransportError
 
-    def __init__(self, endpoints, timeout=5, **options):
+    def __init__(self, endpoints, timeout=PATIENCE_SECONDS, **options):
         self.balancer = Balancer("models/m", fallback=endpoints)
         transport = self.ours.BalancedTransport(self.balancer, **options)
         self.client = self.http.Client(transport=transport, base_url=SERVICE, timeout=timeout)
@@ -55,7 +63,7 @@ class AsyncHttpx:
     http, ours = httpx, for_httpx
     error = httpx.TransportError
 
-    def __init__(self, endpoints, timeout=5, **options):
+    def __init__(self, endpoints, timeout=PATIENCE_SECONDS, **options):
         self.balancer = AsyncBalancer("models/m", fallback=endpoints)
         self.options, self.timeout = options, timeout
 
@@ -80,7 +88,7 @@ class AsyncHttpx2(AsyncHttpx):
 class Requests:
     error = requests.ConnectionError
 
-    def __init__(self, endpoints, timeout=5, **options):
+    def __init__(self, endpoints, timeout=PATIENCE_SECONDS, **options):
         self.balancer, self.timeout = Balancer("models/m", fallback=endpoints), timeout
         self.session = requests.Session()
         self.session.mount(f"{SERVICE}/", BalancedAdapter(self.balancer, **options))
@@ -239,7 +247,7 @@ def test_httpx_counts_a_stream_until_it_is_closed(models):
 @pytest.mark.parametrize(("http", "ours"), [(httpx, for_httpx), (httpx2, for_httpx2)], ids=["httpx", "httpx2"])
 def test_more_than_100_streams_at_once(models, http, ours):
     balancer = Balancer("models/m", fallback=[server.url for server in models])
-    options = {"base_url": SERVICE, "timeout": 5}
+    options = {"base_url": SERVICE, "timeout": PATIENCE_SECONDS}
 
     async def main():
         async with AsyncExitStack() as stack:
@@ -291,9 +299,9 @@ def test_async_httpx_cancelled_in_the_middle(models):
 
     async def main():
         transport = for_httpx.AsyncBalancedTransport(balancer)
-        async with httpx.AsyncClient(transport=transport, base_url=SERVICE) as client:
+        async with httpx.AsyncClient(transport=transport, base_url=SERVICE, timeout=PATIENCE_SECONDS) as client:
             task = asyncio.create_task(client.get("/stream"))
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(PATIENCE_SECONDS):
                 while not one.seen:  # noqa: ASYNC110 - a server thread fills it
                     await asyncio.sleep(0.01)
             assert balancer.status().in_flight == {one.url: 1}
@@ -311,7 +319,7 @@ def test_a_read_timeout_is_a_failure_and_is_not_retried(models):
     one, two = models
     client = Httpx([one.url, two.url])
     with pytest.raises(httpx.ReadTimeout):
-        client.client.get("/stream", timeout=0.2)
+        client.client.get("/stream", timeout=httpx.Timeout(PATIENCE_SECONDS, read=0.2))
     eventually(lambda: len(one.seen) + len(two.seen) == 1)
     assert sum(failures(client).values()) == 1
     assert client.balancer.status().in_flight == {}
@@ -492,10 +500,12 @@ def test_a_page_that_was_left_leaves_nothing_in_flight(models, http, ours):
         assert sum(balancer.status().in_flight.values()) == 1
 
     async def main():
-        async with http.AsyncClient(transport=ours.AsyncBalancedTransport(balancer), base_url=SERVICE) as client:
+        async with http.AsyncClient(
+            transport=ours.AsyncBalancedTransport(balancer), base_url=SERVICE, timeout=PATIENCE_SECONDS
+        ) as client:
             await page(client)
             gc.collect()
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(PATIENCE_SECONDS):
                 while balancer.status().in_flight:  # noqa: ASYNC110 - the loop ends the generator in its own time
                     await asyncio.sleep(0.01)
 

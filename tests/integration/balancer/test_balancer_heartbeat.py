@@ -18,9 +18,9 @@ def written(row):
     return json.dumps(row, separators=(",", ":"))
 
 
-def beat(lab, client, row, max_age=60_000):
+def beat(lab, client, row, max_age=600_000):
     reply = lab.client.eval(
-        SCRIPT, 1, lab.keys.inflight, client, row if isinstance(row, str) else written(row), 3000, max_age
+        SCRIPT, 1, lab.keys.inflight, client, row if isinstance(row, str) else written(row), 600_000, max_age
     )
     return json.loads(reply[2])
 
@@ -37,7 +37,7 @@ def test_counts_are_those_of_all_rows_at_every_beat_and_what_was_served_when_sum
             "w": {name: [round(rng.random(), 2), round(rng.random(), 4)] for name in (A, B) if rng.random() < 0.7},
         }
         anew = turn % 7 == 0
-        total = beat(lab, client, write(rows[client]), max_age=0 if anew else 60_000)
+        total = beat(lab, client, write(rows[client]), max_age=0 if anew else 600_000)
         if anew:
             summed = dict(rows)
         assert total["clients"] == len(rows)
@@ -88,24 +88,29 @@ def test_one_client_that_writes_nonsense_disturbs_nobody(lab, row):
     assert beat(lab, "good", {"n": {A: 2}}, max_age=0)["n"] == {A: 2}
 
 
-@pytest.mark.parametrize("row", NONSENSE, ids=lambda row: row[:60])
-def test_other_clients_go_on_sharing_while_one_writes_nonsense(lab, follow, row):
+def test_other_clients_go_on_sharing_while_one_writes_nonsense(lab, follow):
+    def heartbeats():
+        return lab.client.info("commandstats").get("cmdstat_evalsha", {}).get("calls", 0)
+
     lab.publish(1, {A: 0.5, B: 0.5})
     one, two = follow(), follow()
-    eventually(lambda: one.status().clients == two.status().clients == 2)
-    held = [one.pick() for _ in range(20)]
-    until = time.time() + 0.5
-    while time.time() < until:
-        lab.client.hset(lab.keys.inflight, "bad", f"{int(time.time() * 1000) + 3000} {row}")
-        lab.client.hset(lab.keys.inflight, "total", f"{int(time.time() * 1000)} {row}")
-        assert one.status().fault == two.status().fault == ""
-    eventually(lambda: two._core._known[A].shared + two._core._known[B].shared >= len(held))
+    held = []
+    for row in NONSENSE:
+        held.append(one.pick())
+        enough = heartbeats() + 6
+        while heartbeats() < enough:
+            for balancer in (one, two):
+                balancer.pick().release()  # a busy client beats often
+            lab.client.hset(lab.keys.inflight, "bad", f"{int(time.time() * 1000) + 3000} {row}")
+            lab.client.hset(lab.keys.inflight, "total", f"{int(time.time() * 1000)} {row}")
+            assert one.status().fault == two.status().fault == "", row[:60]
+        eventually(lambda: two.pick().release() or two._core._known[A].shared + two._core._known[B].shared >= len(held))
 
 
 def test_a_client_of_the_version_before_shares_with_us(lab):
     """Its rows have no "w", and it makes a total without one."""
     beat(lab, "new", {"n": {A: 1}, "f": {}, "w": {A: [2, 0.5]}})
-    lab.client.hset(lab.keys.inflight, "old", f'{int(time.time() * 1000) + 3000} {{"n":{{"{A}":4}},"f":{{}}}}')
+    lab.client.hset(lab.keys.inflight, "old", f'{int(time.time() * 1000) + 600_000} {{"n":{{"{A}":4}},"f":{{}}}}')
     lab.client.hset(lab.keys.inflight, "total", f'{int(time.time() * 1000)} {{"clients":2,"n":{{"{A}":5}},"f":{{}}}}')
     assert beat(lab, "new", {"n": {A: 1}, "f": {}, "w": {A: [2, 0.5]}}) == {
         "clients": 2,

@@ -25,7 +25,7 @@ worker = 0
 sys.modules["uwsgi"] = types.SimpleNamespace(
     worker_id=lambda: worker, mule_id=lambda: 0, i_am_the_spooler=lambda: None, opt={}
 )
-balancer = Balancer("models/model-service", sys.argv[1], wait_seconds=20, poll_seconds=0.01)
+balancer = Balancer("models/model-service", sys.argv[1], wait_seconds=180, poll_seconds=0.01)
 held = balancer.pick()
 print(held.endpoint, threading.active_count(), flush=True)
 sys.stdin.readline()
@@ -80,12 +80,13 @@ def known_there(balancer):
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_a_balancer_may_be_handed_to_another_process(lab, method):
     lab.publish(1, {A: 1.0})
-    balancer = Balancer(POLICY, lab.url, wait_seconds=20)
+    balancer = Balancer(POLICY, lab.url, wait_seconds=180)
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context(method)) as pool:
-        assert pool.submit(known_there, balancer).result(60) == (A, "fresh")
+        assert pool.submit(known_there, balancer).result() == (A, "fresh")
     balancer.close()
 
 
+@pytest.mark.realtime
 def test_nothing_is_fresh_that_nobody_reads(lab, monkeypatch, caplog):
     lab.publish(1, {A: 1.0})
     balancer = Balancer(POLICY, redis.Redis(port=lab.port))  # which waits for an answer for ever

@@ -1,6 +1,8 @@
 """What the controller publishes is what the balancer follows: the real script on one side, the real client on the other."""
 
+import math
 import time
+from functools import partial
 
 import pytest
 from balancer_lab import POLICY, eventually
@@ -8,15 +10,15 @@ from balancer_lab import POLICY, eventually
 from controller.act.publish import Publisher
 from controller.model.fence import ANY_EPOCH, Fence
 from controller.model.plan import EndpointState, Publish, RankedEndpoint
-from trimtab import Balancer
-from trimtab.balancer import State
+from trimtab.balancer import State, base
+from trimtab.balancer.core import Core
 
 pytestmark = pytest.mark.integration
 
 A, B, C = "http://10.0.0.1:8000", "http://10.0.0.2:8000", "http://10.0.0.3:8000"
 
 
-def publish(publisher, *rows, valid_for=60.0):
+def publish(publisher, *rows, valid_for=600.0):
     endpoints = tuple(
         RankedEndpoint(endpoint, endpoint, rank, weight, state)
         for rank, (endpoint, weight, state) in enumerate(rows, start=1)
@@ -25,11 +27,11 @@ def publish(publisher, *rows, valid_for=60.0):
     return publisher.publish(POLICY, plan, at=time.time(), fence=Fence(ANY_EPOCH, lambda: True))
 
 
-def test_the_balancer_follows_the_controller(lab):
+def test_the_balancer_follows_the_controller(lab, follow):
     publisher = Publisher(lab.client)
     rows = [(A, 0.8, EndpointState.SERVING), (B, 0.2, EndpointState.STALE), (C, 0.0, EndpointState.EJECTED)]
     first = publish(publisher, *rows)
-    with Balancer(POLICY, lab.url, poll_seconds=3600) as balancer:
+    with follow(poll_seconds=3600) as balancer:
         assert (balancer.status().seq, balancer.best(), balancer.status().state) == (first, A, State.FRESH)
         assert {balancer.pick().endpoint for _ in range(200)} == {A, B}
         eventually(lambda: lab.client.pubsub_numsub(lab.keys.changed)[0][1] == 1)
@@ -38,10 +40,15 @@ def test_the_balancer_follows_the_controller(lab):
         assert {balancer.pick().endpoint for _ in range(50)} == {C}
 
 
-def test_weights_stand_after_the_published_key_has_expired(lab):
+def test_weights_stand_after_the_published_key_has_expired(lab, follow, clock, monkeypatch):
+    monkeypatch.setattr(base, "Core", partial(Core, clock=clock.monotonic))
+    monkeypatch.setattr(base, "UNREAD_SECONDS", math.inf)
     publisher = Publisher(lab.client)
-    publish(publisher, (A, 0.8, EndpointState.SERVING), (B, 0.2, EndpointState.SERVING), valid_for=0.3)
-    with Balancer(POLICY, lab.url, poll_seconds=0.1) as balancer:
+    publish(publisher, (A, 0.8, EndpointState.SERVING), (B, 0.2, EndpointState.SERVING))
+    with follow(poll_seconds=0.1, last_good_seconds=3600) as balancer:
+        assert lab.client.ttl(lab.keys.ranking) > 0
+        lab.client.pexpire(lab.keys.ranking, 0)
+        clock.advance(601)
         eventually(lambda: "no ranking is published" in balancer.status().fault)
-        eventually(lambda: balancer.status().state is State.LAST_GOOD)
+        assert balancer.status().state is State.LAST_GOOD
         assert balancer.best() == A

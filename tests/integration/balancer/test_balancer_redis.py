@@ -1,6 +1,8 @@
 """Following a real Redis: changes, degradation, hangs, restarts, sharing and forks."""
 
 import gc
+import inspect
+import math
 import os
 import signal
 import socket
@@ -8,13 +10,15 @@ import subprocess
 import sys
 import threading
 from collections import Counter
+from functools import partial
 
 import pytest
 from balancer_lab import POLICY, eventually
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab import Balancer, NoEndpoints
-from trimtab.balancer import State
+from trimtab.balancer import State, base
+from trimtab.balancer.core import Core
 
 pytestmark = [
     pytest.mark.integration,
@@ -22,6 +26,7 @@ pytestmark = [
 ]
 
 A, B = "http://10.0.0.1:8000", "http://10.0.0.2:8000"
+threads_only = pytest.mark.parametrize("form", ["threads"])
 
 
 def picks(balancer, count=400):
@@ -72,20 +77,27 @@ def test_an_older_publish_is_refused(lab, follow):
     eventually(lambda: seq(balancer) == 6)
 
 
-def test_last_good_stands_when_the_key_is_gone(lab, follow):
-    lab.publish(1, {A: 0.9, B: 0.1}, valid_for=0.2)
-    balancer = follow(poll_seconds=0.1, last_good_seconds=1.0)
+def test_last_good_stands_when_the_key_is_gone(lab, follow, clock, monkeypatch):
+    monkeypatch.setattr(base, "Core", partial(Core, clock=clock.monotonic))
+    monkeypatch.setattr(base, "UNREAD_SECONDS", math.inf)
+    lab.publish(1, {A: 0.9, B: 0.1}, valid_for=600)
+    balancer = follow(last_good_seconds=3600)
     lab.client.delete(lab.keys.ranking)
-    eventually(lambda: balancer.status().state is State.LAST_GOOD)
+    assert balancer.status().state is State.FRESH
+    clock.advance(601)
+    assert balancer.status().state is State.LAST_GOOD
     assert picks(balancer)[A] > 300
-    eventually(lambda: balancer.status().state is State.UNIFORM)
+    clock.advance(3000)
+    assert balancer.status().state is State.UNIFORM
     assert 100 < picks(balancer)[A] < 300
+    eventually(lambda: lab.client.pubsub_numsub(lab.keys.changed)[0][1] == 1)
     lab.publish(2, {B: 1.0})
     eventually(lambda: balancer.status().state is State.FRESH)
 
 
 def test_nothing_known(follow, lab):
-    balancer = follow(wait_seconds=0.2)
+    balancer = follow(wait_seconds=0)
+    eventually(lambda: balancer.status().fault)
     with pytest.raises(NoEndpoints, match="no endpoint is known"):
         balancer.pick()
     with pytest.raises(NoEndpoints):
@@ -97,19 +109,25 @@ def test_nothing_known(follow, lab):
 
 
 def test_the_constructor_waits_for_the_first_ranking(follow, lab):
-    threading.Timer(0.3, lab.publish, (1, {A: 1.0})).start()
-    assert follow(wait_seconds=15).best() == A
+    def publish_once_subscribed():
+        eventually(lambda: lab.client.pubsub_numsub(lab.keys.changed)[0][1] == 1)
+        lab.publish(1, {A: 1.0})
+
+    publisher = threading.Thread(target=publish_once_subscribed)
+    publisher.start()
+    assert follow().best() == A
+    publisher.join()
 
 
 def test_redis_is_not_up_yet(lab, follow):
     lab.stop()
-    balancer = follow(fallback=[B], wait_seconds=10)
+    balancer = follow(fallback=[B])
     assert (balancer.best(), balancer.status().state) == (B, State.FALLBACK)
     assert "ConnectionError" in balancer.status().fault
     lab.start()
     lab.publish(1, {A: 1.0})
     eventually(lambda: balancer.best() == A)
-    assert balancer.status().fault == ""
+    eventually(lambda: balancer.status().fault == "")
 
 
 def test_redis_restarts_empty(lab, follow):
@@ -125,6 +143,7 @@ def test_redis_restarts_empty(lab, follow):
     eventually(lambda: seq(balancer) == 2)
 
 
+@pytest.mark.realtime
 def test_no_pick_waits_for_a_hung_redis(lab, follow):
     lab.publish(1, {A: 0.5, B: 0.5})
     balancer = follow(poll_seconds=0.1)
@@ -141,6 +160,7 @@ def test_no_pick_waits_for_a_hung_redis(lab, follow):
     eventually(lambda: seq(balancer) == 2 and not balancer.status().fault)
 
 
+@pytest.mark.realtime
 def test_a_socket_that_never_answers(follow):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
@@ -179,6 +199,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.realtime
 def test_a_killed_client_leaves_nothing_behind(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow()
@@ -233,20 +254,20 @@ def test_a_wrong_password_is_told_without_the_password(lab, follow):
 
 
 @pytest.mark.parametrize("decode", [True, False])
-def test_a_client_of_ones_own(lab, follow, decode):
-    import redis  # noqa: PLC0415
-
+def test_a_client_of_ones_own(lab, follow, own_client, loop_thread, decode):
     lab.publish(1, {A: 1.0})
-    with redis.Redis(port=lab.port, decode_responses=decode) as client:
-        balancer = follow(client)
-        assert balancer.best() == A
-        eventually(lambda: balancer.status().clients == 1)
-        lab.publish(2, {B: 1.0})
-        eventually(lambda: seq(balancer) == 2)
-        balancer.close()
-        assert client.ping(), "it is not ours to close"
+    client = own_client("Redis", port=lab.port, decode_responses=decode)
+    balancer = follow(client)
+    assert balancer.best() == A
+    eventually(lambda: balancer.status().clients == 1)
+    lab.publish(2, {B: 1.0})
+    eventually(lambda: seq(balancer) == 2)
+    balancer.close()
+    reply = client.ping()
+    assert loop_thread.run(reply) if inspect.isawaitable(reply) else reply, "it is not ours to close"
 
 
+@threads_only
 def test_a_forked_child_follows_by_itself(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow()
@@ -290,10 +311,12 @@ def test_a_balancer_that_nobody_uses_ends(lab):
     eventually(lambda: not lab.rows())
 
 
+@threads_only
 def test_close_ends_the_thread_and_picks_go_on(lab, follow):
     lab.publish(1, {A: 1.0})
-    with follow() as balancer:
-        stopped = balancer._follower.stopped
+    balancer = follow()
+    stopped = balancer._follower.stopped
+    balancer.close(timeout_seconds=PATIENCE_SECONDS)
     assert stopped.is_set()
     assert balancer.pick().endpoint == A
     balancer.close()
@@ -306,3 +329,13 @@ def test_entered_again_it_follows_again(lab, follow):
     lab.publish(2, {B: 1.0})
     with balancer:
         eventually(lambda: balancer.best() == B)
+
+
+def test_closing_removes_the_clients_row_and_keeps_the_ranking(lab, follow):
+    lab.publish(1, {A: 1.0})
+    with follow() as balancer, balancer.pick() as endpoint:
+        assert endpoint == A == balancer.best()
+        assert balancer.status().in_flight == {A: 1}
+        eventually(lab.rows)
+    eventually(lambda: not lab.rows())
+    assert balancer.pick().endpoint == A

@@ -25,6 +25,13 @@ def sleeping(lab):
     return lab
 
 
+def follow_sleeping(follow, url=None):
+    """Return a balancer that has read the ranking of a sleeping service."""
+    balancer = follow(url, wait_seconds=0)
+    eventually(lambda: balancer.asleep)
+    return balancer
+
+
 def when_wanted(lab, then):
     """Do this once somebody has said that they wait, as the daemon does."""
 
@@ -38,13 +45,16 @@ def when_wanted(lab, then):
 
 
 def threads(lab, _):
-    with Balancer(POLICY, lab.url) as balancer, balancer.pick(wait_seconds=PATIENCE_SECONDS) as endpoint:
+    with (
+        Balancer(POLICY, lab.url, wait_seconds=0) as balancer,
+        balancer.pick(wait_seconds=PATIENCE_SECONDS) as endpoint,
+    ):
         return endpoint
 
 
 def tasks(lab, _):
     async def main():
-        async with AsyncBalancer(POLICY, lab.url) as balancer:
+        async with AsyncBalancer(POLICY, lab.url, wait_seconds=0) as balancer:
             ticket = await balancer.pick(wait_seconds=PATIENCE_SECONDS)
             ticket.release()
             async with balancer.pick(wait_seconds=PATIENCE_SECONDS) as endpoint:
@@ -55,26 +65,26 @@ def tasks(lab, _):
 
 
 def by_httpx(lab, path):
-    with Balancer(POLICY, lab.url) as balancer:
+    with Balancer(POLICY, lab.url, wait_seconds=0) as balancer:
         transport = BalancedTransport(balancer, wait_seconds=PATIENCE_SECONDS)
-        with httpx.Client(transport=transport, base_url=SERVICE, timeout=5) as client:
+        with httpx.Client(transport=transport, base_url=SERVICE, timeout=PATIENCE_SECONDS) as client:
             return client.post(path).status_code
 
 
 def by_async_httpx(lab, path):
     async def main():
-        async with AsyncBalancer(POLICY, lab.url) as balancer:
+        async with AsyncBalancer(POLICY, lab.url, wait_seconds=0) as balancer:
             transport = AsyncBalancedTransport(balancer, wait_seconds=PATIENCE_SECONDS)
-            async with httpx.AsyncClient(transport=transport, base_url=SERVICE, timeout=5) as client:
+            async with httpx.AsyncClient(transport=transport, base_url=SERVICE, timeout=PATIENCE_SECONDS) as client:
                 return (await client.post(path)).status_code
 
     return asyncio.run(main())
 
 
 def by_requests(lab, path):
-    with Balancer(POLICY, lab.url) as balancer, requests.Session() as session:
+    with Balancer(POLICY, lab.url, wait_seconds=0) as balancer, requests.Session() as session:
         session.mount(SERVICE, BalancedAdapter(balancer, wait_seconds=PATIENCE_SECONDS))
-        return session.post(SERVICE + path, timeout=5).status_code
+        return session.post(SERVICE + path, timeout=PATIENCE_SECONDS).status_code
 
 
 @pytest.mark.parametrize("call", [threads, tasks, by_httpx, by_async_httpx, by_requests])
@@ -85,8 +95,8 @@ def test_who_waits_gets_the_first_server(sleeping, models, call):
     assert 0 < sleeping.client.ttl(sleeping.keys.wanted) <= 60
 
 
-def test_many_wait_and_all_go_on(sleeping, models):
-    with Balancer(POLICY, sleeping.url) as balancer, ThreadPoolExecutor(50) as pool:
+def test_many_wait_and_all_go_on(follow, sleeping, models):
+    with follow_sleeping(follow) as balancer, ThreadPoolExecutor(50) as pool:
         picks = [pool.submit(balancer.pick, wait_seconds=PATIENCE_SECONDS) for _ in range(50)]
         eventually(lambda: sleeping.client.get(sleeping.keys.wanted))
         assert not any(pick.done() for pick in picks)
@@ -95,8 +105,8 @@ def test_many_wait_and_all_go_on(sleeping, models):
         assert balancer.status().in_flight == {models[0].url: 50}
 
 
-def test_without_waiting_it_raises_at_once_and_says_what_to_do(sleeping):
-    with Balancer(POLICY, sleeping.url) as balancer:
+def test_without_waiting_it_raises_at_once_and_says_what_to_do(follow, sleeping):
+    with follow_sleeping(follow) as balancer:
         status = balancer.status()
         assert (status.asleep, status.wake_seconds, status.endpoints) == (True, 30.0, ())
         with pytest.raises(NoEndpoints, match="wait_seconds=300"):
@@ -104,8 +114,9 @@ def test_without_waiting_it_raises_at_once_and_says_what_to_do(sleeping):
         eventually(lambda: sleeping.client.get(sleeping.keys.wanted))  # so the next try may find a server
 
 
-def test_it_waits_no_longer_than_told(sleeping):
-    with Balancer(POLICY, sleeping.url) as balancer:
+@pytest.mark.usefixtures("sleeping")
+def test_it_waits_no_longer_than_told(follow):
+    with follow_sleeping(follow) as balancer:
         began = time.monotonic()
         with pytest.raises(NoEndpoints):
             balancer.pick(wait_seconds=0.3)
@@ -113,19 +124,19 @@ def test_it_waits_no_longer_than_told(sleeping):
 
 
 @pytest.mark.parametrize("seconds", [-1, float("nan"), float("inf")])
-def test_what_is_no_time_is_refused(seconds):
+def test_what_is_no_time_is_refused(build, seconds):
     with pytest.raises(ValueError, match="wait_seconds is"):
-        Balancer(POLICY, fallback=["http://a"]).pick(wait_seconds=seconds)
+        build(POLICY, fallback=["http://a"]).pick(wait_seconds=seconds)
 
 
-def test_nobody_waits_for_a_ranking_that_nothing_reads():
+def test_nobody_waits_for_a_ranking_that_nothing_reads(build):
     with pytest.raises(NoEndpoints):
-        Balancer(POLICY).pick(wait_seconds=PATIENCE_SECONDS)
+        build(POLICY).pick(wait_seconds=PATIENCE_SECONDS)
 
 
-def test_a_service_that_serves_is_not_asked_for(lab, models):
+def test_a_service_that_serves_is_not_asked_for(follow, lab, models):
     lab.publish(1, {models[0].url: 1.0})
-    with Balancer(POLICY, lab.url) as balancer:
+    with follow() as balancer:
         for _ in range(3):
             balancer.pick(wait_seconds=5).release()
         with pytest.raises(NoEndpoints):
@@ -134,10 +145,10 @@ def test_a_service_that_serves_is_not_asked_for(lab, models):
         assert lab.client.get(lab.keys.wanted) is None
 
 
-def test_a_user_that_may_not_say_it_is_told_once(sleeping, caplog):
+def test_a_user_that_may_not_say_it_is_told_once(follow, sleeping, caplog):
     sleeping.client.execute_command("ACL", "SETUSER", "client", "on", ">x", "~*", "&*", "+@all", "-set")
     url = sleeping.url.replace("redis://", "redis://client:x@")
-    with Balancer(POLICY, url) as balancer:
+    with follow_sleeping(follow, url) as balancer:
         with pytest.raises(NoEndpoints):
             balancer.pick(wait_seconds=0.5)
         eventually(lambda: "docs/security.md" in caplog.text)

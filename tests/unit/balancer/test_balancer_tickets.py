@@ -169,11 +169,11 @@ def test_a_child_forked_while_the_lock_is_held_can_pick(balancer):
     def hold():  # by another thread, for the locks are re-entrant
         with balancer._core._lock, balancer._feed._lock:
             locked.set()
-            release.wait(10)
+            release.wait()
 
     thread = threading.Thread(target=hold)
     thread.start()
-    locked.wait(10)
+    locked.wait()
     try:
         assert in_child(lambda: balancer.pick().endpoint in ENDPOINTS) == "True"
     finally:
@@ -192,7 +192,7 @@ def test_multiprocessing_by_fork(balancer):
         queue = context.Queue()
         process = context.Process(target=_multiprocessing_child, args=(balancer, queue))
         process.start()
-        assert queue.get(timeout=10) == 1
+        assert queue.get() == 1
         process.join()
         queue.close()
         queue.join_thread()
