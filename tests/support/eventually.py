@@ -6,8 +6,8 @@ import requests
 
 from lab.cluster.api import ApiError
 
-PATIENCE_SECONDS = 180.0
-"""How long a test waits for anything that must come. On a busy machine a process may need a minute to start; only a test that fails waits so long."""
+PATIENCE_SECONDS = 60.0
+"""How long a test waits for anything that must come. Only a test that fails waits this long."""
 HASTY_SECONDS = 1.5
 """The limit of a call where a test lets it pass: a server that is well answers sooner, on a busy machine too."""
 SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "still waiting")
@@ -17,14 +17,15 @@ SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "s
 def eventually(condition, timeout_seconds=PATIENCE_SECONDS, every_seconds=0.05, describe=None):
     """The first truthy value of `condition()`; AssertionError with its last value or error when there is none in time.
 
-    An AssertionError, a refusal or a missing answer inside the condition counts as "not yet".
+    An API error or a failed HTTP request inside the condition counts as "not yet". A failed `assert` does not: it fails
+    the test at once. `describe()` adds context to the failure message.
     """
     until = time.monotonic() + timeout_seconds
     while True:
         try:
             value = condition()
             last = f"last value: {value!r}"
-        except (AssertionError, ApiError, requests.RequestException) as error:
+        except (ApiError, requests.RequestException) as error:
             value, last = None, f"last error: {type(error).__name__}: {error}"
         if value:
             return value
