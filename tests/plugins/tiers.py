@@ -1,11 +1,14 @@
 """Assign each test to exactly one tier, and give it that tier's timeout. `--tier NAME` runs one tier."""
 
+import faulthandler
+import sys
+
 import pytest
 
 TIMEOUT_SECONDS = {"fast": 120, "integration": 300, "cluster": 300, "realtime": 600}
 """These only end a test that hangs, so they leave room for a heavily loaded machine. No assertion relies on them."""
 
-FAST_FOLDERS = frozenset({"unit", "surface", "compat", "virtual_time"})
+FAST_FOLDERS = frozenset({"unit", "surface", "virtual_time"})
 CONTROL_PLANE_FIXTURES = frozenset({"cluster", "scaling_cluster"})
 
 
@@ -46,3 +49,13 @@ def pytest_collection_modifyitems(config, items):
     if wanted := config.getoption("tier"):
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in wanted])
         items[:] = [item for item in items if tier_of(item) in wanted]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item):
+    """End the process if a teardown hangs, because pytest-timeout stops watching a test once it has failed."""
+    faulthandler.dump_traceback_later(TIMEOUT_SECONDS[tier_of(item)], exit=True, file=sys.__stderr__)
+    try:
+        return (yield)
+    finally:
+        faulthandler.cancel_dump_traceback_later()
