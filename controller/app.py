@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -134,8 +135,14 @@ class App:
             settings=asdict(self.settings),
         )
         calm_collector()
+        self.run_until(stop)
+        server.stop()
+        self.log.info("stopped")
+
+    def run_until(self, stop: threading.Event) -> None:
+        """Compete for leadership and run scheduled ticks until `stop` is set, then hand over cleanly."""
         self.loop.leader.start()
-        self.clockwork = Clockwork(self.tick, shortest_interval(self.policies), self._missed)
+        self.clockwork = Clockwork(self.tick, shortest_interval(self.policies), self._missed, self.clock)
         self.loop.now = self.clockwork.at
         if self.limits:
             self.clockwork.beside(self.turn, LIMIT_SECONDS, self._missed_turn)
@@ -143,8 +150,6 @@ class App:
         self.clockwork.run(stop)
         self._before_stop()
         self.loop.leader.stop()
-        server.stop()
-        self.log.info("stopped")
 
     def tick(self) -> None:
         """One turn: take up changed policies, then tick those that are due."""

@@ -229,11 +229,6 @@ class Stage:
         for side, url in ((LEAST_REQUEST, f"http://127.0.0.1:{port}"), (GATEWAY, self.url)):
             self._list(side).write_text(json.dumps([url]), encoding="utf-8")
 
-    def restart_controller(self) -> None:
-        """Kill it, as a lost node does, and start it anew."""
-        self.controller.kill()
-        self._run_controller()
-
     def _run_controller(self) -> None:
         self.controller = Process.start(
             "the controller",

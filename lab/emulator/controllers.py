@@ -16,8 +16,9 @@ from typing import Any
 
 from lab.cluster.api import ApiError
 from lab.cluster.numbers import PodNumbers
+from lab.emulator.ownership import now
 from lab.emulator.selectors import matches_labels, written
-from lab.emulator.store import Object, Store, now
+from lab.emulator.store import Object, Store
 
 _TOLERANCE = 0.1
 _UNITS = {"m": 1e-3, "Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40, "k": 1e3, "M": 1e6, "G": 1e9}

@@ -16,6 +16,11 @@ _ATOMIC = {("spec", "selector")}
 _METADATA = ("labels", "annotations", "ownerReferences", "finalizers")
 
 
+def now() -> str:
+    """Return the current time as Kubernetes writes it."""
+    return dt.datetime.now(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
 def leaves(document: dict[str, Any]) -> Leaves:
     """The fields of an object that can be owned, with their values."""
     meta = document.get("metadata", {})
@@ -114,8 +119,7 @@ def _set(document: dict[str, Any], manager: str, operation: str, fields: set[Pat
         tree: dict[str, Any] = {}
         for path in sorted(fields):
             write(tree, tuple(f"f:{key}" for key in path), {})
-        time = dt.datetime.now(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        who = {"manager": manager, "operation": operation, "apiVersion": api_version, "time": time}
+        who = {"manager": manager, "operation": operation, "apiVersion": api_version, "time": now()}
         entries.append({**who, "fieldsType": "FieldsV1", "fieldsV1": tree})
 
 

@@ -7,7 +7,6 @@ server), and nothing is pruned: unknown fields stay.
 from __future__ import annotations
 
 import copy
-import datetime as dt
 import threading
 import uuid
 from typing import Any
@@ -20,6 +19,7 @@ from lab.emulator.ownership import (
     drop_field,
     leaves,
     live_managers,
+    now,
     owned,
     read,
     record,
@@ -227,11 +227,6 @@ class Store:
         meta["resourceVersion"] = str(self._version)
         self._objects[resource, namespace, meta["name"]] = copy.deepcopy(new)
         return new
-
-
-def now() -> str:
-    """The time as Kubernetes writes it."""
-    return dt.datetime.now(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _merged(old: Any, patch: Any) -> Any:

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 import urllib.request
 
 from support.eventually import PATIENCE_SECONDS, eventually
@@ -89,10 +88,3 @@ class Daemon:
     def text(self):
         """Everything it has written, to stdout and to stderr."""
         return self.log.read_text() + self.errors.read_text()
-
-
-def interval_kept(daemon, interval_seconds, intervals):
-    """Watch the daemon for so many intervals; the ticks that ended meanwhile."""
-    start, first = time.monotonic(), daemon.ticks()
-    eventually(lambda: time.monotonic() - start >= intervals * interval_seconds, every_seconds=0.02)
-    return daemon.ticks() - first

@@ -8,10 +8,6 @@ from lab.cluster.api import ApiError
 
 PATIENCE_SECONDS = 60.0
 """How long a test waits for anything that must come. Only a test that fails waits this long."""
-HASTY_SECONDS = 1.5
-"""The limit of a call where a test lets it pass: a server that is well answers sooner, on a busy machine too."""
-SLOW = ("no answer", "not complete after", "came too slowly", "no time left", "still waiting")
-"""What a busy machine makes Trimtab say of parts that are well."""
 
 
 def eventually(condition, timeout_seconds=PATIENCE_SECONDS, every_seconds=0.05, describe=None):

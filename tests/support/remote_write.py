@@ -44,6 +44,11 @@ def sample(value, at):
     return field(1, float(value)) + field(2, round(at * 1000))
 
 
+def staleness_marker(at):
+    """Return the special NaN that Prometheus stores when a series is missing from a scrape."""
+    return varint(1 << 3 | 1) + struct.pack("<Q", 0x7FF0000000000002) + field(2, round(at * 1000))
+
+
 def write(url, series):
     """Send (labels, samples, histograms) triples."""
     body = b""

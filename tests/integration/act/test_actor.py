@@ -223,7 +223,7 @@ def test_an_hpa_that_another_manager_took_since_it_was_read_is_not_written_and_t
         pytest.param(Answer(how="hang"), "failed", f"no answer within {PATIENCE_SECONDS} s", id="hang"),
     ],
 )
-def test_a_refused_write_is_one_line_and_stops_nothing_else(actor, api, hpas, redis, answer, result, words):  # noqa: PLR0917 - fixtures and a table
+def test_a_refused_write_is_one_line_and_stops_nothing_else(actor, api, hpas, redis, answer, result, words):
     script_after_get(api, answer)
     outcomes = act(actor, make_task())
     assert results(outcomes) == [("svc", "publish", "done"), ("svc", "hpa", result)]

@@ -98,7 +98,7 @@ def test_a_get_carries_the_credentials_and_gives_raw_json(kube, api):
         ),
     ],
 )
-def test_a_body_keeps_its_nulls_and_its_type(kube, api, call, method, content_type, query):  # noqa: PLR0917 - a table's columns
+def test_a_body_keeps_its_nulls_and_its_type(kube, api, call, method, content_type, query):
     api.script.append(Answer(200, {"kind": "x"}))
     assert call(kube) == {"kind": "x"}
     sent = api.requests[0]

@@ -100,7 +100,7 @@ def interrupt_when(condition, number):
         pytest.param(signal.SIGINT, True, None, id="Ctrl-C ends --keep"),
     ],
 )
-def test_an_interrupt_cleans_up(stages, left_running, capsys, number, keep, status):  # noqa: PLR0917 - fixtures and table
+def test_an_interrupt_cleans_up(stages, left_running, capsys, number, keep, status):
     handler = signal.getsignal(number)
 
     def moment():

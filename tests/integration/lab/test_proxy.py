@@ -93,7 +93,7 @@ def test_it_passes_until_told_otherwise(client, proxy):
     ],
 )
 @pytest.mark.parametrize("open_before", [True, False], ids=["open connection", "new connection"])
-def test_a_fault_strikes_and_heals(client, proxy, server, fault, error, reaches, open_before):  # noqa: PLR0917 - fixtures and table
+def test_a_fault_strikes_and_heals(client, proxy, server, fault, error, reaches, open_before):
     def ask_during_fault():
         client.request("GET", "/during")
         if error is TimeoutError:  # no reply will ever come, so a short timeout cannot fail on a slow machine
