@@ -2,6 +2,9 @@
 
 Time moves only when the test calls `clock.advance`, or when the test's own call waits: `take(wait_seconds=...)`, `idle`,
 or the pause before a retry. It never moves while a reply from Redis is outstanding, and background workers never move it.
+
+A wake-up from Redis makes a waiting `take` poll at whichever timer the clock has reached, and Redis rounds its answer to
+milliseconds. So a test that asserts when `take` returns needs a lease whose third is a whole number of seconds.
 """
 
 import asyncio
@@ -42,7 +45,10 @@ class _Event:
 
     def wait(self, timeout=None):
         if self._clock.is_driven_by_current_thread():
-            return self._event.wait(timeout)
+            is_set = self._event.wait(timeout)
+            if _in_test_thread():
+                self._clock.settle()  # a wake-up from Redis can end the wait while a renewal is still running
+            return is_set
         return threading.Event.wait(self._event, POLL_SECONDS)
 
 

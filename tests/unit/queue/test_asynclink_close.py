@@ -1,6 +1,7 @@
 """Closing a queue whose Redis is gone."""
 
 import asyncio
+import socket
 
 import pytest
 from redis.asyncio import Redis
@@ -18,10 +19,12 @@ def test_a_queue_closes_without_an_error_when_redis_does_not_answer_the_goodbye_
 
     monkeypatch.setattr(Redis, "aclose", aclose)
 
-    async def scenario():
-        async with AsyncRequestQueue("models/a", redis="rediss://localhost:1/0", timeout_seconds=0.01) as queue:
+    async def scenario(port):
+        async with AsyncRequestQueue("models/a", redis=f"rediss://127.0.0.1:{port}/0", timeout_seconds=0.01) as queue:
             with pytest.raises(QueueUnavailable):
                 await queue.enqueue(b"x")
 
-    asyncio.run(scenario())
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        asyncio.run(scenario(refusing.getsockname()[1]))
     assert len(closed) == 1

@@ -41,7 +41,7 @@ def test_a_lease_is_renewed_after_each_third_of_its_duration(job, clock, expiry_
 
 
 def test_a_job_outlasts_many_leases_while_another_worker_waits(make, queue, job, clock):
-    assert make(default_limit=5).take(wait_seconds=10 * LEASE_SECONDS) == []
+    assert make(lease_seconds=LEASE_SECONDS).take(wait_seconds=10 * LEASE_SECONDS) == []
     assert clock.elapsed == 10 * LEASE_SECONDS
     assert not job.lost
     queue.complete(job, b"kept")
@@ -80,14 +80,14 @@ def test_more_leases_than_fit_in_one_call_are_all_renewed(make, clock, expiry_of
 def test_a_request_is_redelivered_exactly_one_lease_after_its_last_renewal(make, queue, job, clock):
     clock.advance(15)
     stop_renewing(queue)
-    (again,) = make(default_limit=1).take(wait_seconds=3600)
+    (again,) = make(lease_seconds=LEASE_SECONDS, default_limit=1).take(wait_seconds=3600)
     assert clock.elapsed == 10 + LEASE_SECONDS
     assert (again.id, again.attempt) == (job.id, 2)
 
 
 def test_closing_a_queue_stops_its_renewals(make, queue, job, clock):
     queue.close()
-    (again,) = make().take(wait_seconds=3600)
+    (again,) = make(lease_seconds=LEASE_SECONDS).take(wait_seconds=3600)
     assert (again.id, clock.elapsed) == (job.id, LEASE_SECONDS)
 
 

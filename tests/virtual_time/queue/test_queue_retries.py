@@ -66,7 +66,7 @@ def test_backoff_doubles_up_to_a_minute_with_jitter_of_half(make, clock, monkeyp
 
 
 def test_a_waiting_worker_takes_a_deferred_job_as_soon_as_its_delay_ends(make, clock):
-    queue = make()
+    queue = make(lease_seconds=30)
     queue.enqueue(b"x")
     queue.fail(queue.take()[0], after_seconds=42.5)
     (job,) = queue.take(wait_seconds=3600)
@@ -74,7 +74,7 @@ def test_a_waiting_worker_takes_a_deferred_job_as_soon_as_its_delay_ends(make, c
 
 
 def test_take_waits_for_exactly_wait_seconds_on_an_empty_queue(make, clock):
-    assert make().take(wait_seconds=12.5) == []
+    assert make(lease_seconds=30).take(wait_seconds=12.5) == []
     assert clock.elapsed == 12.5
 
 

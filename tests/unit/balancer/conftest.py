@@ -1,0 +1,12 @@
+from functools import partial
+
+import pytest
+
+from trimtab.balancer import base
+from trimtab.balancer.core import Core
+
+
+@pytest.fixture(autouse=True)
+def _virtual_clock(clock, monkeypatch):
+    """Failure counts decay with time, so a balancer on the system clock would depend on the speed of the machine."""
+    monkeypatch.setattr(base, "Core", partial(Core, clock=clock.monotonic))
