@@ -19,6 +19,7 @@ from controller.policy.schema import LoadPolicy
 from controller.report.explainer import Explainer
 from controller.report.health import Health
 from controller.report.metrics import Metrics
+from lab.clock import VirtualClock
 
 AT = 1_790_000_000.0
 
@@ -94,7 +95,7 @@ class Turn:
         self.loop = Loop(self.observer, self.actor, Leads(fence), self.explainer, now=lambda: AT)
 
     def tick(self, *policies):
-        return self.loop.tick(policies, Deadline.after(10.0))
+        return self.loop.tick(policies, Deadline.after(10.0, VirtualClock()))
 
     def count(self, result):
         return self.metrics.ticks.labels(result)._value.get()
@@ -175,7 +176,7 @@ def test_a_dry_run_has_nobody_to_act():
 def test_observing_may_take_half_of_the_tick():
     turn = Turn()
     turn.tick(ONE)
-    assert 4.0 < turn.observer.deadlines[0].remaining_seconds() <= 5.0
+    assert turn.observer.deadlines[0].remaining_seconds() == 5.0
 
 
 @pytest.mark.usefixtures("decides")

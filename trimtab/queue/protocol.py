@@ -21,6 +21,7 @@ from functools import cache
 from importlib.resources import files
 from typing import Any, Literal
 
+from trimtab._clock import SYSTEM_CLOCK
 from trimtab.contract import Keys
 from trimtab.errors import (
     IdReused,
@@ -270,7 +271,8 @@ def seconds(value: Any) -> float | None:
         elif isinstance(value, str) and value.strip()[-1:] in UNITS:  # 8h
             value = float(value.strip()[:-1]) * UNITS[value.strip()[-1]]
         if isinstance(value, datetime):
-            value = (value - datetime.now(UTC if value.tzinfo else None)).total_seconds()
+            now = datetime.fromtimestamp(SYSTEM_CLOCK.time(), UTC if value.tzinfo else None)
+            value = (value - now).total_seconds()
         number = float(value)
     except Exception:  # noqa: BLE001 - a handler's own class may raise anything
         return None

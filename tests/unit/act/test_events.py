@@ -16,7 +16,7 @@ class Kube:
 
 def posted(recorder, name, reason, about):
     live = HpaView(HpaSpec("Deployment", "web", 1, 2, ()), name, "models")
-    recorder.tell("models/web", live, reason, "note", Deadline.after(5), about=about)
+    recorder.tell("models/web", live, reason, "note", Deadline.after(5, VirtualClock()), about=about)
 
 
 def test_each_adopted_hpa_has_its_event_in_a_fleet_of_any_size():

@@ -78,7 +78,7 @@ class Bench:
 
     def run(self, seconds, fence=LEADS):
         for _ in range(int(seconds)):
-            self.restorer.tick(fence, Deadline.after(5))
+            self.restorer.tick(fence, Deadline.after(5, self.clock))
             self.clock.advance(1.0)
         return self.given
 

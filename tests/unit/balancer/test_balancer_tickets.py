@@ -11,6 +11,7 @@ from contextlib import suppress
 
 import pytest
 
+from lab.clock import VirtualEventLoop
 from trimtab.balancer import AsyncBalancer, Balancer
 from trimtab.balancer.ticket import verdict
 
@@ -249,12 +250,12 @@ def test_sixty_thousand_picks_in_threads_and_forks_leak_nothing(balancer):
     assert counts(balancer) == {}
 
 
-def test_forty_thousand_picks_in_tasks_leak_nothing(async_balancer):
+def test_forty_thousand_picks_in_tasks_leak_nothing(async_balancer, clock):
     rng = random.Random(7)
 
     async def request():
         async with async_balancer.pick():
-            await asyncio.sleep(rng.random() * 0.001)
+            await asyncio.sleep(rng.choice((0, 1, 2)))
             if rng.random() < 0.3:
                 raise Oops
 
@@ -262,13 +263,14 @@ def test_forty_thousand_picks_in_tasks_leak_nothing(async_balancer):
         ends = []
         for _ in range(40):
             tasks = [asyncio.create_task(request()) for _ in range(1000)]
-            await asyncio.sleep(0.0005)
+            await asyncio.sleep(0.5)
             for task in rng.sample(tasks, 300):
                 task.cancel()
             ends += await asyncio.gather(*tasks, return_exceptions=True)
         return {type(end) for end in ends}
 
-    assert asyncio.run(main()) == {type(None), Oops, asyncio.CancelledError}
+    with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock)) as runner:
+        assert runner.run(main()) == {type(None), Oops, asyncio.CancelledError}
     assert counts(async_balancer) == {}
 
 

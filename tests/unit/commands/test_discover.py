@@ -13,6 +13,7 @@ from controller.observe.answers import Answer
 from controller.observe.cluster import Cluster, Found, read_cluster
 from controller.policy.presets import load_preset, preset_names
 from controller.scaler.kinds import HPA
+from lab.clock import VirtualClock
 
 KNOWN = [name for name in preset_names() if "kubernetes" in load_preset(name).extends and load_preset(name).port]
 
@@ -233,7 +234,7 @@ class Kube:
 )
 def test_the_address_has_the_port_that_answers_and_not_the_one_that_is_scraped(server, has, service, port):
     preset, scraped_port = server
-    cluster = read_cluster(Kube(pod(**has), service), ["models"], Deadline.after(5))
+    cluster = read_cluster(Kube(pod(**has), service), ["models"], Deadline.after(5, VirtualClock()))
     targets = pods("llm-0", preset=preset, service="llm", instance=f"10.0.0.1:{scraped_port}")
     ((service,), _) = services(targets, cluster, nothing)
     assert service.endpoint == f"http://{{pod_ip}}:{port}"
@@ -261,7 +262,7 @@ def test_each_rank_of_a_pod_is_an_instance():
     ids=lambda value: value[0] if isinstance(value, tuple) else "",
 )
 def test_the_autoscaler_is_found_whatever_it_scales(one, target):
-    cluster = read_cluster(Kube(one, target=target), ["models"], Deadline.after(5))
+    cluster = read_cluster(Kube(one, target=target), ["models"], Deadline.after(5, VirtualClock()))
     ((service,), _) = services(pods("llm-0", service="llm"), cluster, nothing)
     assert service.scaler.name == "llm"
     assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in draft.policy(service)
@@ -271,7 +272,9 @@ def test_an_hpa_that_another_controller_owns_is_left_to_it():
     kube = Kube(pod(), target=("StatefulSet", "llm"))
     (hpa,) = kube.answers["/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"]
     hpa["metadata"]["ownerReferences"] = [{"kind": "InferenceService", "name": "iris", "controller": True}]
-    ((service,), _) = services(pods("llm-0", service="llm"), read_cluster(kube, ["models"], Deadline.after(5)), nothing)
+    ((service,), _) = services(
+        pods("llm-0", service="llm"), read_cluster(kube, ["models"], Deadline.after(5, VirtualClock())), nothing
+    )
     assert "belongs to InferenceService iris" in draft.policy(service)
 
 

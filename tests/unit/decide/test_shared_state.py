@@ -14,6 +14,7 @@ from controller.model.fence import Fence
 from controller.model.memory import InstanceMemory
 from controller.model.plan import HpaWrite
 from controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, Snapshot
+from lab.clock import VirtualClock
 
 TICK, TICKS = 15.0, 120
 RULES = whole_policy(slo={"latency": "500ms"}, concurrency={"adaptive": True})
@@ -81,7 +82,7 @@ def loop(world, *, acts=True, leads=True):
 
 
 def plan(one):
-    (found,) = one.tick([RULES], Deadline.after(10)).plans
+    (found,) = one.tick([RULES], Deadline.after(10, VirtualClock())).plans
     return found
 
 

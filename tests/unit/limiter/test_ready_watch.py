@@ -10,6 +10,7 @@ from controller.model.memory import Memory
 from controller.model.replicas import IdleState, ReplicasState
 from controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
 from controller.policy.schema import LoadPolicy
+from lab.clock import VirtualClock
 
 
 def make(mode="enforce", **concurrency):
@@ -55,14 +56,14 @@ def test_when_a_tick_is_made_now(told, views, now, asks, hurries):
     watch = ReadyWatch(lambda ps, _: asked.append(ps) or {p.key: now for p in ps}, hurried.append)
     watch.on_snapshot([policy], Snapshot(1.0, {policy.key: ServiceSnapshot(policy.key, 1.0, (), ready_pods=told)}))
     for seen in views:
-        watch.turn([policy], {policy.key: seen}, Deadline.after(5.0))
+        watch.turn([policy], {policy.key: seen}, Deadline.after(5.0, VirtualClock()))
     assert (len(asked), bool(hurried)) == (asks, hurries)
 
 
 def test_what_waits_in_a_queue_of_others_is_not_counted_so_it_may():
     policy, hurried = make(output={"kind": "bullmq", "queue": "q"}), []
     watch = ReadyWatch(lambda ps, _: {p.key: 1 for p in ps}, hurried.append)
-    watch.turn([policy], {policy.key: view(0)}, Deadline.after(5.0))
+    watch.turn([policy], {policy.key: view(0)}, Deadline.after(5.0, VirtualClock()))
     assert hurried == [{policy.key}]
 
 
@@ -86,11 +87,11 @@ def test_who_wakes_a_service_that_sleeps(last, told_to_wait, waits, ready, hurri
         lambda ps: {p.key for p in ps if waits},
         {policy.key: Memory(replicas=ReplicasState(idle=idle))},
     )
-    watch.wake([policy], Deadline.after(5.0))
+    watch.wake([policy], Deadline.after(5.0, VirtualClock()))
     assert hurried == [], "no tick has told anything yet"
     service = ServiceSnapshot(policy.key, 1.0, (), callers=Known(Callers(wait=last[0])), ready_pods=last[1])
     watch.on_snapshot([policy], Snapshot(1.0, {policy.key: service}))
-    watch.wake([policy], Deadline.after(5.0))
+    watch.wake([policy], Deadline.after(5.0, VirtualClock()))
     assert hurried == ([{policy.key}] if hurries else [])
 
 

@@ -12,8 +12,6 @@ def promtool(tmp_path):
         pytest.skip("promtool is not installed (it comes with prometheus)")
 
     def run(*arguments):
-        return subprocess.run(
-            [program, *arguments], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
-        )
+        return subprocess.run([program, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)
 
     return run

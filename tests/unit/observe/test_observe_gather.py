@@ -31,7 +31,7 @@ class FakePipeline:
         assert raise_on_error is False
         if self.store.error:
             raise self.store.error
-        self.store.release.wait(30)
+        self.store.release.wait()
         return ["", "", "", [None, None, None]] * (self.commands // 4)
 
 
@@ -55,7 +55,7 @@ class FakeKube:
 
     def get(self, path, *, query=None, deadline):  # noqa: ARG002 - the protocol's
         self.calls += 1
-        self.release.wait(30)
+        self.release.wait()
         if self.error:
             raise self.error
         if path.endswith("/scale"):
@@ -65,21 +65,21 @@ class FakeKube:
         return {"items": []}
 
 
-def observer(kube=None, store=None):
-    return Observer(NOWHERE, kube=kube, redis=store or FakeRedis())
+def observer(clock, kube=None, store=None):
+    return Observer(NOWHERE, kube=kube, redis=store or FakeRedis(), clock=clock)
 
 
-def test_no_policies_ask_nobody():
+def test_no_policies_ask_nobody(clock):
     kube = FakeKube()
-    assert observer(kube).observe([], AT, Deadline.after(5)).services == {}
+    assert observer(clock, kube).observe([], AT, Deadline.after(5, clock)).services == {}
     assert kube.calls == 0
 
 
-def test_each_system_fails_alone_and_says_one_line(policy):
+def test_each_system_fails_alone_and_says_one_line(policy, clock):
     kube = FakeKube(Unreachable("Kubernetes", "connection refused"))
     store = FakeRedis(redis.ConnectionError("Error 111\nconnecting"))
-    snapshot = observer(kube, store).observe(
-        [policy("a", scaling=SCALING), policy("b", scaling=SCALING, concurrency={})], AT, Deadline.after(5)
+    snapshot = observer(clock, kube, store).observe(
+        [policy("a", scaling=SCALING), policy("b", scaling=SCALING, concurrency={})], AT, Deadline.after(5, clock)
     )
     assert snapshot.problems == (
         "Prometheus: http://127.0.0.1:1: connection refused",
@@ -94,8 +94,8 @@ def test_each_system_fails_alone_and_says_one_line(policy):
     assert snapshot.services["models/a"].queue == NotAsked()
 
 
-def test_prometheus_down_keeps_the_pods(policy):
-    snapshot = observer(FakeKube()).observe([policy(scaling=SCALING)], AT, Deadline.after(5))
+def test_prometheus_down_keeps_the_pods(policy, clock):
+    snapshot = observer(clock, FakeKube()).observe([policy(scaling=SCALING)], AT, Deadline.after(5, clock))
     service = snapshot.services["models/svc"]
     (instance,) = service.instances
     assert (instance.name, instance.ready, instance.uid) == ("a", False, "u")
@@ -104,50 +104,50 @@ def test_prometheus_down_keeps_the_pods(policy):
 
 
 @pytest.mark.parametrize("who", ["kube", "redis"])
-def test_a_reader_that_hangs_is_left_behind_once_and_recovers(policy, who):
+def test_a_reader_that_hangs_is_left_behind_once_and_recovers(policy, who, clock):
     kube, store = FakeKube(), FakeRedis()
     stuck = kube if who == "kube" else store
-    watching = observer(kube, store)
-    stuck.release.clear()
+    watching = observer(clock, kube, store)
+    stuck.release = clock.event()
     made = policy(scaling=SCALING)
 
-    def reading(seconds):
-        service = watching.observe([made], AT, Deadline.after(seconds)).services[made.key]
+    def reading():
+        service = watching.observe([made], AT, Deadline.after(5, clock)).services[made.key]
         return service.scale if who == "kube" else service.published
 
     try:
-        assert "no answer within the tick" in reading(0.3).reason
-        asked = stuck.calls
-        assert asked > 0
-        assert "still waiting for the last call" in reading(0.3).reason
-        assert stuck.calls == asked
+        assert "no answer within the tick" in reading().reason
+        assert (stuck.calls, clock.elapsed) == (1, 5)
+        assert "still waiting for the last call" in reading().reason
+        assert (stuck.calls, clock.elapsed) == (1, 5)
     finally:
         stuck.release.set()
-    until = Deadline.after(10)
-    while isinstance(reading(5), Unknown):
-        assert not until.expired()
+    clock.settle()
+    assert isinstance(reading(), Known)
 
 
-def test_without_kubernetes_series_are_the_instances(policy):
-    snapshot = observer().observe([policy(scaling=SCALING)], AT, Deadline.after(5))
+def test_without_kubernetes_series_are_the_instances(policy, clock):
+    snapshot = observer(clock).observe([policy(scaling=SCALING)], AT, Deadline.after(5, clock))
     service = snapshot.services["models/svc"]
     assert "switched off" in service.hpa.reason
     assert "switched off" in service.scale.reason
 
 
-def test_policies_without_need_of_kubernetes_cause_no_calls(policy):
+def test_policies_without_need_of_kubernetes_cause_no_calls(policy, clock):
     kube = FakeKube()
-    snapshot = observer(kube).observe([policy()], AT, Deadline.after(5))
+    snapshot = observer(clock, kube).observe([policy()], AT, Deadline.after(5, clock))
     assert kube.calls == 0
     assert snapshot.services["models/svc"].hpa == NotAsked()
 
 
-def test_a_bug_in_a_reader_is_missing_data_and_the_others_are_read(policy):
-    service = observer(FakeKube(ZeroDivisionError())).observe([policy(scaling=SCALING)], AT, Deadline.after(5))
+def test_a_bug_in_a_reader_is_missing_data_and_the_others_are_read(policy, clock):
+    service = observer(clock, FakeKube(ZeroDivisionError())).observe(
+        [policy(scaling=SCALING)], AT, Deadline.after(5, clock)
+    )
     assert "ZeroDivisionError" in service.services["models/svc"].hpa.reason
     assert service.services["models/svc"].published == Known(None)
 
 
-def test_a_call_that_was_never_started_has_no_result():
+def test_a_call_that_was_never_started_has_no_result(clock):
     with pytest.raises(TimedOut):
-        Background("x").result(Deadline.after(1))
+        Background("x", clock).result(Deadline.after(1, clock))

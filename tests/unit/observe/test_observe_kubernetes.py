@@ -10,6 +10,7 @@ from controller.errors import Denied, NotFound, Unreachable
 from controller.model.snapshot import Known, NotAsked, ResourceTarget, ScaleView, Unknown
 from controller.observe.kubernetes import read_kubernetes
 from controller.observe.pods import PAGE, UNFINISHED
+from lab.clock import VirtualClock
 
 SCALING = {"scaleTargetRef": {"kind": "Deployment", "name": "svc"}}
 HPAS = "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"
@@ -65,7 +66,7 @@ def hpa(name="svc-hpa", target="svc", metadata=None, spec=None, status=None):
 
 def read(*policies, **answers):
     kube = RecordedKube(answers=answers.get("answers", {}))
-    views, problems = read_kubernetes(kube, policies, Deadline.after(5))
+    views, problems = read_kubernetes(kube, policies, Deadline.after(5, VirtualClock()))
     return kube, views, problems
 
 
@@ -312,7 +313,7 @@ def test_pods_come_in_pages_as_a_namespace_may_have_thousands(policy):
             return {"items": items, "metadata": {"continue": str(first + PAGE)} if first < 2 * PAGE else {}}
 
     made = policy(endpoint="http://{pod_ip}:80")
-    views, problems = read_kubernetes(Paged(), [made], Deadline.after(5))
+    views, problems = read_kubernetes(Paged(), [made], Deadline.after(5, VirtualClock()))
     assert len({pod.name for pod in views[made.key].pods.value}) == 3 * PAGE
     assert problems == []
 

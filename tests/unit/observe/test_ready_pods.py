@@ -5,6 +5,7 @@ import pytest
 from controller.clients.deadline import Deadline
 from controller.model.snapshot import Instance, Known, Unknown
 from controller.observe.kubernetes import KubeView, ReadyPods, read_kubernetes
+from lab.clock import VirtualClock
 
 KEY = "models/svc"
 
@@ -49,7 +50,7 @@ def test_without_scaling_the_series_name_the_workload_and_it_is_remembered(plain
 
     def tick(*pods, series=()):
         kube.pods = [pod("x-9", "Deployment/redis"), *pods]
-        view = read_kubernetes(kube, [plain], Deadline.after(5))[0][KEY]
+        view = read_kubernetes(kube, [plain], Deadline.after(5, VirtualClock()))[0][KEY]
         return ready.learn(KEY, view, instances(*series))
 
     assert tick(pod("a-1"), pod("a-2")) is None  # no series yet: whose they are is not known
@@ -57,11 +58,11 @@ def test_without_scaling_the_series_name_the_workload_and_it_is_remembered(plain
     assert tick(pod("a-1", ready=False), pod("a-2", terminating=True), series=["a-1", "a-2"]) == 0
     assert tick(pod("a-1", terminating=True), pod("b-1"), series=["a-1"]) == 1  # the next roll-out's
     assert tick() == 0
-    assert ready.read(kube, [plain], Deadline.after(5)) == {KEY: 0}
+    assert ready.read(kube, [plain], Deadline.after(5, VirtualClock())) == {KEY: 0}
     kube.pods.append(pod("c-1"))
-    assert ready.read(kube, [plain], Deadline.after(5)) == {KEY: 1}
+    assert ready.read(kube, [plain], Deadline.after(5, VirtualClock())) == {KEY: 1}
     ready.forget([])
-    assert ready.read(kube, [plain], Deadline.after(5)) == {KEY: None}
+    assert ready.read(kube, [plain], Deadline.after(5, VirtualClock())) == {KEY: None}
 
 
 @pytest.mark.parametrize(
@@ -71,7 +72,7 @@ def test_without_scaling_the_series_name_the_workload_and_it_is_remembered(plain
 def test_pods_of_other_workloads_are_not_its_own(plain, workload, next_name, expected):
     kube, ready = Kube(), ReadyPods()
     kube.pods = [pod("svc-0", "StatefulSet/svc", ready=False), pod(next_name, workload)]
-    view = read_kubernetes(kube, [plain], Deadline.after(5))[0][KEY]
+    view = read_kubernetes(kube, [plain], Deadline.after(5, VirtualClock()))[0][KEY]
     assert ready.learn(KEY, view, instances("svc-0")) == expected
 
 
@@ -84,7 +85,7 @@ def test_between_two_ticks_no_hpa_is_read(policy):
             return {"items": [pod("a-1"), pod("a-2", ready=False)]}
 
     scaled = policy(scaling={"scaleTargetRef": {"name": "svc"}})
-    assert ReadyPods().read(Strict(), [scaled], Deadline.after(5)) == {KEY: 1}
+    assert ReadyPods().read(Strict(), [scaled], Deadline.after(5, VirtualClock())) == {KEY: 1}
 
 
 def test_not_known_is_not_zero():

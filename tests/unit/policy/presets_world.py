@@ -25,4 +25,4 @@ def filled(query):
 
 
 def promtool(*arguments):
-    return subprocess.run([PROMTOOL, *arguments], capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run([PROMTOOL, *arguments], capture_output=True, text=True, check=False)

@@ -9,7 +9,7 @@ import pickle
 import re
 import subprocess
 import sys
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from email.utils import format_datetime
 
 import pytest
@@ -154,9 +154,10 @@ def test_a_pause_is_taken_as_people_have_it_and_an_unusable_one_is_named(after, 
     paused(after, least, most, said)
 
 
-def test_a_pause_may_be_the_date_of_a_retry_after_header():
-    until = datetime.now(UTC) + timedelta(hours=1)
-    paused(format_datetime(until, usegmt=True), 3_000_000, 3_600_000, "^busy$")
+def test_a_pause_may_be_the_date_of_a_retry_after_header(clock, monkeypatch):
+    monkeypatch.setattr("trimtab.queue.protocol.SYSTEM_CLOCK", clock)
+    until = clock.now() + timedelta(hours=1)
+    paused(format_datetime(until, usegmt=True), 3_600_000, 3_600_000, "^busy$")
 
 
 def paused(after, least, most, said):

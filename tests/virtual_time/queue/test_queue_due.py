@@ -1,10 +1,9 @@
 """Work that can wait: requests of people go first, what is due first comes next, and what is nearly late gets its share."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 
-from lab.clock import START
 from trimtab import QueueFull, RequestExpired
 from trimtab.contract import Keys
 from trimtab.queue import Request, protocol
@@ -25,14 +24,6 @@ def test_requests_go_first_and_then_what_is_due_first(make):
 HOUR = timedelta(hours=1)
 
 
-class FixedDatetime(datetime):
-    """Replaces the client's wall clock, by which a date is converted to seconds from now."""
-
-    @classmethod
-    def now(cls, tz=None):
-        return cls.fromtimestamp(START, tz)
-
-
 @pytest.mark.parametrize(
     "due",
     [
@@ -42,15 +33,15 @@ class FixedDatetime(datetime):
         "1h",
         " 60m ",
         HOUR,
-        pytest.param(lambda: FixedDatetime.now(UTC) + HOUR, id="date"),
-        pytest.param(lambda: FixedDatetime.now() + HOUR, id="date of this machine"),
-        pytest.param(lambda: f"{FixedDatetime.now(UTC) + HOUR}", id="text"),
+        pytest.param(lambda now: now + HOUR, id="date"),
+        pytest.param(lambda now: now.astimezone().replace(tzinfo=None) + HOUR, id="date of this machine"),
+        pytest.param(lambda now: f"{now + HOUR}", id="text"),
     ],
 )
 def test_when_it_is_due_is_said_as_people_say_it(make, clock, monkeypatch, due):
     queue = make()
-    monkeypatch.setattr(protocol, "datetime", FixedDatetime)
-    queue.enqueue(b"x", due=due() if callable(due) else due)
+    monkeypatch.setattr(protocol, "SYSTEM_CLOCK", clock)
+    queue.enqueue(b"x", due=due(clock.now()) if callable(due) else due)
     (seen,) = queue.inspect().due
     assert seen.at == pytest.approx(clock.time() + 3600, abs=0.001)
 
