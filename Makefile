@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-integration test-cluster test-realtime test-all check format bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -40,14 +40,34 @@ $(EXAMPLE)/.venv/.ready: $(EXAMPLE)/requirements.txt
 	@$(BIN)/pip --python $(@D) install --quiet --disable-pip-version-check --no-compile --require-hashes --requirement $<
 	@touch $@
 
-PARALLEL ?= -n 4 --dist loadgroup
+PYTEST = $(BIN)/pytest $(PYTEST_ARGS)
 
-# The control planes collect garbage less often: a tenth less CPU for them.
-test: export GOGC = 400
-test: env  ## every test that this machine can run, four files at a time
+test-tools: env
 	@hack/tools.sh tests
 	@hack/oldest-redis/install.sh $(BIN)/python
-	@$(BIN)/pytest $(PARALLEL) $(PYTEST_ARGS)
+
+test: PARALLEL ?= -n auto --maxprocesses 8 --dist worksteal
+test: test-tools  ## the fast tier: no Kubernetes, and no dependence on real time
+	@$(PYTEST) --tier fast $(PARALLEL)
+
+# These tests mostly wait for other processes, so there are more workers than cores.
+test-integration: PARALLEL ?= -n 4 --dist loadgroup
+test-integration: test-tools  ## real Redis, Prometheus, Envoy and Chromium
+	@hack/tools.sh integration
+	@$(PYTEST) --tier integration $(PARALLEL)
+
+# Each worker starts a control plane. Collecting garbage less often saves those a tenth of their CPU.
+test-cluster test-realtime: export GOGC = 400
+test-cluster: PARALLEL ?= -n 2 --dist loadgroup
+test-cluster: test-tools cluster  ## a real Kubernetes control plane
+	@$(PYTEST) --tier cluster $(PARALLEL)
+
+test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and packaging: serially, on an otherwise idle machine
+	@hack/tools.sh integration
+	@$(PYTEST) --tier realtime
+
+test-all:  ## all four tiers, one after the other
+	@for tier in test test-integration test-cluster test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
 
 check: env  ## lint, types, import contracts
 	@$(BIN)/ruff format --check .
@@ -70,7 +90,7 @@ bench-gateway-chaos: env tools
 bench-gateway-streams: env
 	@$(BIN)/python -m bench.gateway.streams
 
-bench-shares: env tools
+bench-shares: test-tools cluster
 	@SHARES_KILLS=50 $(BIN)/pytest -q -s tests/cluster/test_shares.py
 
 bench-limit-real: env tools

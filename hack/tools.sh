@@ -1,18 +1,26 @@
 #!/usr/bin/env bash
 # Make sure that prometheus and redis-server are installed; on Debian or Ubuntu as root, install them.
-# With the word `tests` also, where they can be had, libfaketime (the queue is tested with wrong clocks too) and chromium (for the page).
+# `tests` adds a C compiler, for Redis in virtual time. `integration` adds libfaketime, for skewed clocks, and chromium,
+# for the dashboard. Tests that need one of these three are skipped where it cannot be installed.
 # Daemons that the packages start by themselves are left alone: ours run on free loopback ports.
 set -euo pipefail
 missing=()
 command -v prometheus >/dev/null || missing+=(prometheus)
 command -v redis-server >/dev/null || missing+=(redis-server)
-if [ "${1:-}" = tests ]; then
-    extra=()
+extra=()
+case "${1:-}" in
+tests)
+    cc -E -include time.h -x c /dev/null >/dev/null 2>&1 || extra+=(gcc libc6-dev)
+    ;;
+integration)
     compgen -G '/usr/l*/*/faketime/libfaketimeMT.so.1' >/dev/null || extra+=(faketime)
     command -v chromium >/dev/null || extra+=(chromium)
+    ;;
+esac
+if [ ${#extra[@]} -gt 0 ]; then
     if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
         missing+=("${extra[@]}")
-    elif [ ${#extra[@]} -gt 0 ]; then
+    else
         echo "trimtab: no ${extra[*]} (Debian, Ubuntu: apt-get install ${extra[*]}): the tests that need it will be skipped" >&2
     fi
 fi

@@ -166,6 +166,7 @@ def image(tmp_path_factory):
 
 
 @pytest.mark.integration
+@pytest.mark.realtime
 def test_the_recipe_of_the_image_builds_the_daemon(image, tmp_path):
     python = str(image / "opt" / "trimtab" / "bin" / "python")
     assert run(python, "-m", "controller", "version", cwd=tmp_path).stdout.startswith("trimtab ")
@@ -177,6 +178,7 @@ def test_the_recipe_of_the_image_builds_the_daemon(image, tmp_path):
 
 
 @pytest.mark.integration
+@pytest.mark.realtime
 def test_the_daemons_wheel_holds_the_client_library_and_all_data(image):
     (wheel,) = (image / "wheels").glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
@@ -207,6 +209,7 @@ def library(python, cwd):
 
 
 @pytest.mark.integration
+@pytest.mark.realtime
 def test_the_daemon_is_installed_from_git_and_the_client_beside_it_changes_nothing(image, repository, tmp_path):
     env = tmp_path / "env"  # all that the daemon needs is there, but for what is ours
     shutil.copytree(image / "opt" / "trimtab", env, symlinks=True, copy_function=os.link)
@@ -229,6 +232,7 @@ def test_the_daemon_is_installed_from_git_and_the_client_beside_it_changes_nothi
 
 
 @pytest.mark.integration
+@pytest.mark.realtime
 def test_the_client_library_is_installed_from_git_with_redis_and_nothing_else(repository, tmp_path):
     bare = tmp_path / "bare"
     run(sys.executable, "-m", "venv", "--without-pip", str(bare), cwd=tmp_path)

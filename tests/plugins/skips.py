@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-GROUPS = ("cluster", "integration", "fault")
+GROUPS = ("realtime", "cluster", "integration", "fault")
 _skipped = pytest.StashKey[Counter]()
 
 

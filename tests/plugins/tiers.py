@@ -44,7 +44,7 @@ def pytest_ignore_collect(collection_path, config):
 
 def pytest_collection_modifyitems(config, items):
     for item in items:
-        if not item.get_closest_marker("timeout"):
+        if config.getoption("timeout") is None and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS[tier_of(item)]))
     if wanted := config.getoption("tier"):
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in wanted])

@@ -17,7 +17,7 @@ from lab.demo.stage import Stage
 from lab.load import Phase
 from lab.process import LabError, Process
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.realtime
 STAND_IN = Path(__file__).with_name("stand_in.py")
 PHASES = tuple(
     Phase(phase.name, seconds, 25.0) for phase, seconds in zip(script.PHASES, (0.5, 1.0, 3.5, 1.0), strict=True)
@@ -80,6 +80,16 @@ def test_it_plays_to_the_end_and_leaves_nothing_running(stages, left_running, tm
     assert "minReplicas 4 -> 5 (the stand-in says so)" in text
     assert left_running() == []
     assert not stages[0].folder.exists()
+
+
+def test_the_real_controller_ranks_the_demo_fleet_and_creates_its_hpa(tmp_path):
+    def measured_latencies():
+        return [row["latency"] for row in stage.ranking()["endpoints"] if row["latency"] is not None]
+
+    with Stage(tmp_path, lambda _line: None) as stage:
+        stage.play((Phase("steady", 60.0, 40.0),))
+        eventually(lambda: len(measured_latencies()) == script.REPLICAS and stage.hpa())
+        assert stage.hpa()["spec"]["minReplicas"] == script.REPLICAS
 
 
 def interrupt_when(condition, number):

@@ -48,12 +48,15 @@ def test_six_commands_from_fastapi_to_a_steered_request(tmp_path):
             TRIMTAB_LISTEN=f"127.0.0.1:{free_port()}",
         )
 
+        errors = []
+
         def types(command):
+            """Return what the command prints, or None while the programs started before it are not ready."""
             done = subprocess.run(
                 command, shell=True, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False
             )
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+            errors.append(done.stderr)
+            return done.stdout if done.returncode == 0 else None
 
         def scraped():
             """Whether Prometheus knows both servers well enough for rates, and to tell the scrape interval."""
@@ -69,5 +72,6 @@ def test_six_commands_from_fastapi_to_a_steered_request(tmp_path):
                 log = tmp_path / f"{command.split()[0]}.log"
                 stack.enter_context(Process.start(command, here.split()[:-1], log=log, env=environ, folder=tmp_path))
             else:
-                eventually(lambda run=here: types(run))
-        assert eventually(lambda: types(request.replace("10000", str(ports["10000"])))) == "a model"
+                eventually(lambda run=here: types(run), describe=errors.pop)
+        request = request.replace("10000", str(ports["10000"]))
+        assert eventually(lambda: types(request), describe=errors.pop) == "a model"
