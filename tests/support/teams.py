@@ -3,12 +3,15 @@
 import contextlib
 import json
 import re
+import socket
 import threading
-import time
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
 import yaml
+
+from trimtab._clock import SYSTEM_CLOCK
 
 INTERVAL_SECONDS = 1
 VALUES = {"up": 1.0, "team_rate": 10.0, "team_latency": 0.05, "team_in_flight": 1.0}
@@ -41,13 +44,13 @@ def write(folder, **texts):
         part.replace(folder / f"{name}.yaml")
 
 
-def answer(query):
+def answer(query, clock=SYSTEM_CLOCK):
     """What an honest Prometheus with three instances of each team says."""
     teams = re.search(r'service=~?"([^"]*)"', query)
     found = next((value for name, value in VALUES.items() if re.search(rf"\b{name}\b", query)), None)
-    value = time.time() if "timestamp(" in query else found
+    value = clock.time() if "timestamp(" in query else found
     result = [
-        {"metric": {"service": team, "instance": f"10.0.{index}.{n}:80"}, "value": [time.time(), str(value)]}
+        {"metric": {"service": team, "instance": f"10.0.{index}.{n}:80"}, "value": [clock.time(), str(value)]}
         for index, team in enumerate(teams.group(1).split("|") if teams and value is not None else ())
         for n in range(1, 4)
     ]
@@ -57,12 +60,19 @@ def answer(query):
 class TeamPrometheus:
     """Serves `say(query)` under any path before `/api/`: what is to be sent as JSON, or a body as bytes with `headers`."""
 
-    def __init__(self, say=answer):
-        self.say, self.headers, self.asked = say, {}, []
+    def __init__(self, clock=SYSTEM_CLOCK):
+        self.answer = partial(answer, clock=clock)
+        self.say, self.headers, self.asked = self.answer, {}, []
+        self._connections = []
         outer = self
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
+            disable_nagle_algorithm = True  # or each reply waits 40 ms for a delayed ACK
+
+            def setup(self):
+                super().setup()
+                outer._connections.append(self.connection)
 
             def do_GET(self):
                 outer.asked.append((self.path, dict(self.headers)))
@@ -88,5 +98,12 @@ class TeamPrometheus:
         return self
 
     def __exit__(self, *_):
+        self.stop()
+
+    def stop(self):
+        """Refuse new connections and close the open ones, which also ends their threads."""
         self._server.shutdown()
         self._server.server_close()
+        for connection in self._connections:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)

@@ -3,8 +3,7 @@
 import json
 
 import pytest
-from support.eventually import eventually
-from support.teams import answer, policy, write
+from support.teams import policy, write
 
 pytestmark = pytest.mark.integration
 
@@ -18,7 +17,7 @@ FOREIGN = (
 )
 
 
-def with_instances(*more):
+def with_instances(answer, *more):
     """An honest Prometheus, but that one more series stands beside each team's own for each of these instances."""
 
     def say(query):
@@ -46,14 +45,16 @@ def endpoints(house):
         pytest.param(["10.0.0.2", "example"], {"evil.example:80"}, id="an-address-and-a-name"),
     ],
 )
-def test_only_hosts_that_the_policy_allows_are_published(house, allow, more):
-    house.prometheus.say = with_instances(*FOREIGN)
+def test_only_hosts_that_the_policy_allows_are_published(house, tmp_path, allow, more):
+    house.settings["journal"] = tmp_path / "journal"
+    house.prometheus.say = with_instances(house.prometheus.answer, *FOREIGN)
     instances = {**policy("one")["spec"]["instances"], "allow": allow}
     write(house.policies, one=policy("one", instances=instances))
-    house.daemon()
-    house.goes_on("one")
+    house.start_controller()
+    house.assert_each_tick_publishes("one")
     own = {"10.0.0.2:80"} if "10.0.0.2" in allow else {f"10.0.0.{n}:80" for n in range(1, 4)}
-    eventually(lambda: endpoints(house) == own | more)
+    assert endpoints(house) == own | more
     for command in ("plan", "status", "explain one"):
         done = house.command(*command.split())
+        assert "models/one" in done.stdout
         assert "\x1b" not in done.stdout + done.stderr

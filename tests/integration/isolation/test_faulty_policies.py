@@ -13,8 +13,8 @@ FAULTY = {**policy("faulty"), "spec": {"interval": 15}}
 
 def test_at_the_start_the_good_ones_run_and_the_faults_are_told_everywhere(house):
     write(house.policies, good=policy("good"), faulty=FAULTY, broken="a: [")
-    daemon = house.daemon()
-    house.goes_on("good")
+    daemon = house.start_controller()
+    house.assert_each_tick_publishes("good")
     code, text = daemon.get("/readyz")
     assert (code, "faulty.yaml:" in text, "broken.yaml:" in text) == (200, True, True)
     told = daemon.lines("policy rejected")
@@ -22,7 +22,7 @@ def test_at_the_start_the_good_ones_run_and_the_faults_are_told_everywhere(house
         ("models/faulty", "not in force"),
         ("", "not in force"),
     }
-    counts = {key: value for key, value in daemon.metrics().items() if key.startswith("trimtab_policy_faults{")}
+    counts = [line for line in daemon.get("/metrics")[1].splitlines() if line.startswith("trimtab_policy_faults{")]
     assert sorted("models/faulty" in key for key in counts) == [False, True]
     status = house.command("status", "-o", "json")
     assert [state["policy"] for state in json.loads(status.stdout)["policies"]] == ["models/good"]
@@ -33,32 +33,36 @@ def test_at_the_start_the_good_ones_run_and_the_faults_are_told_everywhere(house
 
 def test_the_last_good_version_stays_in_force_after_a_restart(house):
     write(house.policies, good=policy("good"), typo=policy("typo"), broken=policy("broken"))
-    daemon = house.daemon()
-    house.goes_on("good", "typo", "broken")
+    daemon = house.start_controller()
+    house.assert_each_tick_publishes("good", "typo", "broken")
     write(house.policies, typo={**policy("typo"), "spec": {}}, broken="a: [", new=FAULTY)
-    eventually(lambda: daemon.lines("policy rejected"))
-    house.goes_on("good", "typo", "broken")
-    daemon.process.kill()
-    again = house.daemon(name="again")
-    house.goes_on("good", "typo", "broken")
+    house.assert_each_tick_publishes("good", "typo", "broken")
+    assert daemon.lines("policy rejected")
+    daemon.kill()
+    again = house.start_controller()
+    house.assert_each_tick_publishes("good", "typo", "broken")
     effects = {line["policy"]: line["effect"] for line in again.lines("policy rejected")}
     assert effects["models/typo"] == "its last good version stays in force"
     assert effects["models/faulty"] == "not in force"
 
 
-def test_a_single_policy_with_a_typo_survives_a_restart_too(house):
-    write(house.policies, only=policy("only"))
+def test_a_single_policy_with_a_typo_survives_a_restart_too(process_house):
+    """Kill a real process. With this interval each daemon ticks once, and no time limit is near."""
+    house = process_house
+    write(house.policies, only=policy("only", interval="4m"))
     daemon = house.daemon()
-    house.goes_on("only")
-    write(house.policies, only="a: [")
+    eventually(lambda: daemon.metrics()["trimtab_tick_duration_seconds_count"] == 1)
+    assert house.seq("only") == 1
     daemon.process.kill()
-    house.daemon(name="again")
-    house.goes_on("only")
+    write(house.policies, only="a: [")
+    again = house.daemon(name="again")
+    eventually(lambda: again.ticks() == 1)
+    assert house.seq("only") == 2
 
 
 def test_what_is_published_outlives_the_loss_of_a_node(house):
     write(house.policies, good=policy("good"))
-    house.daemon()
-    house.goes_on("good")
+    house.start_controller()
+    house.assert_each_tick_publishes("good")
     for key in ("ranking", "weights", "limit"):
-        assert house.look.ttl(f"trimtab:{{models/good}}:{key}") > 600
+        assert house.look.pttl(f"trimtab:{{models/good}}:{key}") == 899_500, "15 minutes from the last tick"

@@ -4,10 +4,13 @@ import gzip
 import json
 import math
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from support.eventually import eventually
 from support.teams import TeamPrometheus, answer, policy, write
+
+from lab.clock import VirtualClock
 
 pytestmark = pytest.mark.integration
 
@@ -16,18 +19,22 @@ MEMORY_LIMIT_BYTES = 256 << 20
 """As in manifests/base/deployment.yaml."""
 
 
-@pytest.fixture(scope="module")
-def theirs():
-    with TeamPrometheus() as running:
+@pytest.fixture
+def theirs(clock):
+    with TeamPrometheus(clock) as running:
         yield running
 
 
-@pytest.fixture(scope="module")
-def daemon(shared_house, theirs):
-    signals = {**policy("odd")["spec"]["signals"], "prometheus": theirs.url}
-    write(shared_house.policies, good=policy("good"), odd=policy("odd", signals=signals))
-    running = shared_house.daemon()
-    shared_house.goes_on("good", "odd")
+def write_policies(folder, their_url):
+    signals = {**policy("odd")["spec"]["signals"], "prometheus": their_url}
+    write(folder, good=policy("good"), odd=policy("odd", signals=signals))
+
+
+@pytest.fixture
+def controller(theirs, house):
+    write_policies(house.policies, theirs.url)
+    running = house.start_controller()
+    house.assert_each_tick_publishes("good", "odd")
     return running
 
 
@@ -61,12 +68,14 @@ WHOLE = [f"http://10.0.0.{n}:80" for n in range(1, 4)]
         pytest.param("limit", b"\xff", id="limit-no-text"),
     ],
 )  # fmt: skip
-def test_what_a_worker_writes_into_redis_stops_nobody(shared_house, daemon, name, value):
-    shared_house.look.set(key("odd", name), value)
-    shared_house.goes_on("good", "odd")
-    eventually(lambda: served(shared_house, "odd") == WHOLE)
-    assert int(shared_house.look.get(key("odd", "limit"))) <= 200
-    assert daemon.get("/healthz")[0] == 200
+def test_what_a_worker_writes_into_redis_stops_nobody(house, controller, name, value):
+    limit = house.look.get(key("odd", "limit"))
+    house.look.set(key("odd", name), value)
+    house.assert_each_tick_publishes("good", "odd", ticks=1)
+    assert served(house, "odd") == WHOLE
+    assert house.look.get(key("odd", "limit")) == limit
+    house.assert_each_tick_publishes("good", "odd")
+    assert controller.get("/healthz")[0] == 200
 
 
 def vector(*elements):
@@ -75,7 +84,7 @@ def vector(*elements):
 
 def odd_values(value):
     def say(query):
-        said = answer(query)
+        said = answer(query, VirtualClock())
         for element in said["data"]["result"]:
             element["value"][1] = value
         return said
@@ -100,33 +109,41 @@ def odd_values(value):
         pytest.param(odd_values("x"), id="no-number"),
     ],
 )  # fmt: skip
-def test_an_odd_prometheus_is_missing_data_for_who_named_it(shared_house, daemon, theirs, say):
+def test_an_odd_prometheus_is_missing_data_for_who_named_it(house, controller, theirs, say):
     theirs.say = say
-    asked = len(theirs.asked)
-    eventually(lambda: len(theirs.asked) > asked + 3)
-    shared_house.goes_on("good")
-    assert daemon.get("/healthz")[0] == 200
-    assert not daemon.lines("bug")
-    assert served(shared_house, "odd") == WHOLE
-    theirs.say = answer
-    shared_house.goes_on("good", "odd")
+    theirs.asked.clear()
+    house.assert_each_tick_publishes("good", ticks=4)
+    assert len({parse_qs(urlsplit(path).query).get("time", [""])[0] for path, _ in theirs.asked} - {""}) == 4
+    assert controller.get("/healthz")[0] == 200
+    assert not controller.lines("bug")
+    assert served(house, "odd") == WHOLE
+    theirs.say = theirs.answer
+    house.assert_each_tick_publishes("good", "odd")
 
 
-@pytest.mark.parametrize(
-    ("body", "headers"),
-    [
-        pytest.param(b'{"status":"success","data":[' + b"{}," * 5_000_000 + b"{}]}", {}, id="15-MB-of-objects"),
-        pytest.param(b'{"status":"success","data":[' + b"{}," * 1_300_000 + b"{}]}", {}, id="4-MB-of-objects"),
-        pytest.param(gzip.compress(b"[" * (256 << 20), 1), {"Content-Encoding": "gzip"}, id="gzip-bomb"),
-    ],
-)
-def test_no_answer_takes_more_memory_than_the_manifest_gives(shared_house, daemon, theirs, body, headers):
-    theirs.headers, theirs.say = headers, lambda _: body
-    asked = len(theirs.asked)
-    eventually(lambda: len(theirs.asked) > asked + 3)
-    shared_house.goes_on("good")
-    theirs.headers, theirs.say = {}, answer
-    status = Path(f"/proc/{daemon.process.pid}/status").read_text()
-    peak = next(int(line.split()[1]) << 10 for line in status.splitlines() if line.startswith("VmHWM"))
-    assert peak < MEMORY_LIMIT_BYTES
-    assert math.isfinite(daemon.metrics()["trimtab_ticks_missed_total"])
+def large_answers():
+    yield "15 MB of objects", b'{"status":"success","data":[' + b"{}," * 5_000_000 + b"{}]}", {}
+    yield "4 MB of objects", b'{"status":"success","data":[' + b"{}," * 1_300_000 + b"{}]}", {}
+    yield "gzip bomb", gzip.compress(b"[" * (256 << 20), 1), {"Content-Encoding": "gzip"}
+
+
+def test_no_answer_takes_more_memory_than_the_manifest_gives(process_house):
+    house = process_house
+
+    def serve_repeatedly(body, headers):
+        theirs.headers, theirs.say = headers, lambda _: body
+        asked = len(theirs.asked)
+        published = house.seq("good")
+        eventually(lambda: len(theirs.asked) > asked + 3)
+        eventually(lambda: house.seq("good") > published)
+
+    with TeamPrometheus() as theirs:
+        write_policies(house.policies, theirs.url)
+        daemon = house.daemon()
+        eventually(lambda: house.seq("odd"))
+        for name, body, headers in large_answers():
+            serve_repeatedly(body, headers)
+            status = Path(f"/proc/{daemon.process.pid}/status").read_text()
+            peak = next(int(line.split()[1]) << 10 for line in status.splitlines() if line.startswith("VmHWM"))
+            assert peak < MEMORY_LIMIT_BYTES, name
+        assert math.isfinite(daemon.metrics()["trimtab_ticks_missed_total"])

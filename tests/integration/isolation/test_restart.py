@@ -1,17 +1,17 @@
 """A daemon that is killed goes on where it was."""
 
 import json
+from functools import partial
 
 import pytest
-from support.eventually import eventually
-from support.teams import answer, policy, write
+from support.teams import policy, write
 
 pytestmark = pytest.mark.integration
 
 SLOW = "10.0.0.3:80"
 
 
-def say(query):
+def say(answer, query):
     """One instance takes 40 times as long as the others."""
     said = answer(query)
     for row in said["data"]["result"] if "team_latency" in query else ():
@@ -20,7 +20,7 @@ def say(query):
 
 
 def test_an_instance_that_is_ejected_stays_so_when_the_daemon_is_killed(house):
-    house.prometheus.say = say
+    house.prometheus.say = partial(say, house.prometheus.answer)
     write(house.policies, chat=policy("chat", slo={"latency": "500ms"}, routing={"ejectAfter": "3s"}))
 
     def ranking():
@@ -29,11 +29,15 @@ def test_an_instance_that_is_ejected_stays_so_when_the_daemon_is_killed(house):
     def state():
         return next((row["state"] for row in ranking().get("endpoints", ()) if row["instance"] == SLOW), None)
 
-    daemon = house.daemon()
-    eventually(lambda: state() == "ejected")
-    daemon.process.kill()
+    controller = house.start_controller()
+    states = [state()]
+    for _ in range(4):
+        house.run_ticks(1)
+        states.append(state())
+    assert states.index("ejected") == 3
+    controller.kill()
     seq = ranking()["seq"]
-    house.daemon(name="again")
-    eventually(lambda: ranking()["seq"] > seq)
+    house.start_controller()
+    assert ranking()["seq"] == seq + 1
     assert state() == "ejected"
-    assert 0 < house.look.pttl("trimtab:{models/chat}:state") <= 900_000
+    assert house.look.pttl("trimtab:{models/chat}:state") == 899_500

@@ -1,18 +1,19 @@
 """A recognisable secret in every setting that takes one is found nowhere that anybody can look."""
 
-import contextlib
 import json
 from dataclasses import fields
 
 import pytest
 import yaml
-from support.daemon import Daemon, trimtab
+from support.daemon import Daemon
 from support.eventually import eventually
 from support.objects import Paths, deployment, hpa
 from support.redis_lab import RedisServer
+from support.refusing import refusing_socket
 from support.teams import TeamPrometheus, policy, write
 
 from controller import settings
+from controller.cli import main
 
 pytestmark = pytest.mark.integration
 
@@ -32,131 +33,162 @@ def secret_file(folder, name, text=SECRET):
 
 
 class Settings:
-    """The ways to give each secret: within a URL, and as a file."""
+    """The ways to give each secret: within a URL, and as a file. Each returns settings by field name."""
 
     def __init__(self, folder, redis, prometheus, emulator):
         self.redis, self.prometheus = redis, prometheus
         made = yaml.safe_load(emulator.kubeconfig.read_text())
         for user in made["users"]:
             user["user"] = {"token": SECRET}
-        self.common = [
-            f"--kubeconfig={secret_file(folder, 'kubeconfig', yaml.safe_dump(made))}",
-            "--kubernetes=kubeconfig",
-            "--log-level=debug",
-            f"--prometheus-cert-file={secret_file(folder, 'cert')}",
-            f"--prometheus-key-file={secret_file(folder, 'key')}",
-        ]
+        self.common = {
+            "kubeconfig": secret_file(folder, "kubeconfig", yaml.safe_dump(made)),
+            "kubernetes": "kubeconfig",
+            "log_level": "debug",
+            "prometheus_cert_file": secret_file(folder, "cert"),
+            "prometheus_key_file": secret_file(folder, "key"),
+        }
         self.folder = folder
 
     def urls(self):
         host = self.prometheus.url.removeprefix("http://")
-        return [
-            *self.common,
-            f"--prometheus-url=http://u:{SECRET}@{host}",
-            f"--redis-url=redis://:{SECRET}@127.0.0.1:{self.redis.port}/0",
-        ]
+        return {
+            **self.common,
+            "prometheus_url": f"http://u:{SECRET}@{host}",
+            "redis_url": f"redis://:{SECRET}@127.0.0.1:{self.redis.port}/0",
+        }
 
     def files(self):
-        return [
-            *self.common,
-            f"--prometheus-url={self.prometheus.url}",
-            f"--prometheus-token-file={secret_file(self.folder, 'token')}",
-            f"--redis-url={self.redis.url}?password={SECRET}x",
-            f"--redis-password-file={secret_file(self.folder, 'password')}",
-        ]
+        return {
+            **self.common,
+            "prometheus_url": self.prometheus.url,
+            "prometheus_token_file": secret_file(self.folder, "token"),
+            "redis_url": f"{self.redis.url}?password={SECRET}x",
+            "redis_password_file": secret_file(self.folder, "password"),
+        }
 
     def passwords(self):
-        given = [flag for flag in self.files() if "token" not in flag]
-        return [
-            *given,
-            "--prometheus-username=u",
-            f"--prometheus-password-file={secret_file(self.folder, 'prometheus-password')}",
-        ]
+        given = {name: value for name, value in self.files().items() if "token" not in name}
+        return {
+            **given,
+            "prometheus_username": "u",
+            "prometheus_password_file": secret_file(self.folder, "prometheus-password"),
+        }
 
 
 WAYS = ["urls", "files", "passwords"]
+PAGES = ("/", "/metrics", "/readyz", "/healthz")
 
 
-def test_every_setting_that_takes_a_secret_is_given_one(tmp_path, emulator):
-    with TeamPrometheus() as prometheus:
-        made = Settings(tmp_path, RedisServer(tmp_path / "redis"), prometheus, emulator)
-        given = {flag.partition("=")[0] for way in WAYS for flag in getattr(made, way)()}
-    names = {field.name for field in fields(settings.Settings)}
-    secret = {name for name in names if name.endswith(("_url", "_file")) and not name.endswith("ca_file")}
-    assert {settings.flag(name) for name in secret | {"kubeconfig"}} <= given
+def leaks(texts):
+    """Return the surroundings of the secret in each text that contains it."""
+    return [text[max(0, text.index(SECRET) - 200) : text.index(SECRET) + 20] for text in texts if SECRET in text]
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_no_secret_is_told(tmp_path, emulator, way):
-    with contextlib.ExitStack() as stack:
-        redis = stack.enter_context(RedisServer(tmp_path / "redis", "--protected-mode", "no"))
-        prometheus = stack.enter_context(TeamPrometheus())
-        look = stack.enter_context(redis.client())
-        look.config_set("requirepass", SECRET)
-        look.auth(SECRET)
+@pytest.fixture
+def refusing_address():
+    with refusing_socket() as address:
+        yield address
+
+
+@pytest.fixture
+def add_secrets(tmp_path, emulator, refusing_address):
+    """Protect an installation's Redis, write policies that hold secrets, and return the settings of one way."""
+
+    def add(house, way, **spec):
+        house.look.config_set("requirepass", SECRET)
+        house.look.auth(SECRET)
         api, paths = emulator.api(), Paths("models")
         api.post(paths.deployments, deployment("one", 2))
         api.post(paths.hpas, hpa("one"))
         output = {
             "kind": "bullmq",
             "queue": "q",
-            "urlFile": str(secret_file(tmp_path, "url", f"redis://:{SECRET}@127.0.0.1:1/0")),
+            "urlFile": str(secret_file(tmp_path, "url", f"redis://:{SECRET}@{refusing_address}/0")),
         }
         broken = {
             "kind": "bullmq",
             "queue": "q",
-            "urlFile": str(secret_file(tmp_path, "url2", f"redis://:{SECRET}/x@h:1/0")),
+            "urlFile": str(secret_file(tmp_path, "url2", f"redis://:{SECRET}/x@{refusing_address}/0")),
         }
         scaling = {"scaleTargetRef": {"name": "one"}, "minReplicas": {"from": 3, "to": 3}}
-        policies, journal = tmp_path / "policies", tmp_path / "journal"
+        signals = {"preset": "fastapi", "prometheus": f"http://u:{SECRET}@{refusing_address}"}
         write(
-            policies,
-            one=policy("one", scaling=scaling, concurrency={"queue": "one", "output": output}),
-            two=policy("two", concurrency={"queue": "two", "output": broken}),
-            three=policy("three", signals={"preset": "fastapi", "prometheus": f"http://u:{SECRET}@127.0.0.1:1"}),
+            house.policies,
+            one=policy("one", scaling=scaling, concurrency={"queue": "one", "output": output}, **spec),
+            two=policy("two", concurrency={"queue": "two", "output": broken}, **spec),
+            three=policy("three", signals=signals, **spec),
         )
-        flags = [f"--policies={policies}", *getattr(Settings(tmp_path, redis, prometheus, emulator), way)()]
-        daemon = stack.enter_context(Daemon(tmp_path, *flags, f"--journal={journal}"))
-        eventually(lambda: look.hget("trimtab:{models/two}:fence", "seq"))
-        daemon.await_ticks(3)
-        asked = prometheus.asked[-1][1]["Authorization"]
-        assert asked.startswith(f"Bearer {SECRET}" if way == "files" else "Basic ")
-        pages = ("/", "/metrics", "/readyz", "/healthz")
-        seen = [dump(look), *(daemon.get(page)[1] for page in pages)]
-        # Each system refuses, then is away: errors are where secrets get out.
-        prometheus.say = lambda _: {"status": "error", "error": "no"}
-        daemon.await_ticks(2)
-        prometheus.__exit__()
-        look.config_set("requirepass", "another")
-        daemon.await_ticks(2)
-        seen += [daemon.get(page)[1] for page in pages]
-        validated = trimtab("validate", policies)
-        seen += [validated.stdout, validated.stderr]
-        for command in ("plan", "plan -o json", "status", "status -o json", "explain one", "run --once"):
-            done = trimtab(*command.split(), *flags)
-            seen += [done.stdout, done.stderr]
-        redis.kill()
-        daemon.await_ticks(2)
-        seen += [daemon.text(), *(path.read_text() for path in journal.iterdir())]
-        seen += [json.dumps(api.get(path)) for path in (f"{paths.hpas}/one", "/api/v1/namespaces/models/events")]
-        assert [
-            text[max(0, text.index(SECRET) - 200) : text.index(SECRET) + 20] for text in seen if SECRET in text
-        ] == []
+        given = getattr(Settings(tmp_path, house.redis, house.prometheus, emulator), way)()
+        return {**given, "policies": house.policies, "journal": tmp_path / "journal"}
+
+    return add
+
+
+def test_every_setting_that_takes_a_secret_is_given_one(tmp_path, emulator):
+    with TeamPrometheus() as prometheus:
+        made = Settings(tmp_path, RedisServer(tmp_path / "redis"), prometheus, emulator)
+        given = {name for way in WAYS for name in getattr(made, way)()}
+    names = {field.name for field in fields(settings.Settings)}
+    secret = {name for name in names if name.endswith(("_url", "_file")) and not name.endswith("ca_file")}
+    assert secret | {"kubeconfig"} <= given
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_no_secret_is_told(add_secrets, house, emulator, capfd, way):
+    house.settings = add_secrets(house, way)
+    controller = house.start_controller()
+    house.assert_each_tick_publishes("two")
+    assert house.seq("one")
+    asked = house.prometheus.asked[-1][1]["Authorization"]
+    assert asked.startswith(f"Bearer {SECRET}" if way == "files" else "Basic ")
+    seen = [dump(house.look), *(controller.get(page)[1] for page in PAGES)]
+    # Each system refuses, then is away: errors are where secrets get out.
+    house.prometheus.say = lambda _: {"status": "error", "error": "no"}
+    house.run_ticks(2)
+    house.prometheus.stop()
+    house.look.config_set("requirepass", "another")
+    house.run_ticks(2)
+    seen += [controller.get(page)[1] for page in PAGES]
+    main(["validate", str(house.policies)])
+    seen += capfd.readouterr()
+    for command in ("plan", "plan -o json", "status", "status -o json", "explain one", "run --once"):
+        done = house.command(*command.split())
+        seen += [done.stdout, done.stderr]
+    house.redis.kill()
+    house.run_ticks(2)
+    controller.stop()
+    assert controller.lines("problem")
+    seen += [json.dumps(controller.lines()), *capfd.readouterr()]
+    seen += [path.read_text() for path in house.settings["journal"].iterdir()]
+    api = emulator.api()
+    seen += [json.dumps(api.get(path)) for path in (f"{Paths('models').hpas}/one", "/api/v1/namespaces/models/events")]
+    assert leaks(seen) == []
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_the_process_prints_no_secret_from_start_to_stop(add_secrets, process_house, tmp_path, way):
+    given = add_secrets(process_house, way, interval="4m")
+    with Daemon(tmp_path, *(f"{settings.flag(name)}={value}" for name, value in given.items())) as daemon:
+        eventually(daemon.ticks)
+        seen = [daemon.get(page)[1] for page in PAGES]
+    assert daemon.lines("started")
+    assert leaks([*seen, daemon.text()]) == []
 
 
 @pytest.mark.parametrize(
-    "flag",
+    ("name", "url"),
     [
-        f"--redis-url=redis://u:{SECRET}/x@host",
-        f"--redis-url=redis://u:x#{SECRET}@host",
-        f"--redis-url=redis://u:{SECRET}@host:port",
-        f"--redis-url=rediss://host?ssl_password={SECRET}&nonsense=1",
-        f"--prometheus-url=u:{SECRET}@host",
-        f"--prometheus-url=http://host?token={SECRET}",
-        f"--redis-url=redis://host?username={SECRET}&password={SECRET}&nonsense=1",
+        ("redis_url", f"redis://u:{SECRET}/x@HOST"),
+        ("redis_url", f"redis://u:x#{SECRET}@HOST"),
+        ("redis_url", f"redis://u:{SECRET}@127.0.0.1:port"),
+        ("redis_url", f"rediss://HOST?ssl_password={SECRET}&nonsense=1"),
+        ("prometheus_url", f"u:{SECRET}@HOST"),
+        ("prometheus_url", f"http://HOST?token={SECRET}"),
+        ("redis_url", f"redis://HOST?username={SECRET}&password={SECRET}&nonsense=1"),
     ],
 )
-def test_a_wrong_url_is_told_without_its_secret(tmp_path, flag):
-    write(tmp_path / "policies", one=policy("one"))
-    done = trimtab("run", "--once", "--kubernetes=off", f"--policies={tmp_path / 'policies'}", flag)
+def test_a_wrong_url_is_told_without_its_secret(house, refusing_address, name, url):
+    write(house.policies, one=policy("one"))
+    house.settings[name] = url.replace("HOST", refusing_address)
+    done = house.command("run", "--once")
     assert (done.returncode > 0, SECRET in done.stdout + done.stderr) == (True, False)

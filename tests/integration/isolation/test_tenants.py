@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 from support.redis_lab import RedisServer
+from support.socket_timeouts import SocketTimeouts
 
 from bench.fuzz.cluster import Cluster
 from bench.fuzz.policies import document
@@ -28,8 +29,9 @@ def policies(tmp_path):
 
 
 @pytest.fixture
-def redis(tmp_path):
+def redis(tmp_path, clock, monkeypatch):
     with RedisServer(tmp_path / "redis") as server:
+        SocketTimeouts(clock, monkeypatch)  # so that no Redis command times out on a slow machine
         yield server
 
 

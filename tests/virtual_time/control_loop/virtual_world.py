@@ -4,19 +4,15 @@ It talks to a real Prometheus, a real Redis and the Kubernetes emulator, each th
 There are two policies: `chat` is a Deployment with an HPA, and `plain` has only series of the FastAPI preset.
 """
 
-import contextlib
 import json
-import re
-import socket
 import uuid
 
 import yaml
 from support.socket_timeouts import SocketTimeouts
+from support.virtual_controller import Controller, Log, drop_query_timeouts
 from support.virtual_scheduler import run_apscheduler_on
 from virtual_fleet import ModelServer, Scraper, Workload
 
-from controller.app import build
-from controller.report.logs import configure
 from controller.settings import Settings
 from lab.emulator.faults import Faults
 from lab.emulator.server import Router, Server
@@ -71,69 +67,6 @@ class Link:
         self._proxy.heal()
 
 
-class Log:
-    """A stream that keeps each JSON log line with the virtual time at which it was written."""
-
-    def __init__(self, clock):
-        self.lines = []
-        self._clock = clock
-
-    def attach(self):
-        configure("json", "info", self)
-
-    def write(self, text):
-        self.lines.append({**json.loads(text), "written_at": self._clock.monotonic()})
-
-    def flush(self):
-        pass
-
-    def isatty(self):
-        return False
-
-
-class Controller:
-    """`trimtab run` in this process, without its HTTP server and signal handlers."""
-
-    def __init__(self, settings, clock, log):
-        self._log = log
-        self._first_line = len(log.lines)
-        self._clock = clock
-        self._stack = contextlib.ExitStack()
-        self.app = self._stack.enter_context(build(settings, dry_run=False, clock=clock))
-        self._stop = clock.event()
-        self._stopped = clock.event()
-        clock.start_thread(self._run, "controller")
-        clock.settle()
-
-    def _run(self):
-        try:
-            self.app.run_until(self._stop)
-        finally:
-            self._stopped.set()
-
-    def stop(self):
-        """Stop as on SIGTERM, and return the seconds that this took."""
-        started = self._clock.monotonic()
-        self._stop.set()
-        assert self._stopped.wait(2 * INTERVAL), "the controller does not stop"
-        self._stack.close()
-        return self._clock.monotonic() - started
-
-    def lines(self, *events):
-        """Return the log lines of these events since the start or the last `clear_log`."""
-        return [line for line in self._log.lines[self._first_line :] if not events or line["event"] in events]
-
-    def clear_log(self):
-        self._first_line = len(self._log.lines)
-
-    def metric(self, name, **labels):
-        return self.app.metrics.registry.get_sample_value(name, labels)
-
-    def last_plan(self, policy):
-        """Return the plan of the policy's latest tick, in the form that `trimtab plan -o json` prints."""
-        return json.loads(json.dumps(self.app.metrics.history.services[policy].last.plan.as_dict()))
-
-
 class World:
     """Everything that the controller talks to. Between calls, one tick has ended and the next is not yet due."""
 
@@ -151,7 +84,7 @@ class World:
         self._stack = stack
 
         self._sockets = SocketTimeouts(clock, monkeypatch)
-        _drop_query_timeouts(monkeypatch)
+        drop_query_timeouts(monkeypatch)
         run_apscheduler_on(clock, monkeypatch)
         self.store = Store()
         for module in ("store", "ownership"):
@@ -290,15 +223,3 @@ class World:
 
     def _timestamp(self):
         return self.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def _drop_query_timeouts(monkeypatch):
-    """Remove the `timeout` parameter from queries, because Prometheus would measure it in real time."""
-    sendall = socket.socket.sendall
-
-    def send_without_timeout(sock, data, *flags):
-        if isinstance(data, bytes) and data.startswith(b"GET /api/v1/query"):
-            data = re.sub(rb"&timeout=\d+ms", b"", data, count=1)
-        return sendall(sock, data, *flags)
-
-    monkeypatch.setattr(socket.socket, "sendall", send_without_timeout)
