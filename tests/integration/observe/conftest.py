@@ -1,4 +1,4 @@
-"""Real Prometheus and Redis, a small exporter, and small servers that misbehave. All on free loopback ports."""
+"""Real Prometheus and Redis, and small servers that misbehave. All on free loopback ports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import contextlib
 import http.server
 import json
 import shutil
-import socket
 import subprocess
 import threading
 import time
@@ -17,8 +16,10 @@ import redis
 from support import past
 from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import free_cluster_port
+from support.refusing import refusing_socket
 
 from controller.policy.schema import LoadPolicy
+from lab.ports import free_port
 
 
 def make_policy(name="svc", *, selector=None, key="pod", endpoint="http://{pod}:8000", signals=None, **spec):
@@ -58,14 +59,15 @@ def wait_until_fixture():
     return wait_until
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+@pytest.fixture
+def refusing_address():
+    with refusing_socket() as address:
+        yield address
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # or each reply waits 40 ms for a delayed ACK
 
     def do_GET(self):
         self.server.requests.append((self.path, dict(self.headers)))
@@ -134,63 +136,6 @@ def process(*command, cwd):
             running.wait()
 
 
-class Exporter(Server):
-    """Exports whatever `text` holds."""
-
-    def __init__(self):
-        self.text = ""
-        super().__init__(lambda handler: handler.reply(self.text.encode(), content_type="text/plain; version=0.0.4"))
-
-
-@pytest.fixture(scope="module")
-def exporters():
-    """Starts exporters."""
-    started = []
-
-    def start(text=""):
-        started.append(Exporter())
-        started[-1].text = text
-        return started[-1]
-
-    yield start
-    for exporter in started:
-        exporter.stop()
-
-
-@pytest.fixture(scope="module")
-def prometheus(tmp_path_factory):
-    """Starts a real Prometheus that scrapes (url, labels) pairs once a second; returns its URL."""
-    if shutil.which("prometheus") is None:
-        pytest.fail("prometheus is not installed: make tools")
-    with contextlib.ExitStack() as stack:
-
-        def start(*targets):
-            tmp_path = tmp_path_factory.mktemp("prometheus")
-            port = free_port()
-            statics = [
-                {"targets": [exporter.url.removeprefix("http://")], "labels": labels} for exporter, labels in targets
-            ]
-            config = {
-                "global": {"scrape_interval": "1s", "scrape_timeout": "1s"},
-                "scrape_configs": [{"job_name": "demo", "static_configs": statics}],
-            }
-            (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # JSON is YAML
-            stack.enter_context(
-                process(
-                    "prometheus",
-                    f"--config.file={tmp_path}/prometheus.yml",
-                    f"--storage.tsdb.path={tmp_path}/data",
-                    f"--web.listen-address=127.0.0.1:{port}",
-                    cwd=tmp_path,
-                )
-            )
-            url = f"http://127.0.0.1:{port}"
-            wait_until(lambda: urllib.request.urlopen(f"{url}/-/ready", timeout=2).status == 200)
-            return url
-
-        yield start
-
-
 @pytest.fixture(scope="module")
 def backfilled_prometheus(tmp_path_factory):
     """Starts a real Prometheus that scrapes nothing and holds a past, given as OpenMetrics text, with more flags; returns its URL."""
@@ -228,7 +173,7 @@ def redis_server(tmp_path):
             port = free_cluster_port() if "--cluster-enabled" in flags else free_port()
             flags = ("--save", "", "--bind", "127.0.0.1", "--port", str(port), *flags)
             stack.enter_context(process("redis-server", *flags, cwd=tmp_path))
-            with redis.Redis(port=port, socket_timeout=1) as client:
+            with redis.Redis(port=port, socket_timeout=PATIENCE_SECONDS) as client:
                 wait_until(client.ping)
             return port
 
@@ -237,5 +182,5 @@ def redis_server(tmp_path):
 
 @pytest.fixture
 def redis_client(redis_server):
-    with redis.Redis(port=redis_server(), decode_responses=True, socket_timeout=1) as client:
+    with redis.Redis(port=redis_server(), decode_responses=True, socket_timeout=PATIENCE_SECONDS) as client:
         yield client

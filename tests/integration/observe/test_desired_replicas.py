@@ -1,4 +1,4 @@
-"""The KEDA trigger that docs/hpa.md prints: its query, run on a real Prometheus that scrapes the daemon."""
+"""The KEDA trigger that docs/hpa.md prints: its query, run on a real Prometheus that holds the controller's metrics."""
 
 import json
 import re
@@ -6,12 +6,17 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
+import pytest
 import yaml
-from support.daemon import Daemon
+from prometheus_client.parser import text_string_to_metric_families
+from support import teams
 from support.eventually import PATIENCE_SECONDS
-from support.redis_lab import RedisServer
+from support.house import house_in
+from support.remote_write import sample, staleness_marker, write
+from support.virtual_controller import drop_query_timeouts
 
-from lab.prometheus import PrometheusServer, Target
+from lab.clock import VirtualClock
+from lab.prometheus import PrometheusServer
 
 PAGE = (Path(__file__).parents[3] / "docs" / "hpa.md").read_text()
 BLOCKS = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
@@ -33,44 +38,53 @@ POLICY = {
 }
 
 
-def exposition():
-    pods = [f'service="llm",pod="llm-{n}"' for n in range(3)]
-    lines = [f"model_{name}{{{pod}}} {value}" for pod in pods for name, value in SERIES.items()]
-    return "\n".join([*lines, *(f"up{{{pod}}} 1" for pod in pods), ""]).encode()
+def model_series(at):
+    values = {"up": 1, **{f"model_{name}": value for name, value in SERIES.items()}}
+    return [
+        ({"__name__": name, "service": "llm", "pod": f"llm-{n}"}, [sample(value, at)], [])
+        for n in range(3)
+        for name, value in values.items()
+    ]
 
 
-def test_the_trigger_has_a_value_while_there_is_data_and_none_without(tmp_path, serve, wait_until):
-    text = [exposition()]
-    servers = serve(lambda request: request.reply(text[0], content_type="text/plain; version=0.0.4"))
-    (tmp_path / "policies").mkdir()
-    (tmp_path / "policies" / "llm.yaml").write_text(yaml.safe_dump(POLICY))
+@pytest.fixture
+def clock():
+    """In the past, because Prometheus refuses samples from the future."""
+    return VirtualClock(1_750_000_000.0)
+
+
+def test_the_trigger_has_a_value_while_there_is_data_and_none_without(tmp_path, clock, monkeypatch, capsys):
+    exported = []
+
+    def scrape_controller():
+        """Store what /metrics serves, with a staleness marker for each series that it no longer has."""
+        families = text_string_to_metric_families(controller.get("/metrics")[1])
+        found = [({"__name__": one.name, **one.labels}, one.value) for family in families for one in family.samples]
+        current = [labels for labels, _ in found]
+        stored = [(labels, [sample(value, clock.time())], []) for labels, value in found]
+        stored += [(labels, [staleness_marker(clock.time())], []) for labels in exported if labels not in current]
+        write(prometheus.url, stored)
+        exported[:] = current
+
+    def trigger_values():
+        query = urllib.parse.urlencode({"query": TRIGGER["metadata"]["query"], "time": clock.time()})
+        with urllib.request.urlopen(f"{prometheus.url}/api/v1/query?{query}", timeout=PATIENCE_SECONDS) as answer:
+            return [float(row["value"][1]) for row in json.load(answer)["data"]["result"]]
+
     with (
-        RedisServer(tmp_path / "redis") as redis,
-        PrometheusServer.start(
-            tmp_path / "prometheus",
-            targets=[Target(servers.url.removeprefix("http://"))],
-            scrape_interval="250ms",
-            scrape_config={"honor_labels": True},
-        ) as prometheus,
-        Daemon(
-            tmp_path,
-            f"--policies={tmp_path / 'policies'}",
-            f"--prometheus-url={prometheus.url}",
-            f"--redis-url={redis.url}",
-            "--kubernetes=off",
-        ) as daemon,
+        PrometheusServer.start(tmp_path / "prometheus", flags=["--web.enable-remote-write-receiver"]) as prometheus,
+        house_in(tmp_path, clock, monkeypatch, capsys) as house,
     ):
-        prometheus.set_targets([Target(servers.url.removeprefix("http://")), Target(f"127.0.0.1:{daemon.port}")])
-
-        def told():
-            query = urllib.parse.urlencode({"query": TRIGGER["metadata"]["query"]})
-            with urllib.request.urlopen(f"{prometheus.url}/api/v1/query?{query}", timeout=PATIENCE_SECONDS) as answer:
-                return [float(row["value"][1]) for row in json.load(answer)["data"]["result"]]
-
-        (replicas,) = wait_until(told)
-        assert 2 <= replicas <= 16
+        drop_query_timeouts(monkeypatch)
+        house.settings["prometheus_url"] = prometheus.url
+        teams.write(house.policies, llm=POLICY)
+        write(prometheus.url, model_series(clock.time()))
+        controller = house.start_controller()
+        scrape_controller()
+        assert trigger_values() == [3]
         assert TRIGGER["metadata"]["threshold"] == "1"
-        text[0] = b""
-        wait_until(lambda: not told())
+        house.run_ticks(3)  # without new samples, which are fresh for 2 s
+        scrape_controller()
+        assert trigger_values() == []
         assert TRIGGER["metadata"]["ignoreNullValues"] == "false", "else KEDA takes no data for 0"
-        assert daemon.metrics()["trimtab_leader"] == 1
+        assert controller.metric("trimtab_leader") == 1

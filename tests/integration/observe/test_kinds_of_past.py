@@ -4,6 +4,7 @@ import json
 import time
 
 import pytest
+from support.eventually import PATIENCE_SECONDS
 
 from controller.commands.look_back import Wanted, look_back
 from controller.settings import Settings
@@ -139,7 +140,9 @@ def told(backfilled_prometheus, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("controller.commands.look_back.say", lambda words, *_: said.append(words))
         look_back(
-            Settings(prometheus_url=url, kubernetes="off"), (), Wanted(told=str(folder), since="1d ago", as_json=True)
+            Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
+            (),
+            Wanted(told=str(folder), since="1d ago", as_json=True),
         )
     found = json.loads(said.pop())["services"]
     return {service["policy"].partition("/")[2]: service for service in found}, said

@@ -36,7 +36,7 @@ def test_a_preset_reads_native_histograms(backfilled_prometheus, policy):
         write(url, [series for replica in "ab" for series in server(now, service, name, replica)])
         gauge = {"service": service, "pod": f"{service}-0", "__name__": "lmdeploy:num_requests_running"}
         write(url, [(gauge, [sample(3, now - 15), sample(3, now)], [])])
-    reader = MetricsReader(Settings(prometheus_url=url))
+    reader = MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
     policies = [policy(name, signals={"preset": name}) for name in names]
     for _ in range(2):
         answer = reader.read(policies, now + 1, Deadline.after(PATIENCE_SECONDS))

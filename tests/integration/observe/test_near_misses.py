@@ -37,7 +37,10 @@ def hints(serve, policy):
             asked.append(len(said))
             return answers[min(len(asked), len(answers)) - 1](handler)
 
-        made, reader = policy(selector={"service": "chta"}), MetricsReader(Settings(prometheus_url=serve(answer).url))
+        made, reader = (
+            policy(selector={"service": "chta"}),
+            MetricsReader(Settings(prometheus_url=serve(answer).url, prometheus_timeout_seconds=PATIENCE_SECONDS)),
+        )
         for tick in range(ticks):
             read = reader.read([made], AT + 15.0 * tick, Deadline.after(PATIENCE_SECONDS))
             said.append(read.policies[made.key].near)

@@ -1,11 +1,12 @@
-"""A real Prometheus, scraping a real exporter once a second."""
+"""Reading from a real Prometheus, whose samples are written with their timestamps."""
 
 from __future__ import annotations
 
 import time
 
 import pytest
-from support.eventually import PATIENCE_SECONDS
+from support.eventually import PATIENCE_SECONDS, eventually
+from support.remote_write import sample, staleness_marker, write
 
 from controller.clients.deadline import Deadline
 from controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
@@ -13,8 +14,13 @@ from controller.observe.attribution import samples_of
 from controller.observe.signals import MetricsReader
 from controller.policy.presets import preset_names
 from controller.settings import Settings
+from lab.prometheus import PrometheusServer, Target
 
 pytestmark = pytest.mark.integration
+
+NOW = 1_750_000_000.0
+"""In the past, because Prometheus refuses samples from the future."""
+REMOTE_WRITE = "--web.enable-remote-write-receiver"
 
 NASTY = ['say "hi"', "back\\slash", "a|b.*", "two\nlines", "{}[]()^$+?", "größe-\u65e5\u672c", "a.b", "axb", "\ufffd'`"]
 
@@ -30,9 +36,10 @@ def read():
     """Reads policies as a tick does: (policies, url) -> samples by policy key and instance, and the answer."""
     readers = {}
 
-    def tick(url, *policies):
-        reader = readers.setdefault(url, MetricsReader(Settings(prometheus_url=url)))
-        at = time.time()
+    def tick(url, *policies, at=NOW):
+        if url not in readers:
+            readers[url] = MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
+        reader = readers[url]
         answer = reader.read(policies, at, Deadline.after(PATIENCE_SECONDS))
         judged = {
             p.key: {
@@ -50,30 +57,53 @@ def read():
 
 def first_answer(url, made, at=None):
     """That of a reader which holds nothing of an earlier tick."""
-    reader = MetricsReader(Settings(prometheus_url=url))
+    reader = MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
     try:
         return reader.read([made], at or time.time(), Deadline.after(PATIENCE_SECONDS))
     finally:
         reader.close()
 
 
+def series(name, labels, values, last_at=NOW):
+    """Return a series with one sample a second, the last at `last_at`. None stands for a staleness marker."""
+    first_at = last_at - len(values) + 1
+    samples = [
+        staleness_marker(first_at + n) if value is None else sample(value, first_at + n)
+        for n, value in enumerate(values)
+    ]
+    return {"__name__": name, **labels}, samples, []
+
+
 @pytest.fixture(scope="module")
-def url(prometheus, exporters):
-    """One Prometheus for all tests whose exporters live on."""
+def url(backfilled_prometheus):
+    """One Prometheus for all tests that only read: one scrape of two targets."""
+    plain = {"job": "demo", "instance": "plain:80", "service": "svc"}
+    other = {"job": "demo", "instance": "other:80"}
+    stored = [
+        series("up", plain, [1]),
+        series("demo_latency", {**plain, "pod": "a"}, [0.25]),
+        series("demo_latency", {**plain, "pod": "b"}, [float("nan")]),
+        series("demo_latency", {**plain, "pod": "c"}, [float("inf")]),
+        series("demo_rate", {**plain, "pod": "b"}, [0]),
+        series("up", other, [1]),
+        *(series("demo_rate", {**other, "pod": f"p{i}", "service": value}, [i]) for i, value in enumerate(NASTY)),
+        series("demo_rate", {**other, "pod": "a", "team": "x"}, [3]),
+    ]
+    started = backfilled_prometheus("", REMOTE_WRITE)
+    write(started, stored)
+    return started
 
-    def escaped(text):
-        return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
-    plain = 'demo_latency{pod="a"} 0.25\ndemo_latency{pod="b"} NaN\ndemo_latency{pod="c"} +Inf\ndemo_rate{pod="b"} 0\n'
-    nasty = "".join(f'demo_rate{{pod="p{i}",service="{escaped(v)}"}} {i}\n' for i, v in enumerate(NASTY))
-    teams = 'demo_rate{pod="a",team="x"} 3\n'
-    return prometheus((exporters(plain), {"service": "svc"}), (exporters(nasty + teams), {}))
+@pytest.fixture
+def empty_url(tmp_path):
+    """A Prometheus for this test alone to write to."""
+    with PrometheusServer.start(tmp_path, flags=[REMOTE_WRITE]) as server:
+        yield server.url
 
 
-def test_fresh_nan_infinite_and_absent(url, policy, read, wait_until):
+def test_fresh_nan_infinite_and_absent(url, policy, read):
     made = policy(signals=PLAIN)
-    # One signal may be asked for before the first scrape, and the next one after it.
-    found = wait_until(lambda: (judged := read(url, made)[0][made.key]).keys() >= {*"abc"} and judged)
+    found = read(url, made)[0][made.key]
     assert isinstance(found["a"][Signal.LATENCY], Fresh)
     assert found["a"][Signal.LATENCY].value == 0.25
     assert isinstance(found["a"][Signal.RATE], Absent)
@@ -82,9 +112,8 @@ def test_fresh_nan_infinite_and_absent(url, policy, read, wait_until):
     assert isinstance(found["a"][Signal.QUEUE], Absent)
 
 
-def test_every_label_value_finds_itself_alone(url, policy, read, wait_until):
+def test_every_label_value_finds_itself_alone(url, policy, read):
     policies = [policy(f"n{i}", selector={"service": v}) for i, v in enumerate(NASTY)]
-    wait_until(lambda: all(read(url, *policies)[0].values()))
     judged, answer = read(url, *policies)
     assert [list(judged[p.key]) for p in policies] == [[f"p{i}"] for i in range(len(NASTY))]
     assert {metrics.problem for metrics in answer.policies.values()} == {None}
@@ -92,9 +121,9 @@ def test_every_label_value_finds_itself_alone(url, policy, read, wait_until):
         assert list(read(url, made)[0][made.key]) == [f"p{i}"]
 
 
-def test_invalid_promql_names_policy_and_signal_and_spoils_nothing_else(url, policy, read, wait_until):
+def test_invalid_promql_names_policy_and_signal_and_spoils_nothing_else(url, policy, read):
     made = policy(signals={"latency": PLAIN["latency"], "cpu": {"query": "sum by ($by) (cpu{$selector}) percent"}})
-    found = wait_until(lambda: read(url, made)[0][made.key])
+    found = read(url, made)[0][made.key]
     assert isinstance(found["a"][Signal.LATENCY], Fresh)
     assert "parse error" in found["a"][Signal.CPU].reason
     problems = read(url, made)[1].problems
@@ -102,8 +131,7 @@ def test_invalid_promql_names_policy_and_signal_and_spoils_nothing_else(url, pol
     assert all("\n" not in problem for problem in problems)
 
 
-def test_a_preset_that_does_not_fit_says_so(url, policy, read, wait_until):
-    wait_until(lambda: read(url, policy(signals=PLAIN))[0]["models/svc"])
+def test_a_preset_that_does_not_fit_says_so(url, policy, read):
     _, answer = read(url, policy(signals={"preset": "fastapi"}))
     text = 'http_request_duration_seconds_count has no series for {service="svc"}: is the preset fastapi right?'
     (problem,) = answer.problems
@@ -111,24 +139,24 @@ def test_a_preset_that_does_not_fit_says_so(url, policy, read, wait_until):
     assert "no native histogram either" in problem
 
 
-def test_targets_that_refuse_the_scrape_are_named_as_such(prometheus, exporters, policy, wait_until):
-    exporter = exporters()
-    exporter.behave = lambda handler: handler.reply(b"", 401)
-    url = prometheus((exporter, {"service": "svc"}))
+def test_targets_that_refuse_the_scrape_are_named_as_such(serve, policy, tmp_path):
+    """The reason comes from Prometheus' list of targets, so this needs a real scrape."""
+    exporter = serve(lambda handler: handler.reply(b"", 401))
+    target = Target(exporter.url.removeprefix("http://"), {"service": "svc"})
     made = policy(signals={"preset": "vllm"})
     text = 'no request figures for {service="svc"}: all targets (1) are down, `up` is 0: '
     refused = "server returned HTTP status 401 Unauthorized"
-    wait_until(lambda: f"Prometheus: policy models/svc: {text}{refused}" in first_answer(url, made).problems)
+    with PrometheusServer.start(tmp_path, targets=[target]) as server:
+        eventually(lambda: f"Prometheus: policy models/svc: {text}{refused}" in first_answer(server.url, made).problems)
 
 
-def test_a_target_that_is_down_beside_one_that_is_not(prometheus, exporters, policy, read, wait_until):
-    down = exporters()
-    down.behave = lambda handler: handler.reply(b"", 500)
-    url = prometheus(
-        (down, {"service": "svc", "pod": "a"}), (exporters("demo_rate 3\n"), {"service": "svc", "pod": "b"})
-    )
+def test_a_target_that_is_down_beside_one_that_is_not(empty_url, policy, read):
+    down = {"service": "svc", "pod": "a"}
+    healthy = {"service": "svc", "pod": "b"}
+    write(empty_url, [series("up", down, [0]), series("up", healthy, [1]), series("demo_rate", healthy, [3])])
     made = policy()
-    found = wait_until(lambda: (judged := read(url, made)[0][made.key]).keys() == {"a", "b"} and judged)
+    found = read(empty_url, made)[0][made.key]
+    assert found.keys() == {"a", "b"}
     assert found["a"][Signal.RATE] == Absent("its target is down, `up` is 0")
     assert isinstance(found["b"][Signal.RATE], Fresh)
 
@@ -151,7 +179,7 @@ def test_window_and_age_follow_the_scrapes(backfilled_prometheus, policy):
         assert found[Signal.RATE] == Fresh(pytest.approx(1 / 60, rel=0.2), 75.0)
 
 
-def test_without_up_the_age_is_unknown_and_said_once(url, policy, read, wait_until):
+def test_without_up_the_age_is_unknown_and_said_once(url, policy, read):
     made = policy(selector={"team": "x"})
     said = []
 
@@ -160,7 +188,7 @@ def test_without_up_the_age_is_unknown_and_said_once(url, policy, read, wait_unt
         said.extend(answer.problems)
         return judged[made.key]
 
-    assert wait_until(found)["a"][Signal.RATE] == Fresh(3.0, 0.0)
+    assert found()["a"][Signal.RATE] == Fresh(3.0, 0.0)
     found()
     assert len(said) == 1
     assert 'age unknown: no `up` series for {team="x"}' in said[0]
@@ -181,44 +209,35 @@ def test_a_selector_that_finds_nothing_is_no_problem(url, policy, read):
     assert answer.policies["models/svc"].problem is None
 
 
-def test_a_target_that_dies_turns_stale_then_absent(prometheus, exporters, policy, read, wait_until):
-    lines = 'http_request_duration_seconds_{}{{pod="{}",handler="/v1"}} {}\n'
-    dying, living = exporters(), exporters()
-    count = 0
-
-    def serve_more(handler, pod):
-        nonlocal count
-        count += 1
-        body = "".join(lines.format(metric, pod, count) for metric in ("sum", "count"))
-        handler.reply(body.encode(), content_type="text/plain; version=0.0.4")
-
-    dying.behave = lambda handler: serve_more(handler, "dying")
-    living.behave = lambda handler: serve_more(handler, "living")
-    url = prometheus((dying, {"service": "svc"}), (living, {"service": "svc"}))
+def test_a_target_that_dies_turns_stale_then_absent(empty_url, policy, read):
+    """The last successful scrape of `dying` is at NOW, and ten more fail."""
+    dying = {"service": "svc", "instance": "dying:80"}
+    living = {"service": "svc", "instance": "living:80"}
+    stored = [series("up", dying, [1] * 10 + [0] * 10, NOW + 10), series("up", living, [1] * 20, NOW + 10)]
+    for metric in ("sum", "count"):
+        name = f"http_request_duration_seconds_{metric}"
+        stored.append(series(name, {**dying, "pod": "dying", "handler": "/v1"}, [*range(10), None], NOW + 1))
+        stored.append(series(name, {**living, "pod": "living", "handler": "/v1"}, range(20), NOW + 10))
+    write(empty_url, stored)
     made = policy(signals={"preset": "fastapi", "window": "5s", "freshFor": "2s"})
 
+    ticks = [read(empty_url, made, at=NOW + seconds + 0.5)[0][made.key] for seconds in range(10)]
+
     def kinds(name):
-        found = read(url, made)[0][made.key]
-        return type(found[name][Signal.RATE]) if name in found else None
+        return [type(found[name][Signal.RATE]) if name in found else None for found in ticks]
 
-    wait_until(lambda: kinds("dying") is Fresh and kinds("living") is Fresh)
-    dying.behave = lambda handler: handler.reply(b"", 500)
-    wait_until(lambda: kinds("dying") is Stale)
-    assert kinds("living") is Fresh
-    wait_until(lambda: kinds("dying") in {Absent, None})
-    assert kinds("living") is Fresh
+    assert kinds("living") == [Fresh] * 10
+    assert kinds("dying") == [Fresh] + [Stale] * 3 + [None] * 6, "gone once the window has fewer than two samples"
 
 
-def test_a_dead_target_without_a_preset_is_never_fresh(prometheus, exporters, policy, read, wait_until):
-    exporter = exporters('demo_count{pod="a"} 1\n')
-    url = prometheus((exporter, {"service": "svc", "pod": "a"}))
+def test_a_dead_target_without_a_preset_is_never_fresh(empty_url, policy, read):
+    """The last successful scrape is at NOW, and ten more fail."""
+    labels = {"service": "svc", "pod": "a"}
+    up = series("up", labels, [1] * 10 + [0] * 10, NOW + 10)
+    write(empty_url, [up, series("demo_count", labels, [1] * 10 + [None], NOW + 1)])
     query = "sum by ($by) (rate(demo_count{$selector}[$window]))"
     made = policy(signals={"rate": {"query": query}, "window": "2m", "freshFor": "2s"})
 
-    def rate():
-        return read(url, made)[0][made.key].get("a", {}).get(Signal.RATE)
+    rates = [read(empty_url, made, at=NOW + seconds + 0.5)[0][made.key]["a"][Signal.RATE] for seconds in range(10)]
 
-    wait_until(lambda: isinstance(rate(), Fresh))
-    exporter.behave = lambda handler: handler.reply(b"", 500)
-    wait_until(lambda: not isinstance(rate(), Fresh))
-    assert isinstance(rate(), Stale)
+    assert [type(rate) for rate in rates] == [Fresh] + [Stale] * 9

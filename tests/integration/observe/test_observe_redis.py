@@ -87,8 +87,8 @@ def test_a_limit_that_is_no_number_is_said(redis_client, policy):
     assert "no integer" in problems[0]
 
 
-def test_an_outage_is_one_line(policy):
-    with redis.Redis(port=1, decode_responses=True, retry=None, socket_timeout=1) as client:
+def test_an_outage_is_one_line(policy, refusing_address):
+    with redis.Redis.from_url(f"redis://{refusing_address}", decode_responses=True) as client:
         views, problems = read_redis(client, [policy("a"), policy("b", concurrency={})])
     assert len(problems) == 1
     assert problems[0].startswith("Redis: ")

@@ -44,7 +44,7 @@ def ask(url, query="up", own=None, **more):
     server = PrometheusServer(url, settings(own or url, **more))
     try:
         server.begin()
-        return server.ask(query, AT, Deadline.after(PATIENCE_SECONDS))
+        return server.ask(query, AT, Deadline.after(3600))  # so that only the timeout of the settings applies
     finally:
         server.close()
 

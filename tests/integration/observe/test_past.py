@@ -99,7 +99,14 @@ def replay(url, tmp_path, monkeypatch, capsys):
     def run(*names, settings=None, **more):
         more = {"told": "mine", "since": "1d ago", **more}
         wanted = Wanted(as_json=True, **more)
-        assert look_back(settings or Settings(prometheus_url=url, kubernetes="off"), names, wanted) == 0
+        assert (
+            look_back(
+                settings or Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
+                names,
+                wanted,
+            )
+            == 0
+        )
         return capsys.readouterr().out
 
     return run
@@ -124,7 +131,12 @@ def test_servers_too_busy_to_be_scraped_tell_it_with_the_next_scrape(backfilled_
     began = began // 86400 * 86400 - midnight
     urls = (backfilled_prometheus("\n".join(past(began, busy=busy))) for busy in (range(10200, 10500), range(0)))
     found, whole = (
-        json.loads(replay(settings=Settings(prometheus_url=url, kubernetes="off"), since="2d ago"))["services"][0]
+        json.loads(
+            replay(
+                settings=Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
+                since="2d ago",
+            )
+        )["services"][0]
         for url in urls
     )
     assert found["covered"] == whole["covered"]
@@ -137,12 +149,14 @@ def test_servers_too_busy_to_be_scraped_tell_it_with_the_next_scrape(backfilled_
 
 def test_a_server_that_refuses_long_queries_is_asked_in_pieces(backfilled_prometheus, began, replay):
     text = "\n".join(past(began, gap=range(4000, 5800)))
-    strict = backfilled_prometheus(text, "--query.max-samples=500", "--query.timeout=10s")
-    said = json.loads(replay(settings=Settings(prometheus_url=strict, kubernetes="off")))
+    strict = backfilled_prometheus(text, "--query.max-samples=500")
+    said = json.loads(
+        replay(settings=Settings(prometheus_url=strict, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"))
+    )
     assert said == json.loads(replay())
 
 
-def test_the_hpa_is_played_as_it_stands_in_the_cluster_and_kept_in_the_file(replay, url, tmp_path):
+def test_the_hpa_is_played_as_it_stands_in_the_cluster_and_kept_in_the_file(replay, url, tmp_path, refusing_address):
     with Emulator.start(tmp_path / "kube") as kube:
         api = kube.api()
         api.post("/api/v1/namespaces", {"metadata": {"name": "models"}})
@@ -154,17 +168,22 @@ def test_the_hpa_is_played_as_it_stands_in_the_cluster_and_kept_in_the_file(repl
         api.post(
             path, {"metadata": {"name": "mine"}, "spec": {"scaleTargetRef": target, "minReplicas": 4, "maxReplicas": 6}}
         )
-        settings = Settings(prometheus_url=url, kubernetes="kubeconfig", kubeconfig=str(kube.kubeconfig))
+        settings = Settings(
+            prometheus_url=url,
+            prometheus_timeout_seconds=PATIENCE_SECONDS,
+            kubernetes="kubeconfig",
+            kubeconfig=str(kube.kubeconfig),
+        )
         first = replay(settings=settings, save="with-hpa")
     runs = json.loads(first)["services"][0]["runs"]
     assert runs["hpa"]["replica_hours"] == pytest.approx(4 * HOURS, rel=0.02)
-    offline = Settings(prometheus_url="http://127.0.0.1:1", kubernetes="off")
+    offline = Settings(prometheus_url=f"http://{refusing_address}", kubernetes="off")
     assert replay(settings=offline, from_file="with-hpa", since=None, told=None) == first
 
 
-def test_a_file_is_enough_and_says_the_same_again(replay):
+def test_a_file_is_enough_and_says_the_same_again(replay, refusing_address):
     first = replay(save="history")
-    offline = Settings(prometheus_url="http://127.0.0.1:1", kubernetes="off")
+    offline = Settings(prometheus_url=f"http://{refusing_address}", kubernetes="off")
     assert replay(settings=offline, from_file="history", since=None, told=None) == first
     assert replay(settings=offline, from_file="history", since=None, told=None) == first
 
@@ -173,7 +192,11 @@ def test_a_file_is_enough_and_says_the_same_again(replay):
 def test_days_in_the_file_that_answer_other_questions_are_named(url, began, tmp_path, capsys):
     old = {"of": "models/llm", "mark": "other", "begins": began - 3 * 86400, "columns": {"rate": [1.0]}}
     (tmp_path / "history").write_text(json.dumps(old))
-    look_back(Settings(prometheus_url=url, kubernetes="off"), (), Wanted(told="mine", since="4d ago", save="history"))
+    look_back(
+        Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
+        (),
+        Wanted(told="mine", since="4d ago", save="history"),
+    )
     assert "the first 3.0 days in the file were read with other `signals`" in capsys.readouterr().err
 
 
@@ -205,7 +228,7 @@ class Told:
 
 def test_a_policy_begins_with_what_its_past_tells(url):
     policy, log = LoadPolicy.model_validate(yaml.safe_load(POLICY)), Told()
-    recall = Recall(Settings(prometheus_url=url), log)
+    recall = Recall(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
     for _ in range(3):
         recall.begin(policy)  # as each tick does until something is known
     assert log.lines.get(timeout=PATIENCE_SECONDS)[0] == "past read"
@@ -219,14 +242,15 @@ def test_a_policy_begins_with_what_its_past_tells(url):
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        pytest.param({"prometheus_url": "http://127.0.0.1:1"}, "Prometheus: ", id="no Prometheus"),
+        pytest.param({"is_down": True}, "Prometheus: ", id="no Prometheus"),
         pytest.param({"selector": "service: other"}, "no series", id="no past"),
     ],
 )
-def test_a_past_that_cannot_be_read_is_told_and_changes_nothing(url, given, words):
+def test_a_past_that_cannot_be_read_is_told_and_changes_nothing(url, refusing_address, given, words):
     text = POLICY.replace("service: llm", given.get("selector", "service: llm"))
     policy, log = LoadPolicy.model_validate(yaml.safe_load(text)), Told()
-    recall = Recall(Settings(prometheus_url=given.get("prometheus_url", url)), log)
+    asked_url = f"http://{refusing_address}" if given.get("is_down") else url
+    recall = Recall(Settings(prometheus_url=asked_url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
     recall.begin(policy)
     event, fields = log.lines.get(timeout=PATIENCE_SECONDS)
     assert event == "no past"
@@ -237,7 +261,7 @@ def test_a_past_that_cannot_be_read_is_told_and_changes_nothing(url, given, word
 def test_a_service_without_a_past_costs_the_others_nothing(url, tmp_path, capsys):
     (tmp_path / "a.yaml").write_text(POLICY.replace("name: llm", "name: other").replace("service: llm", "service: no"))
     (tmp_path / "b.yaml").write_text(POLICY)
-    settings = Settings(prometheus_url=url, kubernetes="off")
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
     assert look_back(settings, (), Wanted(told=str(tmp_path), since="1d ago", as_json=True)) == 1
     said = capsys.readouterr()
     assert [service["policy"] for service in json.loads(said.out)["services"]] == ["models/llm"], said.err

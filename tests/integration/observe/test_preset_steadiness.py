@@ -48,7 +48,9 @@ def test_equal_servers_keep_equal_weights(backfilled_prometheus, redis_client, p
     began = int(time.time()) - 15 * SCRAPES - 60
     url = backfilled_prometheus("\n".join(past(began)))
     made = policy(signals={"preset": "vllm"}, routing={})
-    observer = Observer(Settings(prometheus_url=url), kube=None, redis=redis_client)
+    observer = Observer(
+        Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS), kube=None, redis=redis_client
+    )
     memory, shares = Memory(), []
     for scrape in range(10, SCRAPES):
         seen = observer.observe([made], began + 15 * scrape + 1, Deadline.after(PATIENCE_SECONDS))
