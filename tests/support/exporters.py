@@ -7,6 +7,8 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from support import remote_write
+
 from lab.prometheus import Target
 
 CAPTURED = Path(__file__).parents[1] / "unit" / "policy" / "captured"
@@ -23,6 +25,8 @@ vllm:num_requests_waiting{{engine="0"}} 1
 """The names and labels of vLLM 0.32."""
 _FAILED = re.compile(r'^.*"5(xx|\d\d)".*\n', re.MULTILINE)
 _COUNTER = re.compile(r"^(\S+_(?:total|count|sum|bucket)(?:\{.*\})?) (\S+)$", re.MULTILINE)
+_SAMPLE = re.compile(r"^([^#\s{]+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
+_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
 class Exporters:
@@ -58,6 +62,22 @@ class Exporters:
         labels = {"job": labels.get("service", ""), "container": "server", "endpoint": "http", **labels}
         named = {"namespace": namespace, "pod": pod, "instance": f"{ip}:{port}", "__metrics_path__": f"/{text}"}
         return Target(f"127.0.0.1:{self._server.server_port}", {**labels, **named})
+
+    def scraped(self, target, times):
+        """Return, for `remote_write.write`, what Prometheus would store if it scraped `target` at these times."""
+        target_labels = dict(target.labels)
+        text = self.texts[target_labels.pop("__metrics_path__").strip("/")]
+        series = [({**target_labels, "__name__": "up"}, [remote_write.sample(1, at) for at in times], [])]
+        for line in _SAMPLE.finditer(text):
+            name, label_text, value = line.groups("")
+            own = {f"exported_{key}" if key in target_labels else key: one for key, one in _LABEL.findall(label_text)}
+            is_counter = _COUNTER.match(line[0])
+            factors = [1 + at - times[0] if is_counter else 1 for at in times]
+            samples = [
+                remote_write.sample(float(value) * factor, at) for factor, at in zip(factors, times, strict=True)
+            ]
+            series.append(({**own, **target_labels, "__name__": name}, samples, []))
+        return series
 
     def __enter__(self):
         return self

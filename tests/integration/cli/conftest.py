@@ -1,10 +1,10 @@
 """Commands run inside the test process: half a second of imports is paid once, not by each test."""
 
-import signal
 from dataclasses import dataclass
 
 import pytest
-import structlog
+from support.eventually import PATIENCE_SECONDS
+from support.refusing import refusing_socket
 
 from controller.cli import main
 
@@ -17,9 +17,19 @@ class Done:
 
 
 @pytest.fixture
-def command(capsys, monkeypatch):
+def refusing_address():
+    with refusing_socket() as address:
+        yield address
+
+
+@pytest.fixture
+def command(capsys, monkeypatch, refusing_address):
     """Runs one command as `trimtab ...` would; more keywords are variables of its environment."""
-    handler = signal.getsignal(signal.SIGTERM)
+    # The default URLs would reach whatever runs on this machine.
+    monkeypatch.setenv("TRIMTAB_PROMETHEUS_URL", f"http://{refusing_address}")
+    monkeypatch.setenv("TRIMTAB_REDIS_URL", f"redis://{refusing_address}")
+    for system in ("PROMETHEUS", "REDIS", "KUBERNETES"):
+        monkeypatch.setenv(f"TRIMTAB_{system}_TIMEOUT_SECONDS", str(PATIENCE_SECONDS))
 
     def run(*arguments, **environ):
         for name, value in environ.items():
@@ -31,6 +41,4 @@ def command(capsys, monkeypatch):
         said = capsys.readouterr()
         return Done(code, said.out, said.err)
 
-    yield run
-    signal.signal(signal.SIGTERM, handler)
-    structlog.reset_defaults()
+    return run

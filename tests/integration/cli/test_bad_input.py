@@ -196,9 +196,9 @@ def test_a_taken_port_is_one_line_and_exit_1(folder, command):
 
 
 @pytest.mark.parametrize("what", ["run --once --dry-run --log-format=json", "plan", "status"])
-def test_systems_that_are_all_away_are_one_line_each_and_exit_1(folder, command, what):
+def test_systems_that_are_all_away_are_one_line_each_and_exit_1(folder, command, what, refusing_address):
     (folder / "chat.yaml").write_text(yaml.safe_dump(GOOD))
-    away = ["--prometheus-url=http://127.0.0.1:1", "--redis-url=redis://127.0.0.1:1"]
+    away = [f"--prometheus-url=http://{refusing_address}", f"--redis-url=redis://{refusing_address}"]
     done = command(*what.split(), "--kubernetes=off", f"--policies={folder}", *away)
     assert done.returncode == 1
     told = (
@@ -236,7 +236,9 @@ def test_version(command):
     assert (done.returncode, done.stdout.startswith("trimtab ")) == (0, True)
 
 
-def test_replay_reads_prometheus_also_where_the_daemon_has_its_journal(command, tmp_path):
-    asked = "replay", "--prometheus-url=http://127.0.0.1:1", "--gpu-hour=2.50"
-    assert "Prometheus: http://127.0.0.1:1: connection refused" in command(*asked, TRIMTAB_JOURNAL=tmp_path).stderr
+def test_replay_reads_prometheus_also_where_the_daemon_has_its_journal(command, tmp_path, refusing_address):
+    asked = "replay", f"--prometheus-url=http://{refusing_address}", "--gpu-hour=2.50"
+    assert (
+        f"Prometheus: http://{refusing_address}: connection refused" in command(*asked, TRIMTAB_JOURNAL=tmp_path).stderr
+    )
     assert "takes one POLICY" in command(*asked, f"--journal={tmp_path}").stderr

@@ -1,25 +1,31 @@
-"""`trimtab init` with nothing but a real Prometheus, which scrapes what real servers printed under its operator's labels."""
+"""`trimtab init` with nothing but a real Prometheus, which holds what real servers printed under its operator's labels."""
 
 import json
 from contextlib import closing
 
 import pytest
-import requests
-from support.eventually import PATIENCE_SECONDS, eventually
-from support.exporters import E2E, VLLM, Exporters
+from support.eventually import PATIENCE_SECONDS
+from support.exporters import Exporters
+from support.remote_write import sample, staleness_marker, write
+from support.virtual_controller import run_commands_on
 
 from controller.clients.deadline import Deadline
 from controller.commands.discover import scraped
 from controller.observe.prometheus import PrometheusServer as Client
 from controller.settings import Settings
+from lab.clock import VirtualClock
 from lab.prometheus import PrometheusServer
 
 pytestmark = pytest.mark.integration
+NOW = 1_750_000_000.0
+"""When the commands run. In the past, because Prometheus refuses samples from the future."""
+SCRAPES = [NOW - 31, NOW - 16, NOW - 1]
+REMOTE_WRITE = ["--web.enable-remote-write-receiver"]
 
 
-def answers(prometheus, query):
-    found = requests.get(f"{prometheus.url}/api/v1/query", params={"query": query}, timeout=PATIENCE_SECONDS)
-    return found.json()["data"]["result"]
+@pytest.fixture(autouse=True)
+def _commands_run_at_now(monkeypatch):
+    run_commands_on(VirtualClock(NOW), monkeypatch)
 
 
 @pytest.fixture(scope="module")
@@ -31,8 +37,8 @@ def prometheus(tmp_path_factory):
         mlserver = exporters.target("mlserver", "rank-1", job="models/servers", container="rank", port=8082)
         other = exporters.target("opentelemetry", "shop-1", service="shop", namespace="shops")
         targets = [*vllm, *twice, fastapi, mlserver, other]
-        with PrometheusServer.start(tmp_path_factory.mktemp("prometheus"), targets=targets) as running:
-            eventually(lambda: answers(running, f"count(up == 1) == {len(targets)}"))
+        with PrometheusServer.start(tmp_path_factory.mktemp("prometheus"), flags=REMOTE_WRITE) as running:
+            write(running.url, [series for target in targets for series in exporters.scraped(target, SCRAPES)])
             yield running
 
 
@@ -43,7 +49,6 @@ def init(command, prometheus, tmp_path, monkeypatch):
     def run(*flags):
         return command("init", "--kubernetes=off", f"--prometheus-url={prometheus.url}", *flags)
 
-    eventually(lambda: sum(s["instances"] for s in json.loads(run("-o", "json", "first").stdout)["services"]) == 4)
     return run
 
 
@@ -59,13 +64,10 @@ def test_a_policy_for_each_service_which_is_valid_and_whose_samples_plan_shows(i
     flags = ("--policies=fleet", f"--prometheus-url={prometheus.url}", "--kubernetes=off")
     assert f"trimtab plan {' '.join(flags)}" in done.stdout
 
-    def published():
-        plans = json.loads(command("plan", *flags, "-o", "json").stdout)["plans"]
-        found = {e["endpoint"]: e["latency"] for plan in plans for e in plan["publish"]["endpoints"]}
-        assert all(found.values())
-        return found
-
-    assert eventually(published).keys() == {f"http://10.0.0.{i}:8000" for i in (1, 2)} | {
+    plans = json.loads(command("plan", *flags, "-o", "json").stdout)["plans"]
+    latencies = {e["endpoint"]: e["latency"] for plan in plans for e in plan["publish"]["endpoints"]}
+    assert all(latencies.values())
+    assert latencies.keys() == {f"http://10.0.0.{i}:8000" for i in (1, 2)} | {
         "http://10.0.0.1:8080",  # metrics of FastAPI are on its own port, those of MLServer are not
     }
 
@@ -103,24 +105,26 @@ def test_no_file_is_replaced_without_a_flag(init, tmp_path):
 
 
 def test_a_server_whose_last_scrape_failed_is_found_and_one_that_is_gone_is_not(command, tmp_path):
-    with Exporters(busy=VLLM) as exporters:
-        targets = [exporters.target("busy", "llm-1", service="llm"), exporters.target("vllm", "old-1", service="old")]
-        with PrometheusServer.start(tmp_path / "prometheus", targets=targets) as running:
-            eventually(lambda: answers(running, "count(vllm:num_requests_running) == 2"))
-            exporters.texts["busy"] = "this is no metric"
-            running.set_targets(targets[:1])
-            eventually(lambda: answers(running, "count(up) == 1 and absent(vllm:num_requests_running)"))
-            done = command("init", "--kubernetes=off", f"--prometheus-url={running.url}", tmp_path / "fleet")
+    with Exporters() as exporters, PrometheusServer.start(tmp_path / "prometheus", flags=REMOTE_WRITE) as running:
+        failing = exporters.scraped(exporters.target("vllm", "llm-1", service="llm"), SCRAPES[:-1])
+        gone = exporters.scraped(exporters.target("vllm", "old-1", service="old"), SCRAPES[:-1])
+        # A failed scrape sets `up` to 0 and marks the other series stale. Removing a target marks `up` stale too.
+        for labels, samples, _ in [*failing, *gone]:
+            is_up_of_failing = (labels["__name__"], labels["service"]) == ("up", "llm")
+            samples.append(sample(0, SCRAPES[-1]) if is_up_of_failing else staleness_marker(SCRAPES[-1]))
+        write(running.url, [*failing, *gone])
+        done = command("init", "--kubernetes=off", f"--prometheus-url={running.url}", tmp_path / "fleet")
     assert done.returncode == 0, done.stderr
     assert [path.name for path in (tmp_path / "fleet").iterdir()] == ["models.llm.yaml"]
 
 
 def test_a_server_is_found_from_its_first_scrape_on(prometheus):
-    newest = max(series["values"][0][0] for series in answers(prometheus, f"{E2E}_count[2h]"))
-    server = Client(prometheus.url, Settings(prometheus_url=prometheus.url))
+    server = Client(
+        prometheus.url, Settings(prometheus_url=prometheus.url, prometheus_timeout_seconds=PATIENCE_SECONDS)
+    )
     with closing(server):
         server.begin()
-        found = scraped(lambda query: server.ask(query, newest + 0.001, Deadline.after(PATIENCE_SECONDS)))
+        found = scraped(lambda query: server.ask(query, SCRAPES[0] + 0.001, Deadline.after(PATIENCE_SECONDS)))
     assert sum(one.preset.name == "vllm" for one in found) == 4
 
 

@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 import yaml
-from support.eventually import eventually
 from support.exporters import VLLM, Exporters
+from support.remote_write import write
+from support.virtual_controller import run_commands_on
 
 from controller.model.snapshot import ResourceTarget
 from controller.scaler.triggers import target_of
+from lab.clock import VirtualClock
 from lab.emulator.emulator import Emulator
 from lab.prometheus import PrometheusServer
 
@@ -19,6 +21,15 @@ DYNAMO = VLLM + "dynamo_component_request_duration_seconds_count 4\n"
 KSERVE = 'request_predict_seconds_count{model_name="iris"} 4\nrequest_predict_seconds_sum{model_name="iris"} 1\n'
 RAY = 'ray_serve_deployment_processing_latency_ms_count{replica="r"} 4\nray_vllm_e2e_request_latency_seconds_count{WorkerId="w"} 4\n'
 THANOS = 'http_request_duration_seconds_count{handler="query"} 4\n'
+NOW = 1_750_000_000.0
+"""When the commands run. In the past, because Prometheus refuses samples from the future."""
+SCRAPES = [NOW - 31, NOW - 16, NOW - 1]
+REMOTE_WRITE = ["--web.enable-remote-write-receiver"]
+
+
+@pytest.fixture(autouse=True)
+def _commands_run_at_now(monkeypatch):
+    run_commands_on(VirtualClock(NOW), monkeypatch)
 
 
 def pod(api, namespace, name, owner, *, ports=(), sidecars=(), **labels):
@@ -141,7 +152,8 @@ def world(tmp_path_factory):
         for namespace, build in CLUSTERS.items():
             api.post("/api/v1/namespaces", {"metadata": {"name": namespace}})
             targets += build(api, exporters)
-        with PrometheusServer.start(folder, targets=targets) as prometheus:
+        with PrometheusServer.start(folder, flags=REMOTE_WRITE) as prometheus:
+            write(prometheus.url, [series for target in targets for series in exporters.scraped(target, SCRAPES)])
             yield prometheus, kube
 
 
@@ -151,7 +163,7 @@ def found(world, command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     prometheus, kube = world
     flags = (f"--prometheus-url={prometheus.url}", "--kubernetes=kubeconfig", f"--kubeconfig={kube.kubeconfig}")
-    eventually(lambda: len(json.loads(command("init", "-o", "json", *flags, "all").stdout)["services"]) == 5)
+    assert len(json.loads(command("init", "-o", "json", *flags, "all").stdout)["services"]) == 5
 
     def run(namespace, *more):
         told = json.loads(command("init", "-o", "json", "-n", namespace, *flags, *more).stdout)

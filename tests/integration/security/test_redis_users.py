@@ -5,18 +5,19 @@ import re
 import socket
 import threading
 import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-import yaml
 from redis import Redis
 from redis.exceptions import NoPermissionError, ResponseError
-from support.daemon import Daemon
+from support import teams
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.redis_lab import RedisServer
+from support.teams import TeamPrometheus, policy
+from support.virtual_controller import Log
 
-from lab.prometheus import PrometheusServer, Target
+from controller.app import build
+from controller.settings import Settings
 from trimtab import Balancer, RequestQueue
 from trimtab.contract import Keys, parse_ranking
 
@@ -28,14 +29,9 @@ POLICY = "models/model-service"
 KEYS = Keys(POLICY)
 OTHER = Keys("models/other")
 QUEUE = KEYS.queue("model_requests")
-BOTH = {"http://a:8000", "http://b:8000"}
-SPEC = {
-    "interval": "1s",
-    "instances": {"selector": {"service": "model"}, "key": "replica", "endpoint": "http://{replica}:8000"},
-    "signals": {"freshFor": "5s", "rate": {"query": "max by ($by) (lab_rate{$selector})"}},
-    "routing": {},
-    "concurrency": {"perInstance": 4},
-}
+ENDPOINTS = {f"http://10.0.0.{n}:80" for n in range(1, 4)}
+INTERVAL = "4m"
+"""The tests start each tick themselves. The interval only sets its time limits, which must be out of reach."""
 
 
 def users():
@@ -57,9 +53,10 @@ class Guarded(RedisServer):
         return False
 
 
-@pytest.fixture(scope="module")
-def redis(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("redis")
+@pytest.fixture
+def redis(tmp_path):
+    folder = tmp_path / "redis"
+    folder.mkdir()
     (folder / "users.acl").write_text(users())
     with Guarded(folder, "--aclfile", str(folder / "users.acl")) as server:
         yield server
@@ -83,42 +80,43 @@ def as_user(redis):
         client.close()
 
 
-class Exporter(BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.send_response(200)
-        self.end_headers()
-        self.wfile.write(b"lab_rate 10\n")
+class SteppedController:
+    """The controller without its scheduler. It keeps the system clock, which the balancers and the queue also use."""
 
-    def log_message(self, *_):
-        pass
+    def __init__(self, app, log):
+        self.app = app
+        self.log = log
+
+    def tick(self):
+        self.app.hurry([POLICY])
+        self.app.tick()
+        self.app.turn()
+
+    def lines(self, event):
+        return [line for line in self.log.lines if line["event"] == event]
 
 
-@pytest.fixture(scope="module")
-def daemon(redis, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("daemon")
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Exporter)
-    threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True).start()
-    targets = [Target(f"127.0.0.1:{server.server_port}", {"service": "model", "replica": name}) for name in "ab"]
-    (folder / "policies").mkdir()
-    policy = {
-        "apiVersion": "trimtab/v1",
-        "kind": "LoadPolicy",
-        "metadata": {"name": "model-service", "namespace": "models"},
-    }
-    (folder / "policies/model.yaml").write_text(yaml.safe_dump({**policy, "spec": SPEC}))
-    (folder / "password").write_text("CONTROLLER-PASSWORD\n")
-    with PrometheusServer.start(folder / "prometheus", targets=targets) as prometheus:
-        flags = [
-            f"--policies={folder / 'policies'}",
-            f"--prometheus-url={prometheus.url}",
-            f"--redis-url=redis://controller@127.0.0.1:{redis.port}/0",
-            f"--redis-password-file={folder / 'password'}",
-            "--kubernetes=off",
-        ]
-        with Daemon(folder, *flags) as running:
-            yield running
-    server.shutdown()
-    server.server_close()
+@pytest.fixture
+def daemon(redis, tmp_path, clock):
+    """A controller with its own Redis user, after its first tick."""
+    teams.write(tmp_path / "policies", model=policy("model-service", interval=INTERVAL, concurrency={"perInstance": 4}))
+    (tmp_path / "password").write_text("CONTROLLER-PASSWORD\n")
+    log = Log(clock)
+    log.attach()
+    with TeamPrometheus() as prometheus:
+        given = {
+            "policies": str(tmp_path / "policies"),
+            "prometheus_url": prometheus.url,
+            "prometheus_timeout_seconds": str(PATIENCE_SECONDS),
+            "redis_url": f"redis://controller@127.0.0.1:{redis.port}/0",
+            "redis_password_file": str(tmp_path / "password"),
+            "redis_timeout_seconds": str(PATIENCE_SECONDS),
+            "kubernetes": "off",
+        }
+        with build(Settings.load(given, environ={}), dry_run=False) as app:
+            controller = SteppedController(app, log)
+            controller.tick()
+            yield controller
 
 
 def endpoints(client):
@@ -128,22 +126,23 @@ def endpoints(client):
 
 def test_daemon_worker_and_balancer_do_all_that_they_do(redis, daemon, as_user):
     admin = as_user("admin")
-    eventually(lambda: endpoints(admin) == BOTH)
+    assert endpoints(admin) == ENDPOINTS
     admin.execute_command("ACL", "LOG", "RESET")
+    daemon.tick()
     # With components/redis-password, the gateway's picker has the daemon's user.
     with Balancer(POLICY, url(redis, "client")) as one, Balancer(POLICY, url(redis, "controller")) as two:
         eventually(lambda: one.status().clients == two.status().clients == 2)
-        seen = one.status().seq
-        eventually(lambda: one.status().seq > seen)
-        assert one.status().fault == two.status().fault == ""
+        daemon.tick()
+        eventually(lambda: one.status().seq == two.status().seq == 3)
+        eventually(lambda: one.status().fault == two.status().fault == "")
         one.ask_for_servers()
         eventually(lambda: admin.get(KEYS.wanted))
-    with RequestQueue(POLICY, redis=url(redis, "worker")) as queue:
+    with RequestQueue(POLICY, redis=url(redis, "worker"), timeout_seconds=PATIENCE_SECONDS) as queue:
         stop = threading.Event()
         worker = threading.Thread(target=queue.work, args=(lambda job: job.payload[::-1],), kwargs={"stop": stop})
         worker.start()
         try:
-            assert queue.wait(queue.enqueue(b"abc", deadline=30), timeout_seconds=PATIENCE_SECONDS) == b"cba"
+            assert queue.wait(queue.enqueue(b"abc", deadline=3600), timeout_seconds=PATIENCE_SECONDS) == b"cba"
         finally:
             stop.set()
             worker.join()
@@ -152,8 +151,10 @@ def test_daemon_worker_and_balancer_do_all_that_they_do(redis, daemon, as_user):
         assert [letter.id for letter in queue.dead_letters()] == ["bad"]
         queue.requeue(["bad"])
         queue.release(queue.take())
-        eventually(lambda: queue.inspect().limit == int(admin.get(KEYS.limit)) == 8)
-    assert "no permissions" not in daemon.text()
+        daemon.tick()
+        assert queue.inspect().limit == int(admin.get(KEYS.limit)) == 12
+    assert daemon.lines("problem") == []
+    assert "no permissions" not in str(daemon.log.lines)
     refused = {(entry["username"], entry["object"]) for entry in admin.acl_log()}
     assert refused <= {("client", KEYS.ranking)}, "a client that may not EVAL on the ranking falls back to GET"
 
@@ -227,28 +228,30 @@ def test_nor_can_they_run_or_look_into_the_server(as_user, user, command):
 @pytest.mark.usefixtures("daemon")
 def test_a_client_reads_what_any_language_needs(as_user):
     client = as_user("client")
-    eventually(lambda: endpoints(client) == BOTH)
-    assert set(client.zrevrange(KEYS.weights, 0, -1)) == BOTH
-    eventually(lambda: client.get(KEYS.limit) == "8")
+    assert endpoints(client) == ENDPOINTS
+    assert set(client.zrevrange(KEYS.weights, 0, -1)) == ENDPOINTS
+    assert client.get(KEYS.limit) == "12"
     client.set(KEYS.wanted, time.time(), ex=60)  # and says that it waits for a server
 
 
 def test_a_ranking_that_something_else_wrote_is_replaced_within_a_tick_and_told(redis, daemon, as_user):
     admin = as_user("admin")
-    eventually(lambda: endpoints(admin) == BOTH)
+    assert endpoints(admin) == ENDPOINTS
     with Balancer(POLICY, url(redis, "client")) as balancer:
         evil = parse_ranking(admin.get(KEYS.ranking))
         text = (
             admin.get(KEYS.ranking)
-            .replace("http://a:8000", "http://evil.example")
+            .replace("http://10.0.0.1:80", "http://evil.example")
             .replace(f'"seq":{evil.seq}', f'"seq":{2**53}')
         )
         admin.set(KEYS.ranking, text)
         admin.hset(KEYS.fence, "seq", 2**53)
         admin.publish(KEYS.changed, 1)
-        eventually(lambda: "evil" not in admin.get(KEYS.ranking))
-        eventually(lambda: "http://a:8000" in balancer.status().endpoints and balancer.status().seq < 2**53)
-    (line, *_) = eventually(lambda: daemon.lines("replaced"))
+        daemon.tick()
+        assert "evil" not in admin.get(KEYS.ranking)
+        eventually(lambda: "http://10.0.0.1:80" in balancer.status().endpoints and balancer.status().seq < 2**53)
+    (line,) = daemon.lines("replaced")
     assert (line["policy"], line["level"]) == (POLICY, "warning")
     assert "docs/security.md" in line["message"]
-    assert daemon.metrics()['trimtab_actions_total{actuator="publish",result="replaced"}'] >= 1
+    replaced = {"actuator": "publish", "result": "replaced"}
+    assert daemon.app.metrics.registry.get_sample_value("trimtab_actions_total", replaced) == 1
