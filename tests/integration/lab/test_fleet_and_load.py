@@ -2,6 +2,7 @@ import asyncio
 import json
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 import urllib.request
 
 import pytest
@@ -46,7 +47,14 @@ def post(server, count=1, work=1.0):
 
 def test_a_server_counts_what_it_serves(fleet):
     server = fleet.start("a")
-    assert post(server, 6) == [200] * 6
+    server.lab(hang=True)  # until all requests have arrived, so that they must queue behind each other
+    with ThreadPoolExecutor(1) as pool:
+        statuses = pool.submit(post, server, 6)
+        try:
+            eventually(lambda: server.lab()["inside"] == 6)
+        finally:
+            server.lab(hang=False)
+    assert statuses.result() == [200] * 6
     seen = metrics(server)
     labels = 'handler="/v1/completions",method="POST"'
     assert seen[f'http_requests_total{{{labels},status="2xx"}}'] == 6
