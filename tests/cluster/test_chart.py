@@ -9,6 +9,7 @@ import subprocess
 import pytest
 import yaml
 from acceptance_world import ROOT
+from support.eventually import eventually
 
 CHART = ROOT / "charts" / "trimtab"
 COMPONENTS = sorted(folder.name for folder in (ROOT / "manifests" / "components").iterdir())
@@ -170,8 +171,8 @@ def test_it_is_installed_on_a_namespace_with_pod_security_restricted_and_leaves_
     told = helm("install", "trimtab", CHART, "--wait", "--timeout=2m", policies=POLICIES, components=used)
     assert "STATUS: deployed" in told
     assert {"deployment.apps/trimtab", "configmap/trimtab-policies", "configmap/trimtab-dashboard"} < everything()
-    helm("uninstall", "trimtab", "--wait", "--cascade=foreground")
-    assert everything() == before
+    helm("uninstall", "trimtab", "--cascade=foreground")  # Helm 4's --wait races with the deletion (helm/helm#31766)
+    eventually(lambda: everything() == before, describe=lambda: everything() ^ before)
 
 
 def test_a_release_names_its_image_and_its_runbook(helm_program, helm, tmp_path):
