@@ -23,7 +23,7 @@ def lab(tmp_path):
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def redis_cluster(tmp_path):
     made = RedisLab(tmp_path)
     try:
         made.start_cluster()

@@ -26,31 +26,41 @@ POLICIES = ("models/b", "models/c", "models/a")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def _shared_redis_cluster(tmp_path_factory):
     with three_shards(tmp_path_factory.mktemp("cluster"), replicas=0) as made:
         yield made
 
 
-def test_the_keys_of_all_shards_are_deleted(cluster):
+@pytest.fixture
+def redis_cluster(_shared_redis_cluster):
+    """Three shards without keys or scripts."""
+    _shared_redis_cluster.client.flushall()
+    _shared_redis_cluster.client.script_flush()
+    return _shared_redis_cluster
+
+
+def test_the_keys_of_all_shards_are_deleted(redis_cluster):
     assert [shard_of(Keys(policy).ranking) for policy in POLICIES] == [0, 1, 2]
     numbers = {"seq": 1, "published_at": time.time() - 300.0, "valid_for": 900.0, "limit": None, "panic": False}
     for policy in POLICIES:
         keys = Keys(policy)
-        cluster.client.set(keys.fence, "0")
-        cluster.client.set(keys.ranking, ranking_document(policy=policy, endpoints=(), **numbers))
-    done = trimtab("uninstall", "models", "--kubernetes=off", f"--redis-url={cluster.url}")
+        redis_cluster.client.set(keys.fence, "0")
+        redis_cluster.client.set(keys.ranking, ranking_document(policy=policy, endpoints=(), **numbers))
+    done = trimtab("uninstall", "models", "--kubernetes=off", f"--redis-url={redis_cluster.url}")
     assert (done.returncode, done.stdout) == (0, f"Redis: keys deleted: {2 * len(POLICIES)}\n")
-    assert not any(cluster.client.exists(Keys(policy).ranking) for policy in POLICIES)
+    assert not any(redis_cluster.client.exists(Keys(policy).ranking) for policy in POLICIES)
 
 
-def test_a_script_that_a_shard_does_not_know_is_sent_to_it(cluster):
-    with connect(Settings(redis_url=cluster.url)) as client:
+def test_a_script_that_a_shard_does_not_know_is_sent_to_it(redis_cluster):
+    with connect(Settings(redis_url=redis_cluster.url)) as client:
         script = client.register_script("return redis.call('INCR', KEYS[1])")
         assert [script(keys=[Keys(policy).limit]) for policy in POLICIES] == [1, 1, 1]
 
 
-def test_a_plain_client_of_one_node_is_told_what_to_give(cluster):
-    other = next(server for server in cluster.servers if server.port != port_of(cluster, Keys(POLICIES[0]).limit))
+def test_a_plain_client_of_one_node_is_told_what_to_give(redis_cluster):
+    other = next(
+        server for server in redis_cluster.servers if server.port != port_of(redis_cluster, Keys(POLICIES[0]).limit)
+    )
     with Redis(port=other.port) as client:
         with (
             RequestQueue(POLICIES[0], redis=client) as queue,
@@ -61,19 +71,19 @@ def test_a_plain_client_of_one_node_is_told_what_to_give(cluster):
             until(lambda: "one node of a Redis Cluster" in balancer.status().fault)
 
 
-def port_of(cluster, key):
-    return cluster.client.get_node_from_key(key).port
+def port_of(redis_cluster, key):
+    return redis_cluster.client.get_node_from_key(key).port
 
 
 @both_forms
-def test_a_database_that_a_cluster_does_not_have_is_named(form, cluster):
-    url = cluster.url.removesuffix("/0") + "/3"
+def test_a_database_that_a_cluster_does_not_have_is_named(form, redis_cluster):
+    url = redis_cluster.url.removesuffix("/0") + "/3"
     with open_queue(form, "models/a", redis=url) as queue, pytest.raises(QueueUnavailable, match="end the URL with /0"):
         queue.enqueue(b"x")
 
 
 def test_a_shard_that_is_away_costs_its_own_policies_only(tmp_path):
-    with three_shards(tmp_path, replicas=0) as cluster, connect(Settings(redis_url=cluster.url)) as client:
+    with three_shards(tmp_path, replicas=0) as redis_cluster, connect(Settings(redis_url=redis_cluster.url)) as client:
 
         def read():
             pipeline = client.pipeline(transaction=False)
@@ -85,7 +95,7 @@ def test_a_shard_that_is_away_costs_its_own_policies_only(tmp_path):
         for policy in POLICIES:
             client.set(Keys(policy).limit, policy)
         assert read() == [*POLICIES]
-        cluster.fail(Keys(POLICIES[0]).limit)
+        redis_cluster.fail(Keys(POLICIES[0]).limit)
         lost, *rest = read()
         assert isinstance(lost, Exception)
         assert rest == [*POLICIES[1:]]
@@ -123,8 +133,8 @@ def test_which_of_several_masters_is_asked_for(form, sentinel, path):
 
 
 @both_forms
-def test_a_server_that_is_no_sentinel_is_named(form, cluster):
-    url = cluster.url.replace("redis://", "redis+sentinel://")
+def test_a_server_that_is_no_sentinel_is_named(form, redis_cluster):
+    url = redis_cluster.url.replace("redis://", "redis+sentinel://")
     with (
         open_queue(form, "a/b", redis=url) as queue,
         pytest.raises(QueueUnavailable, match=r"is no Sentinel .* port 26379"),
@@ -165,6 +175,6 @@ def test_a_server_that_becomes_a_cluster_is_followed(form, tmp_path):
     with open_queue(form, POLICIES[2], redis=server.url, timeout_seconds=PATIENCE_SECONDS) as queue:
         with server:
             assert queue.enqueue(b"x")
-        with three_shards(tmp_path, replicas=0, first_port=server.port) as cluster:
-            assert server.port != port_of(cluster, queue.protocol.limit)
+        with three_shards(tmp_path, replicas=0, first_port=server.port) as redis_cluster:
+            assert server.port != port_of(redis_cluster, queue.protocol.limit)
             assert queue.enqueue(b"x")

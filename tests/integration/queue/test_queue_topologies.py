@@ -34,7 +34,7 @@ def one_request(queue):
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def redis_cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
     with RedisServer(folder, "--cluster-enabled", "yes", port=free_cluster_port()) as server:
         with server.client() as client:
@@ -58,12 +58,12 @@ def queue_on_own_client(form, policy, connect, connect_async, **options):
         yield stack.enter_context(open_queue(form, policy, redis=client, **options)), client
 
 
-def cluster_queue(form, policy, cluster, **options):
+def cluster_queue(form, policy, redis_cluster, **options):
     def connect(stack):
-        return stack.enter_context(RedisCluster(host="127.0.0.1", port=cluster.port))
+        return stack.enter_context(RedisCluster(host="127.0.0.1", port=redis_cluster.port))
 
     def connect_async(stack):
-        client = AsyncRedisCluster(host="127.0.0.1", port=cluster.port)
+        client = AsyncRedisCluster(host="127.0.0.1", port=redis_cluster.port)
         stack.push_async_callback(client.aclose)
         return client
 
@@ -87,14 +87,14 @@ def sentinel_queue(form, policy, port):
     return queue_on_own_client(form, policy, connect, connect_async)
 
 
-def test_cluster(form, policy, cluster):
-    with cluster_queue(form, policy, cluster) as (queue, _), cluster.client() as node:
+def test_cluster(form, policy, redis_cluster):
+    with cluster_queue(form, policy, redis_cluster) as (queue, _), redis_cluster.client() as node:
         one_request(queue)
         node.script_flush()
         one_request(queue)
 
 
-def test_a_request_is_in_line_once_though_a_cluster_client_repeats_calls(form, policy, cluster, monkeypatch):
+def test_a_request_is_in_line_once_though_a_cluster_client_repeats_calls(form, policy, redis_cluster, monkeypatch):
     def send_twice(*arguments, **options):
         send(*arguments, **options)
         return send(*arguments, **options)
@@ -103,7 +103,7 @@ def test_a_request_is_in_line_once_though_a_cluster_client_repeats_calls(form, p
         await send(*arguments, **options)
         return await send(*arguments, **options)
 
-    with cluster_queue(form, policy, cluster) as (queue, client):
+    with cluster_queue(form, policy, redis_cluster) as (queue, client):
         send = client.execute_command
         queue.enqueue(b"first")  # Redis knows the script then
         with monkeypatch.context() as patch:
@@ -114,18 +114,21 @@ def test_a_request_is_in_line_once_though_a_cluster_client_repeats_calls(form, p
         assert queue.inspect().waiting == 2
 
 
-def test_a_cluster_of_which_no_node_answers_is_unavailable(form, policy, cluster, monkeypatch):
+def test_a_cluster_of_which_no_node_answers_is_unavailable(form, policy, redis_cluster, monkeypatch):
     def refuse(*_, **__):
         raise RedisClusterException("no node answers")
 
-    with cluster_queue(form, policy, cluster, timeout_seconds=0.1) as (queue, client), monkeypatch.context() as patch:
+    with (
+        cluster_queue(form, policy, redis_cluster, timeout_seconds=0.1) as (queue, client),
+        monkeypatch.context() as patch,
+    ):
         patch.setattr(type(client), "execute_command", refuse)
         with pytest.raises(QueueUnavailable):
             queue.enqueue(b"x")
 
 
-def test_a_cluster_pipeline_reads_the_counters(cluster):
-    client = RedisCluster(host="127.0.0.1", port=cluster.port)
+def test_a_cluster_pipeline_reads_the_counters(redis_cluster):
+    client = RedisCluster(host="127.0.0.1", port=redis_cluster.port)
     with RequestQueue("models/metered", redis=client) as queue:
         queue.enqueue(b"x")
         pipeline = client.pipeline()
