@@ -2,8 +2,8 @@ import asyncio
 import json
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
