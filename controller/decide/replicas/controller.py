@@ -35,7 +35,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     state = _learned(view, rules, state, pressed)
     lasts = state.pressure_since is not None and view.now - state.pressure_since >= STREAK * view.policy.spec.interval
     lasting = pressed if lasts else None
-    end = overload(view, lasting)
+    end = overload(view, rules, lasting)
     plan = replace(plan, overload=end, publish=plan.publish and replace(plan.publish, overload=end))
     if rules is None:
         return plan, state

@@ -7,6 +7,7 @@ from math import fsum
 from controller.decide.view import ServiceView
 from controller.model.plan import Overload
 from controller.model.reason import Code, Reason
+from controller.policy.schema import Scaling
 
 BUSY = 0.8
 """Share of the limit in flight from which a slow fleet is a busy one."""
@@ -44,9 +45,13 @@ def unhelpful(view: ServiceView, pressed: Reason | None) -> Reason | None:
     return Code.OneSlowInstance(instance=slow[0]) if len(view.serving) >= FEW and len(slow) == 1 else None
 
 
-def overload(view: ServiceView, lasting: Reason | None) -> Overload | None:
-    """Whether there can be no more replicas though they are wanted; None when there can, or when that is not known."""
-    rules, end = view.policy.spec.scaling, None
+def overload(view: ServiceView, rules: Scaling | None, lasting: Reason | None) -> Overload | None:
+    """Whether there can be no more replicas though they are wanted; None when there can, or when that is not known.
+
+    Args:
+        rules: the rules in force, which take the bounds that the policy does not name from the HPA.
+    """
+    end = None
     if rules is None:
         end = Code.NoScaling()
     elif view.scale is not None and view.hpa is not None:

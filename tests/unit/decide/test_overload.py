@@ -102,3 +102,18 @@ def test_overload_is_planned_and_published_only_once_demand_has_lasted():
 def test_the_limit_that_counts_when_nothing_sets_one(rules, fields, ready, expected):
     plan, _ = decide(rules, snapshot(FOUR[:ready], **fields), Memory())
     assert plan.publish.default_limit == expected
+
+
+@pytest.mark.parametrize(
+    ("max_replicas", "running", "overloaded"),
+    [
+        pytest.param(5, 5, True, id="at a maximum below the default of 10"),
+        pytest.param(40, 13, False, id="above the default of 10, with room to grow"),
+        pytest.param(40, 40, True, id="at a maximum above the default of 10"),
+    ],
+)
+def test_overload_goes_by_the_maximum_of_the_hpa_if_the_policy_names_none(max_replicas, running, overloaded):
+    rules = whole_policy(scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 2})
+    fields = {"hpa": hpa(running, max_replicas, desired_replicas=running), "scale": scale(running)}
+    plan, _ = decide(rules, snapshot(FOUR, queue=queue(200, 20), **fields), PRESSED)
+    assert (plan.overload is not None) == overloaded
