@@ -21,7 +21,7 @@ class Needs:
         coming: those that exist or are asked for and do not serve yet.
         floor: the least that schedules and demand ask for now.
         kept: as many are not lowered: demand needed them lately.
-        by_demand: whether demand is in that floor: then pressure raises nothing more.
+        by_demand: whether that floor holds all of the demand: then pressure raises nothing more.
         missing: what is not known of demand; empty when it is whole.
         recent: why they are kept; None when hardly more than the floor are.
         calm_seconds: for how long fresh data say that nothing is wrong.

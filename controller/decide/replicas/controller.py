@@ -67,13 +67,15 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         return plan, replace(state, needed=NeededState())
     if view.hpa is None:
         return _created(plan, view, rules, view.scale), state
+    if rules.demand is not None and asked.floor is None:
+        plan = _held(plan, Code.MissingData(what=asked.missing))
     needs = Needs(
         pressure=lasting,
         unhelpful=unhelpful(view, pressed),
         coming=warmup.coming(view, warm_up),
         floor=floor,
         kept=0 if rules.demand is None else asked.needed.kept,
-        by_demand=rules.demand is not None,
+        by_demand=rules.demand is not None and asked.is_complete,
         missing=asked.missing,
         recent=None if rules.demand is None else asked.recent,
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,

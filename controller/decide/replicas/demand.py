@@ -51,6 +51,11 @@ class Demanded:
     inside: float | None = None
     can_wait: Floor | None = None
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the floor is known, and rests on data from every replica."""
+        return self.floor is not None and not self.missing
+
 
 def demand(
     view: ServiceView, came: ArrivalsState, before: NeededState, answers: float | None, warm_up: float

@@ -45,7 +45,7 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
         full_at: from when on rates cover their whole window; before that they are too low.
         helps: whether more replicas would, so that a slow fleet is one under load.
     """
-    at, window, found = view.now, view.policy.spec.signals.window, _work(view)
+    at, window, found = view.now, view.policy.spec.signals.window, _work(view, before)
     if found is None or view.level.latency is None or at < full_at:
         return before
     company, work, length = found
@@ -157,17 +157,28 @@ def _fullness(view: ServiceView) -> list[tuple[float, float]]:
     ]
 
 
-def _work(view: ServiceView) -> tuple[float, float, float] | None:
-    """Of one replica: answers at once, work/s, and work per answer. Replicas whose windows are not full yet say nothing."""
-    at, window, found = view.now, view.policy.spec.signals.window, []
-    for m in view.serving:
-        i, rate = m.seen, m.facts.served
-        if i is None or not rate or (i.ready_at is not None and at - i.ready_at < window):
+def _work(view: ServiceView, before: TargetState | None) -> tuple[float, float, float] | None:
+    """Return the mean batch size, throughput and work per request of the replicas whose rate window is full.
+
+    Work is counted in output tokens. Where there are none, as with embeddings, reranking or one-token answers, it is
+    counted in requests, unless the state is already in tokens: a gap in the token metrics must not change its unit.
+    """
+    window = view.policy.spec.signals.window
+    is_learned_in_tokens = before is not None and before.length != 1.0
+    in_tokens, in_requests = [], []
+    for member in view.serving:
+        instance = member.seen
+        rps = member.facts.served
+        if instance is None or not rps or (instance.ready_at is not None and view.now - instance.ready_at < window):
             continue
-        tokens, seconds = fresh_value(i.signal(Signal.TOKENS)), fresh_value(i.signal(Signal.ITL_MEAN))
-        if tokens and seconds:
-            found.append((tokens * seconds, tokens, rate))
-        elif Signal.TOKENS not in i.signals:
-            found.append((m.facts.in_flight or 0.0, rate, rate))
-    company, work, rates = (fsum(column) for column in zip(*found, strict=True)) if found else (0.0, 0.0, 0.0)
-    return (company / len(found), work / len(found), work / rates) if found else None
+        tokens_per_second = fresh_value(instance.signal(Signal.TOKENS))
+        itl_seconds = fresh_value(instance.signal(Signal.ITL_MEAN))
+        if tokens_per_second and itl_seconds:
+            in_tokens.append((tokens_per_second * itl_seconds, tokens_per_second, rps))
+        elif Signal.TOKENS not in instance.signals or not is_learned_in_tokens:
+            in_requests.append((member.facts.in_flight or 0.0, rps, rps))
+    samples = in_tokens or in_requests
+    if not samples:
+        return None
+    batch_size, throughput, total_rps = (fsum(column) for column in zip(*samples, strict=True))
+    return batch_size / len(samples), throughput / len(samples), throughput / total_rps

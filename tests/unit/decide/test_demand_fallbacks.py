@@ -1,0 +1,71 @@
+"""Demand falls back to the signals that exist, and missing data never keeps a fleet from growing."""
+
+import pytest
+from decide_world import demand_policy, hpa, instance, scale, snapshot
+
+from controller.decide.decide import decide
+from controller.model.memory import Memory
+from controller.model.reason import Code
+from controller.model.sample import Absent, Invalid, Signal
+
+RULES = demand_policy(40)
+CAPACITY_RPS = 5.0
+TICK_SECONDS = 15.0
+ZERO_TOKENS = {Signal.TOKENS: 0.0, Signal.ITL_MEAN: Invalid("nan")}
+NO_TOKEN_SERIES = dict.fromkeys((Signal.TOKENS, Signal.ITL_MEAN), Absent("no series"))
+TOKENS = {Signal.TOKENS: 300.0, Signal.ITL_MEAN: 0.02}
+
+
+class Fleet:
+    """Replicas that follow minReplicas at once, and miss the SLO when they are given more than their capacity."""
+
+    def __init__(self, replicas, signals):
+        self.replicas = replicas
+        self.signals = signals
+        self.memory = Memory()
+        self.plans = []
+        self._min_replicas = replicas
+        self._at = 0.0
+
+    def run(self, rps, ticks):
+        for _ in range(ticks):
+            self._at += TICK_SECONDS
+            fields = {"hpa": hpa(self._min_replicas, 40), "scale": scale(self.replicas)}
+            plan, self.memory = decide(RULES, snapshot(self._instances(rps), self._at, **fields), self.memory)
+            self.plans.append(plan)
+            if plan.hpa is not None:
+                self.replicas = self._min_replicas = plan.hpa.after.min_replicas
+
+    def _instances(self, rps):
+        share = rps / self.replicas
+        latency = 0.3 if share <= CAPACITY_RPS else 2.0
+        extra = {Signal.LATENCY_QUANTILE: latency, Signal.IN_FLIGHT: share * latency, **self.signals}
+        return [instance(f"{n}", rate=share, latency=latency, cpu=None, extra=extra) for n in range(self.replicas)]
+
+
+@pytest.mark.parametrize("signals", [ZERO_TOKENS, NO_TOKEN_SERIES], ids=["zero tokens", "no token series"])
+def test_a_server_without_output_tokens_is_scaled_by_its_requests(signals):
+    fleet = Fleet(4, signals)
+    fleet.run(12.0, ticks=20)
+    assert fleet.memory.replicas.target.length == 1.0
+    fleet.run(32.0, ticks=20)
+    assert fleet.replicas >= 32.0 / CAPACITY_RPS
+    assert {change.reason.code for plan in fleet.plans[20:] for change in plan.changes} == {Code.Demand}
+
+
+def test_a_gap_in_the_token_metrics_leaves_what_was_learned_in_tokens():
+    fleet = Fleet(4, TOKENS)
+    fleet.run(12.0, ticks=20)
+    learned = fleet.memory.replicas.target
+    assert learned.length == 100.0
+    fleet.signals = NO_TOKEN_SERIES
+    fleet.run(12.0, ticks=5)
+    assert fleet.memory.replicas.target == learned
+
+
+def test_a_missed_slo_raises_the_minimum_while_demand_is_unknown_and_a_hold_says_why():
+    fleet = Fleet(4, {})
+    fleet.run(32.0, ticks=2)  # too early for anything to have been learned
+    assert fleet.replicas == 6
+    holds = [str(hold.reason) for hold in fleet.plans[-1].holds]
+    assert "missing data: what one replica answers within the SLO" in holds
