@@ -66,6 +66,7 @@ spec:
         serverAddress: {prometheus}  # as KEDA reaches it
         query: {json.dumps(_query(service), ensure_ascii=False)}
         threshold: "{START}"  # requests inside one replica; with `mode: enforce` Trimtab moves it to what it learns
+        ignoreNullValues: "false"  # without series KEDA keeps the replicas; by default it would read 0
 """
 
 

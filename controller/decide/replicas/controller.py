@@ -9,6 +9,7 @@ from controller.decide.outliers import failing_from
 from controller.decide.replicas import arrivals, cpu_target, due, may_touch, requests_target, schedule, target, warmup
 from controller.decide.replicas.bounds import Needs, maximum, minimum
 from controller.decide.replicas.demand import STABILISATION_SECONDS, demand
+from controller.decide.replicas.desired import desired_replicas
 from controller.decide.replicas.floor import highest_floor
 from controller.decide.replicas.guards import MAX, MIN, OF_TARGETS, Limits, guarded, guarded_bounds
 from controller.decide.replicas.pressure import overload, pressure, unhelpful
@@ -49,12 +50,10 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     wanted = highest_floor((scheduled, asked.floor))
     floor = highest_floor((scheduled, asked.can_wait)) if rules.demand is None else wanted
     plan = _held(plan, due.late(asked.can_wait, rules.max.ceiling))
-    if wanted is not None and asked.floor is not None and not asked.missing:
-        plan = replace(plan, desired_replicas=min(max(wanted.replicas, rules.min.floor), rules.max.ceiling))
-    elif view.scale is not None and view.scale.spec_replicas == 0 and view.queue is not None:
-        # Nothing serves, so nothing tells a rate. KEDA must hear of who waits all the same.
-        needed = max(int(view.queue.depth > 0), 0 if scheduled is None else scheduled.replicas)
-        plan = replace(plan, desired_replicas=min(max(needed, rules.min.floor), rules.max.ceiling) if needed else 0)
+    why_unhelpful = unhelpful(view, pressed)
+    under_pressure = lasting is not None and why_unhelpful is None
+    desired = desired_replicas(view, rules, asked, scheduled, under_pressure=under_pressure)
+    plan = replace(plan, desired_replicas=desired)
     # An HPA is created only for instances that answer now: after a reinstallation, the user's own may come later than the workload.
     why = may_touch.obstacle(rules, view, sampled=may_touch.sampled(view) if view.hpa is None else state.sampled)
     if why is not None or view.scale is None:
@@ -71,7 +70,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         plan = _held(plan, Code.MissingData(what=asked.missing))
     needs = Needs(
         pressure=lasting,
-        unhelpful=unhelpful(view, pressed),
+        unhelpful=why_unhelpful,
         coming=warmup.coming(view, warm_up),
         floor=floor,
         kept=0 if rules.demand is None else asked.needed.kept,

@@ -1,12 +1,13 @@
 """Demand falls back to the signals that exist, and missing data never keeps a fleet from growing."""
 
 import pytest
-from decide_world import demand_policy, hpa, instance, scale, snapshot
+from decide_world import demand_policy, hpa, instance, policy, queue, scale, snapshot
 
 from controller.decide.decide import decide
 from controller.model.memory import Memory
 from controller.model.reason import Code
 from controller.model.sample import Absent, Invalid, Signal
+from controller.scaler.kinds import SCALED_OBJECT
 
 RULES = demand_policy(40)
 CAPACITY_RPS = 5.0
@@ -69,3 +70,53 @@ def test_a_missed_slo_raises_the_minimum_while_demand_is_unknown_and_a_hold_says
     assert fleet.replicas == 6
     holds = [str(hold.reason) for hold in fleet.plans[-1].holds]
     assert "missing data: what one replica answers within the SLO" in holds
+
+
+def keda_policy(**scaling):
+    reference = {"kind": "ScaledObject", "name": "m"}
+    return policy(mode="observe", scaling={"scaleTargetRef": reference, "maxReplicas": 12, **scaling})
+
+
+def scaled_object_without_minimum():
+    return hpa(0, 12, scaler=SCALED_OBJECT, least=0, targets=())
+
+
+def desired_replicas(rules, instances, ticks=2, **fields):
+    memory = Memory()
+    for tick in range(ticks):
+        service = snapshot(instances, 1000.0 + tick * TICK_SECONDS, hpa=scaled_object_without_minimum(), **fields)
+        plan, memory = decide(rules, service, memory)
+    return plan.desired_replicas
+
+
+def one_of_five_unscraped(**load):
+    unscraped = instance("dark", rate=Absent("down"), cpu=Absent("down"), latency=Absent("down"), errors=Absent("down"))
+    return [*(instance(name, **load) for name in "abcd"), unscraped]
+
+
+@pytest.mark.parametrize(
+    ("instances", "fields", "expected"),
+    [
+        pytest.param(one_of_five_unscraped(rate=1.0, cpu=0.05), {}, 5, id="low load does not lower it"),
+        pytest.param(one_of_five_unscraped(rate=20.0, cpu=1.0), {}, 6, id="high load raises it"),
+        pytest.param(one_of_five_unscraped(cpu=0.75, latency=2.0), {}, 7, id="a missed SLO raises it by one step"),
+        pytest.param([], {"metrics_problem": "refused"}, 5, id="Prometheus is down"),
+    ],
+)
+def test_desired_replicas_is_at_least_the_replica_count_while_metrics_are_missing(instances, fields, expected):
+    assert desired_replicas(keda_policy(minReplicas=2), instances, scale=scale(5), **fields) == expected
+
+
+@pytest.mark.parametrize(
+    ("scaling", "running", "expected"),
+    [
+        pytest.param({"minReplicas": 2}, 3, 2, id="idle"),
+        pytest.param({"minReplicas": 2}, 0, 2, id="already at zero"),
+        pytest.param({}, 3, 0, id="idle, and the policy names no minimum"),
+        pytest.param({}, 0, 0, id="at zero, and the policy names no minimum"),
+    ],
+)
+def test_desired_replicas_keeps_the_minimum_of_the_policy_if_the_scaled_object_has_none(scaling, running, expected):
+    idle = [instance(f"{n}", rate=0.0, cpu=0.0) for n in range(running)]
+    rules = keda_policy(**scaling)
+    assert desired_replicas(rules, idle, scale=scale(running), queue=queue()) == expected
