@@ -131,6 +131,7 @@ class ReplicasState:
         idle: None while somebody uses the service.
         cpu_target: what is known of the HPA's CPU target.
         requests_target: the target of its metric on running requests when last seen, and when it was last seen to move.
+        pods_missing_since: since when the workload has had fewer pods than requested replicas; None while it has all.
     """
 
     sampled: bool = False
@@ -151,6 +152,7 @@ class ReplicasState:
     cpu_target: CpuTargetState = field(default_factory=CpuTargetState)
     requests_target: int | None = None
     requests_moved_at: float | None = None
+    pods_missing_since: float | None = None
 
 
 def begun_with(past: ReplicasState, now: ReplicasState) -> ReplicasState:

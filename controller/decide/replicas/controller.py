@@ -71,7 +71,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     needs = Needs(
         pressure=lasting,
         unhelpful=why_unhelpful,
-        coming=warmup.coming(view, warm_up),
+        coming=warmup.coming(view, warm_up, state.pods_missing_since),
         floor=floor,
         kept=0 if rules.demand is None else asked.needed.kept,
         by_demand=rules.demand is not None and asked.is_complete,
@@ -97,6 +97,7 @@ def _learned(view: ServiceView, rules: Scaling | None, state: ReplicasState, pre
         sampled=state.sampled or may_touch.sampled(view),
         zero_since=_since(state.zero_since, now, holds=view.scale is not None and view.scale.spec_replicas == 0),
         pressure_since=_since(state.pressure_since, now, holds=pressed is not None),
+        pods_missing_since=_since(state.pods_missing_since, now, holds=warmup.replicas_without_pod(view) > 0),
         whole_at=whole_at,
         calm_since=None if not calm else now if state.calm_since is None or not view.watched else state.calm_since,
     )
@@ -168,11 +169,9 @@ def _steered(
     )
     wanted = {**_targets(rules, hpa, state, view.now), REQUESTS: inside}
     targets = {name: guarded(move, limits, OF_TARGETS) for name, move in wanted.items()}
-    plan = with_moves(
-        _held(plan, broken or (wish if high.after == high.before else None) or needs.coming.stuck),
-        (low, high, *targets.values()),
-        Actuator.HPA,
-    )
+    plan = _held(plan, broken or (wish if high.after == high.before else None))
+    plan = _held(plan, needs.coming.stuck)
+    plan = with_moves(plan, (low, high, *targets.values()), Actuator.HPA)
     if not hpa.adopted:
         by, fields = ", ".join(appliers(hpa)), ", ".join(hpa.scaler.moved)
         why = Code.Adopted().and_(Code.WillConflict(by=by, fields=fields) if by else None)

@@ -63,7 +63,12 @@ def learn(view: ServiceView, before: tuple[WarmedPod, ...]) -> tuple[WarmedPod, 
     return tuple(sorted(found.values(), key=lambda pod: (pod.created_at, pod.uid))[-KEPT:])
 
 
-def coming(view: ServiceView, warm_up: float) -> Coming:
+def replicas_without_pod(view: ServiceView) -> int:
+    """Return how many requested replicas the workload's controller has not created a pod for."""
+    return 0 if view.scale is None else max(view.scale.spec_replicas - view.scale.status_replicas, 0)
+
+
+def coming(view: ServiceView, warm_up: float, pods_missing_since: float | None = None) -> Coming:
     """The replicas on their way; none when it is not known how many serve or are asked for."""
     if view.ready is None or view.scale is None:
         return Coming()
@@ -74,9 +79,14 @@ def coming(view: ServiceView, warm_up: float) -> Coming:
         for i in seen
         if i.ready is False and not i.terminating and i.created_at is not None
     }
-    stuck = [name for name, age in ages.items() if not -SKEW_SECONDS <= age <= STUCK * warm_up]
-    if not stuck:
-        return Coming(missing)
+    patience_seconds = STUCK * warm_up
+    stuck = [name for name, age in ages.items() if not -SKEW_SECONDS <= age <= patience_seconds]
+    is_creation_overdue = pods_missing_since is not None and view.now - pods_missing_since > patience_seconds
+    not_created = replicas_without_pod(view) if is_creation_overdue else 0
     namespace = view.policy.metadata.namespace
-    why = Code.PodsStuck(pods=len(stuck), seconds=STUCK * warm_up, pod=stuck[0], namespace=namespace)
-    return Coming(max(missing - len(stuck), 0), why)
+    why = None
+    if stuck:
+        why = Code.PodsStuck(pods=len(stuck), seconds=patience_seconds, pod=stuck[0], namespace=namespace)
+    if not_created:
+        why = Code.PodsNotCreated(replicas=not_created, seconds=patience_seconds, namespace=namespace).and_(why)
+    return Coming(max(missing - len(stuck) - not_created, 0), why)
