@@ -77,18 +77,19 @@ class SleepWriter:
         """Whether the 0 was Trimtab's own, so that it is back."""
         ours = self._is_ours(path, deadline)
         if ours:
-            self._scale(path, replicas, deadline)
+            self._scale(path, replicas, deadline, force=True)  # a manager that re-applied the 0 would conflict
         self._mark(live, None, deadline)
         return ours
 
     def _is_ours(self, path: str, deadline: Deadline) -> bool:
-        """Whether Trimtab has set the replicas last, by the API server's own record. Of kinds that are not its own it keeps none: the mark counts."""
+        """Whether Trimtab has changed the replicas last, by the API server's own record. Of kinds that are not its own it keeps none: the mark counts."""
         if not path.startswith(BUILT_IN):
             return True
         try:
             self._scale(path, 1, deadline, manager=WITNESS)
         except FieldConflict as error:
-            return error.managers == (FIELD_MANAGER,)
+            # A tool that re-applies the 0 becomes a second manager. Only changing the count removes Trimtab.
+            return FIELD_MANAGER in error.managers
         except Rejected:  # a webhook there takes no questions: the mark is what is known
             return True
         return False

@@ -132,6 +132,17 @@ def test_a_persons_word_stands(lonely, word):
         assert not ranking(lonely).asleep, "clients do not wait in vain"
 
 
+def test_a_sync_that_reapplies_the_zero_does_not_prevent_waking(lonely):
+    """Argo CD does this with server-side apply when it is told to ignore `/spec/replicas`."""
+    with lonely.daemon() as daemon:
+        sleeps(lonely, daemon)
+        sync = ("apply", "--server-side", "--force-conflicts", "--field-manager=argocd-controller")
+        lonely.kubectl(*sync, body=deployment(replicas=0))
+        waits(lonely)
+        daemon.tick()
+        eventually(lambda: lonely.ready() > 0)
+
+
 def test_what_was_at_0_stays_there_and_what_is_started_by_hand_stays_awake(lonely):
     scaled(0)(lonely)
     with lonely.daemon() as daemon:
