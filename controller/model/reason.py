@@ -76,6 +76,14 @@ class Code(Enum):
         "see why: kubectl get events -n {namespace} --field-selector reason=FailedCreate"
     )
     NotCounted = "no metric or trigger of the {what} is a sum of running requests, so scaling.requests has no effect"
+    ScalingModifiers = (
+        "KEDA ignores the thresholds of triggers that advanced.scalingModifiers combines, so scaling.requests has no effect; "
+        "remove one of the two"
+    )
+    IdleReplicaCount = (
+        "KEDA scales to idleReplicaCount whenever no trigger is active, even during a schedule; "
+        "remove idleReplicaCount, or add a cron trigger for the same hours"
+    )
     NoUtilization = "the HPA has no metric `type: Resource` for {name} with a target in percent, and gets none"
     NotBelowMin = "not below minReplicas"
     NotAboveMax = "not above maxReplicas"

@@ -201,6 +201,7 @@ class HpaView:
         hands: the managers of its fields, in the order of `managedFields`.
         deleted: whether it is being deleted.
         made: the name of the HPA that is made from it; empty when there is none.
+        has_scaling_modifiers: whether a ScaledObject combines its triggers by a formula, so that KEDA ignores their thresholds.
     """
 
     spec: HpaSpec
@@ -226,6 +227,7 @@ class HpaView:
     hands: tuple[Hand, ...] = ()
     deleted: bool = False
     made: str = ""
+    has_scaling_modifiers: bool = False
 
 
 @immutable

@@ -109,11 +109,20 @@ def _called(name: str) -> AliasChoices:
     return AliasChoices(*(getattr(scaler, name) for scaler in KINDS.values()))
 
 
+class _ScalingModifiers(_Part):
+    formula: Text | None = None
+
+
+class _Advanced(_Part):
+    scalingModifiers: _ScalingModifiers | None = None
+
+
 class _Spec(_Part):
     scaleTargetRef: _Target
     minReplicas: Replicas | None = Field(None, validation_alias=_called("min"))
     maxReplicas: Replicas | None = Field(None, validation_alias=_called("max"))
     idleReplicaCount: Replicas | None = None
+    advanced: _Advanced | None = None
     metrics: list[Metric] | None = Field(None, validation_alias=_called("metrics"))
 
 

@@ -59,6 +59,7 @@ def read(raw: Raw) -> HpaView:
         )
     mark, status = marks.get(POLICY, ADOPT), live.status
     conditions = tuple(map(_condition, (status and status.conditions) or ()))
+    modifiers = spec.advanced and spec.advanced.scalingModifiers
     view = HpaView(
         HpaSpec(
             spec.scaleTargetRef.kind or "Deployment",
@@ -83,6 +84,7 @@ def read(raw: Raw) -> HpaView:
         conditions=conditions,
         hands=hands,
         deleted=metadata.deletionTimestamp is not None,
+        has_scaling_modifiers=bool(modifiers and modifiers.formula),
     )
     least = None if spec.idleReplicaCount is None else spec.idleReplicaCount + 1  # or KEDA refuses
     if originals(view).get("minReplicas", low) == 0:  # load may have raised it since

@@ -54,6 +54,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     under_pressure = lasting is not None and why_unhelpful is None
     desired = desired_replicas(view, rules, asked, scheduled, under_pressure=under_pressure)
     plan = replace(plan, desired_replicas=desired)
+    plan = _held(plan, may_touch.schedule_override(rules, view.hpa))
     # An HPA is created only for instances that answer now: after a reinstallation, the user's own may come later than the workload.
     why = may_touch.obstacle(rules, view, sampled=may_touch.sampled(view) if view.hpa is None else state.sampled)
     if why is not None or view.scale is None:

@@ -52,6 +52,12 @@ def cannot_scale(hpa: HpaView | None) -> Reason | None:
     return None
 
 
+def schedule_override(rules: Scaling, hpa: HpaView | None) -> Reason | None:
+    """Return why the policy's schedules cannot guarantee their replicas; None if they can, or if there are none."""
+    has_idle_replica_count = hpa is not None and bool(hpa.least)
+    return Code.IdleReplicaCount() if rules.schedules and has_idle_replica_count else None
+
+
 def at_its_max(hpa: HpaView, namespace: str) -> Reason | None:
     """That the HPA's own metrics ask for more than its maxReplicas; None when they do not."""
     limited = any((c.type, c.reason, c.true) == ("ScalingLimited", "TooManyReplicas", True) for c in hpa.conditions)

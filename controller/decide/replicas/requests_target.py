@@ -37,6 +37,8 @@ def propose(rules: Scaling, view: ServiceView, state: ReplicasState, inside: flo
     if hpa is None or rules.requests is None:
         return TargetMove(FIELD, now, now)
     low, high = rules.requests.between
+    if hpa.has_scaling_modifiers:
+        return TargetMove(FIELD, now, now, held=Code.ScalingModifiers())
     if now is None:
         return TargetMove(FIELD, None, None, held=Code.NotCounted(what=rules.scaler.word), asked=low)
     if not low <= now <= high:

@@ -53,6 +53,7 @@ def why(plan):
         pytest.param(10, [4, 64], {"level": SLOW}, 8, set(), id="but down"),
         pytest.param(10, [4, 64], {"inside": None}, None, set(), id="nothing tells what is inside"),
         pytest.param(None, [4, 64], {}, None, {Code.NotCounted}, id="no metric counts requests"),
+        pytest.param(10, [4, 64], {"has_scaling_modifiers": True}, None, {Code.ScalingModifiers}, id="KEDA would ignore it"),
         pytest.param(10, [4, 64], {"paused": "in"}, None, {Code.Paused}, id="a person wants no fewer replicas"),
         pytest.param(
             10, [4, 64], {"scaler": SCALED_OBJECT, "hands": (Hand("argocd-controller", fields=frozenset({"metrics"})),)},
