@@ -98,7 +98,7 @@ def _learned(view: ServiceView, rules: Scaling | None, state: ReplicasState, pre
         sampled=state.sampled or may_touch.sampled(view),
         zero_since=_since(state.zero_since, now, holds=view.scale is not None and view.scale.spec_replicas == 0),
         pressure_since=_since(state.pressure_since, now, holds=pressed is not None),
-        pods_missing_since=_since(state.pods_missing_since, now, holds=warmup.replicas_without_pod(view) > 0),
+        pods_missing_since=_pods_missing_since(view, state.pods_missing_since),
         whole_at=whole_at,
         calm_since=None if not calm else now if state.calm_since is None or not view.watched else state.calm_since,
     )
@@ -132,6 +132,13 @@ def _learned(view: ServiceView, rules: Scaling | None, state: ReplicasState, pre
         min_changed_at=state.min_changed_at if state.hpa_min in {None, low} else moved_at,
         max_changed_at=state.max_changed_at if state.hpa_max in {None, high} else moved_at,
     )
+
+
+def _pods_missing_since(view: ServiceView, before: float | None) -> float | None:
+    """Return since when pods are missing. A tick that cannot read the workload does not restart that time."""
+    if view.scale is None:
+        return before
+    return _since(before, view.now, holds=warmup.replicas_without_pod(view) > 0)
 
 
 def _since(before: float | None, now: float, *, holds: bool) -> float | None:
