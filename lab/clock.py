@@ -245,7 +245,7 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
             selector.auto_advance = auto_advance
 
 
-class _Selector(selectors.DefaultSelector):  # type: ignore[misc,valid-type,unused-ignore]
+class _Selector(selectors.DefaultSelector):
     def __init__(self, clock: VirtualClock, *, auto_advance: bool) -> None:
         super().__init__()
         self._clock = clock

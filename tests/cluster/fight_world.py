@@ -73,7 +73,7 @@ class Fleet:
         return self.waiting < 20
 
     def run(self, seconds, daemon=None):
-        """Serve for so many virtual seconds. The daemon, if there is one, ticks and moves the limit after each."""
+        """Serve for the given number of virtual seconds. The daemon, if there is one, ticks and moves the limit after each."""
         for _ in range(seconds):
             self._serve_one_second()
             if daemon:

@@ -76,7 +76,7 @@ class Governed:
             self.api.post(path, workload)
             sleeps = {"least": None, "minReplicas": 0, "idleAfter": "1s"} if name == "web" else {}
             world.policy(name, kind=kind, **sleeps)
-        world.exporter.set((0.1, 0.3, 0.0))  # nobody uses them
+        world.exporter.set((0.1, 0.3, 0.0))  # idle
         eventually(lambda: set(KINDS) <= self._workloads_with_ready_pods())
         self._create_scalers()
 

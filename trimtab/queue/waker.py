@@ -76,7 +76,7 @@ class Waker:
         self._alone = alone
         self._clock = clock
         self._ask_at = 0.0
-        """When there may be something though nobody is woken, by `Clock.monotonic`."""
+        """When to poll for work even without a wake-up, by `Clock.monotonic`."""
         self._asked = False
         self._empty = False
         self._asleep: dict[Ring, None] = {}

@@ -214,6 +214,7 @@ def test_a_scaled_object_by_running_requests_for_what_nothing_scales(found, comm
     (trigger,) = made["spec"]["triggers"]
     assert trigger["metadata"]["query"].startswith("sum(vllm:num_requests_running{")
     assert target_of(trigger) == ResourceTarget("requests", 16)
+    assert trigger["metadata"]["ignoreNullValues"] == "false", "otherwise KEDA reads missing series as 0"
     policy = yaml.safe_load(written["llm-d.ms-decode.yaml"])["spec"]["scaling"]
     assert policy["scaleTargetRef"] == {"kind": "ScaledObject", "name": "ms-decode"}
     assert policy["requests"]["between"][0] < 16 < policy["requests"]["between"][1]

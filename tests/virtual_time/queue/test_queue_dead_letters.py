@@ -8,7 +8,7 @@ from trimtab.queue.protocol import Request
 
 
 def bury(queue, count, payload=b"x"):
-    """Let so many requests fail for good; their ids, the oldest first."""
+    """Fail the given number of requests permanently, and return their ids, oldest first."""
     names = []
     for first in range(0, count, 500):
         names += queue.enqueue_many([payload] * min(500, count - first))

@@ -18,7 +18,7 @@ def commands(server):
 
 
 def wait_for(commands, **counts):
-    """Block until Redis has received each command at least so many times."""
+    """Block until Redis has received each command at least the given number of times."""
     seen = Counter()
     while not seen >= Counter(counts):
         seen[next(commands)] += 1
