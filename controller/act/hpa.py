@@ -15,7 +15,7 @@ from controller.model.memory import forget
 from controller.model.outcome import Result
 from controller.model.plan import HpaWrite
 from controller.model.snapshot import HpaView, Scaler
-from controller.scaler import manifest
+from controller.scaler import give_back, manifest
 from controller.scaler.kinds import HPA
 from controller.scaler.read import PAUSED, POLICY, read, steered_by, with_status
 from trimtab._clock import SYSTEM_CLOCK, Clock
@@ -113,15 +113,15 @@ class HpaWriter:
         policy, scaler = live.annotations.get(POLICY, "(unknown)"), live.scaler
         name, path = f"{scaler.word} {live.name}", path_of(scaler.api, scaler.plural, live.namespace, live.name)
         live = self._with_status(live, deadline)
-        obstacle = None if renamed else manifest.obstacle_to_giving_back(live, at)
+        obstacle = None if renamed else give_back.obstacle_to_giving_back(live, at)
         if obstacle is not None:
             return Written(Result.REFUSED, f"{name}: policy {policy} is gone, but {obstacle}", live)
         query = {"fieldManager": FIELD_MANAGER}
-        back, words = ([], "another policy steers it now") if renamed else manifest.original(live)
+        back, words = ([], "another policy steers it now") if renamed else give_back.original(live)
         try:
             if back:
                 live = read(self._kube.patch_json(path, back, query=query, deadline=deadline))
-            self._kube.patch_json(path, manifest.release(live, renamed=renamed), query=query, deadline=deadline)
+            self._kube.patch_json(path, give_back.release(live, renamed=renamed), query=query, deadline=deadline)
         except Rejected as error:  # the test of its version: it changed since it was read
             return Written(Result.REFUSED, f"{name}: {error.message}", live)
         return Written(Result.DONE, f"{name}: policy {policy} is gone; {words}", live)

@@ -37,8 +37,11 @@ class Code(Enum):
     AboveRange = "above the policy's ceiling {ceiling}"
     Created = "created with what the policy says, and not below the {replicas} replicas that run"
     Adopted = "adopted with the bounds that it has"
-    WillConflict = (
-        "the next apply by {by} will conflict: take {fields} out of its manifest, or force it (--force-conflicts)"
+    WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields}: {advice} (docs/gitops.md)"
+    WillReset = "the next apply by {by} will reset {fields}: {advice} (docs/gitops.md)"
+    BoundRestored = (
+        "{manager} lowered it to {lowered}, which would stop needed replicas (docs/gitops.md); "
+        "to keep a lower value, pause Trimtab first: {command}"
     )
     PolicyTarget = "the policy's target"
     Inside = "one replica should have {requests:.0f} requests inside"

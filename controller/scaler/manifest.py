@@ -1,23 +1,20 @@
-"""What to write: the fields of an HPA or ScaledObject that are Trimtab's, and the way back to what it was found with. Pure."""
+"""Build the server-side apply that sets Trimtab's fields of an HPA or ScaledObject. Pure."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import Any
 
 from controller.model.plan import HpaWrite
 from controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from controller.scaler.kinds import FIELDS, HPA
+from controller.scaler.kinds import HPA
 from controller.scaler.may_write import objection as may_write
 from controller.scaler.may_write import parse_pause
 from controller.scaler.read import (
-    ASLEEP,
     INSTALLATION,
     MANAGED_BY,
     MANAGER,
     ORIGINAL,
-    PAUSED,
     POLICY,
     holders,
     originals,
@@ -48,7 +45,7 @@ def body(write: HpaWrite, policy: str, live: HpaView | None, installation: str =
         or owns(live, "metrics")
         or values(after)["metrics"] != values(live.spec)["metrics"]
     ):
-        spec[scaler.metrics] = _metrics(write, live)
+        spec[scaler.metrics] = merged_metrics(write, live)
     return {"apiVersion": scaler.api, "kind": scaler.kind, "metadata": {**metadata, "annotations": marks}, "spec": spec}
 
 
@@ -74,69 +71,11 @@ def objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
     raises = after.min_replicas > now.min_replicas or after.max_replicas > now.max_replicas
     if (pause.lowering and lowers) or (pause.raising and raises):
         return pause.why
-    running = _running(live)
+    running = running_replicas(live)
     if after.max_replicas < now.max_replicas and (running is None or running > after.max_replicas):
         many = "how many replicas run is not known" if running is None else f"{running} replicas run"
         return f"{many}, maxReplicas {after.max_replicas} would stop some at once"
     return None
-
-
-def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
-    """Why an HPA whose policy is gone must not be touched `at` this time (seconds since the epoch); None when it may be."""
-    pause = parse_pause(live.paused, at)
-    if live.foreign_owner is not None:
-        return f"it belongs to {live.foreign_owner} and is left alone"
-    if pause.lowering and pause.raising:
-        return pause.why
-    # At 0, a minReplicas above 0 would keep the HPA from ever waking its target.
-    return None if _running(live) else "nothing runs, or it is not known what does"
-
-
-def original(live: HpaView) -> tuple[list[dict[str, Any]], str]:
-    """JSON Patch that puts back what the HPA was found with, and what it does in words.
-
-    A bound acts at once, past every limit of the HPA: so maxReplicas goes no lower than what runs, where lower would stop pods.
-    Lowering minReplicas stops none by itself: the HPA then follows its own metrics, at its own pace.
-    """
-    originally, now = originals(live), values(live.spec)
-    ours = [field for field in FIELDS if owns(live, field)]  # the rest has been taken back already
-    if live.created or not originally or not ours:
-        return [], f"it stays as it is, {show(live.spec)}"
-    back = {field: (originally if field in ours else now)[field] for field in FIELDS}
-    low, high = back["minReplicas"], back["maxReplicas"]
-    if "maxReplicas" in ours:
-        high = max(high, _running(live) or 0, low)
-    targets = tuple(ResourceTarget(*target) for target in back["metrics"].items())
-    after = replace(live.spec, min_replicas=min(low, high), max_replicas=high, targets=targets)
-    put = {**values(after), "metrics": _metrics(HpaWrite("", "", live.spec, after, ""), live)}
-    names = live.scaler.names
-    operations = [{"op": "add", "path": f"/spec/{names[field]}", "value": put[field]} for field in ours]
-    words = f"back to {show(after)}"
-    if "maxReplicas" in ours and high > originally["maxReplicas"]:
-        words += (
-            f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
-        )
-    return [_version(live), *operations], words
-
-
-def release(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
-    """JSON Patch that lets go of the HPA as it is: no value changes, and no manager is left to hold what was ours.
-
-    An apply that leaves fields out would reset them, so our entries are taken out of managedFields instead.
-    """
-    marks = (POLICY,) if renamed else (POLICY, ORIGINAL, INSTALLATION, PAUSED, ASLEEP)
-    gone = [f"annotations/{name.replace('/', '~1')}" for name in marks if name in live.annotations]
-    if renamed:
-        return [_version(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]
-    if live.created:
-        gone.append(f"labels/{MANAGED_BY.replace('/', '~1')}")
-    ours = [n for n, hand in enumerate(live.hands) if hand.manager == MANAGER]
-    if len(ours) < len(live.hands):
-        gone += [f"managedFields/{n}" for n in reversed(ours)]
-    operations: list[dict[str, Any]] = [{"op": "remove", "path": f"/metadata/{path}"} for path in gone]
-    if len(ours) == len(live.hands):  # an empty list would leave it as it is
-        operations.append({"op": "replace", "path": "/metadata/managedFields", "value": [{}]})
-    return [_version(live), *operations]
 
 
 def show(spec: HpaSpec) -> str:
@@ -145,17 +84,13 @@ def show(spec: HpaSpec) -> str:
     return f"min {spec.min_replicas}, max {spec.max_replicas}{targets}"
 
 
-def _version(live: HpaView) -> dict[str, Any]:
-    return {"op": "test", "path": "/metadata/resourceVersion", "value": live.resource_version}
-
-
-def _running(live: HpaView) -> int | None:
+def running_replicas(live: HpaView) -> int | None:
     """Replicas by the HPA's own account; None when it gives none."""
     counts = (live.current_replicas, live.desired_replicas)
     return max((count for count in counts if count is not None), default=None)
 
 
-def _metrics(write: HpaWrite, live: HpaView | None) -> list[dict[str, Any]]:
+def merged_metrics(write: HpaWrite, live: HpaView | None) -> list[dict[str, Any]]:
     """The live metrics with our targets put in; the list is atomic, so metrics of others must go back as they are."""
     wanted = {target.name: target.percent for target in write.after.targets}
     dropped = {target.name for target in write.before.targets if target.name not in wanted} if write.before else set()

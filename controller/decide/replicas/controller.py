@@ -182,7 +182,9 @@ def _steered(
     plan = with_moves(plan, (low, high, *targets.values()), Actuator.HPA)
     if not hpa.adopted:
         by, fields = ", ".join(appliers(hpa)), ", ".join(hpa.scaler.moved)
-        why = Code.Adopted().and_(Code.WillConflict(by=by, fields=fields) if by else None)
+        why = Code.Adopted().and_(
+            Code.WillConflict(by=by, fields=fields, advice="omit them from its manifest") if by else None
+        )
         adopted = Change("hpa manager", "another", "trimtab", why, actuator=Actuator.HPA)
         plan = replace(plan, changes=(*plan.changes, adopted))
     return _written(plan, view, rules, (low, high), targets)
