@@ -7,13 +7,14 @@ rules:
   - apiGroups: [autoscaling]
     resources: [horizontalpodautoscalers]
     # list: observe; get: look again just before a write; create and patch: server-side apply needs both.
-    verbs: [get, list, create, patch]
+    # watch: restore a minimum that a deployment lowers, before the HPA acts on it.
+    verbs: [get, list, watch, create, patch]
   - apiGroups: [keda.sh]
     resources: [scaledobjects]
-    verbs: [get, list, patch]
+    verbs: [get, list, watch, patch]
   - apiGroups: [autoscaling.aibrix.ai]
     resources: [podautoscalers]
-    verbs: [get, list, patch]
+    verbs: [get, list, watch, patch]
   # How many replicas a workload has, whatever its kind: Deployment, LeaderWorkerSet, Rollout. patch: to 0 and back, with `idleAfter`.
   - apiGroups: ["*"]
     resources: ["*/scale"]

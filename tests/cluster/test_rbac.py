@@ -184,7 +184,11 @@ def complains(daemon, pattern):
     daemon.tick_until(matches)
 
 
-@pytest.mark.parametrize(("role", "group", "resource", "verb"), grants(), ids=lambda value: value or "core")
+REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch"]
+"""Without `watch` nothing fails: the daemon falls back to polling."""
+
+
+@pytest.mark.parametrize(("role", "group", "resource", "verb"), REQUIRED_GRANTS, ids=lambda value: value or "core")
 def test_without_any_one_of_them_something_fails_and_is_said(governed, role, group, resource, verb):
     name = "trimtab-controller" if resource == "leases" else ""
     rules = rules_of(role)
@@ -208,6 +212,8 @@ def test_without_any_one_of_them_something_fails_and_is_said(governed, role, gro
         ("delete", "pods"),
         ("delete", "leases.coordination.k8s.io"),
         ("list", "hpa", "--all-namespaces"),
+        ("watch", "hpa", "--all-namespaces"),
+        ("watch", "pods"),
         ("list", "pods", "-n", "kube-system"),
         ("get", "leases.coordination.k8s.io/another"),
         ("create", "roles.rbac.authorization.k8s.io"),
@@ -238,6 +244,11 @@ def test_the_account_is_bound_in_its_namespace_only(cluster, installed):
     assert sorted(naming) == [(namespace, role) for role in sorted(ROLES)]
 
 
+def test_every_kind_of_autoscaler_may_be_watched():
+    watched = {resource for _, _, resource, verb in grants() if verb == "watch"}
+    assert watched == {"horizontalpodautoscalers", "scaledobjects", "podautoscalers"}
+
+
 def test_a_managed_namespace_gets_the_same_rights():
     documents = list(yaml.safe_load_all((ROOT / "manifests" / "managed-namespace" / "role.yaml").read_text()))
     assert documents[0]["rules"] == rules_of("trimtab")
@@ -263,5 +274,7 @@ def test_with_known_names_these_hpas_may_be_applied_and_no_others(cluster, names
     eventually(lambda: "web serverside-applied" in apply("web"))
     assert "Forbidden" in apply("other")
     assert "Forbidden" in apply("new")
+    for resource in ("hpa", "scaledobjects.keda.sh"):
+        assert ask("auth", "can-i", "watch", resource).startswith("yes")
     scale = ("auth", "can-i", "get", "--subresource=scale")
     assert [ask(*scale, f"deployments.apps/{name}").split()[0] for name in ("web", "other")] == ["yes", "no"]

@@ -1,5 +1,6 @@
 # Narrows the Role to the workloads that your policies name, and the HPAs and ScaledObjects that scale them: edit `resourceNames`, and add to an overlay
 # `components: [../../components/known-names]`. Trimtab then creates no HPA: that right cannot be limited to a name.
+# `list` and `watch` stay namespace-wide: Trimtab watches the whole collection, which reveals nothing that `list` does not.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -11,14 +12,14 @@ patches:
       rules:
         - apiGroups: [autoscaling]
           resources: [horizontalpodautoscalers]
-          verbs: [list]
+          verbs: [list, watch]
         - apiGroups: [autoscaling]
           resources: [horizontalpodautoscalers]
           resourceNames: [model-service]
           verbs: [get, patch]
         - apiGroups: [keda.sh]
           resources: [scaledobjects]
-          verbs: [list]
+          verbs: [list, watch]
         - apiGroups: [keda.sh]
           resources: [scaledobjects]
           resourceNames: [model-service]
