@@ -142,9 +142,11 @@ class Cluster(Plane):
         return done.stdout if not done.returncode else done.stdout + done.stderr
 
     def serve_external_metrics(self, value_of: External) -> None:
-        """From now on, HPAs may have metrics of `type: External`."""
+        """Serve HPA metrics of `type: External` from `value_of`, which replaces any earlier source."""
+        is_registered = self._metrics_server.external is not None
         self._metrics_server.external = value_of
-        self._metrics_server.register(self._admin, self._ca_bundle(), EXTERNAL)
+        if not is_registered:
+            self._metrics_server.register(self._admin, self._ca_bundle(), EXTERNAL)
 
     def pids(self) -> dict[str, int]:
         """The processes' ids by program."""
