@@ -20,6 +20,7 @@ from redis import Redis
 from structlog.typing import FilteringBoundLogger
 
 from controller.act.actor import Actor
+from controller.act.bounds_watch import BoundsWatch
 from controller.act.lastgood import LastGood
 from controller.act.restorer import Restorer
 from controller.clients.deadline import Deadline
@@ -90,6 +91,7 @@ class App:
     clockwork: Clockwork | None = None
     restorer: Restorer | None = None
     last_good: LastGood | None = None
+    bounds_watch: BoundsWatch | None = None
     forget: tuple[Callable[[Collection[str]], None], ...] = ()
     """Each drops what a part remembers of other policies than these."""
     load: TickLoad = field(default_factory=TickLoad)
@@ -167,6 +169,8 @@ class App:
             cpu = self.clock.cpu_time()
             with _no_collector():
                 report = self.loop.tick(due, deadline)
+            if self.bounds_watch:
+                self.bounds_watch.update(due, report)
             self._tell_load(report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3))
         if self.last_good:
             # What is read comes into force with the next tick; written now, it would be missing.
@@ -337,8 +341,25 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
             limits.watch = ReadyWatch(
                 partial(observer.ready.read, kube), app.hurry, partial(who_waits, quick), loop.memories
             )
-        app.forget = tuple(part.forget for part in (loop, observer, actor, limits, recall) if part is not None)
+        if kube and actor:
+            app.bounds_watch = _bounds_watch(app, kube, installation, closing)
+        parts = (loop, observer, actor, limits, recall, app.bounds_watch)
+        app.forget = tuple(part.forget for part in parts if part is not None)
         yield app
+
+
+def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> BoundsWatch:
+    watch = BoundsWatch(
+        kube,
+        identity=app.settings.identity,
+        installation=installation,
+        fence=app.loop.leader.fence,
+        record=app.metrics.acted,
+        log=app.log,
+        clock=app.clock,
+    )
+    closing.callback(watch.forget, ())
+    return watch
 
 
 def calm_collector() -> None:

@@ -15,7 +15,8 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 
 EVENTS_API = "events.k8s.io/v1"
 ADOPTED, RESCALED, HELD, RELEASED = "TrimtabAdopted", "TrimtabRescaled", "TrimtabHeld", "TrimtabReleased"
-QUIET_SECONDS = {ADOPTED: 120.0, RESCALED: 120.0, HELD: 3600.0, RELEASED: 120.0}
+RESTORED = "TrimtabRestored"
+QUIET_SECONDS = {RESTORED: 120.0, ADOPTED: 120.0, RESCALED: 120.0, HELD: 3600.0, RELEASED: 120.0}
 """Between two Events that say the same. The API server forgets one after an hour."""
 BURST = 10.0
 REFILL_PER_SECOND = 1 / 30

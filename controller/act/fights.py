@@ -64,18 +64,18 @@ class Fights:
 
     def _who(self, live: HpaView, ours: Mapping[str, Any]) -> str | None:
         """Whose hand it was; None for another replica of our own, which may have led in between."""
-        moved = [field for field, value in _stands(live).items() if ours[field] != value]
+        moved = [field for field, value in _stands(live).items() if ours.get(field, value) != value]
         hands = {name for field in moved for name in holders(live, field)}
         by = live.annotations.get(INSTALLATION, "")
-        if hands == {MANAGER} and by == self._installation:
+        if not moved or (hands == {MANAGER} and by == self._installation):
             return None
         others = sorted(hands - {MANAGER}) or [f"Trimtab in {by or '?'}"]
         return f"{', '.join(others)} changed {', '.join(moved)}"
 
 
 def _stands(live: HpaView) -> Mapping[str, Any]:
-    """What stands in the fields that Trimtab always moves."""
-    return dict(list(values(live.spec).items())[: len(live.scaler.moved)])
+    """Return the values of the fields that the policy moves."""
+    return {field: value for field, value in values(live.spec).items() if field in live.moved}
 
 
 def _undone(record: _Record, live: HpaView, who: str, now: float) -> _Record:
@@ -85,7 +85,8 @@ def _undone(record: _Record, live: HpaView, who: str, now: float) -> _Record:
         return _Record(stands, now)
     quiet = min(max(QUIET_SECONDS, 2.0 * record.quiet_seconds), LONGEST_QUIET_SECONDS)
     why = (
-        f"{who} back again; nothing is written for {quiet / 60:.0f} min. Let it ignore {', '.join(scaler.moved)}, "
+        f"{who} back again; for {quiet / 60:.0f} min nothing is written except needed raises. "
+        f"Let it ignore {live.moved_names} (docs/gitops.md), "
         f"take the {scaler.word} out of what it applies, or set mode: observe"
     )
     return _Record(stands, now, quiet, now + quiet, why)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from controller.act.fights import Fights
@@ -14,9 +14,12 @@ from controller.model.fence import Fence
 from controller.model.memory import forget
 from controller.model.outcome import Result
 from controller.model.plan import HpaWrite
-from controller.model.snapshot import HpaView, Scaler
+from controller.model.snapshot import HpaSpec, HpaView, Scaler
+from controller.policy.schema import Scaling
 from controller.scaler import give_back, manifest
+from controller.scaler.advice import annotate_command
 from controller.scaler.kinds import HPA
+from controller.scaler.ownership import restricted_to
 from controller.scaler.read import PAUSED, POLICY, read, steered_by, with_status
 from trimtab._clock import SYSTEM_CLOCK, Clock
 
@@ -29,6 +32,7 @@ class Written:
         live: the HPA, for Events; None when there is none.
         held: whether a person should know that it was not written: another manager holds the fields.
         adopted: whether it was another's until now.
+        restored: whether it restored a bound that another manager had lowered.
     """
 
     result: Result
@@ -36,6 +40,7 @@ class Written:
     live: HpaView | None = None
     held: bool = False
     adopted: bool = False
+    restored: bool = False
 
 
 class HpaWriter:
@@ -53,19 +58,20 @@ class HpaWriter:
         forget(kept, self._fights)
 
     def write(
-        self, write: HpaWrite, *, policy: str, at: float, fence: Fence, deadline: Deadline, scaler: Scaler = HPA
+        self, write: HpaWrite, *, policy: str, scaling: Scaling, at: float, fence: Fence, deadline: Deadline
     ) -> Written:
         """Create or change one HPA, or change one ScaledObject.
 
         Args:
             at: when it was decided, seconds since the epoch.
         """
+        scaler = scaling.scaler
         live = self.read(scaler, write.namespace, write.name, deadline)
-        live = None if live is None else steered_by(live, policy)
+        live = None if live is None else restricted_to(steered_by(live, policy), scaling.named_fields)
         name = f"{scaler.word} {write.name}"
         objection = manifest.objection(live, write, at)
         if objection:
-            held = live is not None and live.holder is not None
+            held = live is not None and live.holder is not None and not write.overrides_holder
             return Written(Result.REFUSED, f"{name}: {objection}", live, held=held)
         wanted = manifest.body(write, policy, live, self._installation)
         if live is not None and manifest.is_so(live, wanted, write.after):
@@ -86,8 +92,11 @@ class HpaWriter:
     ) -> Written:
         name = f"{scaler.word} {write.name}"
         fights = self._fights.setdefault(policy, Fights(self._installation, self._clock))
-        if live is not None and (fight := fights.quiet(live)):
-            return Written(Result.REFUSED, f"{name}: {fight}", live, held=True)
+        if live is not None and not write.overrides_holder and (fight := fights.quiet(live)):
+            if write.after.min_replicas <= live.spec.min_replicas:
+                return Written(Result.REFUSED, f"{name}: {fight}", live, held=True)
+            write = _only_raised_bounds(write, live.spec)
+            wanted = manifest.body(write, policy, live, self._installation)
         path = path_of(scaler.api, scaler.plural, write.namespace, write.name)
         try:
             answer = self._apply(path, wanted, live, deadline)
@@ -97,7 +106,7 @@ class HpaWriter:
             return Written(Result.REFUSED, detail, live, held=True)
         except Conflict:
             return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
-        fights.wrote(answer)
+        fights.wrote(answer if live is None else replace(answer, moved=live.moved))
         adopts = live is not None and not live.adopted
         detail = f"{name}: {_sentence(write)}{_adoption(live, write, policy) if live is not None and adopts else ''}"
         return Written(Result.DONE, detail, answer, adopted=adopts)
@@ -149,6 +158,12 @@ class HpaWriter:
             return read(self._kube.apply(path, wanted, force=True, deadline=deadline))
 
 
+def _only_raised_bounds(write: HpaWrite, live: HpaSpec) -> HpaWrite:
+    """Return the part of a write that adds capacity. Backing off from another writer must not withhold it."""
+    maximum = max(write.after.max_replicas, live.max_replicas)
+    return replace(write, after=replace(live, min_replicas=write.after.min_replicas, max_replicas=maximum))
+
+
 def _sentence(write: HpaWrite) -> str:
     after = manifest.show(write.after)
     if write.before is None:
@@ -159,7 +174,7 @@ def _sentence(write: HpaWrite) -> str:
 
 def _adoption(live: HpaView, write: HpaWrite, policy: str) -> str:
     """What its owner should know of it."""
-    scaler = live.scaler
-    moves = "bounds and targets" if scaler.shares else "bounds"
-    stop = f"kubectl annotate {scaler.word.lower()} {write.name} -n {write.namespace} {PAUSED}=true"
-    return f". From now on policy {policy} moves its {moves}. To stop that: {stop}"
+    if not live.moved:
+        return f". Policy {policy} names none of its bounds or targets, so they stay as they are"
+    stop = annotate_command(live.scaler, write.name, write.namespace, f"{PAUSED}=true")
+    return f". From now on policy {policy} moves its {live.moved_names}. To stop that: {stop}"

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import partial
 
-from controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, Recorder
+from controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, RESTORED, Recorder
 from controller.act.hpa import HpaWriter, Written
 from controller.act.lane import EVENT, HPA, Lane, Task, asks, holds_of
 from controller.act.sleep import SleepWriter
@@ -72,8 +73,10 @@ class ScalingWriter:
             written = self._sleep.write(plan.scale, at=at, fence=fence, deadline=deadline)
         elif plan.hpa is not None and scaling is not None:
             written = self._hpas.write(
-                plan.hpa, policy=policy.key, at=at, fence=fence, deadline=deadline, scaler=scaling.scaler
+                plan.hpa, policy=policy.key, scaling=scaling, at=at, fence=fence, deadline=deadline
             )
+            if any(change.reason.code is Code.BoundRestored for change in plan.changes):
+                written = replace(written, restored=written.result is Result.DONE)
         self._failed.pop(policy.key, None)
         told.append((policy.key, written))
         return [Outcome(policy.key, HPA, written.result, written.detail)]
@@ -81,6 +84,8 @@ class ScalingWriter:
     def _tell(self, policy: str, written: Written, deadline: Deadline) -> list[Outcome]:
         if written.live is None or not (written.held or written.result is Result.DONE):
             return []
+        if written.restored:
+            return self._events.tell(policy, written.live, RESTORED, written.detail, deadline, warns=True)
         reason = HELD if written.held else ADOPTED if written.adopted else RESCALED
         about = f"{HPA}={Code.Refused.name}" if written.held else ""
         return self._events.tell(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from urllib3.exceptions import HTTPError
 
 from controller.clients.deadline import Deadline
 from controller.clients.fetch import Limits, failure, limited, one_line, refusal
+from controller.clients.kube_watch import Watch
 from controller.errors import ConfigError, Conflict, Denied, DependencyError, NotFound, TimedOut, Unreachable
 from controller.settings import Settings
 from trimtab import __version__
@@ -113,6 +115,13 @@ class KubeApi:
     def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
         """One object, or a list."""
         return self._call("GET", path, query=query, deadline=deadline)
+
+    def watch(self, path: str) -> Watch:
+        """Return a watch on a collection. Nothing is sent until it is read."""
+        configuration = self._client.configuration
+        pool = type(self._client)(configuration).rest_client.pool_manager
+        headers = partial(self._headers, None)
+        return Watch(pool, f"{configuration.host}{path}", headers, timeout_seconds=self._timeout_seconds)
 
     def create(self, path: str, body: Mapping[str, Any], *, deadline: Deadline) -> dict[str, Any]:
         """POST to a collection."""

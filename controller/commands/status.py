@@ -71,8 +71,8 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
             state["limit_reason"] = str(Code.NoneReady()) if confirmed else "until the next tick sees a ready server"
         state["hpa"] = reading(service.hpa, _hpa_now)
         match service.hpa:
-            case Known(value=HpaView(name=name, scaler=scaler, holder=Holder() as holder, foreign_owner=None)):
-                state["hpa"]["held"] = refusal(holder, scaler, name, policy.metadata.namespace)
+            case Known(value=HpaView(name=name, holder=Holder() as holder, foreign_owner=None) as hpa):
+                state["hpa"]["held"] = refusal(holder, hpa, name, policy.metadata.namespace)
         state["not_measured"] = unmeasured(policy.spec.slo, service)
         state["scale"] = reading(service.scale)
         state["queue"] = reading(service.queue)

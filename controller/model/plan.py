@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from controller.model.immutable import immutable, replace
 from controller.model.reason import Code, Reason, plain
+from controller.model.replicas import SleepRecord
 from controller.model.snapshot import HpaSpec
 
 _NO_REASON = Code.NotReady()
@@ -86,13 +87,33 @@ class Publish:
 
 @immutable
 class HpaWrite:
-    """One write of an HPA: create when `before` is None, else from `before` to `after`."""
+    """One write of an HPA: create when `before` is None, else from `before` to `after`.
+
+    Args:
+        overrides_holder: the write raises bounds that are below the need, so it is made even if another manager holds them.
+    """
 
     namespace: str
     name: str
     before: HpaSpec | None
     after: HpaSpec
     reason: str
+    overrides_holder: bool = False
+
+
+@immutable
+class BoundsGuard:
+    """The bounds to restore if another manager lowers them too far.
+
+    Args:
+        min_replicas: the value to restore when minReplicas falls below `required_min`.
+        max_replicas: the value to restore when maxReplicas falls below `required_max`.
+    """
+
+    min_replicas: int
+    required_min: int
+    max_replicas: int
+    required_max: int
 
 
 @immutable
@@ -102,6 +123,8 @@ class ScaleWrite:
     Args:
         hpa: the name of the HPA that scales it.
         before: what was seen; where it is the same as `after`, only the mark is out of date.
+        record: the sleep that this write begins or ends; None to take it from the HPA.
+        is_undone: whether someone reverted the sleep at once, which deserves a warning.
     """
 
     namespace: str
@@ -109,6 +132,8 @@ class ScaleWrite:
     before: int
     after: int
     reason: str
+    record: SleepRecord | None = None
+    is_undone: bool = False
 
 
 @immutable
@@ -241,11 +266,13 @@ class Plan:
     level: ServiceLevel | None = None
     """How well the service does."""
     scale: ScaleWrite | None = None
+    guard: BoundsGuard | None = None
+    """What to protect until the next tick; None while Trimtab does not steer the HPA."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain JSON types, for `-o json` and golden tests; without the breakdown, which is the journal's."""
+        """Plain JSON types, for `-o json` and golden tests; without the internal breakdown and guard."""
         shown: dict[str, Any] = plain(replace(self, breakdown=None))
-        del shown["breakdown"]
+        del shown["breakdown"], shown["guard"]
         return shown
 
     def sentence(self, *, applied: bool = True) -> str:

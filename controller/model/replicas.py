@@ -73,6 +73,28 @@ class IdleState:
 
 
 @immutable
+class SleepRecord:
+    """A workload that Trimtab scaled to zero. It outlives the annotations of an HPA that is replaced or deleted.
+
+    Args:
+        policy: the key of the policy that scaled it.
+        since: when, in RFC 3339.
+        namespace: with `api`, `kind` and `name`, the workload.
+        workload_uid: tells a recreated workload from the one that was scaled; empty if not known.
+        wake_attempts: how many ticks in a row have planned to wake it.
+    """
+
+    policy: str
+    since: str
+    namespace: str
+    api: str
+    kind: str
+    name: str
+    workload_uid: str = ""
+    wake_attempts: int = 0
+
+
+@immutable
 class NeededState:
     """(instant, requests/s) that arrived in the last minutes, the most first, and how many replicas are kept for them."""
 
@@ -129,9 +151,11 @@ class ReplicasState:
         needed: what was needed lately.
         warm_ups: the newest pods that came, oldest first.
         idle: None while somebody uses the service.
+        asleep: set from the tick that scales the workload to zero until it runs again.
         cpu_target: what is known of the HPA's CPU target.
         requests_target: the target of its metric on running requests when last seen, and when it was last seen to move.
         pods_missing_since: since when the workload has had fewer pods than requested replicas; None while it has all.
+        own_min: minReplicas when it was last seen with Trimtab's own value; None before the adoption. Likewise own_max.
     """
 
     sampled: bool = False
@@ -149,10 +173,13 @@ class ReplicasState:
     needed: NeededState = field(default_factory=NeededState)
     warm_ups: tuple[WarmedPod, ...] = ()
     idle: IdleState | None = None
+    asleep: SleepRecord | None = None
     cpu_target: CpuTargetState = field(default_factory=CpuTargetState)
     requests_target: int | None = None
     requests_moved_at: float | None = None
     pods_missing_since: float | None = None
+    own_min: int | None = None
+    own_max: int | None = None
 
 
 def begun_with(past: ReplicasState, now: ReplicasState) -> ReplicasState:

@@ -91,7 +91,7 @@ class Scaler:
         by: whose controller acts on it.
         word: what people call it; in lower case it is what kubectl takes.
         min, max, metrics: what it calls the fields in its spec that Trimtab may write.
-        shares: whether Trimtab always writes its `metrics`; else only once the policy asks for one of their targets.
+        shares: whether another manager's hold on its `metrics` also stops Trimtab from moving the bounds.
         least, most: the bounds where the object gives none.
         current, desired: what it calls the numbers in its status that say what runs, and what it asks for.
         makes: the name of the HPA that is made from one, where its status does not tell it.
@@ -121,11 +121,6 @@ class Scaler:
         """By an HPA's name of a field, the name of it here."""
         return {"minReplicas": self.min, "maxReplicas": self.max, "metrics": self.metrics}
 
-    @property
-    def moved(self) -> tuple[str, ...]:
-        """The names of the fields that Trimtab always moves."""
-        return tuple(self.names.values())[: 3 if self.shares else 2]
-
 
 @immutable
 class ResourceTarget:
@@ -137,7 +132,7 @@ class ResourceTarget:
 
 @immutable
 class HpaSpec:
-    """The part of an HPA that Trimtab moves, whole: one apply always sends all of it."""
+    """The part of an HPA that a policy may move."""
 
     target_kind: str
     target_name: str
@@ -202,6 +197,7 @@ class HpaView:
         deleted: whether it is being deleted.
         made: the name of the HPA that is made from it; empty when there is none.
         has_scaling_modifiers: whether a ScaledObject combines its triggers by a formula, so that KEDA ignores their thresholds.
+        moved: the fields that the policy moves, by an HPA's names. Trimtab owns no others.
     """
 
     spec: HpaSpec
@@ -228,6 +224,12 @@ class HpaView:
     deleted: bool = False
     made: str = ""
     has_scaling_modifiers: bool = False
+    moved: tuple[str, ...] = ("minReplicas", "maxReplicas", "metrics")
+
+    @property
+    def moved_names(self) -> str:
+        """Return the moved fields as this kind of object spells them, for messages."""
+        return ", ".join(self.scaler.names[name] for name in self.moved)
 
 
 @immutable
@@ -238,6 +240,8 @@ class ScaleView:
     status_replicas: int
     uid: str = ""
     """Of the target itself."""
+    creation_failure: str = ""
+    """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
 
 
 @immutable

@@ -29,6 +29,7 @@ from controller.observe.promql import template_labels
 from controller.policy.schema import LoadPolicy, Scaling
 from controller.scaler.kinds import HPA, KINDS
 from controller.scaler.objects import SYSTEM, ApiResources, Scale, parsed
+from controller.scaler.ownership import restricted_to
 from controller.scaler.read import find, instead, read_all, stranger, with_status
 
 OFF = "Kubernetes is switched off (--kubernetes off)"
@@ -121,7 +122,9 @@ def _scaler(calls: _Calls, policy: LoadPolicy, scaling: Scaling) -> Known[HpaVie
         return listed
     items = [item for item in listed.value if item is not None]
     autoscaler = find(items, policy.key, (target.kind, target.name), target.name)
-    if autoscaler is None and len(items) < len(listed.value):
+    if autoscaler is not None:
+        autoscaler = restricted_to(autoscaler, scaling.named_fields)
+    elif len(items) < len(listed.value):
         return calls.unknown(
             f"some {scaling.scaler.word} is not as the API describes it, and may be the one that is looked for"
         )

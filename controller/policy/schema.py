@@ -209,6 +209,11 @@ class Scaling(Section):
         return KINDS.get(self.scaleTargetRef.kind, HPA)
 
     @property
+    def named_fields(self) -> frozenset[str]:
+        """Return the fields that the policy sets explicitly, other than to null."""
+        return frozenset(name for name in self.model_fields_set if getattr(self, name) is not None)
+
+    @property
     def min(self) -> Bound:
         """How far minReplicas may be moved; a plain number may be raised up to maxReplicas."""
         if isinstance(self.minReplicas, ReplicaRange):

@@ -27,7 +27,7 @@ from controller.report.history import History, Service, kind
 from trimtab import __version__
 
 TICK_RESULTS = ("ok", "held", "failed")
-ACTUATORS = ("publish", "output", "hpa", "limit")
+ACTUATORS = ("publish", "output", "hpa", "restore", "limit")
 FRESHNESS = ("fresh", "stale", "absent", "invalid")
 KUBERNETES = "Kubernetes"
 MOST_ENDPOINTS = 200

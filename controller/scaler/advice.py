@@ -2,13 +2,46 @@
 
 from __future__ import annotations
 
-from controller.model.snapshot import Scaler
+from controller.model.reason import Code, Reason
+from controller.model.snapshot import HpaView, Scaler
+from controller.scaler.read import MANAGER
 
 USER_MANAGER = "trimtab-user"
 """Field manager for annotations that users set. Flux removes the fields of any manager named `kubectl...`."""
+CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")
+"""Managers that apply a manifest again with each deployment, although they appear as plain updates."""
 
 
 def annotate_command(scaler: Scaler, name: str, namespace: str, annotation: str) -> str:
     """Return the kubectl command that sets an annotation, given as `key=value`."""
     target = f"{scaler.word.lower()} {name} -n {namespace}"
     return f"kubectl annotate {target} --overwrite {annotation} --field-manager={USER_MANAGER}"
+
+
+def manifest_warning(view: HpaView) -> Reason | None:
+    """Return a warning if a deployment tool's manifest contains a field that the policy moves."""
+    fields_by_manager: dict[str, set[str]] = {}
+    conflicts = False
+    for hand in view.hands:
+        fields = {field for field in view.moved if field in hand.fields}
+        if not hand.applies and view.spec.min_replicas == view.scaler.least:
+            fields.discard("minReplicas")  # an update also owns the default that the API server filled in
+        if fields and hand.manager != MANAGER and (hand.applies or hand.manager in CLIENT_SIDE_APPLIERS):
+            fields_by_manager.setdefault(hand.manager, set()).update(fields)
+            conflicts |= hand.applies
+    if not fields_by_manager:
+        return None
+    contested = [field for field in view.moved if any(field in fields for fields in fields_by_manager.values())]
+    code = Code.WillConflict if conflicts else Code.WillReset
+    names = ", ".join(view.scaler.names[field] for field in contested)
+    return code(by=", ".join(fields_by_manager), fields=names, advice=_remedy(view.scaler, contested))
+
+
+def _remedy(scaler: Scaler, fields: list[str]) -> str:
+    """Return how to end the overlap. Only an HPA's minimum can be omitted: the other fields are required or have unsafe defaults."""
+    omitted = [field for field in fields if field == "minReplicas" and scaler.least]
+    kept = [scaler.names[field] for field in fields if field not in omitted]
+    steps = [f"remove {scaler.min} from the manifest"] if omitted else []
+    if kept:
+        steps.append(f"follow the recipe for {', '.join(kept)}")
+    return ", and ".join(steps)

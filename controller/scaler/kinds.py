@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from controller.model.snapshot import Scaler
 
-FIELDS = ("minReplicas", "maxReplicas", "metrics")
-"""What Trimtab moves, as an HPA names it."""
+BOUNDS = ("minReplicas", "maxReplicas")
+FIELDS = (*BOUNDS, "metrics")
+"""What Trimtab may move, as an HPA names it."""
 
 HPA = Scaler()
 SCALED_OBJECT = Scaler(

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 from controller.model.plan import HpaWrite
 from controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from controller.scaler.kinds import HPA
+from controller.scaler.kinds import FIELDS, HPA
 from controller.scaler.may_write import objection as may_write
 from controller.scaler.may_write import parse_pause
 from controller.scaler.read import (
@@ -16,6 +17,8 @@ from controller.scaler.read import (
     MANAGER,
     ORIGINAL,
     POLICY,
+    TARGET_REF,
+    holder_of,
     holders,
     originals,
     owns,
@@ -25,7 +28,7 @@ from controller.scaler.triggers import RESOURCES, target_of, with_target
 
 
 def body(write: HpaWrite, policy: str, live: HpaView | None, installation: str = "") -> dict[str, Any]:
-    """The whole set of fields that Trimtab owns: leaving one out would reset it to the server's default."""
+    """Return the apply body with every field that Trimtab owns after this write."""
     after, scaler = write.after, HPA if live is None else live.scaler
     marks, metadata = {POLICY: policy}, dict[str, Any](name=write.name, namespace=write.namespace)
     if installation:
@@ -36,17 +39,27 @@ def body(write: HpaWrite, policy: str, live: HpaView | None, installation: str =
         metadata["labels"] = {MANAGED_BY: MANAGER}
     else:
         marks[ORIGINAL] = _original(live)
-    spec: dict[str, Any] = {scaler.min: after.min_replicas, scaler.max: after.max_replicas}
-    if scaler == HPA:
-        spec["scaleTargetRef"] = {"apiVersion": after.target_api, "kind": after.target_kind, "name": after.target_name}
-    if (
-        live is None
-        or scaler.shares
-        or owns(live, "metrics")
-        or values(after)["metrics"] != values(live.spec)["metrics"]
-    ):
-        spec[scaler.metrics] = merged_metrics(write, live)
-    return {"apiVersion": scaler.api, "kind": scaler.kind, "metadata": {**metadata, "annotations": marks}, "spec": spec}
+    wanted = {**values(after), "metrics": merged_metrics(write, live)}
+    spec = {scaler.names[field]: wanted[field] for field in FIELDS if live is None or _is_applied(field, live, after)}
+    if live is None or live.created or _is_sole_owner(live, TARGET_REF):
+        spec[TARGET_REF] = {"apiVersion": after.target_api, "kind": after.target_kind, "name": after.target_name}
+    applied = {"apiVersion": scaler.api, "kind": scaler.kind, "metadata": {**metadata, "annotations": marks}}
+    return {**applied, "spec": spec} if spec else applied
+
+
+def _is_applied(field: str, live: HpaView, after: HpaSpec) -> bool:
+    """Return whether the apply includes a field.
+
+    A moved field is included even if its value stays, so that one hand-over covers all of them.
+    """
+    if values(after)[field] != values(live.spec)[field] or _is_sole_owner(live, field):
+        return True
+    return field in live.moved and holder_of(live, (field,)) is None
+
+
+def _is_sole_owner(live: HpaView, field: str) -> bool:
+    """Return whether leaving the field out of an apply would delete it or reset it to its default."""
+    return holders(live, field) == (MANAGER,)
 
 
 def is_so(live: HpaView, wanted: dict[str, Any], after: HpaSpec) -> bool:
@@ -62,6 +75,8 @@ def objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
         gone = None if before is None else "it is gone since it was read"
         return gone if live is None else "it exists by now; the next tick decides about it"
     target = f"{after.target_kind} {after.target_name}"
+    if write.overrides_holder:
+        live = replace(live, holder=None)
     if why := may_write(live, at, name=write.name, namespace=write.namespace, target=target):
         return str(why)
     now, pause = live.spec, parse_pause(live.paused, at)

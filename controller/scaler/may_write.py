@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from controller.model.reason import Code, Reason
-from controller.model.snapshot import Condition, Holder, HpaView, Scaler
+from controller.model.snapshot import Condition, Holder, HpaView
+from controller.scaler.advice import annotate_command
 from controller.scaler.read import ADOPT, KEDA_PAUSED, PAUSED, POLICY
 
 AMBIGUOUS = "AmbiguousSelector"
@@ -34,24 +35,24 @@ def objection(hpa: HpaView, now: float, *, name: str, namespace: str, target: st
     if scales != target:
         return Code.OtherTarget(hpa=name, scales=scales, target=target)
     if hpa.holder is not None:
-        return Code.Refused(message=refusal(hpa.holder, hpa.scaler, name, namespace))
+        return Code.Refused(message=refusal(hpa.holder, hpa, name, namespace))
     if pause.lowering and pause.raising:
         command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace} {pause.by}-"
         return Code.Paused(why=f"{pause.why}; to resume: {command}")
     return None
 
 
-def refusal(holder: Holder, scaler: Scaler, name: str, namespace: str) -> str:
-    """What holds the scaler of this name, and what to type next."""
-    command = f"kubectl annotate {scaler.word.lower()} {name} -n {namespace}"
+def refusal(holder: Holder, hpa: HpaView, name: str, namespace: str) -> str:
+    """Return which manager holds the object of this name, and the command that hands it over."""
     if holder.by_hand:
+        command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace}"
         return (
             f"not steered: {holder.manager} set {holder.field} at {holder.since}, and that stays. "
             f"To hand it back: {command} {POLICY}-"
         )
     return (
-        f"not steered: {holder.manager} keeps {holder.field}. Let it ignore {', '.join(scaler.moved)} (docs/hpa.md), "
-        f"then: {command} --overwrite {POLICY}={ADOPT}"
+        f"not steered: {holder.manager} keeps {holder.field}. Let it ignore {hpa.moved_names} (docs/gitops.md), "
+        f"then: {annotate_command(hpa.scaler, name, namespace, f'{POLICY}={ADOPT}')}"
     )
 
 

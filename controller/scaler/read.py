@@ -10,7 +10,7 @@ from typing import Any
 from controller.errors import Rejected
 from controller.model.memory import frozen
 from controller.model.snapshot import Condition, Hand, Holder, HpaSpec, HpaView, ResourceTarget, Scaler
-from controller.scaler.kinds import FIELDS, HPA, KINDS, SCALED_OBJECT
+from controller.scaler.kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT
 from controller.scaler.objects import SYSTEM, Metric, Raw, Said, Scaled, listed, parsed
 from controller.scaler.triggers import REQUESTS, RESOURCES, target_of
 
@@ -39,6 +39,9 @@ _INSTEAD = {
 """What to do where another controller keeps the bounds."""
 _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first-apply")
 """They apply a whole manifest, so a value that they set need not be one that a person has just chosen."""
+_KEDA_MANAGERS = ("keda", "keda-operator")
+"""KEDA adds its finalizer with a PUT that normalizes `triggers`, and so comes to own them. It never sets a value there."""
+TARGET_REF = "scaleTargetRef"
 
 
 def read(raw: Raw) -> HpaView:
@@ -89,7 +92,7 @@ def read(raw: Raw) -> HpaView:
     least = None if spec.idleReplicaCount is None else spec.idleReplicaCount + 1  # or KEDA refuses
     if originals(view).get("minReplicas", low) == 0:  # load may have raised it since
         least = 0
-    view = replace(view, holder=holder_of(view, FIELDS[: len(scaler.moved)]), least=least)
+    view = with_moved(replace(view, least=least), FIELDS if scaler.shares else BOUNDS)
     if status is None:
         return view
     return replace(
@@ -118,6 +121,12 @@ def read_all(raw: Raw, scaler: Scaler) -> list[HpaView | None]:
         Rejected: it is no list of that kind.
     """
     return listed(raw, scaler.kind, read)
+
+
+def with_moved(view: HpaView, moved: tuple[str, ...]) -> HpaView:
+    """Return the view of a policy that moves only these fields. Who holds the other fields is then irrelevant."""
+    blocking = moved if view.scaler.shares else tuple(field for field in moved if field in BOUNDS)
+    return replace(view, moved=moved, holder=holder_of(view, blocking))
 
 
 def with_status(view: HpaView, made: HpaView | None) -> HpaView:
@@ -173,14 +182,6 @@ def owns(view: HpaView, field: str) -> bool:
     return any(hand.manager == MANAGER and hand.applies and field in hand.fields for hand in view.hands)
 
 
-def appliers(view: HpaView) -> tuple[str, ...]:
-    """Managers such as Helm 4 that apply a bound or a target on the server: their next apply meets Trimtab's value, and is refused."""
-    moved = {*FIELDS[: len(view.scaler.moved)]}
-    return tuple(
-        dict.fromkeys(h.manager for h in view.hands if h.applies and h.fields & moved and h.manager != MANAGER)
-    )
-
-
 def originals(view: HpaView) -> Mapping[str, Any]:
     """The value that `trimtab/original` gives each field; empty when it gives no sound bounds, as a person may have edited it."""
     try:
@@ -217,24 +218,21 @@ def holder_of(view: HpaView, fields: Sequence[str]) -> Holder | None:
         for manager in holders(view, field):
             by_hand = manager.startswith("kubectl") or manager in _MANIFEST_TOOLS
             again = manager in _MANIFEST_TOOLS and stands[field] == original.get(field)
-            if manager != MANAGER and not (by_hand and (again or not view.adopted)):
+            is_rival = manager != MANAGER and not (view.scaler == SCALED_OBJECT and manager in _KEDA_MANAGERS)
+            if is_rival and not (by_hand and (again or not view.adopted)):
                 since = max(hand.since for hand in view.hands if hand.manager == manager) or "some time"
                 return Holder(manager, view.scaler.names[field], since, by_hand=by_hand)
     return None
 
 
 def _hands(live: Scaled, scaler: Scaler) -> tuple[Hand, ...]:
-    return tuple(
-        Hand(
-            entry.manager,
-            entry.operation == "Apply",
-            entry.time or "",
-            frozenset(
-                n for n, own in scaler.names.items() if f"f:{own}" in ((entry.fieldsV1 or {}).get("f:spec") or {})
-            ),
-        )
-        for entry in live.metadata.managedFields or ()
-    )
+    names = {**scaler.names, TARGET_REF: TARGET_REF}
+    hands = []
+    for entry in live.metadata.managedFields or ():
+        owned = (entry.fieldsV1 or {}).get("f:spec") or {}
+        fields = frozenset(field for field, name in names.items() if f"f:{name}" in owned)
+        hands.append(Hand(entry.manager, entry.operation == "Apply", entry.time or "", fields))
+    return tuple(hands)
 
 
 def _foreign_owner(live: Scaled, part: object) -> str | None:

@@ -6,12 +6,22 @@ from collections.abc import Mapping
 
 from controller.decide.moves import Move, TargetMove, with_moves
 from controller.decide.outliers import failing_from
-from controller.decide.replicas import arrivals, cpu_target, due, may_touch, requests_target, schedule, target, warmup
+from controller.decide.replicas import (
+    arrivals,
+    cpu_target,
+    due,
+    may_touch,
+    protection,
+    requests_target,
+    schedule,
+    target,
+    warmup,
+)
 from controller.decide.replicas.bounds import Needs, maximum, minimum
 from controller.decide.replicas.demand import STABILISATION_SECONDS, demand
 from controller.decide.replicas.desired import desired_replicas
 from controller.decide.replicas.floor import highest_floor
-from controller.decide.replicas.guards import MAX, MIN, OF_TARGETS, Limits, guarded, guarded_bounds
+from controller.decide.replicas.guards import MAX, MIN, OF_BOUNDS, OF_TARGETS, Limits, guarded, guarded_bounds
 from controller.decide.replicas.pressure import overload, pressure, unhelpful
 from controller.decide.replicas.rules import rules_of
 from controller.decide.view import UNWATCHED, ServiceView
@@ -21,8 +31,8 @@ from controller.model.reason import Code, Reason
 from controller.model.replicas import ArrivalsState, NeededState, ReplicasState
 from controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
 from controller.policy.schema import Scaling
+from controller.scaler.advice import manifest_warning
 from controller.scaler.may_write import parse_pause
-from controller.scaler.read import appliers
 from controller.scaler.triggers import REQUESTS
 
 STREAK = 0.5
@@ -57,7 +67,9 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     plan = _held(plan, may_touch.schedule_override(rules, view.hpa))
     # An HPA is created only for instances that answer now: after a reinstallation, the user's own may come later than the workload.
     why = may_touch.obstacle(rules, view, sampled=may_touch.sampled(view) if view.hpa is None else state.sampled)
-    if why is not None or view.scale is None:
+    was_steered = state.own_min is not None
+    is_held = why is not None and was_steered and may_touch.is_only_held_by_manager(rules, view, sampled=state.sampled)
+    if (why is not None and not is_held) or view.scale is None:
         plan = _held(plan, why)
         # A restart is no rest: the load will be there again.
         rests = state.zero_since is not None and view.now - state.zero_since >= STABILISATION_SECONDS
@@ -81,8 +93,11 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
         fits=None if asked.missing else asked.fits + len(view.ejected),
     )
+    limits = _limits(view, state, rules, view.hpa, view.scale)
+    if is_held:
+        return _raised_while_held(_held(plan, why), view, view.hpa, needs, limits), state
     inside = requests_target.propose(rules, view, state, asked.inside, warm_up)
-    return _steered(plan, view, state, needs, rules=rules, hpa=view.hpa, scale=view.scale, inside=inside), state
+    return _steered(plan, view, view.hpa, needs, limits, inside=inside), state
 
 
 def _learned(view: ServiceView, rules: Scaling | None, state: ReplicasState, pressed: Reason | None) -> ReplicasState:
@@ -125,7 +140,7 @@ def _learned(view: ServiceView, rules: Scaling | None, state: ReplicasState, pre
     low, high = view.hpa.spec.min_replicas, view.hpa.spec.max_replicas
     moved_at = now - view.policy.spec.interval  # a move that is seen now was made by the last tick
     return replace(
-        state,
+        protection.remember_own_bounds(state, view.hpa),
         hpa_min=low,
         hpa_max=high,
         hpa_seen_at=now if state.hpa_seen_at is None else state.hpa_seen_at,
@@ -145,22 +160,18 @@ def _since(before: float | None, now: float, *, holds: bool) -> float | None:
     return None if not holds else now if before is None else before
 
 
-def _steered(
-    plan: Plan,
-    view: ServiceView,
-    state: ReplicasState,
-    needs: Needs,
-    *,
-    rules: Scaling,
-    hpa: HpaView,
-    scale: ScaleView,
-    inside: Move,
-) -> Plan:
-    """The HPA that stands, moved as far as the guards allow."""
-    pause, broken = parse_pause(hpa.paused, view.now), may_touch.cannot_scale(hpa)
+def _limits(view: ServiceView, state: ReplicasState, rules: Scaling, hpa: HpaView, scale: ScaleView) -> Limits:
     missing = Code.MissingData(what="; ".join(view.level.missing)) if view.level.missing else None
     running = max(scale.spec_replicas, scale.status_replicas, hpa.current_replicas or 0, hpa.desired_replicas or 0)
-    limits = Limits(rules, view.now, state, scale.spec_replicas, running, missing or broken, pause)
+    why_not_lower = missing or may_touch.cannot_scale(hpa)
+    return Limits(
+        rules, view.now, state, scale.spec_replicas, running, why_not_lower, parse_pause(hpa.paused, view.now)
+    )
+
+
+def _steered(plan: Plan, view: ServiceView, hpa: HpaView, needs: Needs, limits: Limits, *, inside: Move) -> Plan:
+    """Return the plan that moves the HPA as far as the guards allow."""
+    rules = limits.rules
     wish = may_touch.at_its_max(hpa, view.policy.metadata.namespace)
     chosen = not hpa.created or not rules.model_fields_set.isdisjoint({"cpu", "memory"})
     low, high = guarded_bounds(
@@ -169,25 +180,52 @@ def _steered(
             rules,
             hpa.spec.max_replicas,
             needs,
-            running=running,
+            running=limits.running,
             limited=hpa.limited_by_max,
             wish=wish if chosen else None,
         ),
         limits,
     )
-    wanted = {**_targets(rules, hpa, state, view.now), REQUESTS: inside}
+    low, high, is_restored = _with_restored(low, high, hpa, needs, limits)
+    wanted = {**_targets(rules, hpa, limits.state, view.now), REQUESTS: inside}
     targets = {name: guarded(move, limits, OF_TARGETS) for name, move in wanted.items()}
-    plan = _held(plan, broken or (wish if high.after == high.before else None))
+    plan = _held(plan, may_touch.cannot_scale(hpa) or (wish if high.after == high.before else None))
     plan = _held(plan, needs.coming.stuck)
     plan = with_moves(plan, (low, high, *targets.values()), Actuator.HPA)
     if not hpa.adopted:
-        by, fields = ", ".join(appliers(hpa)), ", ".join(hpa.scaler.moved)
-        why = Code.Adopted().and_(
-            Code.WillConflict(by=by, fields=fields, advice="omit them from its manifest") if by else None
-        )
+        why = Code.Adopted().and_(manifest_warning(hpa))
         adopted = Change("hpa manager", "another", "trimtab", why, actuator=Actuator.HPA)
         plan = replace(plan, changes=(*plan.changes, adopted))
-    return _written(plan, view, rules, (low, high), targets)
+    plan = replace(plan, guard=protection.guard_for(low.after or 0, high.after or 0, needs, limits))
+    return _written(plan, view, rules, (low, high), targets, overrides_holder=is_restored)
+
+
+def _raised_while_held(plan: Plan, view: ServiceView, hpa: HpaView, needs: Needs, limits: Limits) -> Plan:
+    """Return the plan for an HPA that another manager holds. Its values stay, except for bounds below the need."""
+    before = hpa.spec
+    high = Move(MAX, before.max_replicas, before.max_replicas)
+    low = guarded(minimum(limits.rules, before.min_replicas, needs), limits, OF_BOUNDS)
+    low = low.to(min(low.after or 0, before.max_replicas), Code.NotAboveMax())
+    if (low.after or 0) <= before.min_replicas:
+        low = Move(MIN, before.min_replicas, before.min_replicas)
+    low, high, _ = _with_restored(low, high, hpa, needs, limits)
+    plan = with_moves(plan, (low, high), Actuator.HPA)
+    plan = replace(plan, guard=protection.guard_for(low.after or 0, high.after or 0, needs, limits))
+    return _written(plan, view, limits.rules, (low, high), _unchanged_targets(hpa), overrides_holder=True)
+
+
+def _with_restored(low: Move, high: Move, hpa: HpaView, needs: Needs, limits: Limits) -> tuple[Move, Move, bool]:
+    """Return the higher of the regular and the restoring move for each bound, and whether a bound is restored."""
+    restored_low, restored_high = protection.restoring_moves(hpa, needs, limits)
+    if restored_low is None and restored_high is None:
+        return low, high, False
+    low = max(restored_low or low, low, key=lambda move: move.after or 0)
+    high = max(restored_high or high, high, key=lambda move: move.after or 0)
+    return low, high.to(max(high.after or 0, low.after or 0), Code.NotBelowMin()), True
+
+
+def _unchanged_targets(hpa: HpaView) -> dict[str, Move]:
+    return {t.name: TargetMove(f"{t.name} target", t.percent, t.percent) for t in hpa.spec.targets}
 
 
 def _at_zero(plan: Plan, view: ServiceView, rules: Scaling, hpa: HpaView, *, least: int) -> Plan:
@@ -202,8 +240,7 @@ def _at_zero(plan: Plan, view: ServiceView, rules: Scaling, hpa: HpaView, *, lea
         return plan
     low = Move(MIN, before, after, Code.NextStart(replicas=before))
     high = Move(MAX, hpa.spec.max_replicas, hpa.spec.max_replicas)
-    targets = {t.name: TargetMove(f"{t.name} target", t.percent, t.percent) for t in hpa.spec.targets}
-    return _written(with_moves(plan, (low,), Actuator.HPA), view, rules, (low, high), targets)
+    return _written(with_moves(plan, (low,), Actuator.HPA), view, rules, (low, high), _unchanged_targets(hpa))
 
 
 def _targets(rules: Scaling, hpa: HpaView, state: ReplicasState, now: float) -> dict[str, Move]:
@@ -238,7 +275,13 @@ def _created(plan: Plan, view: ServiceView, rules: Scaling, scale: ScaleView) ->
 
 
 def _written(
-    plan: Plan, view: ServiceView, rules: Scaling, bounds: tuple[Move, Move], targets: Mapping[str, Move]
+    plan: Plan,
+    view: ServiceView,
+    rules: Scaling,
+    bounds: tuple[Move, Move],
+    targets: Mapping[str, Move],
+    *,
+    overrides_holder: bool = False,
 ) -> Plan:
     """The plan with the write that its changes need."""
     changes = [change for change in plan.changes if change.actuator is Actuator.HPA]
@@ -249,7 +292,9 @@ def _written(
     stands = before or HpaSpec(rules.scaleTargetRef.kind, rules.scaleTargetRef.name, 0, 0, (), rules.scaleTargetRef.api)
     after = replace(stands, min_replicas=bounds[0].after or 0, max_replicas=bounds[1].after or 0, targets=metrics)
     why = "; ".join(dict.fromkeys(str(change.reason) for change in changes))
-    return replace(plan, hpa=HpaWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, why))
+    return replace(
+        plan, hpa=HpaWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, why, overrides_holder)
+    )
 
 
 def _held(plan: Plan, why: Reason | None) -> Plan:

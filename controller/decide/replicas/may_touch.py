@@ -10,6 +10,7 @@ from controller.model.reason import Code, Reason
 from controller.model.sample import Absent, Signal
 from controller.model.snapshot import HpaView, Known, NotAsked, Unknown
 from controller.policy.schema import Scaling
+from controller.scaler.advice import annotate_command
 from controller.scaler.kinds import HPA
 from controller.scaler.manifest import show
 from controller.scaler.may_write import AMBIGUOUS, message, objection
@@ -41,6 +42,14 @@ def to_remember(view: ServiceView) -> str | None:
 def obstacle(rules: Scaling, view: ServiceView, *, sampled: bool) -> Reason | None:
     """The first thing that forbids touching the HPA. `sampled`: whether a fresh sample of the service was ever seen."""
     return next(_obstacles(rules, view, sampled=sampled), None)
+
+
+def is_only_held_by_manager(rules: Scaling, view: ServiceView, *, sampled: bool) -> bool:
+    """Return whether another manager's value is the only obstacle, so that a bound below the need may still be raised."""
+    if view.hpa is None:
+        return False
+    unheld = replace(view, hpa=replace(view.hpa, holder=None))
+    return all(why.code is Code.Refused for why in _obstacles(rules, unheld, sampled=sampled))
 
 
 def cannot_scale(hpa: HpaView | None) -> Reason | None:
@@ -76,7 +85,7 @@ def _obstacles(rules: Scaling, view: ServiceView, *, sampled: bool) -> Iterator[
         if why is not None:
             yield why
         if _made_anew(view):
-            command = f"kubectl annotate {rules.scaler.word.lower()} {hpa.name} -n {namespace} {POLICY}={ADOPT}"
+            command = annotate_command(rules.scaler, hpa.name, namespace, f"{POLICY}={ADOPT}")
             word = f"it was deleted and made anew with {show(hpa.spec)}, and that stays"
             yield Code.Refused(message=f"not steered: {word}. To hand it over: {command}")
     if scale is None:

@@ -50,7 +50,7 @@ def propose(rules: Scaling, view: ServiceView, state: ReplicasState, inside: flo
         return move
     holder = None if hpa.scaler.shares else holder_of(hpa, ("metrics",))
     if holder is not None:
-        why = refusal(holder, hpa.scaler, hpa.name, view.policy.metadata.namespace)
+        why = refusal(holder, hpa, hpa.name, view.policy.metadata.namespace)
         return move.keep(Code.Refused(message=why))
     wait = rules.steps.lowerEvery if move.fewer else max(rules.steps.every, warm_up + view.policy.spec.signals.window)
     left = wait - (view.now - (view.now if state.requests_moved_at is None else state.requests_moved_at))

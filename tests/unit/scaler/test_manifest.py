@@ -5,7 +5,7 @@ import pytest
 
 from controller.model.plan import HpaWrite
 from controller.model.snapshot import HpaSpec, ResourceTarget
-from controller.scaler import manifest
+from controller.scaler import give_back, manifest
 from controller.scaler.read import owns, read, steered_by
 
 POLICY = "models/svc"
@@ -254,7 +254,7 @@ def removed(operations):
 )
 def test_letting_go_takes_our_marks_and_our_entry_and_nothing_else(managers, last):
     live = make_live(metadata__annotations=MARKS, metadata__managedFields=managers)
-    operations = manifest.release(live, renamed=False)
+    operations = give_back.release(live, renamed=False)
     assert operations[0] == {"op": "test", "path": "/metadata/resourceVersion", "value": "41"}
     assert removed(operations) - {"0"} == set(MARKS) - {"example.com/team"}
     assert operations[-1] == last
@@ -264,12 +264,12 @@ def test_letting_go_takes_our_marks_and_our_entry_and_nothing_else(managers, las
 def test_what_we_created_loses_its_label_too():
     label = {"app.kubernetes.io/managed-by": "trimtab"}
     live = make_live(metadata__annotations=MARKS, metadata__labels=label, metadata__managedFields=[OURS])
-    assert "app.kubernetes.io/managed-by" in removed(manifest.release(live, renamed=False))
+    assert "app.kubernetes.io/managed-by" in removed(give_back.release(live, renamed=False))
 
 
 def test_under_a_renamed_policy_it_keeps_what_it_was_found_with():
     live = make_live(metadata__annotations=MARKS, metadata__managedFields=[OURS])
-    operations = manifest.release(live, renamed=True)
+    operations = give_back.release(live, renamed=True)
     assert removed(operations) == {"trimtab/policy"}
     assert len(operations) == 2
 
@@ -312,7 +312,7 @@ BOTH = ("minReplicas", "maxReplicas")
     ],
 )
 def test_the_bounds_that_go_back_start_and_stop_nothing_beyond_the_owners_own(live, bounds):
-    operations, words = manifest.original(live)
+    operations, words = give_back.original(live)
     sent = {o["path"].removeprefix("/spec/"): o["value"] for o in operations if o["op"] == "add"}
     assert sent == bounds
     assert ("stays as it is" in words) == (not bounds)
