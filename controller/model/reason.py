@@ -75,7 +75,7 @@ class Code(Enum):
     ReplicasComing = "{replicas} replicas are still coming"
     PodsStuck = "{pods} pods are stuck, not ready for more than {seconds:.0f} s; see why: kubectl describe pod {pod} -n {namespace}"
     PodsNotCreated = (
-        "{replicas} requested replicas have had no pod for more than {seconds:.0f} s, as when a ResourceQuota is full; "
+        "{replicas} requested replicas have had no pod for more than {seconds:.0f} s{cause}; "
         "see why: kubectl get events -n {namespace} --field-selector reason=FailedCreate"
     )
     NotCounted = "no metric or trigger of the {what} is a sum of running requests, so scaling.requests has no effect"

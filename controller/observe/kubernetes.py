@@ -24,6 +24,7 @@ from controller.model.snapshot import (
     Unknown,
     known,
 )
+from controller.observe.creation_failures import FailedCreate, latest_cause, read_failures
 from controller.observe.pods import Pod, pods_at
 from controller.observe.promql import template_labels
 from controller.policy.schema import LoadPolicy, Scaling
@@ -77,6 +78,8 @@ def read_kubernetes(
     calls = _Calls(kube, deadline)
     # In random order: when the time is too short for all policies, other ones wait in the next tick.
     views = {policy.key: _view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
+    if hpas:  # last, so that this optional read takes no time from the others
+        views |= {policy.key: _with_creation_failure(calls, policy, views[policy.key]) for policy in policies}
     problems = [Problem(SYSTEM, message, partial=calls.answered()) for message in calls.problems]
     return views, [*problems, *(Problem(SYSTEM, why, policy=key) for key, why in calls.told.items())]
 
@@ -113,6 +116,16 @@ def _view(calls: _Calls, policy: LoadPolicy, *, hpas: bool) -> KubeView:
         return KubeView(_none_beside_kserve(hpa, pods, kind, name), Known(view), pods, selected=True)
     why = "does not exist" if view is None else "selects no pods"
     return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {why}"), selected=True)
+
+
+def _with_creation_failure(calls: _Calls, policy: LoadPolicy, view: KubeView) -> KubeView:
+    """Add why pods are not created to the view of a workload that has fewer pods than it requests."""
+    scale, scaler = known(view.scale), known(view.hpa)
+    if scale is None or scaler is None or scale.status_replicas >= scale.spec_replicas:
+        return view
+    events = calls.creation_failures(policy.metadata.namespace)
+    cause = latest_cause(events, scaler.spec.target_kind, scaler.spec.target_name)
+    return replace(view, scale=Known(replace(scale, creation_failure=cause)))
 
 
 def _scaler(calls: _Calls, policy: LoadPolicy, scaling: Scaling) -> Known[HpaView | None] | Unknown:
@@ -211,6 +224,7 @@ class _Calls:
         self._answers: dict[tuple[str, str], object] = {}
         """What was read, or the error, by path and selector."""
         self._down: DependencyError | None = None
+        self._failures: dict[str, list[FailedCreate]] = {}
         self.problems: dict[str, None] = {}
         self.told: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
@@ -226,6 +240,12 @@ class _Calls:
         return self._once(
             (path, selector), lambda: pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
         )
+
+    def creation_failures(self, namespace: str) -> list[FailedCreate]:
+        """Return the FailedCreate Events of a namespace. A failure to read them is not reported as a problem."""
+        if self._down is None and namespace not in self._failures:
+            self._failures[namespace] = read_failures(self._kube, namespace, self._deadline)
+        return self._failures.get(namespace, [])
 
     def read(self, path: str, parse: Callable[[Mapping[str, Any]], T], missing: T | None = None) -> Known[T] | Unknown:
         """The parsed answer; `missing` stands for a 404 when it is given."""

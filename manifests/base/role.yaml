@@ -24,7 +24,8 @@ rules:
     verbs: [list]
   - apiGroups: [events.k8s.io]
     resources: [events]
-    verbs: [create]
+    # list: name why pods are not created, from their FailedCreate Events. Optional.
+    verbs: [create, list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -184,8 +184,8 @@ def complains(daemon, pattern):
     daemon.tick_until(matches)
 
 
-REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch"]
-"""Without `watch` nothing fails: the daemon falls back to polling."""
+REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch" and grant[2:] != ("events", "list")]
+"""Without `watch` the daemon falls back to polling, and without `list` on Events a hold omits why pods are missing."""
 
 
 @pytest.mark.parametrize(("role", "group", "resource", "verb"), REQUIRED_GRANTS, ids=lambda value: value or "core")

@@ -88,5 +88,8 @@ def coming(view: ServiceView, warm_up: float, pods_missing_since: float | None =
     if stuck:
         why = Code.PodsStuck(pods=len(stuck), seconds=patience_seconds, pod=stuck[0], namespace=namespace)
     if not_created:
-        why = Code.PodsNotCreated(replicas=not_created, seconds=patience_seconds, namespace=namespace).and_(why)
+        failure = view.scale.creation_failure
+        cause = f": {failure}" if failure else ", as when a ResourceQuota is full"
+        no_pods = Code.PodsNotCreated(replicas=not_created, seconds=patience_seconds, cause=cause, namespace=namespace)
+        why = no_pods.and_(why)
     return Coming(max(missing - len(stuck) - not_created, 0), why)

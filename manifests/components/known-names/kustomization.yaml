@@ -33,4 +33,4 @@ patches:
           verbs: [list]
         - apiGroups: [events.k8s.io]
           resources: [events]
-          verbs: [create]
+          verbs: [create, list]
