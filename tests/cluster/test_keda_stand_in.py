@@ -1,0 +1,97 @@
+"""What the lab's KEDA stand-in writes to the API server, and what the real HPA controller makes of it."""
+
+import pytest
+from keda_world import KEDA_HPA, SCALER, KedaDriver, prometheus_trigger
+from support.eventually import eventually
+from support.objects import scaled_object
+
+from lab.cluster.keda import AdmissionError
+from lab.cluster.keda.objects import FINALIZER, PAUSED, PAUSED_REPLICAS
+
+
+@pytest.fixture
+def keda(world):
+    world.deploy(replicas=1)
+    with KedaDriver(world) as driver:
+        yield driver
+
+
+def create(keda, query="vector(1)", trigger_fields=None, **spec):
+    """Create and reconcile a ScaledObject with one Prometheus trigger, for which a missing series is an error."""
+    trigger = prometheus_trigger(keda.world, query, 1, **trigger_fields or {})
+    trigger["metadata"]["ignoreNullValues"] = "false"
+    keda.world.api.post(keda.world.paths.scaled_objects, scaled_object(SCALER, triggers=[trigger], **spec))
+    keda.reconcile()
+
+
+def patch(keda, **body):
+    keda.world.api.merge(keda.path, body)
+    keda.reconcile()
+
+
+def advance(keda, seconds):
+    keda.world.clock.advance(seconds)
+    keda.reconcile()
+
+
+def conditions(resource):
+    return {(item["status"], item.get("reason")) for item in resource["status"].get("conditions", ())}
+
+
+def test_keda_owns_the_triggers_that_it_rewrites_and_releases_a_deleted_object(world, keda):
+    create(keda, trigger_fields={"useCachedMetrics": False})
+    metadata = keda.live()["metadata"]
+    assert metadata["finalizers"] == [FINALIZER]
+    owners = [item for item in metadata["managedFields"] if "f:triggers" in item["fieldsV1"].get("f:spec", {})]
+    assert [owner["manager"] for owner in owners] == ["keda"]
+    world.api.delete(keda.path)
+    keda.reconcile()
+    assert not world.api.answers(keda.path)
+
+
+def test_an_active_poll_writes_the_status_once_per_polling_interval(keda):
+    create(keda, pollingInterval=5)
+    version = keda.live()["metadata"]["resourceVersion"]
+    advance(keda, 4)
+    assert keda.live()["metadata"]["resourceVersion"] == version
+    advance(keda, 1)
+    assert keda.live()["metadata"]["resourceVersion"] != version
+
+
+def test_a_spec_change_updates_the_hpa_in_place_and_polls_at_once_without_restarting_the_cooldown(world, keda):
+    create(keda, f"vector(time()) <= bool {world.clock.time()}", pollingInterval=60, cooldownPeriod=10)
+    uid = world.hpa(KEDA_HPA)["metadata"]["uid"]
+    advance(keda, 9)
+    patch(keda, metadata={"annotations": {"team": "a"}}, spec={"maxReplicaCount": 7})
+    updated = world.hpa(KEDA_HPA)
+    assert (updated["metadata"]["uid"], updated["spec"]["maxReplicas"]) == (uid, 7)
+    assert updated["metadata"]["annotations"]["team"] == "a"
+    advance(keda, 1)
+    assert world.replicas() == 1
+    patch(keda, spec={"maxReplicaCount": 8})
+    assert world.replicas() == 0
+
+
+def test_with_a_failing_trigger_the_hpa_follows_its_bounds_and_then_the_fallback(world, keda):
+    create(keda, "no_such_series", pollingInterval=5, fallback={"failureThreshold": 3, "replicas": 3})
+    assert ("False", "TriggerError") in conditions(keda.live())
+    eventually(lambda: ("False", "FailedGetExternalMetric") in conditions(world.hpa(KEDA_HPA)))
+    patch(keda, spec={"minReplicaCount": 2})
+    eventually(lambda: world.replicas() == 2)
+    advance(keda, 5)
+    eventually(lambda: world.replicas() == 3)
+
+
+@pytest.mark.parametrize(("annotation", "value", "replicas"), [(PAUSED, "true", 1), (PAUSED_REPLICAS, "0", 0)])
+def test_a_pause_deletes_the_hpa_until_it_is_lifted(world, keda, annotation, value, replicas):
+    create(keda)
+    patch(keda, metadata={"annotations": {annotation: value}})
+    assert (world.hpa(KEDA_HPA), world.replicas()) == (None, replicas)
+    patch(keda, metadata={"annotations": {annotation: None}})
+    assert world.hpa(KEDA_HPA)
+    assert world.replicas() == 1
+
+
+def test_reconciling_an_object_that_the_webhook_would_reject_fails_the_test(keda):
+    with pytest.raises(AdmissionError, match="above maxReplicaCount"):
+        create(keda, minReplicaCount=5, maxReplicaCount=4)
