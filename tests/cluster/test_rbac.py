@@ -244,9 +244,24 @@ def test_the_account_is_bound_in_its_namespace_only(cluster, installed):
     assert sorted(naming) == [(namespace, role) for role in sorted(ROLES)]
 
 
-def test_every_kind_of_autoscaler_may_be_watched():
-    watched = {resource for _, _, resource, verb in grants() if verb == "watch"}
-    assert watched == {"horizontalpodautoscalers", "scaledobjects", "podautoscalers"}
+def test_without_watch_the_daemon_polls_each_kind_and_names_the_missing_verb(governed):
+    watched = [(group, resource) for _, group, resource, verb in grants() if verb == "watch"]
+    assert {resource for _, resource in watched} == {"horizontalpodautoscalers", "scaledobjects", "podautoscalers"}
+    rules = rules_of("trimtab")
+    for group, resource in watched:
+        eventually(lambda group=group, resource=resource: governed.may(group, resource, "watch"))
+        rules = without(rules, group, resource, "watch")
+    governed.put_rules("trimtab", rules)
+    eventually(lambda: not governed.may(*watched[0], "watch"))
+
+    def names_every_kind(report):
+        daemon.app.bounds_watch.update(daemon.app.store.policies, report)  # a single tick starts no watch
+        warnings = " ".join(entry["message"] for entry in daemon.logs if entry["event"] == "cannot watch")
+        return "polling" in warnings and all(f"verb watch on {resource} " in warnings for _, resource in watched)
+
+    with governed.daemon() as daemon:
+        lead(daemon)
+        daemon.tick_until(names_every_kind)
 
 
 def test_a_managed_namespace_gets_the_same_rights():
