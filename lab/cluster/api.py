@@ -5,7 +5,8 @@ The daemon has its own adapter over the official client; the lab does not share 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -103,6 +104,15 @@ class KubeApi:
     def delete(self, path: str, body: Any = None, **params: Any) -> Any:
         """DELETE."""
         return self.call("DELETE", path, body, **params)
+
+    def watch(self, path: str) -> Iterator[Any]:
+        """Yield the watch events of a collection, starting with its current objects. The timeout limits each read."""
+        url = self.server + path
+        # Without a version, the server waits for its cache to catch up with etcd, and times out on a quiet collection.
+        params = {"watch": "1", "resourceVersion": "0"}
+        with self._session.get(url, params=params, stream=True, timeout=self.timeout_seconds) as answer:
+            answer.raise_for_status()
+            yield from map(json.loads, answer.iter_lines(chunk_size=None))
 
     def answers(self, path: str) -> bool:
         """Whether a GET succeeds; False for a refusal and for no answer at all."""

@@ -1,0 +1,276 @@
+"""Deploy manifests the way kubectl, Helm, Argo CD and Flux do.
+
+kubectl and helm are the real programs. Argo CD and Flux are not run: their classes make the API calls that the
+controllers make for a sync or a reconciliation, under the same field managers.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import subprocess
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+
+from lab.cluster.api import JSON_PATCH, ApiError
+from lab.cluster.control_plane import Cluster
+
+Manifest = dict[str, Any]
+IgnoreRules = Mapping[str, Sequence[str]]
+"""JSON pointers to ignore, by kind. Only direct children of `/spec` are supported."""
+
+HELM_TIMEOUT_SECONDS = 120
+HELM3_VARIABLE = "HELM3"
+"""Environment variable with the path of a Helm 3 binary, which `make cluster` does not install."""
+
+
+class DeployError(Exception):
+    """A deployment tool failed; the message is its error output."""
+
+
+class Deployer(ABC):
+    """A tool that deploys manifests to one namespace."""
+
+    def __init__(self, cluster: Cluster, namespace: str) -> None:
+        self._cluster = cluster
+        self._namespace = namespace
+
+    @abstractmethod
+    def deploy(self, manifests: Sequence[Manifest]) -> None:
+        """Create or update the objects."""
+
+    def _path(self, manifest: Manifest) -> str:
+        plural = f"{manifest['kind'].lower()}s"
+        return f"/apis/{manifest['apiVersion']}/namespaces/{self._namespace}/{plural}/{manifest['metadata']['name']}"
+
+    def _read_live(self, manifest: Manifest) -> Manifest | None:
+        try:
+            live: Manifest = self._cluster.api().get(self._path(manifest))
+        except ApiError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return None
+        return live
+
+    def _kubectl_apply(self, manifests: Sequence[Manifest], *flags: str) -> None:
+        document = json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests})
+        try:
+            self._cluster.kubectl("apply", f"--namespace={self._namespace}", "--filename=-", *flags, stdin=document)
+        except RuntimeError as error:
+            raise DeployError(str(error)) from error
+
+
+class Kubectl(Deployer):
+    """`kubectl apply`, with extra flags such as `--server-side`."""
+
+    def __init__(self, cluster: Cluster, namespace: str, *flags: str) -> None:
+        super().__init__(cluster, namespace)
+        self._flags = flags
+
+    def deploy(self, manifests: Sequence[Manifest]) -> None:
+        """Apply the manifests."""
+        self._kubectl_apply(manifests, *self._flags)
+
+
+class Helm(Deployer):
+    """One release of a chart that is generated from the manifests.
+
+    Args:
+        program: the path of helm.
+        folder: holds the chart and helm's own files. Its name is the name of the release.
+        flags: passed to each upgrade and rollback.
+    """
+
+    def __init__(self, cluster: Cluster, namespace: str, program: str, folder: Path, *flags: str) -> None:
+        super().__init__(cluster, namespace)
+        self._program = program
+        self._folder = folder
+        self._flags = flags
+
+    @classmethod
+    def client_side(cls, cluster: Cluster, namespace: str, helm4: str, folder: Path) -> Helm:
+        """Return Helm 3 if `HELM3` names it, or else Helm 4 with Helm 3's client-side three-way merge."""
+        if helm3 := os.environ.get(HELM3_VARIABLE):
+            return cls(cluster, namespace, helm3, folder)
+        return cls(cluster, namespace, helm4, folder, "--server-side=false")
+
+    def deploy(self, manifests: Sequence[Manifest]) -> None:
+        """Install or upgrade the release."""
+        chart = self._folder / "chart"
+        (chart / "templates").mkdir(parents=True, exist_ok=True)
+        (chart / "Chart.yaml").write_text("apiVersion: v2\nname: service\nversion: 0.1.0\n")
+        documents = [json.dumps(manifest, indent=2) for manifest in manifests]
+        (chart / "templates" / "objects.yaml").write_text("\n---\n".join(documents))
+        self._run("upgrade", "--install", self._folder.name, str(chart))
+
+    def rollback(self, *flags: str) -> None:
+        """Roll the release back by one revision."""
+        self._run("rollback", self._folder.name, *flags)
+
+    def _run(self, *args: str) -> None:
+        target = [f"--namespace={self._namespace}", f"--kubeconfig={self._cluster.kubeconfig}"]
+        environ = dict(os.environ)
+        for variable in ("HELM_CACHE_HOME", "HELM_CONFIG_HOME", "HELM_DATA_HOME", "KUBECACHEDIR"):
+            environ[variable] = str(self._folder / "home")
+        result = subprocess.run(  # noqa: S603 - our own helm, no shell
+            [self._program, *args, *self._flags, *target],
+            capture_output=True,
+            text=True,
+            timeout=HELM_TIMEOUT_SECONDS,
+            env=environ,
+            check=False,
+        )
+        if result.returncode:
+            raise DeployError(f"helm {args[0]}: {result.stderr.strip()}")
+
+
+class ArgoCd(Deployer):
+    """An Argo CD Application.
+
+    Args:
+        server_side: the sync option `ServerSideApply=true`.
+        ignore: its `ignoreDifferences`.
+        respect_ignore: the sync option `RespectIgnoreDifferences=true`. Without it, `ignore` only affects the diff.
+    """
+
+    MANAGER = "argocd-controller"
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        namespace: str,
+        *,
+        server_side: bool = False,
+        ignore: IgnoreRules | None = None,
+        respect_ignore: bool = True,
+    ) -> None:
+        super().__init__(cluster, namespace)
+        self._server_side = server_side
+        self._ignore = ignore or {}
+        self._respect_ignore = respect_ignore
+
+    def deploy(self, manifests: Sequence[Manifest]) -> None:
+        """Sync every object, whether or not it has changed."""
+        if self._respect_ignore:
+            manifests = [self._normalize(manifest) for manifest in manifests]
+        if not self._server_side:
+            self._kubectl_apply(manifests, f"--field-manager={self.MANAGER}")  # Argo CD embeds kubectl's apply
+            return
+        for manifest in manifests:
+            self._cluster.api().apply(self._path(manifest), manifest, self.MANAGER, force="true")
+
+    def self_heal(self, manifests: Sequence[Manifest]) -> bool:
+        """Sync if a field that the manifests name, and that is not ignored, has drifted. Return whether it synced."""
+        in_sync = all(_is_subset(self._normalize(manifest), self._read_live(manifest)) for manifest in manifests)
+        if not in_sync:
+            self.deploy(manifests)
+        return not in_sync
+
+    def _normalize(self, manifest: Manifest) -> Manifest:
+        """Return the manifest with the live value in each ignored field. A new object is created as written."""
+        live = self._read_live(manifest)
+        if live is None:
+            return manifest
+        ignored = _ignored_fields(self._ignore, manifest)
+        from_git = {field: value for field, value in manifest["spec"].items() if field not in ignored}
+        from_cluster = {field: value for field, value in live["spec"].items() if field in ignored}
+        return {**manifest, "spec": from_git | from_cluster}
+
+
+class Flux(Deployer):
+    """A Flux Kustomization. `ignore` is its `spec.ignore`, which kustomize-controller has since 1.9."""
+
+    MANAGER = "kustomize-controller"
+
+    def __init__(self, cluster: Cluster, namespace: str, *, ignore: IgnoreRules | None = None) -> None:
+        super().__init__(cluster, namespace)
+        self._ignore = ignore or {}
+
+    def deploy(self, manifests: Sequence[Manifest]) -> None:
+        """Reconcile once: take over what kubectl has set, then force-apply each object that has drifted."""
+        for manifest in manifests:
+            self._reconcile(manifest)
+
+    def _reconcile(self, manifest: Manifest) -> None:
+        api = self._cluster.api()
+        path = self._path(manifest)
+        live = self._read_live(manifest)
+        if live is None:
+            api.apply(path, manifest, self.MANAGER, force="true")
+            return
+        took_over = self._take_over_kubectl_fields(path, live)
+        ignored = _ignored_fields(self._ignore, manifest)
+        predicted = api.apply(path, manifest, self.MANAGER, force="true", dryRun="All")
+        if took_over or _comparable(predicted, ignored) != _comparable(live, ignored):
+            api.apply(path, self._keep_ignored(manifest, live, ignored), self.MANAGER, force="true")
+
+    def _take_over_kubectl_fields(self, path: str, live: Manifest) -> bool:
+        """Move the fields of all `kubectl*` managers to Flux, whose next apply removes those that are not in Git."""
+        remaining: list[Manifest] = []
+        absorbed: list[Manifest] = []
+        for entry in live["metadata"]["managedFields"]:
+            is_absorbed = entry["manager"].startswith(("kubectl", self.MANAGER)) and "subresource" not in entry
+            (absorbed if is_absorbed else remaining).append(entry)
+        if all(entry["manager"] == self.MANAGER for entry in absorbed):
+            return False
+        fields: Manifest = {}
+        for entry in absorbed:
+            fields = _union(fields, entry["fieldsV1"])
+        combined = {**absorbed[0], "manager": self.MANAGER, "operation": "Apply", "fieldsV1": fields}
+        replacement = {"op": "replace", "path": "/metadata/managedFields", "value": [*remaining, combined]}
+        self._cluster.api().call("PATCH", path, [replacement], JSON_PATCH, fieldManager=self.MANAGER)
+        return True
+
+    def _keep_ignored(self, manifest: Manifest, live: Manifest, ignored: set[str]) -> Manifest:
+        """Omit each drifted, ignored field that another applier owns; send the live value for the others."""
+        desired = copy.deepcopy(manifest)
+        for field in ignored & manifest["spec"].keys():
+            if live["spec"].get(field) == manifest["spec"][field]:
+                continue
+            if field not in live["spec"] or _appliers(live, field) - {self.MANAGER}:
+                del desired["spec"][field]
+            else:
+                desired["spec"][field] = live["spec"][field]
+        return desired
+
+
+def _ignored_fields(rules: IgnoreRules, manifest: Manifest) -> set[str]:
+    fields = {pointer.removeprefix("/spec/") for pointer in rules.get(manifest["kind"], ())}
+    if unsupported := sorted(field for field in fields if "/" in field):
+        raise ValueError(f"only direct children of /spec can be ignored, not {', '.join(unsupported)}")
+    return fields
+
+
+def _appliers(live: Manifest, field: str) -> set[str]:
+    """Return the managers that own a field of the spec through server-side apply."""
+    return {
+        entry["manager"]
+        for entry in live["metadata"]["managedFields"]
+        if entry["operation"] == "Apply" and f"f:{field}" in entry["fieldsV1"].get("f:spec", {})
+    }
+
+
+def _comparable(body: Manifest, ignored: set[str]) -> Manifest:
+    """Return the parts of an object in which Flux detects drift."""
+    spec = {field: value for field, value in body["spec"].items() if field not in ignored}
+    return {"spec": spec, "labels": body["metadata"].get("labels"), "annotations": body["metadata"].get("annotations")}
+
+
+def _union(left: Manifest, right: Manifest) -> Manifest:
+    """Return the union of two `fieldsV1` sets."""
+    return {key: _union(left.get(key, {}), right.get(key, {})) for key in left | right}
+
+
+def _is_subset(desired: object, live: object) -> bool:
+    """Return whether the live value has everything that the desired one names; defaulted fields are no drift."""
+    match desired, live:
+        case dict() as wanted, dict() as actual:
+            return all(key in actual and _is_subset(wanted[key], actual[key]) for key in wanted)
+        case list() as wanted, list() as actual if len(wanted) == len(actual):
+            return all(_is_subset(*pair) for pair in zip(wanted, actual, strict=True))
+        case _:
+            return desired == live
