@@ -110,6 +110,8 @@ def test_the_network_policy_lets_through_what_the_settings_name(rendered):
     assert policy["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     (container,) = pod["spec"]["containers"]
     assert {port["port"] for port in policy["ingress"][0]["ports"]} == {port["name"] for port in container["ports"]}
+    sources = [source["namespaceSelector"]["matchLabels"] for source in policy["ingress"][0]["from"]]
+    assert {labels["kubernetes.io/metadata.name"] for labels in sources} == {"monitoring", "keda"}
     urls = [entry["value"] for entry in container["env"] if entry["name"].endswith("_URL")]
     assert len(urls) == 2
     assert {urlsplit(url).port for url in urls} <= {port["port"] for port in policy["egress"][0]["ports"]}

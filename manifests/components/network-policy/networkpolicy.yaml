@@ -10,6 +10,8 @@ spec:
     - from: # where Prometheus runs; the kubelet's probes come from the pod's own node, which is always let in
         - namespaceSelector:
             matchLabels: { kubernetes.io/metadata.name: monitoring }
+        - namespaceSelector: # where KEDA runs: its metrics-api trigger reads /metrics
+            matchLabels: { kubernetes.io/metadata.name: keda }
       ports:
         - { port: http }
   egress:
