@@ -331,7 +331,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
             loop.on_snapshot = (limits.on_snapshot,)
         restorer = None
         if kube and actor:
-            restorer = Restorer(kube, actor, installation, log, policies, clock=clock)
+            restorer = Restorer(kube, actor, installation, log, policies, clock=clock, memories=loop.memories)
             restorer.changed(policies, store.current.stopped())
         kept = None if dry_run else last_good
         app = App(

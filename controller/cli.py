@@ -168,7 +168,13 @@ def _status(arguments: argparse.Namespace) -> int:
 def _uninstall(arguments: argparse.Namespace) -> int:
     from controller.commands.uninstall import uninstall
 
-    return uninstall(Settings.load(vars(arguments)), arguments.namespace, queues=arguments.queues)
+    return uninstall(
+        Settings.load(vars(arguments)),
+        arguments.namespace,
+        queues=arguments.queues,
+        keep_bounds=arguments.keep_bounds,
+        dry_run=arguments.dry_run,
+    )
 
 
 def _gateway(arguments: argparse.Namespace) -> int:
@@ -264,6 +270,12 @@ def _parser() -> argparse.ArgumentParser:
     uninstall = commands.add_parser("uninstall", help="give every HPA back, and delete what a stopped daemon has left")
     uninstall.add_argument("namespace", metavar="NAMESPACE", help="where it was installed")
     uninstall.add_argument("--queues", action="store_true", help="also delete request queues with what they hold")
+    uninstall.add_argument(
+        "--keep-bounds", action="store_true", help="leave minReplicas and maxReplicas as they are, so no replica stops"
+    )
+    uninstall.add_argument(
+        "--dry-run", action="store_true", help="show what would happen to each autoscaler and workload; write nothing"
+    )
     uninstall.set_defaults(run=_uninstall)
     _add_settings(run)
     for command in (init, plan, status, explain, replay, uninstall):

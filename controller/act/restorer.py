@@ -1,27 +1,30 @@
-"""Gives HPAs and ScaledObjects back whose policy is gone. Seldom anything to do, so it looks only when something may have changed.
+"""Give back HPAs and ScaledObjects whose policy is gone, and wake workloads that no policy would wake any more.
 
-What is left over is read from the HPAs alone: those that carry the mark of this installation and of a policy that is not in
-force. A faulty file, an empty folder and one that cannot be read take nothing away (`policy/store.py`).
+There is seldom anything to do, so the cluster is read only when something may have changed. What is left over is found by
+the annotations of this installation. A faulty file, an empty folder and one that cannot be read remove no policy
+(`policy/store.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 
 from structlog.typing import FilteringBoundLogger
 
 from controller.act.actor import Actor
+from controller.act.waker import Waker, steers
 from controller.clients.deadline import Deadline
 from controller.clients.kube import KubeApi, items_at, path_of
 from controller.errors import Denied, DependencyError
 from controller.model.fence import Fence
+from controller.model.memory import Memory
 from controller.model.outcome import Result
 from controller.model.snapshot import HpaView
 from controller.policy.schema import LoadPolicy, Mode
 from controller.scaler.kinds import KINDS
-from controller.scaler.read import INSTALLATION, POLICY, read_all, reference_of
+from controller.scaler.read import INSTALLATION, POLICY, read_all
 from trimtab._clock import SYSTEM_CLOCK, Clock
 
 SETTLE_SECONDS = 60.0
@@ -37,6 +40,7 @@ class Restorer:
     Args:
         installation: this installation's name, the namespace of its Lease; without one nothing is known to be its own.
         policies: those in force.
+        memories: the loop's state by policy, which records sleeps whose annotations were lost.
     """
 
     kube: KubeApi
@@ -46,6 +50,8 @@ class Restorer:
     policies: Sequence[LoadPolicy]
     clock: Clock = SYSTEM_CLOCK
     settle_seconds: float = SETTLE_SECONDS
+    memories: Mapping[str, Memory] = field(default_factory=dict)
+    _waker: Waker = field(init=False)
     _namespaces: set[str] = field(default_factory=set)
     _look_at: float | None = None
     _led: bool = False
@@ -53,10 +59,14 @@ class Restorer:
     _told: dict[str, str] = field(default_factory=dict)
     _stopped: frozenset[str] = frozenset()
 
+    def __post_init__(self) -> None:
+        self._waker = Waker(self.kube, self.installation, self.log, self.clock)
+
     def changed(self, policies: Sequence[LoadPolicy], stopped: frozenset[str] = frozenset()) -> None:
         """Take note of the policies in force, and of those that a fault has stopped: they are not gone."""
         self._stopped = stopped
         self._namespaces |= {policy.metadata.namespace for policy in self.policies}
+        self._waker.remember_policies(self.policies)
         self.policies = policies
         self._look_at = self.clock.monotonic() + self.settle_seconds
 
@@ -65,6 +75,7 @@ class Restorer:
         if not self.installation or fence is None:
             self._led = False
             return
+        self._waker.remember_sleeps(self.memories)
         if not self._led:  # the one that led before may have left something
             self._led, self._look_at = True, self.clock.monotonic() + self.settle_seconds
         if self._look_at is None or self.clock.monotonic() < self._look_at or deadline.expired():
@@ -73,7 +84,9 @@ class Restorer:
             return
         self._denied = False
         try:
-            done = [self._give_back(live, fence, deadline) for live in self._hpas(deadline)]
+            scalers = list(self._hpas(deadline))
+            done = [self._waker.wake_all(scalers, self.policies, self._stopped, fence, deadline)]
+            done += [self._give_back(live, fence, deadline) for live in scalers]
         except DependencyError:
             done = [False]  # the tick before has said so
         self._look_at = None if all(done) else self.clock.monotonic() + RETRY_SECONDS
@@ -82,6 +95,7 @@ class Restorer:
         elif all(done):  # nothing of ours is left there
             self._namespaces.clear()
             self._told.clear()
+            self._waker.reset()
 
     def _hpas(self, deadline: Deadline) -> Iterator[HpaView]:
         namespaces = {self.installation, *self._namespaces, *(p.metadata.namespace for p in self.policies)}
@@ -99,19 +113,12 @@ class Restorer:
             return True
         if marks[POLICY] in self._stopped or not fence.covers(marks[POLICY]):
             return True
-        steers = next((p for p in self.policies if _steers(p, live)), None)
-        if steers is not None and (steers.key == marks[POLICY] or steers.spec.mode is not Mode.ENFORCE):
+        policy = next((p for p in self.policies if steers(p, live)), None)
+        if policy is not None and (policy.key == marks[POLICY] or policy.spec.mode is not Mode.ENFORCE):
             return True
-        outcomes = self.actor.give_back(live, fence, deadline, renamed=steers is not None)
+        outcomes = self.actor.give_back(live, fence, deadline, renamed=policy is not None)
         for outcome in outcomes:
             if outcome.detail != self._told.get(f"{outcome.policy} {outcome.actuator}"):
                 self._told[f"{outcome.policy} {outcome.actuator}"] = outcome.detail
                 self.log.info("policy gone", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
         return outcomes[0].result is Result.DONE
-
-
-def _steers(policy: LoadPolicy, live: HpaView) -> bool:
-    scaling = policy.spec.scaling
-    if scaling is None or policy.metadata.namespace != live.namespace:
-        return False
-    return (scaling.scaleTargetRef.kind, scaling.scaleTargetRef.name) == reference_of(live)

@@ -29,7 +29,7 @@ class ScalingWriter:
     def __init__(self, kube: KubeApi, identity: str, installation: str, clock: Clock) -> None:
         self._clock = clock
         self._hpas = HpaWriter(kube, installation=installation, clock=clock)
-        self._sleep = SleepWriter(kube, self._hpas)
+        self._sleep = SleepWriter(kube, self._hpas, installation)
         self._events = Recorder(kube, identity, clock)
         self._failed: dict[str, float] = {}
         """Policy -> when the last write of its HPA was begun, unless it succeeded."""

@@ -61,6 +61,11 @@ class Code(Enum):
     SomebodyWaits = "somebody waits for a server"
     SleepsNoMore = "the policy has no idleAfter any more"
     Started = "somebody started it"
+    SleepUndone = (
+        "scaling to zero was reverted at once, so idleAfter starts anew; "
+        "if a deployment tool does this, omit replicas from the workload's manifest (docs/zero.md)"
+    )
+    StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
 
     # What holds a move, or makes it smaller.
     Asked = "asked for {value}"

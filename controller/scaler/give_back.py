@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -10,6 +11,7 @@ from controller.model.snapshot import HpaView, ResourceTarget
 from controller.scaler.kinds import FIELDS
 from controller.scaler.manifest import merged_metrics, running_replicas, show
 from controller.scaler.may_write import parse_pause
+from controller.scaler.own_metric import reads_trimtab
 from controller.scaler.read import (
     ASLEEP,
     INSTALLATION,
@@ -22,6 +24,7 @@ from controller.scaler.read import (
     owns,
     values,
 )
+from controller.scaler.sleep_marks import SLEEP_RECORD
 
 
 def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
@@ -31,15 +34,17 @@ def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
         return f"it belongs to {live.foreign_owner} and is left alone"
     if pause.lowering and pause.raising:
         return pause.why
+    if reads_trimtab(live) and running_replicas(live) == 0:  # just woken; KEDA needs no running replica
+        return None
     # At 0, a minReplicas above 0 would keep the HPA from ever waking its target.
     return None if running_replicas(live) else "nothing runs, or it is not known what does"
 
 
 def original(live: HpaView) -> tuple[list[dict[str, Any]], str]:
-    """JSON Patch that puts back what the HPA was found with, and what it does in words.
+    """Return the JSON Patch that restores the values the HPA was adopted with, and a description of it.
 
-    A bound acts at once, past every limit of the HPA: so maxReplicas goes no lower than what runs, where lower would stop pods.
-    Lowering minReplicas stops none by itself: the HPA then follows its own metrics, at its own pace.
+    The HPA applies a changed bound at once, without stabilisation. So maxReplicas is kept at the running replicas or above,
+    and the description warns of the replicas that a lower minReplicas can stop.
     """
     originally, now = originals(live), values(live.spec)
     ours = [field for field in FIELDS if owns(live, field)]  # the rest has been taken back already
@@ -59,7 +64,32 @@ def original(live: HpaView) -> tuple[list[dict[str, Any]], str]:
         words += (
             f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
         )
-    return [_version(live), *operations], words
+    return [_version(live), *operations], words + _scale_down_warning(live, after.min_replicas)
+
+
+def keeping_bounds(live: HpaView) -> HpaView:
+    """Return the HPA as if it had been adopted with its current bounds, so that giving it back leaves them in place."""
+    if not originals(live):
+        return live
+    recorded = json.loads(live.annotations[ORIGINAL])
+    recorded |= {"minReplicas": live.spec.min_replicas, "maxReplicas": live.spec.max_replicas}
+    return replace(live, annotations={**live.annotations, ORIGINAL: json.dumps(recorded)})
+
+
+def _scale_down_warning(live: HpaView, minimum: int) -> str:
+    """Describe the replicas that lowering minReplicas to `minimum` can stop; empty if there are none."""
+    running, scaler = running_replicas(live) or 0, live.scaler
+    at_risk = running - max(minimum, 1)
+    if minimum >= live.spec.min_replicas or at_risk <= 0:
+        return ""
+    patch = json.dumps({"spec": {scaler.min: live.spec.min_replicas}}, separators=(",", ":"))
+    command = f"kubectl patch {scaler.word.lower()} {live.name} -n {live.namespace} --type=merge -p '{patch}'"
+    return (
+        f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, so the HPA stops up to {at_risk} of "
+        f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
+        "To avoid that, use `trimtab uninstall --keep-bounds`, or see docs/uninstall.md before removing a policy. "
+        f"To raise it again: {command}"
+    )
 
 
 def release(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
@@ -67,7 +97,7 @@ def release(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
 
     An apply that leaves fields out would reset them, so our entries are taken out of managedFields instead.
     """
-    marks = (POLICY,) if renamed else (POLICY, ORIGINAL, INSTALLATION, PAUSED, ASLEEP)
+    marks = (POLICY,) if renamed else (POLICY, ORIGINAL, INSTALLATION, PAUSED, ASLEEP, SLEEP_RECORD)
     gone = [f"annotations/{name.replace('/', '~1')}" for name in marks if name in live.annotations]
     if renamed:
         return [_version(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]

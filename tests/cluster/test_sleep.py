@@ -7,7 +7,7 @@ from acceptance_world import holds
 from support.daemon import Daemon, trimtab
 from support.eventually import eventually
 from support.objects import deployment, hpa
-from test_restored_hpa import let_go, removes, turns_until
+from test_restored_hpa import let_go, removes, turn, turns_until
 
 from controller.act.hpa import HpaWriter
 from controller.act.sleep import SleepWriter
@@ -143,6 +143,89 @@ def test_a_sync_that_reapplies_the_zero_does_not_prevent_waking(lonely):
         eventually(lambda: lonely.ready() > 0)
 
 
+def replace_hpa(world):
+    """Replace the HPA by its manifest, which drops Trimtab's annotations."""
+    world.kubectl("replace", body=hpa(least=1))
+    assert not marked(world)
+
+
+def delete_hpa(world):
+    world.kubectl("delete", "hpa", "web")
+
+
+def recreate_deployment(world):
+    world.kubectl("delete", "deployment", "web")
+    world.kubectl("create", body=deployment(replicas=0))
+
+
+def replace_both(world):
+    world.kubectl("replace", body=deployment(replicas=0))
+    replace_hpa(world)
+
+
+def recreate_both(world):
+    delete_hpa(world)
+    recreate_deployment(world)
+    world.kubectl("create", body=hpa(least=1))
+
+
+def observe(world):
+    world.policy(least=None, minReplicas=0, idleAfter="1s", sections={"mode": "observe"})
+
+
+@pytest.mark.parametrize("redeploy", [replace_both, recreate_both, delete_hpa])
+def test_a_service_that_is_redeployed_while_asleep_wakes_even_after_a_restart(lonely, redeploy):
+    with lonely.daemon() as daemon:
+        sleeps(lonely, daemon)
+    redeploy(lonely)
+    with lonely.daemon() as daemon:
+        daemon.tick()
+        assert lonely.replicas() == 0
+        assert ranking(lonely).asleep
+        assert lonely.hpa() is None or marked(lonely)
+        waits(lonely)
+        daemon.tick()
+        eventually(lambda: lonely.ready() > 0)
+
+
+def test_a_count_that_was_changed_after_a_redeployment_stays_at_zero(lonely):
+    with lonely.daemon() as daemon:
+        sleeps(lonely, daemon)
+        recreate_both(lonely)
+        scaled(3, 0)(lonely)
+        waits(lonely)
+        for _ in range(2):
+            daemon.tick()
+        assert lonely.replicas() == 0
+        assert not ranking(lonely).asleep
+
+
+def test_a_sleep_that_is_undone_at_once_names_the_tool_and_is_not_repeated(lonely):
+    with lonely.daemon() as daemon:
+        daemon.tick_until(lambda _: lonely.replicas() == 0)
+        lonely.policy(least=None, minReplicas=0, idleAfter="3s")
+        sync = ("apply", "--server-side", "--force-conflicts", "--field-manager=argocd-controller")
+        lonely.kubectl(*sync, body=deployment(replicas=2))
+        for _ in range(4):
+            daemon.tick()
+            assert lonely.ready() == lonely.replicas() > 0
+    notes = [note for reason, note in lonely.events() if reason == "TrimtabHeld"]
+    assert any("reverted at once" in note and "by argocd-controller" in note for note in notes), notes
+
+
+@pytest.mark.parametrize("hpa_is_replaced", [False, True])
+def test_switching_to_observe_wakes_the_service_even_after_a_restart(lonely, hpa_is_replaced):
+    with lonely.daemon() as daemon:
+        sleeps(lonely, daemon)
+    observe(lonely)
+    if hpa_is_replaced:
+        replace_hpa(lonely)
+    with lonely.daemon() as daemon:
+        turn(daemon)
+    eventually(lambda: lonely.ready() > 0)
+    assert not marked(lonely)
+
+
 def test_what_was_at_0_stays_there_and_what_is_started_by_hand_stays_awake(lonely):
     scaled(0)(lonely)
     with lonely.daemon() as daemon:
@@ -197,9 +280,13 @@ def test_a_policy_that_goes_leaves_nobody_asleep(lonely):
     assert not marked(lonely)
 
 
-def test_uninstall_leaves_nobody_asleep(lonely):
+@pytest.mark.parametrize("hpa_is_replaced", [False, True])
+def test_uninstall_leaves_nobody_asleep(lonely, hpa_is_replaced):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
+        daemon.app.last_good.write(daemon.app.store)
+    if hpa_is_replaced:
+        replace_hpa(lonely)
     flags = [flag for flag in lonely.flags() if not flag.startswith("--policies")]
     done = trimtab("uninstall", lonely.namespace, *flags)
     assert (done.returncode, done.stderr) == (0, "")

@@ -8,6 +8,7 @@ import yaml
 from support.daemon import trimtab
 from support.eventually import eventually
 from support.objects import hpa, objects
+from test_restored_hpa import let_go, removes, turn, turns_until
 
 from trimtab.contract import Keys
 
@@ -62,6 +63,36 @@ def test_the_cluster_is_as_it_was_found(world, used, uninstall):
     again = uninstall()
     assert (again.returncode, again.stdout) == (1, "")
     assert again.stderr == f"no Trimtab was found in namespace {world.namespace}\n"
+
+
+@pytest.mark.usefixtures("used")
+def test_a_dry_run_warns_of_stopped_replicas_and_keep_bounds_keeps_them(world, uninstall):
+    world.cluster.metrics.set(world.namespace, "*", 0.1, 0.1 * 2**30)  # only minReplicas holds the replicas
+    eventually(lambda: world.ready() == 4 and world.hpa()["status"].get("currentReplicas") == 4)
+    stored = keys(world)
+    preview = uninstall("--dry-run")
+    assert (preview.returncode, preview.stderr) == (0, "")
+    assert "stops up to 2 of the 4 running replicas" in preview.stdout
+    assert "--keep-bounds" in preview.stdout
+    assert (world.bounds(), keys(world)) == ((4, 6), stored)
+    assert world.hpa("bare")
+    done = uninstall("--keep-bounds")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "Warning" not in done.stdout
+    assert (world.bounds(), world.ready()) == ((4, 6), 4)
+    assert let_go(world)
+
+
+@pytest.mark.usefixtures("used")
+def test_a_removed_policy_keeps_its_replicas_once_the_original_bounds_are_dropped(world):
+    """Follow the recipe of docs/uninstall.md."""
+    world.policy(least=(2, 4), most=None, sections={"mode": "observe"})
+    with world.daemon() as daemon:
+        world.kubectl("annotate", "hpa", "web", "trimtab/original-")
+        turn(daemon)
+        removes(world)
+        turns_until(daemon, lambda: let_go(world))
+    eventually(lambda: (world.bounds(), world.ready()) == ((4, 6), 4))
 
 
 @pytest.mark.usefixtures("used")

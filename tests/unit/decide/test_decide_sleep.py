@@ -225,3 +225,63 @@ def test_keda_gets_a_number():
     assert sleeps.publish.asleep
     assert wakes.publish.asleep
     assert not any(plan.scale for plan in (*plans, sleeps, wakes, coming))
+
+
+def test_a_sleep_that_is_undone_before_the_next_tick_restarts_idle_after():
+    plans, memory = play(lambda _: quiet(), IDLE_AFTER + INTERVAL)
+    assert stopped(plans) == [len(plans) - 1]
+    start = IDLE_AFTER + 2 * INTERVAL
+    for after_sync in (hpa(1, 4, annotations=MARK), hpa(1, 4, adopted=False)):
+        plans, _ = play(
+            lambda t, first=after_sync: quiet(hpa=first) if t == start else quiet(), 900.0, memory=memory, start=start
+        )
+        assert plans[0].scale.is_undone
+        assert not plans[0].publish.asleep
+        assert stopped(plans)[0] * INTERVAL > IDLE_AFTER
+
+
+@pytest.mark.parametrize(
+    ("found", "wakes"),
+    [
+        pytest.param(hpa(1, 4, adopted=False), True, id="replaced"),
+        pytest.param(Known(None), True, id="deleted"),
+        pytest.param(hpa(1, 4, annotations={"trimtab/sleep-record": "{}"}), False, id="only the mark was removed"),
+        pytest.param(hpa(1, 4, adopted=False, paused="true"), False, id="replaced and paused"),
+        pytest.param(hpa(1, 4, foreign_owner="somebody"), False, id="replaced by another controller's"),
+        pytest.param(hpa(1, 4, annotations={**MARK, "trimtab/sleep-record": "[1"}), True, id="invalid record"),
+    ],
+)
+def test_a_remembered_sleep_outlives_the_annotations_of_the_hpa(found, wakes):
+    _, memory = play(lambda _: asleep(), 0.0)
+    (plan,), _ = play(lambda _: asleep(hpa=found, **WAITS), 0.0, memory=memory, start=INTERVAL)
+    assert (plan.scale is not None and plan.scale.after == 1) == wakes
+
+
+def test_an_observing_policy_does_not_claim_the_sleep_of_another_installation():
+    _, memory = play(lambda _: asleep(), 0.0, of=policy(mode="observe", scaling=RULES))
+    assert memory.replicas.asleep is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "minimum"),
+    [
+        pytest.param({"least": 0}, 0, id="to zero"),
+        pytest.param({"least": 2}, 2, id="above idleReplicaCount"),
+        pytest.param({"least": 0, "paused": "in"}, None, id="paused"),
+    ],
+)
+def test_sleep_takes_back_a_raised_min_replica_count_in_one_write(fields, minimum):
+    raised = hpa(8, 8, scaler=SCALED_OBJECT, name="so", **fields)
+    of = policy(routing={}, scaling={**KEDA, "maxReplicas": 8, "idleAfter": "30s"})
+    plans, _ = play(lambda _: quiet(hpa=raised, scale=scale(8)), 30.0, of=of)
+    assert plans[-2].hpa is None
+    assert (plans[-1].hpa and plans[-1].hpa.after.min_replicas) == minimum
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_without_idle_after_the_number_that_keda_reads_is_never_zero(replicas):
+    trigger = {"type": "prometheus", "metadata": {"query": "max(trimtab_desired_replicas)"}}
+    reads = hpa(0, 4, scaler=SCALED_OBJECT, least=0, name="so", metrics=(trigger,))
+    of = policy(routing={}, scaling={"scaleTargetRef": KEDA["scaleTargetRef"]})
+    (plan,), _ = play(lambda _: quiet(hpa=reads, scale=scale(replicas)), 0.0, of=of)
+    assert plan.desired_replicas == 1
