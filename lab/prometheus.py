@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import requests
 import yaml
 
 from lab.ports import free_port
-from lab.process import LabError, Process, Service, http_ready
+from lab.process import READY_WITHIN_SECONDS, LabError, Process, Service, http_ready, wait_until
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,9 @@ class PrometheusServer(Service):
         flags: Sequence[str] = (),
     ) -> PrometheusServer:
         """Start Prometheus with its files in `folder`, and wait until it answers queries.
+
+        Without a `web_config`, it also waits for the first scrape of `targets`. Prometheus discovers them only 5 s
+        after it is ready, and until then a caller could not tell a missing series from one that is still to come.
 
         `targets` are scraped at first; see `set_targets`. `scrape_config` holds more fields of the scrape configuration,
         such as `metric_relabel_configs`; `web_config` the web configuration file's content, such as `tls_server_config`
@@ -92,11 +96,25 @@ class PrometheusServer(Service):
             path.write_text(yaml.safe_dump(dict(web_config)), encoding="utf-8")
             command.append(f"--web.config.file={path}")
         secure = web_config is not None and "tls_server_config" in web_config
-        return cls(folder, command, host, port, "https" if secure else "http")
+        server = cls(folder, command, host, port, "https" if secure else "http")
+        if targets and web_config is None:
+            try:
+                wait_until(server._has_scraped, READY_WITHIN_SECONDS, "Prometheus' first scrape")
+            except BaseException:
+                server.stop()
+                raise
+        return server
 
     def set_targets(self, targets: Sequence[Target]) -> None:
         """Replace what is scraped; Prometheus takes it up every 5 s, and marks series of lost targets stale."""
         write_targets(self.folder / "targets.json", targets)
+
+    def _has_scraped(self) -> bool:
+        """Return whether any scrape, successful or not, has been stored."""
+        with requests.Session() as session:
+            session.trust_env = False  # no proxy on loopback
+            response = session.get(f"{self.url}/api/v1/query", params={"query": "up"}, timeout=READY_WITHIN_SECONDS)
+        return bool(response.json()["data"]["result"])
 
     def _start(self) -> Process:
         return Process.start(
