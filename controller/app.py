@@ -169,7 +169,7 @@ class App:
             cpu = self.clock.cpu_time()
             with _no_collector():
                 report = self.loop.tick(due, deadline)
-            if self.bounds_watch:
+            if self.bounds_watch and self.clockwork:  # ticks that are driven by hand start no threads
                 self.bounds_watch.update(due, report)
             self._tell_load(report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3))
         if self.last_good:

@@ -15,7 +15,7 @@ from io import BytesIO
 from types import TracebackType
 from typing import Any, Self
 
-from urllib3 import HTTPResponse
+from urllib3 import HTTPResponse, PoolManager
 from urllib3.exceptions import HTTPError, NewConnectionError
 from urllib3.exceptions import TimeoutError as WireTimeout
 
@@ -148,6 +148,14 @@ def _limited(pool: type[Any]) -> type[Any]:
 
     watched = type(f"Limited{connection.__name__}", (connection,), {"request": request})
     return type(f"Limited{pool.__name__}", (pool,), {"ConnectionCls": watched, "urlopen": urlopen})
+
+
+def close_connections(manager: PoolManager) -> None:
+    """Close all idle connections. `clear` alone would leave their sockets open until they are garbage collected."""
+    for key in manager.pools.keys():  # noqa: SIM118 - this container refuses iteration
+        if pool := manager.pools.get(key):
+            pool.close()
+    manager.clear()
 
 
 def refusal(status: int) -> type[DependencyError]:

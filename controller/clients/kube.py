@@ -20,7 +20,7 @@ from urllib3 import BaseHTTPResponse
 from urllib3.exceptions import HTTPError
 
 from controller.clients.deadline import Deadline
-from controller.clients.fetch import Limits, failure, limited, one_line, refusal
+from controller.clients.fetch import Limits, close_connections, failure, limited, one_line, refusal
 from controller.clients.kube_watch import Watch
 from controller.errors import ConfigError, Conflict, Denied, DependencyError, NotFound, TimedOut, Unreachable
 from controller.settings import Settings
@@ -183,12 +183,7 @@ class KubeApi:
 
     def close(self) -> None:
         """Close idle connections."""
-        manager = self._client.rest_client.pool_manager
-        # `clear` only drops the pools, which leaves their sockets open until they are garbage collected.
-        for key in manager.pools.keys():  # noqa: SIM118 - this container refuses iteration
-            if pool := manager.pools.get(key):
-                pool.close()
-        manager.clear()
+        close_connections(self._client.rest_client.pool_manager)
 
     def _call(
         self,

@@ -9,10 +9,10 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlencode
 
-from urllib3 import BaseHTTPResponse, PoolManager, Timeout
+from urllib3 import BaseHTTPResponse, PoolManager
 from urllib3.exceptions import HTTPError
 
-from controller.clients.fetch import MESSAGE_LIMIT, one_line, refusal
+from controller.clients.fetch import MESSAGE_LIMIT, close_connections, one_line, refusal
 from controller.errors import Rejected, Unreachable
 
 SYSTEM = "Kubernetes"
@@ -31,7 +31,7 @@ class Watch:
         self._pool = pool
         self._url = url
         self._headers = headers
-        self._timeout = Timeout(connect=timeout_seconds, read=WATCH_SECONDS + timeout_seconds)
+        self._timeout_seconds = timeout_seconds
         self._response: BaseHTTPResponse | None = None
         self._is_stopped = False
 
@@ -47,7 +47,7 @@ class Watch:
                 "GET",
                 f"{self._url}?{query}",
                 headers=self._headers(),
-                timeout=self._timeout,
+                timeout=self._timeout_seconds,
                 retries=False,
                 redirect=False,
                 preload_content=False,
@@ -56,11 +56,16 @@ class Watch:
                 if response.status != HTTPStatus.OK:
                     body = response.read(4 * MESSAGE_LIMIT).decode(errors="replace")
                     raise refusal(response.status)(SYSTEM, f"watch: {response.status} {_status_message(body)}")
+                # The headers must come promptly, but there may be no event for the whole watch.
+                if sock := getattr(response.connection, "sock", None):
+                    sock.settimeout(WATCH_SECONDS + self._timeout_seconds)
                 if not self._is_stopped:
                     yield from _changed_objects(response)
         except (HTTPError, OSError, ValueError) as error:
             if not self._is_stopped:
                 raise Unreachable(SYSTEM, f"watch: {one_line(error)}") from error
+        finally:
+            close_connections(self._pool)
 
     def stop(self) -> None:
         """End the watch, and wake the thread that reads it."""

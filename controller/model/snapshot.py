@@ -242,8 +242,6 @@ class ScaleView:
     """Of the target itself."""
     creation_failure: str = ""
     """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
-    creation_failure: str = ""
-    """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
 
 
 @immutable

@@ -1,4 +1,4 @@
-"""Somebody puts the HPA back again and again: seen, named, not fought; and what is not ours to write stays theirs."""
+"""Another tool keeps reverting the HPA: the floor is restored, and the fields that Trimtab does not move stay."""
 
 import pytest
 from acceptance_world import outcome_of
@@ -50,7 +50,7 @@ def by_update(world, body):
         (by_update, "argocd-controller"),
     ],
 )
-def test_a_revert_each_minute_is_told_of_and_not_fought(steered, daemon, revert, who):
+def test_a_floor_that_is_reverted_each_minute_is_restored_and_the_tool_is_named(steered, daemon, revert, who):
     world = steered
     theirs = hpa(least=3, most=12)
     theirs["metadata"]["labels"] = {"team": "vision"}
@@ -59,19 +59,34 @@ def test_a_revert_each_minute_is_told_of_and_not_fought(steered, daemon, revert,
     theirs["spec"]["metrics"].append({"type": "External", "external": external})
     world.kubectl("apply", body=theirs)
     world.backlog(9)
-    daemon.tick_until(lambda _: world.bounds()[0] > 3)
-    written = []
-    for _ in range(10):
+    daemon.tick_until(lambda _: world.ready() == 6)
+    for _ in range(4):
         revert(world, theirs)
-        for _ in range(TICKS_A_MINUTE):
-            report = daemon.tick()
-            written.append(bool(outcome_of(report, "hpa", Result.DONE)))
-    assert not any(written[2 * TICKS_A_MINUTE :]), "after two minutes it is theirs"
-    assert world.bounds() == (3, 12)
-    told = [note for reason, note in world.events() if reason == "TrimtabHeld" and who in note]
-    assert len(told) == 1, world.events()
+        writes = [outcome_of(daemon.tick(), "hpa", Result.DONE) for _ in range(TICKS_A_MINUTE)]
+        assert [len(outcomes) for outcomes in writes] == [1, 0, 0, 0]
+        assert (world.bounds(), world.ready()) == ((6, 12), 6)
+    assert any(reason == "TrimtabRestored" and who in note for reason, note in world.events())
     assert who in daemon.decisions()
     live = world.hpa()
     assert live["metadata"]["labels"] == {"team": "vision"}
     assert live["spec"]["behavior"]["scaleDown"]["stabilizationWindowSeconds"] == 7
     assert live["spec"]["metrics"][2]["external"] == external
+
+
+def test_a_target_that_keeps_being_reverted_is_left_alone_while_the_floor_still_rises(steered, daemon):
+    world = steered
+    theirs = hpa(least=2, most=12)
+    del theirs["spec"]["minReplicas"]
+    world.policy(most=None, cpu={"target": 50})
+    by_apply(world, theirs)
+
+    def cpu_target():
+        return world.hpa()["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"]
+
+    for _ in range(2):
+        daemon.tick_until(lambda _: cpu_target() == 50)
+        by_apply(world, theirs)
+    daemon.tick_until(lambda report: "back again" in str(report.outcomes))
+    world.backlog(9)
+    daemon.tick_until(lambda _: world.ready() == 6)
+    assert cpu_target() == 70

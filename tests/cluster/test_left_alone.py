@@ -73,9 +73,8 @@ def test_what_is_put_back_each_minute_stops_nothing_that_the_plain_one_keeps(twi
     theirs = hpa(STEERED, least=2, most=10, memory=None)
     with world.daemon() as daemon, Counted(twin) as history:
         twin.run(daemon, 1.0, lambda: "trimtab/policy" in world.hpa()["metadata"].get("annotations", {}))
-        # What is undone must be wanted again for it to be a fight, and calm wants nothing.
         others = PutBack(daemon, lambda: world.kubectl("apply", body=theirs))
-        spike_and_decay(twin, others, lambda: any("back again" in note for _, note in world.events()))
+        spike_and_decay(twin, others, lambda: "TrimtabRestored" in dict(world.events()))
         steered = replicas(history)
     assert world.bounds() == (2, 10)
     assert killed(steered) >= 6

@@ -47,26 +47,26 @@ def test_the_same_manifest_applied_again_as_every_ci_does_is_no_reason_to_stop(s
 
 
 def by_patch(world):
-    world.kubectl("patch", "hpa", "web", "-p", json.dumps({"spec": {"minReplicas": 3}}))
+    world.kubectl("patch", "hpa", "web", "-p", json.dumps({"spec": {"minReplicas": 7}}))
     return "kubectl-patch set minReplicas"
 
 
 def by_an_edited_manifest(world):
-    by_apply(world, hpa(least=4, most=12))
+    by_apply(world, hpa(least=7, most=12))
     return "kubectl-client-side-apply set minReplicas"
 
 
 def by_argo(world):
     """Whatever it is: a program puts its values back for ever."""
     live = world.hpa()
-    live["spec"]["minReplicas"] = 3
+    live["spec"]["minReplicas"] = 7
     del live["metadata"]["resourceVersion"]  # unconditional: the HPA controller may write the status in between
     world.api.put(f"{world.paths.hpas}/web", live, fieldManager="argocd-controller")
     return "argocd-controller keeps minReplicas"
 
 
 @pytest.mark.parametrize("changes", [by_patch, by_an_edited_manifest, by_argo])
-def test_what_another_has_set_stays_and_is_told_everywhere_the_same(steered, tmp_path, changes):
+def test_a_sufficient_floor_from_another_manager_stays_and_is_reported_everywhere(steered, tmp_path, changes):
     world, journal = steered, tmp_path / "journal"
     by_apply(world, hpa(least=3, most=12))
     world.backlog(9)
@@ -102,7 +102,7 @@ def test_what_another_has_set_stays_and_is_told_everywhere_the_same(steered, tmp
         # Word for word, as a person would copy it from any of these places.
         _, *arguments = shlex.split(COMMAND.search(str(hold.reason)).group())
         world.cluster.kubectl(*arguments)
-        daemon.tick_until(lambda _: world.bounds()[0] > stands["minReplicas"])
+        daemon.tick_until(lambda _: world.bounds()[0] == 6)  # the policy's ceiling
 
 
 def test_an_hpa_that_a_program_keeps_is_not_touched_until_a_person_hands_it_over(steered, daemon):

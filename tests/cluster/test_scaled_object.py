@@ -89,7 +89,7 @@ def test_its_bounds_follow_the_load_and_go_back_with_the_policy(steered, keda):
         notes = dict(world.events(SCALER))
         assert notes["TrimtabAdopted"].startswith(f"ScaledObject {SCALER}: min 2, max 4, as it was")
         assert (
-            f"kubectl annotate scaledobject {SCALER} -n {world.namespace} trimtab/paused=true"
+            f"kubectl annotate scaledobject {SCALER} -n {world.namespace} --overwrite trimtab/paused=true"
             in notes["TrimtabAdopted"]
         )
         world.backlog(0)
@@ -176,7 +176,7 @@ def test_uninstall_gives_it_back_too(steered, keda):
 
 
 def by_hand(world):
-    world.kubectl("patch", "scaledobject", SCALER, "--type=merge", "-p", '{"spec": {"minReplicaCount": 3}}')
+    world.kubectl("patch", "scaledobject", SCALER, "--type=merge", "-p", '{"spec": {"minReplicaCount": 7}}')
     return "kubectl-patch set minReplicaCount at", "trimtab/policy-"
 
 

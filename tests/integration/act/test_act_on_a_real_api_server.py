@@ -47,7 +47,7 @@ def step(cluster, kube, namespace):
         spec = {
             "instances": {"selector": {"service": "web"}},
             "signals": {"preset": "fastapi"},
-            "scaling": {"scaleTargetRef": {"name": "web"}},
+            "scaling": {"scaleTargetRef": {"name": "web"}, "minReplicas": 2},
         }
         document = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "spec": spec}
         policy = LoadPolicy.model_validate({**document, "metadata": {"name": "web", "namespace": namespace}})
