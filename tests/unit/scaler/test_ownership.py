@@ -4,7 +4,11 @@ import json
 
 import pytest
 
-from controller.scaler.read import read
+from controller.model.immutable import replace
+from controller.model.plan import HpaWrite
+from controller.scaler import manifest
+from controller.scaler.ownership import restricted_to
+from controller.scaler.read import holder_of, read
 
 ORIGINAL = {"minReplicas": 2, "maxReplicas": 10, "cpu": 70}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}
@@ -74,3 +78,47 @@ def test_the_manager_that_holds_the_hpa(raw, holder):
     found = read(raw).holder
     assert (None if found is None else (found.manager, found.field, found.by_hand)) == holder
     assert found is None or found.since == "2026-12-17T06:30:00Z"
+
+
+def applied_fields(raw, *named):
+    """Return the spec fields in the apply of a policy that names these fields, when it raises the minimum."""
+    view = restricted_to(read(raw), named)
+    write = HpaWrite("models", "web", view.spec, replace(view.spec, min_replicas=4), "load")
+    return set(manifest.body(write, "models/web", view)["spec"])
+
+
+ARGO = entry("argocd-controller", *ALL, "scaleTargetRef")
+
+
+@pytest.mark.parametrize(
+    ("raw", "named", "fields"),
+    [
+        pytest.param(live(ARGO, policy="adopt"), ["minReplicas"], {"minReplicas"}, id="only what the policy names"),
+        pytest.param(live(ARGO, policy="adopt"), [*ALL[:2], "cpu"], set(ALL), id="a hand-over covers unchanged fields"),
+        pytest.param(live(ARGO, policy="adopt"), ["minReplicas", "memory"], {"minReplicas"}, id="an absent target"),
+        pytest.param(live(ours(*ALL), ARGO), ["minReplicas"], {"minReplicas"}, id="shared ownership is given up"),
+        pytest.param(
+            live(ours(*ALL, "scaleTargetRef")),
+            ["minReplicas"],
+            {*ALL, "scaleTargetRef"},
+            id="fields without another owner are kept, or they would be deleted",
+        ),
+    ],
+)
+def test_fields_that_trimtab_applies(raw, named, fields):
+    assert applied_fields(raw, *named) == fields
+
+
+def test_a_program_may_hold_the_fields_that_the_policy_does_not_move():
+    view = read(live(ours("minReplicas"), entry("argocd-controller", *REST)))
+    assert restricted_to(view, ["minReplicas"]).holder is None
+    assert restricted_to(view, ["minReplicas", "maxReplicas"]).holder.field == "maxReplicas"
+
+
+@pytest.mark.parametrize(
+    ("manager", "is_rival"), [("keda", False), ("keda-operator", False), ("argocd-controller", True)]
+)
+def test_keda_is_no_rival_for_the_triggers_of_its_own_object(manager, is_rival):
+    raw = live(ours("minReplicaCount"), entry(manager, "triggers"))
+    raw |= {"kind": "ScaledObject", "spec": {"scaleTargetRef": {"name": "web"}, "triggers": []}}
+    assert (holder_of(read(raw), ("metrics",)) is not None) is is_rival
