@@ -12,7 +12,7 @@ from controller.model.sample import Signal
 from controller.observe.scraping import as_configured
 from controller.policy.quantity import duration_text
 from controller.policy.scaling import APIS
-from controller.scaler.kinds import HPA
+from controller.scaler.kinds import HPA, SCALED_OBJECT
 
 KUSTOMIZATION = "kustomization.yaml"
 PROMISES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
@@ -75,6 +75,27 @@ def _scaling(service: Service, *, asked: bool) -> str:
     if autoscaler.low:
         text += f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, up to its {autoscaler.high}\n"
     return text
+
+
+def manifest_advice(fleet: Sequence[Service]) -> list[str]:
+    """Return how to keep deployments from resetting the minimums that the generated policies move."""
+    moved = [
+        (autoscaler.scaler, f"{service.namespace}/{autoscaler.name}")
+        for service in fleet
+        if (autoscaler := service.scaler) and service.workload and autoscaler.low and not autoscaler.owner
+    ]
+    advice = []
+    if hpas := ", ".join(name for scaler, name in moved if scaler == HPA):
+        advice.append(
+            f"Once its policy is in `mode: enforce`, remove minReplicas from the manifest of HPA {hpas}. "
+            "Otherwise each deployment resets the minimum. See docs/gitops.md."
+        )
+    if scaled_objects := ", ".join(name for scaler, name in moved if scaler == SCALED_OBJECT):
+        advice.append(
+            f"Deployments can reset the minReplicaCount of ScaledObject {scaled_objects}, and omitting it means 0. "
+            "See docs/gitops.md#scaledobject."
+        )
+    return advice
 
 
 def installation(

@@ -87,22 +87,30 @@ def init(
             "A new namespace needs rights, too: docs/install.md"
         )
     _write(folder, new)
+    advice = draft.manifest_advice(fleet)
     if as_json:
         document = {"services": rows, "files": [str(folder / name) for name in new], "problems": problems}
-        say(json.dumps(document, indent=2, ensure_ascii=False))
+        say(json.dumps({**document, "advice": advice}, indent=2, ensure_ascii=False))
     elif rows:
         say(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
     for problem in problems:
         say(f"trimtab: {problem}", sys.stderr)
     if fleet and not as_json:
-        flags = [f"{flag(name)}={value}" for name, value in given.items() if value is not None]
         say(
             f"\nWrote {len(new)} of {len(files)} files into {folder}, and changed nothing else. To see what Trimtab would do:"
         )
-        say(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
-    if draft.KUSTOMIZATION in files and not as_json:
-        say(f"To install it, only observing at first:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
+        _print_next_steps(folder, given, advice, can_install=draft.KUSTOMIZATION in files)
     return 0 if fleet else 1
+
+
+def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[str], *, can_install: bool) -> None:
+    """Print the commands that plan and install, and the advice on the user's own manifests."""
+    flags = [f"{flag(name)}={value}" for name, value in given.items() if value is not None]
+    say(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
+    if can_install:
+        say(f"To install it, only observing at first:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
+    for sentence in advice:
+        say(sentence)
 
 
 def look(settings: Settings, only: Sequence[str], at: float) -> tuple[Cluster, list[Service], list[str]]:

@@ -53,6 +53,7 @@ def _text(service: Service, prometheus: str) -> str:
     kind, name = service.workload or ("", "")
     return f"""\
 # Written by `trimtab init --scaled-object`, for KEDA: look at the numbers, then kubectl apply -f this file.
+# Applying it again resets what Trimtab has moved. To deploy it regularly, see docs/gitops.md#scaledobject.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata: {{name: {name}, namespace: {service.namespace}}}

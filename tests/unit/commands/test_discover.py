@@ -266,6 +266,8 @@ def test_the_autoscaler_is_found_whatever_it_scales(one, target):
     ((service,), _) = services(pods("llm-0", service="llm"), cluster, nothing)
     assert service.scaler.name == "llm"
     assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in draft.policy(service)
+    (advice,) = draft.manifest_advice([service])
+    assert "remove minReplicas from the manifest of HPA models/llm." in advice
 
 
 def test_an_hpa_that_another_controller_owns_is_left_to_it():
@@ -276,6 +278,7 @@ def test_an_hpa_that_another_controller_owns_is_left_to_it():
         pods("llm-0", service="llm"), read_cluster(kube, ["models"], Deadline.after(5, VirtualClock())), nothing
     )
     assert "belongs to InferenceService iris" in draft.policy(service)
+    assert draft.manifest_advice([service]) == []
 
 
 def test_a_canary_behind_the_same_service_leaves_the_stable_ones_autoscaler():
