@@ -129,6 +129,7 @@ def fleet(scaling_cluster, namespace, tmp_path):
 
 OF_THEIR_OWN = {"README.md", "README.zh.md", "docs/install.md", "docs/uninstall.md", "docs/internals/queue.md"}
 OF_THEIR_OWN |= {"docs/replay.md"}  # this Prometheus has no past
+OF_THEIR_OWN |= {"docs/gitops.md"}  # test_gitops_recipes.py
 OF_THEIR_OWN |= {f"docs/quickstart-{of}.md" for of in ("vllm", "fastapi", "vllm.zh", "fastapi.zh")}
 """Pages that have another test for their commands, or another place in this one."""
 
@@ -154,6 +155,8 @@ def test_every_command_of_the_pages_from_the_first_to_the_last(scaling_cluster, 
     assert f"{namespace}/embed  fastapi   2          ScaledObject embed, 1 to 4" in table
     assert plan in table
     assert install in table
+    assert f"remove minReplicas from the manifest of HPA {namespace}/llm." in table
+    assert f"minReplicaCount of ScaledObject {namespace}/embed," in table
     assert person.types(plan).count("capacity") == 2 * len(SERVERS)
     assert objects(api, namespace) == before
     person.types(install)
@@ -171,9 +174,8 @@ def test_every_command_of_the_pages_from_the_first_to_the_last(scaling_cluster, 
             for command in commands(page):
                 inside = command.startswith("kubectl exec ")  # with the settings of the pod
                 person.types(command, **(node.environ if inside else {}))
-        eventually(
-            lambda: api.get(f"{Paths(namespace).hpas}/llm")["metadata"]["annotations"]["trimtab/policy"] != "adopt"
-        )
+        path = f"{Paths(namespace).hpas}/llm"
+        eventually(lambda: api.get(path)["metadata"]["annotations"].get("trimtab/policy") == f"{namespace}/llm")
     for command in commands("docs/uninstall.md"):
         person.types(command)
     with redis.client() as client:
