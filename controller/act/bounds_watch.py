@@ -142,10 +142,14 @@ class BoundsWatch:
                 scaler,
                 namespace,
                 on_object=partial(self._on_object, scaler),
-                poll_seconds=lambda: max(POLL_SECONDS, len(self._feeds) / MOST_POLLS_PER_SECOND),
+                poll_seconds=self._poll_seconds,
                 log=self._log,
                 clock=self._clock,
             )
+
+    def _poll_seconds(self) -> float:
+        polling = sum(feed.is_polling for feed in tuple(self._feeds.values()))
+        return max(POLL_SECONDS, polling / MOST_POLLS_PER_SECOND)
 
     def _on_object(self, scaler: Scaler, raw: Mapping[str, Any]) -> None:
         try:

@@ -51,6 +51,11 @@ class CollectionFeed:
         self._failure: type[DependencyError] | None = None
         clock.start_thread(self._run, f"watch {namespace}/{scaler.plural}")
 
+    @property
+    def is_polling(self) -> bool:
+        """Return whether the last watch has failed."""
+        return self._failure is not None
+
     def stop(self) -> None:
         """End the thread, without waiting for it."""
         self._stopped.set()

@@ -41,7 +41,8 @@ class Watch:
         Raises:
             DependencyError: the watch was refused, or its connection failed.
         """
-        query = urlencode({"watch": "true", "timeoutSeconds": WATCH_SECONDS})
+        # Version 0 starts from the server's cache. Without it, the watch fails while that cache lags behind etcd.
+        query = urlencode({"watch": "true", "resourceVersion": "0", "timeoutSeconds": WATCH_SECONDS})
         try:
             self._response = response = self._pool.request(
                 "GET",
