@@ -37,8 +37,9 @@ class Code(Enum):
     AboveRange = "above the policy's ceiling {ceiling}"
     Created = "created with what the policy says, and not below the {replicas} replicas that run"
     Adopted = "adopted with the bounds that it has"
-    WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields}: {advice} (docs/gitops.md)"
-    WillReset = "the next apply by {by} will reset {fields}: {advice} (docs/gitops.md)"
+    WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields} (docs/gitops.md)"
+    WillReset = "the next apply by {by} will reset {fields} (docs/gitops.md)"
+    OmitFromManifest = "remove {field} from the manifest"
     BoundRestored = (
         "{manager} lowered it to {lowered}, which would stop needed replicas (docs/gitops.md); "
         "to keep a lower value, pause Trimtab first: {command}"

@@ -34,14 +34,7 @@ def manifest_warning(view: HpaView) -> Reason | None:
     contested = [field for field in view.moved if any(field in fields for fields in fields_by_manager.values())]
     code = Code.WillConflict if conflicts else Code.WillReset
     names = ", ".join(view.scaler.names[field] for field in contested)
-    return code(by=", ".join(fields_by_manager), fields=names, advice=_remedy(view.scaler, contested))
-
-
-def _remedy(scaler: Scaler, fields: list[str]) -> str:
-    """Return how to end the overlap. Only an HPA's minimum can be omitted: the other fields are required or have unsafe defaults."""
-    omitted = [field for field in fields if field == "minReplicas" and scaler.least]
-    kept = [scaler.names[field] for field in fields if field not in omitted]
-    steps = [f"remove {scaler.min} from the manifest"] if omitted else []
-    if kept:
-        steps.append(f"follow the recipe for {', '.join(kept)}")
-    return ", and ".join(steps)
+    warning = code(by=", ".join(fields_by_manager), fields=names)
+    # The other fields are required, and a ScaledObject's minimum defaults to 0.
+    can_omit_minimum = "minReplicas" in contested and view.scaler.least > 0
+    return warning.and_(Code.OmitFromManifest(field=view.scaler.min) if can_omit_minimum else None)

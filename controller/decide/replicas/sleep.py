@@ -75,6 +75,8 @@ def _keep_awake_under_keda(plan: Plan, view: ServiceView) -> Plan:
     """Keep the number that KEDA reads above zero: without `idleAfter`, nothing watches for callers who wait."""
     if view.hpa is None or view.scale is None or not own_metric.reads_trimtab(view.hpa):
         return plan
+    if view.queue is not None and view.queue.has_counters:
+        return plan  # its callers use the request queue, which wakes it
     if view.scale.spec_replicas == 0:
         return replace(plan, desired_replicas=plan.desired_replicas or 1)
     return _in_use(plan)

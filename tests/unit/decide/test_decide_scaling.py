@@ -234,7 +234,7 @@ def test_who_applies_the_hpa_on_the_server_is_told_before_the_next_apply_fails()
     plan, _ = tick(hpa=hpa(adopted=False, hands=(helm, Hand("kubectl", fields=helm.fields))))
     (why,) = [str(change.reason) for change in plan.changes if change.field == "hpa manager"]
     assert (
-        "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas: remove minReplicas from"
+        "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas (docs/gitops.md); remove minReplicas"
         in why
     )
 

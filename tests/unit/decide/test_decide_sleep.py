@@ -8,7 +8,7 @@ from decide_world import hold, hpa, instance, policy, published, queue, scale, s
 from controller.decide.decide import decide
 from controller.model.memory import Memory
 from controller.model.sample import Absent, Signal
-from controller.model.snapshot import Callers, Known, Unknown
+from controller.model.snapshot import Callers, Known, QueueView, Unknown
 from controller.scaler.kinds import SCALED_OBJECT
 
 INTERVAL, IDLE_AFTER = 15.0, 600.0
@@ -285,3 +285,12 @@ def test_without_idle_after_the_number_that_keda_reads_is_never_zero(replicas):
     of = policy(routing={}, scaling={"scaleTargetRef": KEDA["scaleTargetRef"]})
     (plan,), _ = play(lambda _: quiet(hpa=reads, scale=scale(replicas)), 0.0, of=of)
     assert plan.desired_replicas == 1
+
+
+def test_without_idle_after_a_service_that_its_queue_wakes_may_stay_at_zero():
+    trigger = {"type": "prometheus", "metadata": {"query": "max(trimtab_desired_replicas)"}}
+    reads = hpa(0, 4, scaler=SCALED_OBJECT, least=0, name="so", metrics=(trigger,))
+    of = policy(concurrency={}, scaling={"scaleTargetRef": KEDA["scaleTargetRef"]})
+    in_use = Known(QueueView(0, 0, has_counters=True))
+    (plan,), _ = play(lambda _: quiet(hpa=reads, scale=scale(0), queue=in_use), 0.0, of=of)
+    assert not plan.desired_replicas
