@@ -5,18 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from gateway.calls import INTERNAL, OK, RESOURCE_EXHAUSTED, Call, Refused
+from gateway.calls import INTERNAL, OK, Call, Refused
 from gateway.frames import FRAME_BYTES, MOST, WINDOW_BYTES, Error, Fault, Flag, Kind, fields, frame, reset, wider
 
 if TYPE_CHECKING:
     from gateway.http2 import Peers
 
+FIRST_WINDOW = 1 << 14
+"""A new call's receive window, and so what a request that waits for a cold start buffers here. Larger bodies need one more round trip."""
 CALL_WINDOW = 1 << 20
-"""Bytes that a peer may send in a call before it is told to go on."""
+"""The receive window of a call that has its server, while memory is plentiful."""
+WIDEN_BELOW_BYTES = 8 << 20
+"""Windows grow only while less than this is buffered or reserved, because a window cannot be taken back."""
 HELD_BYTES = 64 << 20
 """Of all calls: messages that are not complete, and answers that a peer does not take yet."""
 PREFIX = Struct(">BI")
@@ -24,6 +29,14 @@ PREFIX = Struct(">BI")
 
 _BEGIN = ((":status", "200"), ("content-type", "application/grpc"))
 _BEGUN, _DONE = fields(*_BEGIN), fields(("grpc-status", "0"))
+
+
+def _pending_message_bytes(call: Call) -> int:
+    """Return the full size of the message that a call is receiving, or 0 if that is not known yet."""
+    if len(call.partial) < PREFIX.size:
+        return 0
+    size: int = PREFIX.unpack_from(call.partial)[1]
+    return PREFIX.size + size
 
 
 class Answers(asyncio.Protocol):
@@ -110,10 +123,39 @@ class Answers(asyncio.Protocol):
             self._go_on(call)
 
     def _go_on(self, call: Call) -> None:
-        """Let the peer send more, unless it does not take what it has asked for, or has to wait."""
-        if call.taken >= CALL_WINDOW // 2 and not call.waiting and call.last is None and not call.paused:
-            self._out.append(wider(call.number, call.taken))
-            call.taken = 0
+        """Replenish a call's receive window, unless it is paused or the peer is not reading its responses."""
+        window = CALL_WINDOW if call.wide else FIRST_WINDOW
+        if call.taken < window // 2 or call.waiting or call.last is not None or call.paused:
+            return
+        extra_bytes = 0
+        if not call.wide:
+            message_bytes = _pending_message_bytes(call)
+            if self._may_widen(call):
+                call.wide = True
+                self._grant(call, CALL_WINDOW - FIRST_WINDOW)
+            elif message_bytes > FIRST_WINDOW:
+                if not self._peers.budget.reserve(call, message_bytes):
+                    return
+                extra_bytes = message_bytes - len(call.partial)
+        self._grant(call, call.taken + extra_bytes)
+        call.taken = -extra_bytes
+
+    def _grant(self, call: Call, size: int) -> None:
+        self._out.append(wider(call.number, size))
+
+    def _may_widen(self, call: Call) -> bool:
+        # Paused calls all resume together after a cold start, so they go through the budget message by message.
+        committed_bytes = self._peers.held + self._peers.budget.reserved_bytes
+        return call.begun and not call.was_paused and committed_bytes < WIDEN_BELOW_BYTES
+
+    def _release_budget(self, call: Call) -> None:
+        for admitted in self._peers.budget.release(call):
+            admitted.connection.replenish(admitted)
+
+    def replenish(self, call: Call) -> None:
+        """Let the peer send the message that the budget has just admitted."""
+        self._go_on(call)
+        self._flush()
 
     def _tell(self, call: Call, what: Callable[..., None], *message: bytes) -> None:
         """Nothing that goes wrong in one call may touch another."""
@@ -133,7 +175,9 @@ class Answers(asyncio.Protocol):
 
     def _check_held(self, call: Call) -> None:
         if self._peers.held > HELD_BYTES:
-            call.finish(RESOURCE_EXHAUSTED, f"messages hold more than {HELD_BYTES >> 20} MiB")
+            self._peers.held -= len(call.partial)
+            call.partial.clear()
+            self._tell(call, partial(call.shed, f"messages hold more than {HELD_BYTES >> 20} MiB"))
 
     def _end(self, call: Call) -> None:
         if self._calls.pop(call.number, None) is not None:
@@ -150,6 +194,7 @@ class Answers(asyncio.Protocol):
         call.partial.clear()
         call.waiting.clear()
         self._waiting.pop(call, None)
+        self._release_budget(call)
 
     def _flush(self) -> None:
         """One write for all that one read has brought."""

@@ -34,6 +34,8 @@ class Call:
         self.waiting = bytearray()  # for the peer to take more
         self.last: bytes | None = None  # headers that end the answer
         self.paused = False  # what the peer sends is kept until `resume`
+        self.was_paused = False
+        self.wide = False  # its receive window has grown from FIRST_WINDOW to CALL_WINDOW
 
     def received(self, message: bytes) -> None:
         """One whole message."""
@@ -45,6 +47,14 @@ class Call:
 
     def ended(self) -> None:
         """It is over, for whatever reason."""
+
+    def needs_draining(self) -> bool:
+        """Return whether shutdown must wait for this call, because closing it would break a client's request."""
+        return False
+
+    def shed(self, reason: str) -> None:
+        """End the call because the picker is buffering too much."""
+        self.finish(RESOURCE_EXHAUSTED, reason)
 
     def send(self, message: bytes) -> None:
         """Answer with one message."""

@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import cast
 
-from gateway.answers import CALL_WINDOW, HELD_BYTES, PREFIX, Answers
+from gateway.answers import FIRST_WINDOW, HELD_BYTES, PREFIX, Answers
+from gateway.budget import ReceiveBudget
 from gateway.calls import RESOURCE_EXHAUSTED, UNIMPLEMENTED, Call
 from gateway.frames import (
     FRAME_BYTES,
@@ -39,6 +40,12 @@ WINDOW = 1 << 24
 """Bytes that a peer may send in all its calls before it is told to go on."""
 GREETING_SECONDS, STUCK_SECONDS, IDLE_SECONDS = 10, 60, 600
 """A connection is closed when it says nothing at first, takes no answers, or has no calls for so long."""
+MAX_AGE_SECONDS = 60
+"""Age at which a connection gets GOAWAY; its open calls continue.
+
+A gateway that connects through a Service otherwise keeps sending new requests to a terminating pod. A shorter age
+leaves more of the pod's grace period to responses, and costs more handshakes.
+"""
 
 _LEAVING = b"leaving!"
 
@@ -50,6 +57,7 @@ class Peers:
         self.services = services
         self.connections: set[Connection] = set()
         self.held = 0
+        self.budget = ReceiveBudget()
 
     def connect(self) -> Connection:
         """For the event loop: the protocol of one more connection."""
@@ -59,17 +67,6 @@ class Peers:
         """To be called each second: lets go of connections that are of no use."""
         for connection in list(self.connections):
             connection.check()
-
-    async def leave(self, seconds: float) -> None:
-        """Ask all to call elsewhere; wait so long at most for what has begun."""
-        for connection in list(self.connections):
-            connection.leave()
-        for _ in range(int(seconds * 20)):
-            if not self.connections:
-                return
-            await asyncio.sleep(0.05)
-        for connection in list(self.connections):
-            connection.abort()
 
 
 class Connection(Answers):
@@ -82,6 +79,8 @@ class Connection(Answers):
         self._block: tuple[int, int, bytearray] | None = None  # headers that are not complete
         self._taken = self._newest = self._quiet = 0
         self._greeted = self._paused = False
+        self._age_seconds = 0
+        self._sent_goaway = False
         self.names_servers = False
         """Whether this gateway says which server has answered. The picker finds out."""
 
@@ -94,7 +93,7 @@ class Connection(Answers):
         limits = (
             (Setting.HEADER_TABLE_SIZE, 0),
             (Setting.MAX_CONCURRENT_STREAMS, CALLS),
-            (Setting.INITIAL_WINDOW_SIZE, CALL_WINDOW),
+            (Setting.INITIAL_WINDOW_SIZE, FIRST_WINDOW),
             (Setting.MAX_HEADER_LIST_SIZE, HEADER_BYTES),
         )
         self._out.append(frame(Kind.SETTINGS, 0, 0, b"".join(SETTING.pack(*limit) for limit in limits)))
@@ -138,19 +137,27 @@ class Connection(Answers):
     def check(self) -> None:
         """One more second has passed."""
         self._quiet += 1
+        self._age_seconds += 1
         if (
             (not self._greeted and self._quiet > GREETING_SECONDS)
             or (self._paused and self._quiet > STUCK_SECONDS)
             or (not self._calls and self._quiet > IDLE_SECONDS + GREETING_SECONDS)
         ):
             self.abort()
-        elif not self._calls and self._quiet == IDLE_SECONDS:
+        elif self._age_seconds >= MAX_AGE_SECONDS:
             self.leave()
 
     def leave(self) -> None:
         """Ask the peer for no more calls. It may have sent some: they are served until it has answered the ping."""
+        if self._sent_goaway or self._closed:
+            return
+        self._sent_goaway = True
         self._out += goaway(MOST), frame(Kind.PING, 0, 0, _LEAVING)
         self._flush()
+
+    def needs_draining(self) -> bool:
+        """Return whether closing this connection would break a client's request."""
+        return any(call.needs_draining() for call in self._calls.values())
 
     def abort(self) -> None:
         """Close it at once."""
@@ -224,6 +231,7 @@ class Connection(Answers):
                 message = bytes(call.partial[PREFIX.size : end])
                 del call.partial[:end]
                 self._peers.held -= end
+                self._release_budget(call)
                 self._tell(call, call.received, message)
             else:
                 break
@@ -232,6 +240,7 @@ class Connection(Answers):
     def resume(self, call: Call, act: Callable[[], None]) -> None:
         """End the pause of a call with this, and go on with what has come meanwhile."""
         call.paused = False
+        call.was_paused = True
         self._tell(call, act)
         if call.number in self._calls:
             self._piece(call, b"")

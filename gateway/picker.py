@@ -77,6 +77,22 @@ class Request(Call):
         if self._ticket is not None:
             self._ticket.release(self._ok)
 
+    def needs_draining(self) -> bool:
+        """Return whether the proxy may send bodies through this call, so that closing it would cut the request."""
+        modes = self._modes
+        if self._said is not None and self._said.HasField("protocol_config"):
+            modes = self._said.protocol_config
+        return modes is None or bool(modes.request_body_mode or modes.response_body_mode)
+
+    def shed(self, reason: str) -> None:
+        """Answer 503 with Retry-After if the request waits for a cold start. A failed call would become a 500."""
+        if self._said is None:
+            super().shed(reason)
+            return
+        self._waiting.leave(self)
+        self.refuse()
+        self.finish()
+
     def _wait(self, said: Any) -> None:
         if not self._waiting.enter(self):
             self.send(_later(self._waiting.retry_after()))

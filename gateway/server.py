@@ -13,6 +13,7 @@ from gateway import endpoints, health, picker
 from gateway.calls import Call, Followers
 from gateway.door import Door
 from gateway.http2 import Peers
+from gateway.shutdown import drain
 from gateway.tls import Certificate
 from gateway.waiting import WAIT_REQUESTS, WAIT_SECONDS, Waiting
 from trimtab import AsyncBalancer
@@ -20,7 +21,6 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 
 LOOK_SECONDS = 0.2
 LOOKS_A_SECOND = 5
-GRACE_SECONDS = 3.0
 
 
 def services(balancer: AsyncBalancer, followers: Followers, waiting: Waiting) -> dict[bytes, Callable[[], Call]]:
@@ -43,6 +43,8 @@ async def serve(
     clock: Clock = SYSTEM_CLOCK,
 ) -> None:
     """Answer Envoy on `listen`, HOST:PORT, until SIGTERM or SIGINT. With a certificate, TLS is answered there, too.
+
+    The first signal drains the responses in progress, and a second one stops at once.
 
     So many requests may wait for a service that sleeps, each for so long. That wait is measured on `clock`;
     connection timeouts are measured on the running event loop's clock.
@@ -73,8 +75,9 @@ async def serve(
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_SECONDS):
                         await stop.wait()
+            stop.clear()  # a second signal interrupts the drain
         followers.leave()
-        await peers.leave(GRACE_SECONDS)
+        await drain(peers, waiting, interrupt=stop)
 
 
 def _log(balancer: AsyncBalancer, seen: str) -> str:

@@ -95,6 +95,12 @@ class Waiting:
             del self._until[request]
             request.refuse()
 
+    def refuse_all(self) -> None:
+        """Answer every waiting request with 503, so that its client retries at another picker."""
+        for request in list(self._until):
+            self.leave(request)
+            request.refuse()
+
     def retry_after(self) -> int:
         """In how many seconds there should be a server."""
         usual, most = RETRY_SECONDS

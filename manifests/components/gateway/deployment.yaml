@@ -19,7 +19,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 330
+      terminationGracePeriodSeconds: 375 # up to a minute for gateways to reconnect, then 5 minutes for responses that stream through the picker
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

@@ -16,7 +16,7 @@ from cryptography import x509
 from gateway import door
 from gateway.frames import HEAD, PREFACE, Flag, Kind, frame
 from gateway.messages import ProcessingRequest
-from gateway.picker import PATH
+from gateway.picker import FULL_DUPLEX_STREAMED, PATH
 from gateway.server import serve
 from gateway.tls import Certificate
 from lab.clock import VirtualEventLoop
@@ -25,6 +25,7 @@ from trimtab import AsyncBalancer
 from trimtab.contract import ranking_document
 
 POLICY = "models/llm"
+STREAMED_BODIES = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
 MARGIN_SECONDS = 0.001
 """The server polls every 0.2 s, which is not exact in floating point, so each limit is checked just before and after."""
 
@@ -41,9 +42,9 @@ class Client:
         await self.receive(Kind.SETTINGS)
         await self.drain()
 
-    async def start_request(self):
+    async def start_request(self, **fields):
         """Send the headers of a request, and return the first reply."""
-        message = whole(ProcessingRequest(request_headers={}).SerializeToString())
+        message = whole(ProcessingRequest(request_headers={}, **fields).SerializeToString())
         self.socket.sendall(frame(Kind.HEADERS, Flag.END_HEADERS, 1, headers(PATH)) + frame(Kind.DATA, 0, 1, message))
         return await self.receive(Kind.DATA)
 
@@ -78,7 +79,7 @@ class Client:
 
 
 class Gateway:
-    """`serve` on a virtual event loop, for a service that is scaled to zero."""
+    """`serve` on a virtual event loop, for a service that is scaled to zero unless it has `fallback` servers."""
 
     def __init__(self, clock, runner, stack):
         self._clock = clock
@@ -89,14 +90,15 @@ class Gateway:
         """The gateway's end of each connection, by the client's address."""
         self.task = None
 
-    def start(self, **options):
-        balancer = AsyncBalancer(POLICY)
+    def start(self, fallback=(), **options):
+        balancer = AsyncBalancer(POLICY, fallback=fallback)
         balancer._core.clock = self._clock.monotonic
         now = self._clock.time()
         ranking = ranking_document(
             policy=POLICY, seq=1, published_at=now, valid_for=3600, limit=None, panic=False, endpoints=[], asleep=True
         )
-        assert balancer._feed.offer(ranking, now)
+        if not fallback:
+            assert balancer._feed.offer(ranking, now)
         self.task = self._runner.get_loop().create_task(serve(balancer, "127.0.0.1:0", clock=self._clock, **options))
 
     def run(self, coroutine):
@@ -125,9 +127,8 @@ class Gateway:
         return self.accepted[client.socket.getsockname()].fileno() == -1
 
     def stop(self):
-        if not self.task.done():
-            signal.raise_signal(signal.SIGTERM)
         while not self.task.done():
+            signal.raise_signal(signal.SIGTERM)
             self.advance_to(self._clock.elapsed + 1)
         self.advance_to(self._clock.elapsed + 60)  # ends what is left of unfinished handshakes
         self.task.result()
@@ -199,15 +200,67 @@ def test_an_idle_connection_is_sent_goaway_and_closed_after_611_seconds(gateway)
     gateway.run(client.receive(Kind.GOAWAY))
 
 
-def test_sigterm_gives_open_requests_three_seconds(gateway):
-    gateway.start()
+def open_request(gateway, protocol_config):
     client = gateway.connect()
     gateway.run(client.greet())
-    gateway.run(client.start_request())
+    gateway.run(client.start_request(protocol_config=protocol_config))
+    return client
+
+
+def terminate(gateway, client):
     signal.raise_signal(signal.SIGTERM)
     gateway.run(client.receive(Kind.GOAWAY))
+
+
+def test_sigterm_gives_requests_of_a_proxy_that_sends_no_bodies_three_seconds(gateway):
+    gateway.start()
+    client = open_request(gateway, {})
+    terminate(gateway, client)
     assert_closed_at(gateway, client, 3)
+    gateway.advance_to(3.1)
     assert gateway.task.done()
+
+
+def test_sigterm_waits_for_a_response_that_streams_through_the_picker(gateway):
+    gateway.start(fallback=["http://10.0.0.1:8000"])
+    client = open_request(gateway, STREAMED_BODIES)
+    terminate(gateway, client)
+    client.socket.sendall(frame(Kind.PING, Flag.ACK, 0, b"leaving!"))
+    gateway.advance_to(300)
+    chunk = whole(ProcessingRequest(response_body={"body": b"last token"}).SerializeToString())
+    client.socket.sendall(frame(Kind.DATA, Flag.END_STREAM, 1, chunk))
+    assert b"last token" in gateway.run(client.receive(Kind.DATA))
+    gateway.advance_to(300.1)
+    assert gateway.task.done()
+
+
+def test_a_second_signal_interrupts_the_drain(gateway):
+    gateway.start(fallback=["http://10.0.0.1:8000"])
+    client = open_request(gateway, STREAMED_BODIES)
+    terminate(gateway, client)
+    signal.raise_signal(signal.SIGINT)
+    gateway.run_until(gateway.task.done)
+    assert gateway.has_closed(client)
+
+
+def test_a_request_that_waits_for_a_cold_start_gets_503_twenty_seconds_after_sigterm(gateway):
+    gateway.start()
+    client = open_request(gateway, STREAMED_BODIES)
+    terminate(gateway, client)
+    gateway.advance_to(19.9)
+    assert gateway.run(client.drain()) == b""
+    gateway.advance_to(20.1)
+    assert b"retry-after" in gateway.run(client.drain())
+
+
+def test_a_busy_connection_is_sent_goaway_after_a_minute_and_stays_open(gateway):
+    gateway.start()
+    client = open_request(gateway, STREAMED_BODIES)
+    gateway.advance_to(60.1)
+    gateway.run(client.receive(Kind.GOAWAY))
+    client.socket.sendall(frame(Kind.PING, Flag.ACK, 0, b"leaving!"))
+    gateway.advance_to(120)
+    assert not gateway.has_closed(client)
 
 
 def test_a_generated_certificate_is_valid_from_yesterday_for_ten_years(clock):
