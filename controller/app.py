@@ -28,7 +28,7 @@ from controller.clients.kube import KubeApi
 from controller.clients.redis import connect as connect_redis
 from controller.clockwork import Clockwork
 from controller.decide.tick_load import TickLoad
-from controller.errors import ConfigError, Fault
+from controller.errors import ConfigError, Fault, Suspicious
 from controller.journal.file import Journal
 from controller.lead.leader import Leader
 from controller.lead.lease import LeaseLeader
@@ -253,7 +253,11 @@ class App:
                 goes_on = "its last good version stays in force" if state.stands(fault) else "not in force"
                 self.log.error("policy rejected", **asdict(fault), effect=goes_on)
         for warning in state.warnings:
-            if warning not in self._faults_told:
+            if warning in self._faults_told:
+                continue
+            if isinstance(warning, Suspicious):
+                self.log.warning("policy warning", **asdict(warning))
+            else:
                 self.log.warning("policy outdated", **asdict(warning), effect="in force as before")
         self._faults_told = (*state.faults, *state.warnings)
 

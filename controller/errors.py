@@ -59,6 +59,16 @@ class Outdated(Fault):
         return f"{self.file}:{self.line}: warning: {self.field}: {self.message}"
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Suspicious(Fault):
+    """A warning about a valid value that is probably a mistake, or about a policy file that is not loaded."""
+
+    def __str__(self) -> str:
+        """Format it as `file:line: warning: field: message`, omitting the parts that are not known."""
+        where = f"{self.file}:{self.line}" if self.line else self.file
+        return ": ".join(part for part in (where, "warning", self.field, self.message) if part)
+
+
 class PolicyError(ConfigError):
     """A set of policy files with at least one fault. `faults` holds them all, in order."""
 
@@ -83,7 +93,15 @@ class DependencyError(TrimtabError):
 
 
 class Unreachable(DependencyError):
-    """Refused, reset, no such host, or the server says it is broken (5xx)."""
+    """Refused, reset, no such host, or the server says it is broken (5xx).
+
+    Args:
+        server_answered: the server itself reported the failure, so it may concern this one request only.
+    """
+
+    def __init__(self, system: str, message: str, *, server_answered: bool = False) -> None:
+        super().__init__(system, message)
+        self.server_answered = server_answered
 
 
 class TimedOut(DependencyError):

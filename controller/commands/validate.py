@@ -20,8 +20,8 @@ def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
         return not loaded.faults
     for warning in loaded.warnings:
         say(str(warning))
-    for fault in loaded.faults:
-        say(str(fault), sys.stderr)
+    for line in dict.fromkeys(map(str, loaded.faults)):  # a YAML fault is recorded for both its file and its policy
+        say(line, sys.stderr)
     if not loaded.faults:
         say(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no faults")
     return not loaded.faults

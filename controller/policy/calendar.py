@@ -15,6 +15,7 @@ from functools import lru_cache
 from zoneinfo import ZoneInfo, available_timezones
 
 WEEKDAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
+_DAY_NAMES = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 TIME_OF_DAY = r"^(([01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)$"
 CALENDAR_DATE = r"^[0-9]{4}-[0-9]{2}-[0-9]{2}$"
 _NO_PLACE = {"localtime", "posixrules", "Factory"}
@@ -72,6 +73,50 @@ def _zone_meant(typed: str) -> str | None:
     if offset := _OFFSET.fullmatch(typed.strip()):
         return f"Etc/GMT{'-' if offset[1] == '+' else '+'}{offset[2]}"
     return _ZONES.get(typed.rpartition("/")[2].lower())
+
+
+def canonical_zone(name: str) -> str:
+    """Return the IANA spelling of a zone that differs from it only in case, or else the name unchanged."""
+    try:
+        _zone(name)
+    except (KeyError, ValueError, OSError):
+        wanted = name.strip().lower()
+        return next((zone for zone in available_timezones() if zone.lower() == wanted), name)
+    return name
+
+
+def canonical_time(text: str) -> str:
+    """Convert `8pm`, `8:30 AM` or `08:00:00` to `HH:MM`, and return anything else unchanged."""
+    if match := re.fullmatch(r"(0?[1-9]|1[0-2])(:[0-5][0-9])?\s*([ap])m", text.strip(), re.IGNORECASE):
+        hour = int(match[1]) % 12 + (12 if match[3].lower() == "p" else 0)
+        return f"{hour:02}{match[2] or ':00'}"
+    match = re.fullmatch(r"([0-9]{1,2}:[0-9]{2})(:00)?", text.strip())
+    return match[1] if match else text
+
+
+def canonical_date(text: str) -> str:
+    """Convert a year-first date such as `2026/12/1` to ISO 8601, and return anything else unchanged."""
+    match = re.fullmatch(r"([0-9]{4})[-/.]([0-9]{1,2})[-/.]([0-9]{1,2})", text.strip())
+    return f"{match[1]}-{match[2]:0>2}-{match[3]:0>2}" if match else text
+
+
+def expand_days(text: str) -> list[str] | None:
+    """Expand `Monday`, `mon-fri` or `sat, sun` to names from WEEKDAYS. Return None if any part is not a day."""
+    days: list[str] = []
+    for part in text.split(","):
+        first_name, dash, last_name = part.partition("-")
+        first = _day_index(first_name)
+        last = _day_index(last_name) if dash else first
+        if first is None or last is None:
+            return None
+        days += [WEEKDAYS[(first + offset) % 7] for offset in range((last - first) % 7 + 1)]
+    return days
+
+
+def _day_index(name: str) -> int | None:
+    name = name.strip().lower()
+    matches = (index for index, full in enumerate(_DAY_NAMES) if full.startswith(name) and name[:3] in WEEKDAYS)
+    return next(matches, None)
 
 
 def known_date(text: str) -> str:

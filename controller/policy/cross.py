@@ -49,8 +49,12 @@ class Source:
         return value
 
     def fault(self, path: Path, message: str) -> Fault:
-        """A fault at that field."""
-        return Fault(self.file, self.document.line_of(path), dotted(path), message, shown(self.key))
+        """Return a fault at that field, naming any look-alike character that may have caused it."""
+        line = self.document.line_of(path)
+        if path in self.document.lookalikes:
+            line, description = self.document.lookalikes[path]
+            message = f"{message}; {description}"
+        return Fault(self.file, line, dotted(path), message, shown(self.key))
 
 
 class Conflict(NamedTuple):

@@ -228,3 +228,6 @@ def _former_defaults(draft: _Draft) -> None:
         rules |= copy.deepcopy(missing)
     if "demand" in rules and rules["demand"] is None:
         rules["demand"] = {}
+        if (*SCALING, "demand") not in draft.empty:
+            message = "beside `target`, null enables demand-based scaling; with `scaleTargetRef` it disables it. Write {} to keep it enabled"
+            draft.warn((*SCALING, "demand"), message)

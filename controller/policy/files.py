@@ -7,7 +7,8 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
-from controller.errors import Fault
+from controller.errors import Fault, Suspicious
+from controller.policy.skipped import find_skipped
 from controller.policy.yaml import MAX_BYTES
 
 _SUFFIXES = (".yaml", ".yml")
@@ -25,10 +26,15 @@ class PolicyFile:
     data: bytes
     fault: Fault | None = None
 
+    @property
+    def is_skipped(self) -> bool:
+        """Return whether the file is not loaded because of its name or location. Its `fault` is then a warning."""
+        return isinstance(self.fault, Suspicious)
+
 
 def read_folder(folder: Path) -> tuple[PolicyFile, ...]:
     """Every `*.yaml` and `*.yml` straight in the folder, by name. Hidden files, folders and kustomize's own
-    file are passed over.
+    file are not loaded; those that look like policies are returned with a warning.
 
     All files come from one version of a ConfigMap mount. A problem is a file with a fault; nothing is raised.
     """
@@ -66,9 +72,14 @@ def _read_folder(folder: Path, real: Path) -> tuple[PolicyFile, ...]:
         return (_failed(str(folder), why),)
     except OSError as error:
         return (_failed(str(folder), _reason(error)),)
+    skipped = [_skipped(str(folder / path), reason) for path, reason in find_skipped(real, set(names))]
     if not names:
-        return (_failed(str(folder), "it has no policy files (*.yaml, *.yml)"),)
-    return tuple(_read(real / name, str(folder / name)) for name in names)
+        return (_failed(str(folder), "it has no policy files (*.yaml, *.yml)"), *skipped)
+    return (*(_read(real / name, str(folder / name)) for name in names), *skipped)
+
+
+def _skipped(name: str, reason: str) -> PolicyFile:
+    return PolicyFile(name, b"", Suspicious(name, 0, "", f"not loaded: {reason}"))
 
 
 def _passed_over(entry: os.DirEntry[str]) -> bool:

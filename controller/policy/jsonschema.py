@@ -5,11 +5,22 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from controller.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS
+from controller.policy.normalize import BOOLEANS, INTEGER_TEXT
 from controller.policy.presets import preset_names
-from controller.policy.quantity import duration_text
-from controller.policy.schema import LoadPolicy
+from controller.policy.quantity import DURATION_PATTERN, any_case, duration_text
+from controller.policy.schema import DNS_LABEL, LoadPolicy
+from controller.policy.section import DNS_NAME, QUEUE_NAME
 
 DRAFT = "http://json-schema.org/draft-07/schema#"
+_PERCENT_FIELDS = {("CpuTarget", "target"), ("CpuTarget", "between"), ("MemoryTarget", "target"), ("Steps", "percent")}
+_ANNOTATIONS = frozenset({"title", "description", "default", "examples"})
+_DAY = "(" + "|".join(any_case(day) for day in WEEKDAYS) + ")[a-zA-Z]*"
+_DAYS = rf"^{_DAY}(\s*[-,]\s*{_DAY})*$"
+_OTHER_SPELLINGS = {
+    TIME_OF_DAY: r"^((0?[1-9]|1[0-2])(:[0-5][0-9])?\s*[aApP][mM]|[0-9]{1,2}:[0-5][0-9]:00)$",
+    CALENDAR_DATE: r"^[0-9]{4}[-/.][0-9]{1,2}[-/.][0-9]{1,2}$",
+}
 
 
 def policy_schema() -> dict[str, Any]:
@@ -20,6 +31,11 @@ def policy_schema() -> dict[str, Any]:
     preset["anyOf"] = [{"type": "string", "enum": list(preset_names())}, {"type": "null"}]
     for section in ("Slo", "Steps"):
         _allow_empty(schema, definitions, section)
+    for owner in (schema, *definitions.values()):
+        for name, field in owner.get("properties", {}).items():
+            _allow_other_spellings(field, name, is_percent=(owner["title"], name) in _PERCENT_FIELDS)
+    _allow_other_spellings(definitions["Mode"], "mode", is_percent=False)
+    definitions["Duration"] = {"anyOf": [{"type": "string", "pattern": DURATION_PATTERN}, {"const": 0}]}
     return {
         "$schema": DRAFT,
         "title": "Trimtab load policy",
@@ -44,9 +60,45 @@ def _draft_seven(node: Any) -> Any:
     if "$ref" in result and len(result) > 1:
         result = {"allOf": [{"$ref": result.pop("$ref")}], **result}
     default = result.get("default")
-    if "(ms|s|m|h|d)" in str(result.get("pattern", "")) and isinstance(default, int | float):
+    if result.get("pattern") == DURATION_PATTERN and isinstance(default, int | float):
         result["default"] = duration_text(default)
     return result
+
+
+def _allow_other_spellings(node: dict[str, Any], name: str, *, is_percent: bool) -> None:
+    """Widen a field's schema in place to the spellings that `normalize` accepts."""
+    for child in (*node.get("anyOf", ()), *node.get("oneOf", ()), *filter(None, [node.get("items")])):
+        _allow_other_spellings(child, name, is_percent=is_percent)
+    if node.get("type") == "object":
+        for values in (node.get("additionalProperties"), *node.get("patternProperties", {}).values()):
+            if isinstance(values, dict):
+                _add_alternatives(values, [{"type": "number"}, {"type": "boolean"}])
+    elif node.get("pattern") == DURATION_PATTERN:
+        del node["type"], node["pattern"]
+        node["allOf"] = [{"$ref": "#/definitions/Duration"}]
+    elif alternatives := _other_spellings(node, name, is_percent=is_percent):
+        _add_alternatives(node, alternatives)
+
+
+def _other_spellings(node: dict[str, Any], name: str, *, is_percent: bool) -> list[dict[str, Any]]:
+    kind = node.get("type")
+    choices = BOOLEANS if kind == "boolean" else node.get("enum") or ([node["const"]] if "const" in node else [])
+    if kind == "array":
+        return [node["items"]] if name in {"days", "dates", "allow"} else []
+    if node.get("pattern") in {DNS_NAME, DNS_LABEL, QUEUE_NAME}:
+        return [{"type": "number"}]
+    if kind == "integer":
+        pattern = f"^{INTEGER_TEXT}" + (r"\s*%?$" if is_percent else "$")
+    elif choices:
+        pattern = _DAYS if name == "days" else "^(" + "|".join(map(any_case, choices)) + ")$"
+    else:
+        pattern = _OTHER_SPELLINGS.get(node.get("pattern", ""), "")
+    return [{"type": "string", "pattern": pattern}] if pattern else []
+
+
+def _add_alternatives(node: dict[str, Any], alternatives: list[dict[str, Any]]) -> None:
+    strict = {key: node.pop(key) for key in list(node) if key not in _ANNOTATIONS}
+    node["anyOf"] = [strict, *alternatives]
 
 
 def _allow_empty(schema: dict[str, Any], definitions: dict[str, Any], section: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -14,6 +14,8 @@ from controller.errors import Fault, PolicyError
 from controller.policy.cross import Source, claims_of, clash_faults, empty_faults, ordering_faults, preset_faults
 from controller.policy.earlier import brought_up_to_date
 from controller.policy.files import PolicyFile, read_path
+from controller.policy.lint import lint
+from controller.policy.normalize import normalize
 from controller.policy.schema import LoadPolicy
 from controller.policy.words import field_of, in_words
 from controller.policy.yaml import Document, read_documents, shown
@@ -50,7 +52,9 @@ def load_paths(paths: Sequence[Path]) -> Loaded:
     """These files and folders, taken as one set. Never raises."""
     files: dict[str, PolicyFile] = {}
     for path in paths:
-        files.update({file.name: file for file in read_path(path)})
+        for file in read_path(path):
+            if not file.is_skipped or file.name not in files:  # another argument may name a skipped file
+                files[file.name] = file
     return settle(tuple(files.values()))
 
 
@@ -97,13 +101,19 @@ def settle(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -> Lo
 
 def _in_order(faults: Sequence[Fault], order: Mapping[str, int]) -> tuple[Fault, ...]:
     unique = dict.fromkeys(replace(fault, message=shown(fault.message, 1000)) for fault in faults)
-    return tuple(sorted(unique, key=lambda fault: (order.get(fault.file, -1), fault)))
+    return tuple(sorted(unique, key=lambda fault: (order.get(fault.file, -1), astuple(fault))))
 
 
 def as_text(policies: Sequence[LoadedPolicy]) -> str:
     """These policies as their authors wrote them, for `from_text`."""
     sources = [item.source for item in policies]
-    return json.dumps([[source.file, source.document.line, source.document.value] for source in sources])
+    return json.dumps([[source.file, source.document.line, _without_labels(source)] for source in sources])
+
+
+def _without_labels(source: Source) -> dict[str, object]:
+    """Drop labels and annotations, which have no effect and may be large or confidential."""
+    metadata = {key: value for key, value in source.get("metadata").items() if key not in {"labels", "annotations"}}
+    return {**source.document.value, "metadata": metadata}
 
 
 def from_text(text: str) -> tuple[LoadedPolicy, ...]:
@@ -125,21 +135,24 @@ def _read(files: Sequence[PolicyFile]) -> tuple[list[LoadedPolicy], list[Source]
     warnings: list[Fault] = []
     for file in files:
         if file.fault is not None:
-            faults.append(file.fault)
+            (warnings if file.is_skipped else faults).append(file.fault)
             continue
         documents, unreadable = read_documents(file.data, file.name)
         faults += unreadable
         if not documents and not unreadable:
             faults.append(Fault(file.name, 1, "", "the file holds no policy"))
         for written in documents:
-            document, outdated = brought_up_to_date(written, file.name)
-            source = Source(file.name, document)
+            # The upgrade compares values, so it needs them normalized. The fields that it renames need a second pass.
+            document, outdated = brought_up_to_date(normalize(written), file.name)
+            source = Source(file.name, normalize(document) if outdated else document)
             warnings += [replace(warning, policy=shown(source.key)) for warning in outdated]
             if source.get("kind") == "Budget":
                 continue
             item, own_faults = _load(source)
             faults += own_faults
-            valid += [] if item is None else [item]
+            if item is not None:
+                valid.append(item)
+                warnings += lint(source)
             if isinstance(document.value, dict):
                 sources.append(source)
     return valid, sources, faults, warnings

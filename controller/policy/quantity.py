@@ -8,26 +8,56 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, WithJsonSchema
 
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_UNIT_NAMES = {
+    0.001: ("ms", "msec", "msecs", "millis", "millisecond", "milliseconds"),
+    1.0: ("s", "sec", "secs", "second", "seconds"),
+    60.0: ("m", "min", "mins", "minute", "minutes"),
+    3600.0: ("h", "hr", "hrs", "hour", "hours"),
+    86400.0: ("d", "day", "days"),
+    604800.0: ("w", "week", "weeks"),
+}
+_UNITS = {name: seconds for seconds, names in _UNIT_NAMES.items() for name in names}
 _LONGEST = 365 * 86400.0
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)")
-_PERCENT = re.compile(r"([0-9]+(?:\.[0-9]+)?)%")
+_NUMBER = r"(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)"
+_DURATION_PART = re.compile(rf"({_NUMBER})\s*([A-Za-z]+)\s*")
+_RATIO = re.compile(rf"({_NUMBER})\s*(%?)")
+_PERCENTILE = re.compile(r"[pP]([0-9]{2}(?:\.[0-9]+)?)")
+PERCENT_POINTS = "percent points"
+"""Marks an integer type whose values may be written with `%`."""
+
+
+def any_case(word: str) -> str:
+    """Return a pattern that matches the word in any case. JSON Schema patterns have no flag for that."""
+    return "".join(f"[{letter.lower()}{letter.upper()}]" if letter.isalpha() else letter for letter in word)
+
+
+_UNIT_PATTERN = "|".join(name if name == "m" else any_case(name) for name in _UNITS)
+DURATION_PATTERN = rf"^\s*(0|({_NUMBER}\s*({_UNIT_PATTERN})\s*)+)$"
+RATIO_PATTERN = rf"^\s*{_NUMBER}\s*%?\s*$"
 
 
 def duration_seconds(text: object) -> float:
-    """Seconds of a duration such as `500ms`, `15s`, `1m30s`, `2h`.
+    """Parse a duration such as `500ms`, `1m30s`, `500 ms` or `2 hours` into seconds.
 
     Raises:
-        ValueError: the unit is missing or unknown; the message says what a duration looks like.
+        ValueError: the unit is missing, unknown or ambiguous.
     """
-    if isinstance(text, int | float) and not isinstance(text, bool):
-        raise ValueError(f"a duration needs a unit: {text:.15g}s or {text:.15g}ms")
-    if not isinstance(text, str):
+    if isinstance(text, bool) or not isinstance(text, str | int | float):
         raise ValueError("a duration is text such as 500ms, 15s, 2m or 1h")
-    parts = list(_DURATION.finditer(text.strip()))
-    if not parts or "".join(part.group() for part in parts) != text.strip():
-        raise ValueError(f"{_cut(text)} is no duration; write one such as 500ms, 15s, 2m or 1h")
-    seconds = sum(float(part.group(1)) * _UNITS[part.group(2)] for part in parts)
+    written = text.strip() if isinstance(text, str) else f"{text:.15g}"
+    if written == "0":
+        return 0.0
+    if not isinstance(text, str) or re.fullmatch(_NUMBER, written):
+        raise ValueError(f"a duration needs a unit: {written}s or {written}ms")
+    seconds = 0.0
+    position = 0
+    while (part := _DURATION_PART.match(written, position)) and part[2].lower() in _UNITS:
+        if part[2] == "M":
+            raise ValueError(f"ambiguous duration {_cut(text)}; write m for minutes or ms for milliseconds")
+        seconds += float(part[1]) * _UNITS[part[2].lower()]
+        position = part.end()
+    if not written or position < len(written):
+        raise ValueError(f"invalid duration {_cut(text)}; expected a value such as 500ms, 15s, 2m or 1h")
     if seconds > _LONGEST:
         raise ValueError(f"{_cut(text)} is longer than a year")
     return seconds
@@ -65,11 +95,17 @@ def _cut(text: str) -> str:
 
 
 def percent(value: object) -> object:
-    """0.99 for `99%` and for `.99`, which YAML 1.2 as read here takes for text; anything else as it is."""
-    match = _PERCENT.fullmatch(value.strip()) if isinstance(value, str) else None
-    if match:
-        return float(match[1]) / 100.0
-    return float(value) if isinstance(value, str) and re.fullmatch(r"\.[0-9]{1,30}", value) else value
+    """Convert text such as `99%`, `99 %`, `.99` or `"0.99"` to a number, and return anything else unchanged."""
+    match = _RATIO.fullmatch(value.strip()) if isinstance(value, str) else None
+    if match is None:
+        return value
+    return float(match[1]) / 100.0 if match[2] else float(match[1])
+
+
+def quantile(value: object) -> object:
+    """Convert a percentile such as `p95`, or any text that `percent` accepts, to a number."""
+    match = _PERCENTILE.fullmatch(value.strip()) if isinstance(value, str) else None
+    return float(match[1]) / 100.0 if match else percent(value)
 
 
 def ratio(value: object) -> float:
@@ -82,7 +118,7 @@ def ratio(value: object) -> float:
     if not isinstance(number, int | float) or isinstance(number, bool):
         raise ValueError("a ratio is a percentage such as 1% or a number between 0 and 1")
     if not 0.0 <= number <= 1.0:
-        hint = f"; write {value}% if percent is meant" if isinstance(value, int | float) and 1 < value <= 100 else ""
+        hint = f"; write {value}% if percent is meant" if "%" not in str(value) and 1 < number <= 100 else ""
         raise ValueError(f"a ratio lies between 0 and 1 (0% and 100%), not at {_cut(str(value))}{hint}")
     return float(number)
 
@@ -90,7 +126,7 @@ def ratio(value: object) -> float:
 Duration = Annotated[
     float,
     BeforeValidator(duration_seconds, json_schema_input_type=str),
-    WithJsonSchema({"type": "string", "pattern": r"^(\d+(\.\d+)?(ms|s|m|h|d))+$", "examples": ["500ms", "15s", "2m"]}),
+    WithJsonSchema({"type": "string", "pattern": DURATION_PATTERN, "examples": ["500ms", "15s", "2m"]}),
 ]
 """Seconds, written with a unit."""
 
@@ -102,7 +138,7 @@ Ratio = Annotated[
     BeforeValidator(ratio),
     WithJsonSchema(
         {
-            "anyOf": [{"type": "number", "minimum": 0, "maximum": 1}, {"type": "string", "pattern": r"^\d+(\.\d+)?%$"}],
+            "anyOf": [{"type": "number", "minimum": 0, "maximum": 1}, {"type": "string", "pattern": RATIO_PATTERN}],
             "examples": ["1%", 0.01],
         }
     ),

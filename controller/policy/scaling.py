@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag, model_validator
 
-from controller.policy.quantity import Duration
+from controller.policy.quantity import PERCENT_POINTS, Duration
 from controller.policy.section import DNS_NAME, Section
 from controller.scaler.kinds import HPA, KINDS
 
@@ -43,7 +43,7 @@ _INSTEAD = {
 }
 
 Replicas = Annotated[int, Field(ge=1, le=100_000)]
-Percent = Annotated[int, Field(ge=1, le=1000)]
+Percent = Annotated[int, Field(ge=1, le=1000), PERCENT_POINTS]
 ReplicasOrNone = Annotated[int, Field(ge=0, le=100_000)]
 
 
@@ -78,7 +78,7 @@ class Steps(Section):
     replicas: Annotated[int, Field(ge=1, le=100_000)] = Field(
         2, description="Largest change of a bound per step, where `percent` of the bound is not more."
     )
-    percent: Annotated[int, Field(ge=0, le=100)] | None = Field(
+    percent: Annotated[int, Field(ge=0, le=100), PERCENT_POINTS] | None = Field(
         None, description="The same in percent of the bound; default 20, or 0 where `replicas` is given."
     )
     every: Duration = Field(30.0, description="Shortest time between two raises of a bound.", validate_default=False)

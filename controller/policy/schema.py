@@ -50,6 +50,8 @@ class Metadata(Section):
     namespace: Annotated[str, Field(pattern=DNS_LABEL)] = Field(
         "default", description="Namespace of the service, its workload and its HPA."
     )
+    labels: dict[str, str | None] | None = Field(None, description="Ignored; for tools such as Helm and kustomize.")
+    annotations: dict[str, str | None] | None = Field(None, description="Ignored, like labels.")
 
 
 VALID_FOR_SECONDS = 900.0

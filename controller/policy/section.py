@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
 from controller.model.sample import Signal
 from controller.policy.address import allowed_host, broker_url, endpoint_template
-from controller.policy.quantity import Duration, Ratio, at_least, percent
+from controller.policy.quantity import RATIO_PATTERN, Duration, Ratio, at_least, quantile
 
 DNS_NAME = r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$"
 LABEL_NAME = r"^[a-zA-Z_][a-zA-Z0-9_]*$"
@@ -46,6 +46,21 @@ class Instances(Section):
 Positive = Annotated[Duration, AfterValidator(at_least(0.001))]
 """A duration above zero."""
 
+Quantile = Annotated[
+    float,
+    Field(gt=0, lt=1),
+    BeforeValidator(quantile),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "number", "exclusiveMinimum": 0, "exclusiveMaximum": 1},
+                {"type": "string", "pattern": RATIO_PATTERN},
+                {"type": "string", "pattern": r"^[pP][0-9]{2}(\.[0-9]+)?$"},
+            ]
+        }
+    ),
+]
+
 
 class Slo(Section):
     """What the service promises."""
@@ -55,9 +70,7 @@ class Slo(Section):
         None, description="Time to first token to keep. With it or `itl`, `latency` counts only where it is given."
     )
     itl: Positive | None = Field(None, description="Time between two tokens to keep.")
-    quantile: Annotated[float, Field(gt=0, lt=1), BeforeValidator(percent)] = Field(
-        0.95, description="Share of requests, or of tokens, that keep it."
-    )
+    quantile: Quantile = Field(0.95, description="Share of requests, or of tokens, that keep it.")
     errors: Ratio = Field(0.01, description="Share of requests that may fail.", validate_default=False)
 
     @cached_property

@@ -20,7 +20,7 @@ class PolicySet:
         loaded: the policies, and how they were written.
         hash: of names and contents of the files that were read; None before there were any.
         faults: what is wrong with the folder as it is now.
-        warnings: what it has from earlier releases.
+        warnings: outdated fields, suspicious values and skipped files.
         changed: whether the folder differs from the refresh before, for better or worse: the time to log.
     """
 
@@ -73,7 +73,9 @@ class PolicyStore:
         """
         result = self.refresh()
         if not result.policies:
-            raise PolicyError(result.faults or result.warnings)  # a folder of budgets holds no policy
+            # Warnings may explain why there is none: the files were skipped, or hold only budgets.
+            skipped = tuple(warning for warning in result.warnings if not warning.line)
+            raise PolicyError((*result.faults, *skipped) if result.faults else result.warnings)
         return result
 
     def recall(self, last: Sequence[LoadedPolicy]) -> None:

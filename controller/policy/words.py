@@ -10,7 +10,7 @@ from typing import Any, get_args
 from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
-from controller.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS
+from controller.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS, expand_days
 from controller.policy.scaling import API_VERSION, KIND, NUMBER, RANGE
 from controller.policy.schema import DNS_LABEL, LoadPolicy
 from controller.policy.section import DNS_NAME, LABEL_NAME, QUEUE_NAME
@@ -175,9 +175,6 @@ def time_meant(typed: str) -> str | None:
 
 
 def days_meant(typed: str) -> str | None:
-    """`mon` for `Monday`, `mon, tue, wed, thu, fri` for `mon-fri`; None where nothing is clear."""
-    first, dash, last = (part.strip().lower()[:3] for part in typed.partition("-"))
-    if first not in WEEKDAYS or (dash and last not in WEEKDAYS):
-        return None
-    start, count = WEEKDAYS.index(first), (WEEKDAYS.index(last or first) - WEEKDAYS.index(first)) % 7 + 1
-    return ", ".join((WEEKDAYS * 2)[start : start + count])
+    """Return the days that the text names as a comma-separated list, or None if any part is not a day."""
+    days = expand_days(typed)
+    return ", ".join(days) if days else None

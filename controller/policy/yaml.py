@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from controller.errors import Fault, Outdated
+from controller.policy.lookalikes import describe_lookalike, find_lookalike_before
 
 Path = tuple[str | int, ...]
 
@@ -51,6 +52,8 @@ class Document:
         faulty: paths that already have a fault.
         faults: those faults.
         warnings: what is no part of YAML 1.2, and read all the same.
+        literals: the source text of numbers and booleans, for fields that expect text: `1.10` is not `1.1`.
+        lookalikes: the line and description of a look-alike character in a field's name or value.
     """
 
     value: Any
@@ -60,6 +63,8 @@ class Document:
     faulty: frozenset[Path] = frozenset()
     faults: tuple[Fault, ...] = ()
     warnings: tuple[Fault, ...] = ()
+    literals: Mapping[Path, str] = field(default_factory=dict)
+    lookalikes: Mapping[Path, tuple[int, str]] = field(default_factory=dict)
 
     def line_of(self, path: Path) -> int:
         """The line of that field, or of its nearest parent that is there."""
@@ -95,9 +100,7 @@ def read_documents(data: bytes, file: str) -> tuple[tuple[Document, ...], tuple[
             builder = _Builder(file, loader)
             value = builder.build(node)
             faults += builder.faults
-            empty, faulty = frozenset(builder.empty), frozenset(builder.faulty)
-            told = (tuple(builder.faults), tuple(builder.warnings))
-            documents.append(Document(value, node.start_mark.line + 1, builder.lines, empty, faulty, *told))
+            documents.append(builder.document(value, node.start_mark.line + 1))
     except _TooMuchError as error:
         faults.append(Fault(file, error.line, "", str(error)))
     except _BROKEN as error:
@@ -147,7 +150,10 @@ def _broken(error: BaseException, text: str, file: str) -> Fault:
         problem = " ".join((error.problem or error.context or "cannot be read").split())
         if "'\\t'" in problem:
             problem = "a tab cannot indent YAML; use spaces"
-        return Fault(file, mark.line + 1 if mark else 1, "", f"not valid YAML: {shown(problem, 120)}")
+        line = mark.line + 1 if mark else 1
+        if lookalike := find_lookalike_before(text, line):
+            return Fault(file, lookalike[0], "", f"not valid YAML: {lookalike[1]} (line {line}: {shown(problem, 120)})")
+        return Fault(file, line, "", f"not valid YAML: {shown(problem, 120)}")
     return Fault(file, 1, "", f"not valid YAML: {shown(str(error), 120)}")
 
 
@@ -172,7 +178,27 @@ class _Builder:
     faulty: set[Path] = field(default_factory=set)
     faults: list[Fault] = field(default_factory=list)
     warnings: list[Fault] = field(default_factory=list)
+    literals: dict[Path, str] = field(default_factory=dict)
+    lookalikes: dict[Path, tuple[int, str]] = field(default_factory=dict)
     values: int = 0
+
+    def document(self, value: Any, line: int) -> Document:
+        """Combine the built value with everything that was collected about it."""
+        return Document(
+            value,
+            line,
+            self.lines,
+            empty=frozenset(self.empty),
+            faulty=frozenset(self.faulty),
+            faults=tuple(self.faults),
+            warnings=tuple(self.warnings),
+            literals=self.literals,
+            lookalikes=self.lookalikes,
+        )
+
+    def _note_lookalike(self, node: yaml.ScalarNode, path: Path) -> None:
+        if description := describe_lookalike(node.value):
+            self.lookalikes.setdefault(path, (node.start_mark.line + 1, description))
 
     def _spend(self, node: yaml.Node, depth: int) -> None:
         self.values += 1
@@ -202,16 +228,22 @@ class _Builder:
         if any("\ud800" <= character <= "\udfff" for character in node.value):
             self._fault(node, path, "holds half a surrogate pair, which is no character")
             return None
-        return self.loader.construct_object(node)
+        self._note_lookalike(node, path)
+        value = self.loader.construct_object(node)
+        if isinstance(value, int | float):
+            self.literals[path] = node.value
+        return value
 
     def _mapping(self, node: yaml.MappingNode, path: Path, depth: int) -> dict[str, Any]:
         result: dict[str, Any] = {}
         for key_node, value_node, merged in self._fields(node, path, depth):
             if not isinstance(key_node, yaml.ScalarNode) or not key_node.value.isprintable():
-                self._fault(key_node, path, "a field name must be text on one line")
+                lookalike = describe_lookalike(key_node.value) if isinstance(key_node, yaml.ScalarNode) else None
+                self._fault(key_node, path, lookalike or "a field name must be text on one line")
                 continue
             key = str(key_node.value)
             if key not in result:
+                self._note_lookalike(key_node, (*path, key))
                 self.lines[(*path, key)] = key_node.start_mark.line + 1
                 result[key] = self.build(value_node, (*path, key), depth + 1)
             elif not merged:

@@ -86,7 +86,7 @@ RANGES = "scaleTargetRef: {name: w}, minReplicas: {from: 2, to: 4}, maxReplicas:
     [
         pytest.param("demand: {utilisation: 70%}", "demand: {}", "demand.utilisation: leave it out", id="utilisation"),
         pytest.param("demand: {drain: 2m}", "demand: {}", "demand.drain: leave it out", id="time for a backlog"),
-        pytest.param("demand: null", "demand: {}", None, id="an empty demand"),
+        pytest.param("demand: null", "demand: {}", "demand: beside", id="a null demand"),
         pytest.param("forecast: {history: 14d}", "", "forecast: leave it out; `schedules`", id="forecast"),
         pytest.param("drain: {grace: 10s}", "", "drain: leave it out", id="drain"),
         pytest.param("steps: {every: 1m, turnsPerHour: 4}", "steps: {every: 1m}", "steps.turnsPerHour: ", id="turns"),

@@ -42,7 +42,7 @@ spec:
     window: 1:30
   slo: {errors: 5}
   concurency: {}
-  concurrency: {min: 5, max: 2, perInstance: "5"}
+  concurrency: {min: 5, max: 2, perInstance: five}
   scaling:
     scaleTargetRef: {kind: DaemonSet, name: a}
     minReplicas: {from: 9, to: 4}
@@ -68,15 +68,14 @@ def test_many_faults_in_one_pass_each_on_its_line():
         "p.yaml:4: metadata.name: must be lower-case letters, digits, `-` and `.`, such as model-service; not My_Service",
         "p.yaml:6: spec.interval: a duration needs a unit: 15s or 15ms",
         "p.yaml:7: spec.mode: must be enforce or observe, not off",
-        'p.yaml:9: spec.instances.selector.port: must be text, not a number; write "8000" in quotes',
         "p.yaml:10: spec.instances.endpoint: must be a URL such as http://{pod_ip}:8000, or host:port such as {pod_ip}:8001",
         f"p.yaml:12: spec.signals.preset: there is no preset fast-api; did you mean fastapi? Known: {PRESETS}",
         "p.yaml:13: spec.signals.rate.query: unknown placeholder $selektor; known: $selector, $by, $window, $quantile, $pods",
-        "p.yaml:14: spec.signals.window: '1:30' is no duration; write one such as 500ms, 15s, 2m or 1h",
+        "p.yaml:14: spec.signals.window: invalid duration '1:30'; expected a value such as 500ms, 15s, 2m or 1h",
         "p.yaml:15: spec.slo.errors: a ratio lies between 0 and 1 (0% and 100%), not at '5'; write 5% if percent is meant",
         "p.yaml:16: spec.concurency: unknown field; did you mean concurrency?",
         "p.yaml:17: spec.concurrency: min 5 is above max 2",
-        "p.yaml:17: spec.concurrency.perInstance: must be a whole number, not the text 5",
+        "p.yaml:17: spec.concurrency.perInstance: must be a whole number, not the text five",
         "p.yaml:19: spec.scaling.scaleTargetRef.kind: must be Deployment, StatefulSet or ScaledObject, not DaemonSet",
         "p.yaml:20: spec.scaling.minReplicas: from 9 is above to 4",
         "p.yaml:21: spec.scaling.maxReplicas: must be a whole number, not the text 012",

@@ -29,7 +29,7 @@ def test_durations(text, seconds):
 
 
 @pytest.mark.parametrize(
-    "value", [15, 1.5, True, None, [], "", "15", "s", "1 s", "-1s", "1w", "١s", "9" * 400 + "s", "1s,2s"]
+    "value", [15, 1.5, True, None, [], "", "15", "s", "1 x", "-1s", "1M", "١s", "9" * 400 + "s", "1s,2s"]
 )
 def test_what_is_no_duration(value):
     with pytest.raises(ValueError, match=r"duration|longer than a year"):
@@ -48,7 +48,7 @@ def test_ratios(value, expected):
     assert ratio(value) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("value", [1.01, -0.1, "101%", "1", "%", True, None, float("nan"), float("inf")])
+@pytest.mark.parametrize("value", [1.01, -0.1, "101%", "5", "%", True, None, float("nan"), float("inf")])
 def test_what_is_no_ratio(value):
     with pytest.raises(ValueError, match="a ratio"):
         ratio(value)
@@ -105,6 +105,8 @@ def accepts(node, value):
         "null": type(None),
     }
     kind = node.get("type")
+    if isinstance(value, float) and value.is_integer():  # JSON Schema counts 10.0 as an integer
+        value = int(value)
     if kind and (not isinstance(value, kinds[kind]) or (isinstance(value, bool) and kind != "boolean")):
         return False
     checks = [
@@ -167,7 +169,8 @@ def test_the_schema_accepts_the_examples(name):
             for most, good in (
                 (16, True),
                 ({"from": 10, "to": 40}, True),
-                ("16", False),
+                ("16", True),
+                ("016", False),
                 ({"from": 10}, False),
                 (0, False),
             )
