@@ -12,10 +12,18 @@ from typing import Any, TextIO
 from controller.commands.instant import ago
 from controller.commands.table import number, plain, table
 from controller.decide.replicas.guards import at_once
+from controller.model.codec import ALWAYS_WRITTEN
+from controller.model.snapshot import HpaView
 
 Row = Mapping[str, Any]
 MOST_SINCE = 12
 UNITS = {"latency": " s", "latencyQuantile": " s", "rate": "/s"}
+SHOWN_FIELDS = {
+    "queue": ("depth", "in_flight", "due"),
+    "hpa": ("target", "min", "max", "targets", *ALWAYS_WRITTEN[HpaView]),
+    "scale": ("spec_replicas", "status_replicas", "creation_failure"),
+}
+"""The fields of each system's reading that the text shows. The JSON output has all of them."""
 PERCENT = ("errors", "cpu", "memory", "utilisation")
 
 
@@ -116,7 +124,7 @@ def _amount(signal: str, value: float) -> str:
 
 
 def _systems(inputs: Row) -> Iterator[str]:
-    for name in ("queue", "hpa", "scale"):
+    for name, keys in SHOWN_FIELDS.items():
         reading = inputs.get(name)
         if reading is None:
             continue
@@ -125,9 +133,8 @@ def _systems(inputs: Row) -> Iterator[str]:
         elif "absent" in reading:
             yield f"{name}: there is none"
         else:
-            values = {key: value for key, value in reading.items() if value is not None and value is not False}
-            for own in ("has_counters", "due_starts", "takes"):  # only Trimtab itself needs them
-                values.pop(own, None)
+            shown = {key: reading.get(key) for key in keys}
+            values = {key: value for key, value in shown.items() if value not in (None, "") and value is not False}
             if can_wait := values.pop("due", None):
                 values["can_wait"] = sum(step["requests"] for step in can_wait)
             yield f"{name}: " + ", ".join(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
-from typing import Any, assert_never
+from typing import Any
 
+from controller.model.codec import encode_snapshot
+from controller.model.immutable import replace
 from controller.model.plan import EndpointState, Plan, RankedEndpoint
 from controller.model.reason import AS_WANTED, WAITING, Code, plain
-from controller.model.sample import Absent, Fresh, Invalid, Sample, Signal, Stale, fresh_of
-from controller.model.snapshot import HpaView, Known, QueueView, Reading, ServiceSnapshot, Unknown, known
+from controller.model.redaction import SizeLimiter, redact
+from controller.model.sample import Fresh, Signal, fresh_of
+from controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known
 from controller.model.tick import PolicyTick
 
 MOST_INSTANCES = 100
@@ -38,30 +41,11 @@ def detail(tick: PolicyTick) -> dict[str, Any]:
     rows = () if plan.publish is None else plan.publish.endpoints or ()
     shown = _chosen(plan, rows)
     named = {row.instance for row in shown}
-    instances_shown = [i for i in service.instances if i.name in named] if shown else service.instances[:MOST_INSTANCES]
-    stands = known(service.published)
+    instances_shown = service.instances
+    if len(instances_shown) > MOST_INSTANCES:
+        instances_shown = tuple(i for i in instances_shown if not shown or i.name in named)[:MOST_INSTANCES]
     return {
-        "inputs": {
-            "metrics_problem": service.metrics_problem,
-            "instances_complete": service.instances_complete,
-            "scraped_every": service.scraped_every,
-            "instances": {
-                instance.name: {
-                    "ready": instance.ready,
-                    "terminating": instance.terminating,
-                    "endpoint": instance.endpoint,
-                    "uid": instance.uid,
-                    "signals": {signal.value: sampled(sample) for signal, sample in instance.signals.items()},
-                }
-                for instance in instances_shown
-            },
-            "hpa": reading(service.hpa, _hpa),
-            "scale": reading(
-                service.scale, lambda scale: {name: n for name, n in asdict(scale).items() if name != "uid"}
-            ),
-            "queue": reading(service.queue, _queue),
-            "limit": None if stands is None else stands.limit,
-        },
+        "inputs": _inputs(replace(service, instances=instances_shown)),
         "endpoints": [
             {
                 "instance": row.instance,
@@ -72,10 +56,25 @@ def detail(tick: PolicyTick) -> dict[str, Any]:
             }
             for row in shown
         ],
-        "left_out": len(rows) - len(shown) if rows else len(service.instances) - len(instances_shown),
+        "left_out": max(len(rows) - len(shown), len(service.instances) - len(instances_shown)),
         "panic": plan.publish is not None and plan.publish.panic,
         "proposals": _proposals(plan, service),
     }
+
+
+def _inputs(service: ServiceSnapshot) -> dict[str, Any]:
+    """Encode the snapshot for the journal, without secrets and within the size limits."""
+    if (hpa := known(service.hpa)) is not None:
+        service = replace(service, hpa=Known(redact(hpa)))
+    encoded = encode_snapshot(service)
+    del encoded["policy"], encoded["at"]  # the record has them at its top level
+    limiter = SizeLimiter()
+    inputs: dict[str, Any] = limiter.limit(encoded)
+    published = known(service.published)
+    inputs["limit"] = None if published is None else published.limit
+    if limiter.dropped_entries:
+        inputs["truncated"] = True
+    return inputs
 
 
 def _chosen(plan: Plan, rows: tuple[RankedEndpoint, ...]) -> tuple[RankedEndpoint, ...]:
@@ -114,17 +113,6 @@ def _proposals(plan: Plan, service: ServiceSnapshot) -> list[dict[str, Any]]:
     return proposals
 
 
-def sampled(sample: Sample) -> dict[str, Any]:
-    """A sample with its freshness: value and age in seconds, or the reason why there is none."""
-    match sample:
-        case Fresh() | Stale():
-            return {"is": type(sample).__name__.lower(), "value": sample.value, "age": sample.age_seconds}
-        case Absent() | Invalid():
-            return {"is": type(sample).__name__.lower(), "reason": sample.reason}
-        case _:
-            assert_never(sample)
-
-
 def reading(said: Reading[Any], shown: Callable[[Any], dict[str, Any]] = asdict) -> dict[str, Any] | None:
     """What a system answered, that there is none, or why it is not known; None when it was not asked."""
     match said:
@@ -134,29 +122,6 @@ def reading(said: Reading[Any], shown: Callable[[Any], dict[str, Any]] = asdict)
             return {"unknown": reason}
         case _:
             return None
-
-
-def _queue(view: QueueView) -> dict[str, Any]:
-    """What it says of work that can wait, only if there was any."""
-    shown = {"depth": view.depth, "in_flight": view.in_flight, "has_counters": view.has_counters}
-    return asdict(view) if view.due_starts or view.due else shown
-
-
-def _hpa(view: HpaView) -> dict[str, Any]:
-    return {
-        "target": f"{view.spec.target_kind}/{view.spec.target_name}",
-        "min": view.spec.min_replicas,
-        "max": view.spec.max_replicas,
-        "targets": {target.name: target.percent for target in view.spec.targets},
-        "current": view.current_replicas,
-        "desired": view.desired_replicas,
-        "limited_by_max": view.limited_by_max,
-        "paused": view.paused,
-        "least": view.least,
-        "adopted": view.adopted,
-        "foreign_owner": view.foreign_owner,
-        "holder": None if view.holder is None else asdict(view.holder),
-    }
 
 
 # The page

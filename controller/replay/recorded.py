@@ -11,26 +11,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from controller.decide.decide import decide
-from controller.model.immutable import immutable
+from controller.model.codec import decode_snapshot
+from controller.model.immutable import immutable, replace
 from controller.model.memory import Memory, frozen
 from controller.model.plan import Plan
-from controller.model.sample import Absent, Fresh, Invalid, Sample, Signal, Stale
-from controller.model.snapshot import (
-    DueWork,
-    Holder,
-    HpaSpec,
-    HpaView,
-    Instance,
-    Known,
-    NotAsked,
-    Published,
-    QueueView,
-    Reading,
-    ResourceTarget,
-    ScaleView,
-    ServiceSnapshot,
-    Unknown,
-)
+from controller.model.snapshot import Known, Published, ServiceSnapshot
 from controller.policy.schema import LoadPolicy
 
 Record = Mapping[str, Any]
@@ -72,77 +57,23 @@ def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[Replayed]:
 
 def has_inputs(record: Record) -> bool:
     """Whether a record holds all that was seen: not those of older versions, nor of fleets too large to be kept whole."""
-    return "inputs" in record and not record.get("left_out")
+    return "inputs" in record and not record.get("left_out") and not record["inputs"].get("truncated")
 
 
 def snapshot_of(record: Record) -> ServiceSnapshot:
-    """What was seen."""
+    """Rebuild the snapshot on which the record's decision was made."""
     inputs = record["inputs"]
+    snapshot = decode_snapshot({**inputs, "policy": record["policy"], "at": float(record["at"])})
+    if "published" in inputs:
+        return snapshot
+    return replace(snapshot, published=Known(_infer_published(record)))
+
+
+def _infer_published(record: Record) -> Published | None:
+    """Reconstruct the published state for records of earlier releases, which hold only its limit and weights."""
+    limit = record["inputs"]["limit"]
     weights = {e["instance"]: e["before"] for e in record.get("endpoints") or () if e.get("before") is not None}
-    published = Published(1, 1, inputs["limit"], frozen(weights)) if weights or inputs["limit"] is not None else None
-    return ServiceSnapshot(
-        policy=record["policy"],
-        at=float(record["at"]),
-        instances=tuple(_instance(name, seen) for name, seen in inputs["instances"].items()),
-        metrics_problem=inputs["metrics_problem"],
-        instances_complete=inputs["instances_complete"],
-        scraped_every=inputs.get("scraped_every"),
-        hpa=_reading(inputs["hpa"], _hpa),
-        scale=_reading(inputs["scale"], lambda seen: ScaleView(seen["spec_replicas"], seen["status_replicas"])),
-        queue=_reading(
-            inputs["queue"],
-            lambda seen: QueueView(**{**seen, "due": tuple(DueWork(**step) for step in seen.get("due", ()))}),
-        ),
-        published=Known(published),
-    )
-
-
-def _instance(name: str, seen: Record) -> Instance:
-    signals = {Signal(signal): _sample(sample) for signal, sample in seen["signals"].items()}
-    return Instance(
-        name,
-        seen.get("endpoint"),
-        frozen(signals),
-        ready=seen["ready"],
-        uid=seen.get("uid"),
-        terminating=seen["terminating"],
-    )
-
-
-def _sample(sample: Record) -> Sample:
-    match sample["is"]:
-        case "fresh":
-            return Fresh(sample["value"], sample["age"])
-        case "stale":
-            return Stale(sample["value"], sample["age"])
-        case "invalid":
-            return Invalid(sample["reason"])
-        case _:
-            return Absent(sample["reason"])
-
-
-def _reading(seen: Record | None, make: Any) -> Reading[Any]:
-    if seen is None:
-        return NotAsked()
-    if "unknown" in seen:
-        return Unknown(seen["unknown"])
-    return Known(None if "absent" in seen else make(seen))
-
-
-def _hpa(seen: Record) -> HpaView:
-    kind, _, name = str(seen["target"]).partition("/")
-    targets = tuple(ResourceTarget(resource, percent) for resource, percent in seen["targets"].items())
-    return HpaView(
-        HpaSpec(kind, name, seen["min"], seen["max"], targets),
-        current_replicas=seen["current"],
-        desired_replicas=seen["desired"],
-        adopted=seen["adopted"],
-        foreign_owner=seen["foreign_owner"],
-        holder=Holder(**seen["holder"]) if seen.get("holder") else None,
-        paused=seen["paused"],
-        least=seen.get("least"),
-        limited_by_max=seen["limited_by_max"],
-    )
+    return Published(1, 1, limit, frozen(weights)) if weights or limit is not None else None
 
 
 def _differ(then: Any, now: Any) -> bool:
