@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import math
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
@@ -17,12 +17,26 @@ from controller.scaler.kinds import HPA, SCALED_OBJECT
 KUSTOMIZATION = "kustomization.yaml"
 PROMISES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
 """Response times to promise, seconds."""
+_PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
+_YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
+"""Words that are not text in YAML 1.1, which kubectl and kustomize read."""
+
+
+def scalar(text: str) -> str:
+    """Format text as a YAML scalar, with quotes only where it could be read as something else."""
+    return text if _PLAIN_SCALAR.fullmatch(text) and text.lower() not in _YAML_KEYWORDS else quote(text)
+
+
+def quote(text: str) -> str:
+    """Format text as a double-quoted YAML scalar on one line."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return '"' + "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in escaped) + '"'
 
 
 def policy(service: Service, *, asked: bool = True) -> str:
     """The policy file, with the reason of each choice beside it. `asked`: whether Kubernetes has told all that it was asked."""
     target, slow = service.target, service.slow
-    selector = ", ".join(f"{name}: {json.dumps(value, ensure_ascii=False)}" for name, value in target.selector.items())
+    selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     every = as_configured(target.every)
     if slow is None or math.isnan(slow):  # where CPU says nothing, it is a server of LLMs
         promised = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
@@ -38,7 +52,7 @@ def policy(service: Service, *, asked: bool = True) -> str:
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
 kind: LoadPolicy
-metadata: {{name: {service.name}, namespace: {service.namespace}}}
+metadata: {{name: {scalar(service.name)}, namespace: {scalar(service.namespace)}}}
 spec:
   mode: observe  # observe changes nothing, enforce acts
   instances:
@@ -71,7 +85,7 @@ def _scaling(service: Service, *, asked: bool) -> str:
         return f"  # no `scaling`: {autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}\n"
     kind, name = service.workload if autoscaler.scaler == HPA else (autoscaler.scaler.kind, autoscaler.name)
     api = "" if kind in APIS else f"apiVersion: {autoscaler.api}, "
-    text = f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {name}}}  # scaled by {autoscaler.scaler.word} {autoscaler.name}\n"
+    text = f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {scalar(name)}}}  # scaled by {autoscaler.scaler.word} {autoscaler.name}\n"
     if autoscaler.low:
         text += f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, up to its {autoscaler.high}\n"
     return text
@@ -113,17 +127,17 @@ def installation(
 # Written by `trimtab init`: Trimtab in namespace {home}, with the policies beside this file.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [{", ".join([f"{manifests}/base", *others])}]
+resources: [{", ".join(map(scalar, [f"{manifests}/base", *others]))}]
 configMapGenerator:
   - name: trimtab-policies
     behavior: replace
-    files: [{", ".join(policies)}]
+    files: [{", ".join(map(scalar, policies))}]
 generatorOptions: {{ disableNameSuffixHash: true }}
 transformers:
   - |-
     apiVersion: builtin
     kind: NamespaceTransformer
-    metadata: {{ name: namespace, namespace: {home} }}
+    metadata: {{ name: namespace, namespace: {scalar(home)} }}
     unsetOnly: true
 {images}patches:
   - patch: |
@@ -145,7 +159,7 @@ transformers:
 # The rights of Trimtab in namespace {namespace}.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-namespace: {namespace}
+namespace: {scalar(namespace)}
 resources: [../{manifests}/managed-namespace]
 patches:
   - target: {{ kind: RoleBinding }}

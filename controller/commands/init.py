@@ -17,10 +17,12 @@ from controller.clients.deadline import Deadline
 from controller.clients.kube import KubeApi
 from controller.commands import discover, draft, scaled_object
 from controller.commands.discover import Service
+from controller.commands.naming import assign_names, file_name, has_real_namespace
 from controller.commands.table import table
 from controller.errors import ConfigError, DependencyError
 from controller.observe.cluster import Cluster, Port, read_cluster
 from controller.observe.prometheus import PrometheusServer
+from controller.policy.load import load_paths
 from controller.printable import say
 from controller.settings import Settings, Url, flag
 from trimtab._clock import SYSTEM_CLOCK
@@ -53,18 +55,14 @@ def init(
         TrimtabError: Prometheus does not answer, or the folder cannot be written.
     """
     cluster, fleet, problems = look(settings, only, SYSTEM_CLOCK.time())
-    files = {
-        f"{service.namespace}.{service.name}.yaml": draft.policy(
-            service, asked=bool(cluster.ports) and not cluster.refused
-        )
-        for service in fleet
-    }
+    asked = bool(cluster.ports) and not cluster.refused
+    files = {file_name(service): draft.policy(service, asked=asked) for service in fleet}
     url = _inside("Prometheus", settings.prometheus_url, cluster.prometheus(), [])
     objects = scaled_object.files(fleet, url, problems) if scaled else {}
     rows = [_row(service) for service in fleet]
     installed = not overwrite and (folder / draft.KUSTOMIZATION).exists()
     if fleet and cluster.ports and MANIFESTS.is_dir() and not installed:
-        homes = Counter(service.namespace for service in fleet)
+        homes = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(["default"])
         redis = [
             port for port in cluster.redis() if port.namespace in homes
         ]  # elsewhere it may be another program's own
@@ -77,16 +75,19 @@ def init(
     elif fleet and cluster.ports and not installed:
         problems.append(f"no {draft.KUSTOMIZATION} was written: run this in the root of a clone of Trimtab")
     files |= objects
-    kept = {name for name in files if not overwrite and (folder / name).exists()}
+    existing = {name for name in files if os.path.lexists(folder / name)}
+    kept = set[str]() if overwrite else existing
     new = {name: text for name, text in files.items() if name not in kept}
-    if kept:
-        problems.append(f"kept as they are: {', '.join(str(folder / name) for name in sorted(kept))}")
+    if existing:
+        action = "overwritten" if overwrite else "kept as they are"
+        problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(existing))}")
     if installed and new:
         problems.append(
             f"to install the new ones too, add them to `files` in {folder / draft.KUSTOMIZATION}: {', '.join(new)}. "
             "A new namespace needs rights, too: docs/install.md"
         )
     _write(folder, new)
+    problems += _check_folder(folder, fleet, kept)
     advice = draft.manifest_advice(fleet)
     if as_json:
         document = {"services": rows, "files": [str(folder / name) for name in new], "problems": problems}
@@ -101,6 +102,26 @@ def init(
         )
         _print_next_steps(folder, given, advice, can_install=draft.KUSTOMIZATION in files)
     return 0 if fleet else 1
+
+
+def _check_folder(folder: Path, fleet: Sequence[Service], kept: set[str]) -> list[str]:
+    """Report policies that cannot be loaded, and services whose file name is taken by a policy for other series."""
+    if not fleet:
+        return []
+    loaded = load_paths([folder])
+    problems = [f"rejected: {fault}" for fault in loaded.faults]
+    selectors = [item.policy.spec.instances.selector for item in loaded.policies]
+    valid_files = {Path(item.file).name for item in loaded.policies}
+    for service in fleet:
+        name = file_name(service)
+        selector = service.target.selector
+        is_covered = any(other.items() <= selector.items() or selector.items() <= other.items() for other in selectors)
+        if name in kept and name in valid_files and not is_covered:
+            problems.append(
+                f"no policy was written for {json.dumps(selector, ensure_ascii=False)}: {folder / name} exists and "
+                "has another selector. If it is for another service, rename that file and its policy, and run init again"
+            )
+    return problems
 
 
 def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[str], *, can_install: bool) -> None:
@@ -140,7 +161,8 @@ def look(settings: Settings, only: Sequence[str], at: float) -> tuple[Cluster, l
         which = f"this one is {this}" if here else "Kubernetes does not tell which one this is: give its --kubeconfig"
         problems.append(f"Prometheus knows the clusters {', '.join(sorted(clusters))}; {which}")
     fleet, unclear = discover.services(targets, cluster, ask)
-    problems += [*cluster.refused, *unclear]
+    fleet, renamed = assign_names(fleet)
+    problems += [*cluster.refused, *unclear, *renamed]
     if not fleet and not unclear:
         where = f" in {' or '.join(only)}" if only else ""
         problems.append(f"{settings.prometheus_url} has no metrics of a known model server{where}")

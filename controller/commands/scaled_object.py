@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 
 from controller.commands import draft
 from controller.commands.discover import Service
+from controller.commands.naming import file_name
 from controller.observe.cluster import Found
 from controller.observe.promql import matchers
 from controller.policy.scaling import APIS
@@ -27,7 +27,7 @@ def files(fleet: Iterable[Service], prometheus: str, problems: list[str]) -> dic
     """
     texts = {}
     for service in fleet:
-        name = f"{service.namespace}.{service.name}.yaml"
+        name = file_name(service)
         if why := _refusal(service):
             problems.append(f"{service.namespace}/{service.name}: no ScaledObject is written: {why}")
             continue
@@ -56,16 +56,16 @@ def _text(service: Service, prometheus: str) -> str:
 # Applying it again resets what Trimtab has moved. To deploy it regularly, see docs/gitops.md#scaledobject.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
-metadata: {{name: {name}, namespace: {service.namespace}}}
+metadata: {{name: {draft.scalar(name)}, namespace: {draft.scalar(service.namespace)}}}
 spec:
-  scaleTargetRef: {{apiVersion: {APIS[kind]}, kind: {kind}, name: {name}}}
+  scaleTargetRef: {{apiVersion: {APIS[kind]}, kind: {kind}, name: {draft.scalar(name)}}}
   minReplicaCount: {service.instances}  # as many as run now; Trimtab raises it when load needs it
   maxReplicaCount: {2 * service.instances}  # set as many as you have GPUs for
   triggers:
     - type: prometheus
       metadata:
         serverAddress: {prometheus}  # as KEDA reaches it
-        query: {json.dumps(_query(service), ensure_ascii=False)}
+        query: {draft.quote(_query(service))}
         threshold: "{START}"  # requests inside one replica; with `mode: enforce` Trimtab moves it to what it learns
         ignoreNullValues: "false"  # without series KEDA keeps the replicas; by default it would read 0
 """
