@@ -47,11 +47,13 @@ _IMPLAUSIBLE_ITL_SECONDS = 10.0
 _IMPLAUSIBLE_RATIOS: Mapping[str, float] = {"slo.errors": 0.5, "routing.floor": 1.0}
 """The value from which a number without `%` was probably meant as a percentage."""
 _LOWEST_PLAUSIBLE_QUANTILE = 0.5
+_PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*' | `[^`]*` | \#.* """, re.VERBOSE)
 
 
 def lint(source: Source) -> Iterator[Fault]:
     """Yield the warnings for a policy that has passed validation."""
-    for check in (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector):
+    checks = (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector, _check_queries)
+    for check in checks:
         for path, message in check(source):
             yield Suspicious(source.file, source.document.line_of(path), dotted(path), message, shown(source.key))
 
@@ -130,3 +132,11 @@ def _check_selector(source: Source) -> Iterator[Finding]:
             yield (*path, label), f"the value is matched literally; unless the label really has it, {description}"
         elif value != value.strip():
             yield (*path, label), "the value is matched literally, including the whitespace around it"
+
+
+def _check_queries(source: Source) -> Iterator[Finding]:
+    for signal in source.get("spec", "signals"):
+        path = ("spec", "signals", signal, "query")
+        syntax = _PROMQL_STRING_OR_COMMENT.sub("", source.get(*path) or "")
+        if description := describe_lookalike(syntax):
+            yield path, f"Prometheus will reject this query; {description}"

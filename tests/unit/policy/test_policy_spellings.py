@@ -143,6 +143,14 @@ def test_suspicious_values_keep_their_meaning_beside_outdated_fields():
     assert len(loaded.warnings) == 4
 
 
+@pytest.mark.parametrize(
+    ("query", "warnings"), [("sum\u00a0(up)", 1), ('up{model="a\uff0cb"}', 0)], ids=["syntax", "string"]
+)
+def test_a_lookalike_character_in_query_syntax_gets_a_warning(query, warnings):
+    loaded = load(BASE.replace("vllm", f"vllm, rate: {{query: '{query}'}}"))
+    assert (len(loaded.policies), len(loaded.warnings)) == (1, warnings)
+
+
 def test_typographic_quotes_around_a_selector_value_get_a_warning():
     (warning,) = load(BASE.replace("service: a", "service: \u201ca\u201d")).warnings
     assert "U+201C" in warning.message
