@@ -52,7 +52,9 @@ class Lane:
                 self.stopped = (Result.REFUSED, str(error))
             return [self._outcome(policy, actuator, Result.REFUSED, str(error))]
         except DependencyError as error:
-            if isinstance(error, _DOWN):
+            # Any number of objects may be broken at once, and none of them may block the other policies' writes.
+            is_isolated = isinstance(error, Unreachable) and error.server_answered
+            if isinstance(error, _DOWN) and not is_isolated:
                 self.stopped = (Result.FAILED, error.message)
             return [self._outcome(policy, actuator, Result.FAILED, error.message)]
         except Exception as error:  # noqa: BLE001 - a bug in one policy's effect must not stop the others

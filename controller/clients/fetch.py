@@ -1,21 +1,23 @@
-"""HTTP calls that end: an answer arrives whole, within one time limit and one size limit, or not at all.
+"""Time and size limits for HTTP calls, and the translation of their failures into controller errors.
 
-urllib3's own timeouts count anew for each read, so that a server that drips has none. What is compressed is not taken: it could unpack to
-more than there is memory.
+urllib3's timeouts restart with each read, so they never end a response that trickles in. Compressed responses are
+refused, because they could expand beyond the available memory.
 """
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 import threading
 from collections.abc import Mapping
+from contextvars import ContextVar
 from http import HTTPStatus
-from io import BytesIO
 from types import TracebackType
 from typing import Any, Self
 
-from urllib3 import HTTPResponse, PoolManager
+from urllib3 import BaseHTTPResponse, HTTPConnectionPool, HTTPResponse, HTTPSConnectionPool, PoolManager
+from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import HTTPError, NewConnectionError
 from urllib3.exceptions import TimeoutError as WireTimeout
 
@@ -32,19 +34,19 @@ _BY_STATUS: Mapping[int, type[DependencyError]] = {
     HTTPStatus.GATEWAY_TIMEOUT: TimedOut,
 }
 MESSAGE_LIMIT = 400
-_calling = threading.local()
+_ACTIVE_LIMITS: ContextVar[Limits] = ContextVar("active_limits")
 
 
 class Unfit(HTTPError):
-    """An answer that is refused, and why."""
+    """A response that is too large, or compressed."""
 
 
 class Limits:
-    """The limits of one call, which is made inside `with` and through a pool manager that is `limited`.
+    """The limits of one call. Send the request inside `with`, without preloading the body, and pass the response to `read`.
 
     Args:
-        seconds: how long it may take. Then its connection is shut, and `expired` is true.
-        most_bytes: how large its answer may be.
+        seconds: the total time allowed. After it, the connection is shut down and `expired` is true.
+        most_bytes: the largest body allowed.
     """
 
     def __init__(self, seconds: float, most_bytes: int, clock: Clock = SYSTEM_CLOCK) -> None:
@@ -52,102 +54,131 @@ class Limits:
         self.expired = False
         self._most_bytes = most_bytes
         self._lock = threading.Lock()
-        self._over = False
-        self._sock: Any = None
+        self._is_finished = False
+        self._connection: HTTPConnection | None = None
+        self._response: BaseHTTPResponse | None = None
         self._clock = clock
         self._timer: Timer | None = None
 
+    @staticmethod
+    def active() -> Limits:
+        """Return the limits of the call that this thread is making."""
+        return _ACTIVE_LIMITS.get()
+
     def __enter__(self) -> Self:
-        _calling.limits = self
+        self._token = _ACTIVE_LIMITS.set(self)
         self._timer = self._clock.call_later(self.seconds, self._expire)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        del _calling.limits
-        self._end()
+        _ACTIVE_LIMITS.reset(self._token)
+        self._finish()
 
-    def watch(self, sock: Any) -> None:
-        """Remember which socket to shut. The connection may let go of it before the answer is read, so it is kept here."""
+    def track(self, connection: HTTPConnection) -> None:
+        """Register the connection to shut down if the time runs out before the response headers are complete."""
         with self._lock:
-            self._sock = sock
+            self._connection = connection
             if self.expired:
-                self._shut()
+                self._interrupt()
 
-    def whole(self, response: Any) -> HTTPResponse:
-        """The same answer, read to its end.
+    def read(self, response: BaseHTTPResponse) -> bytes:
+        """Read the whole body. Return an empty body for a compressed error response, whose status says enough.
 
         Raises:
-            Unfit: it is too large, or compressed. Of an error the status is enough.
+            Unfit: the body is too large, or a successful response is compressed.
+            HTTPError: the time ran out, or the connection failed.
         """
-        headers = {name: value for name, value in response.headers.items() if name.lower() != "transfer-encoding"}
-        coding = response.headers.get("content-encoding", "identity").lower()
+        with self._lock:
+            self._response = response
+            if self.expired:
+                self._interrupt()
         try:
-            content = self._read(response)
+            body = self._read_bounded(response)
         except BaseException:
             response.close()
             raise
-        self._end()
-        if self.expired:  # one without a length ends quietly when its connection is shut
+        finally:
+            self._finish()
+        if self.expired:  # a body without a declared length ends without an error when it is interrupted
             raise WireTimeout
-        if coding not in {"", "identity"}:
-            if response.status < HTTPStatus.MULTIPLE_CHOICES:
-                raise Unfit(f"the answer is compressed ({coding}); turn compression off in the proxy before it")
-            headers, content = {}, b""
-        return HTTPResponse(BytesIO(content), headers, response.status, reason=response.reason, preload_content=False)
+        encoding = response.headers.get("content-encoding", "identity").lower()
+        if encoding in {"", "identity"}:
+            return body
+        if response.status < HTTPStatus.MULTIPLE_CHOICES:
+            raise Unfit(f"the answer is compressed ({encoding}); turn compression off in the proxy before it")
+        return b""
 
-    def _read(self, response: Any) -> bytes:
-        content = bytearray()
+    def _read_bounded(self, response: BaseHTTPResponse) -> bytes:
+        body = bytearray()
         for chunk in response.stream(1 << 16, decode_content=False):
-            content += chunk
-            if len(content) > self._most_bytes:
+            body += chunk
+            if len(body) > self._most_bytes:
                 raise Unfit(f"the answer is larger than {self._most_bytes >> 20} MiB")
-        return bytes(content)
+        return bytes(body)
 
-    def _end(self) -> None:
+    def _finish(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         with self._lock:
-            self._over = True
+            self._is_finished = True
+            self._connection = self._response = None
 
     def _expire(self) -> None:
         with self._lock:
-            if self._over:  # the connection may already serve another call
+            if not self._is_finished:  # otherwise the connection may already serve another call
+                self.expired = True
+                self._interrupt()
+
+    def _interrupt(self) -> None:
+        if self._response is not None:
+            try:
+                self._response.shutdown()
+            except ValueError:
+                pass  # urllib3 cannot shut down TLS inside a TLS proxy tunnel
+            except (OSError, RuntimeError):
+                return  # the response has already ended
+            else:
                 return
-            self.expired = True
-            self._shut()
-
-    def _shut(self) -> None:
-        if self._sock is None:
-            return
-        try:
-            # Not SSLSocket.shutdown, which takes the TLS state away from the thread that is reading.
-            socket.socket.shutdown(self._sock, socket.SHUT_RDWR)
-        except OSError:
-            return  # closed already
+        sock: Any = getattr(self._connection, "sock", None)
+        if sock is not None:
+            with contextlib.suppress(OSError):  # already closed
+                # SSLSocket.shutdown would discard the TLS state that the reading thread still uses.
+                socket.socket.shutdown(getattr(sock, "socket", sock), socket.SHUT_RDWR)
 
 
-def limited(pool_manager: Any) -> None:
-    """Make each call through this urllib3 PoolManager keep the `Limits` that it is made in."""
-    pool_manager.pool_classes_by_scheme = {
-        scheme: _limited(pool) for scheme, pool in pool_manager.pool_classes_by_scheme.items()
-    }
+class _TrackedConnection(HTTPConnection):
+    """A connection that registers with the active `Limits`.
+
+    `HTTPResponse.shutdown` exists only once the headers have arrived, so it cannot end a call whose headers trickle in.
+    """
+
+    def connect(self) -> None:
+        Limits.active().track(self)  # a proxy's reply to CONNECT is read here
+        super().connect()
+
+    def getresponse(self) -> HTTPResponse:  # type: ignore[override]
+        Limits.active().track(self)
+        return super().getresponse()
 
 
-def _limited(pool: type[Any]) -> type[Any]:
-    connection: type[Any] = pool.ConnectionCls
+class _TrackedTlsConnection(_TrackedConnection, HTTPSConnection):
+    pass
 
-    def request(self: Any, *args: Any, **options: Any) -> None:
-        connection.request(self, *args, **options)  # connects, if need be, under urllib3's own limits
-        _calling.limits.watch(self.sock)
 
-    def urlopen(self: Any, *args: Any, **options: Any) -> HTTPResponse:
-        limits: Limits = _calling.limits
-        return limits.whole(pool.urlopen(self, *args, **options | {"preload_content": False}))
+class _TrackedPool(HTTPConnectionPool):
+    ConnectionCls = _TrackedConnection
 
-    watched = type(f"Limited{connection.__name__}", (connection,), {"request": request})
-    return type(f"Limited{pool.__name__}", (pool,), {"ConnectionCls": watched, "urlopen": urlopen})
+
+class _TrackedTlsPool(HTTPSConnectionPool):
+    ConnectionCls = _TrackedTlsConnection
+
+
+def track_connections(manager: PoolManager) -> None:
+    """Let `Limits` interrupt this manager's calls while they wait for headers. Calling it again has no effect."""
+    if manager.pool_classes_by_scheme["http"] is HTTPConnectionPool:  # a SOCKS manager needs its own pools
+        manager.pool_classes_by_scheme = {"http": _TrackedPool, "https": _TrackedTlsPool}
 
 
 def close_connections(manager: PoolManager) -> None:

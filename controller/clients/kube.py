@@ -20,7 +20,8 @@ from urllib3 import BaseHTTPResponse
 from urllib3.exceptions import HTTPError
 
 from controller.clients.deadline import Deadline
-from controller.clients.fetch import Limits, close_connections, failure, limited, one_line, refusal
+from controller.clients.fetch import Limits, close_connections, failure, one_line, refusal, track_connections
+from controller.clients.kube_credentials import Credentials, load_kubeconfig
 from controller.clients.kube_watch import Watch
 from controller.errors import ConfigError, Conflict, Denied, DependencyError, NotFound, TimedOut, Unreachable
 from controller.settings import Settings
@@ -83,10 +84,11 @@ class KubeApi:
     Paths start with `/api` or `/apis`; bodies and answers are JSON objects as dicts.
     """
 
-    def __init__(self, client: Any, *, timeout_seconds: float) -> None:
+    def __init__(self, client: Any, *, timeout_seconds: float, credentials_may_block: bool = True) -> None:
         self._client = client
+        self._credentials = Credentials(client.configuration, may_block=credentials_may_block)
         self._timeout_seconds = timeout_seconds
-        limited(client.rest_client.pool_manager)
+        track_connections(client.rest_client.pool_manager)
 
     @classmethod
     def connect(cls, settings: Settings) -> KubeApi | None:
@@ -101,16 +103,16 @@ class KubeApi:
 
         load: Any = config  # without types in one of the versions
         configuration = client.Configuration()
+        timeout_seconds = settings.kubernetes_timeout_seconds
+        may_block = False
         try:
             if _use_pod_credentials(settings):
                 load.load_incluster_config(client_configuration=configuration)
             else:
-                load.load_kube_config(
-                    config_file=settings.kubeconfig or None, client_configuration=configuration, persist_config=False
-                )
+                may_block = load_kubeconfig(settings.kubeconfig, configuration, timeout_seconds)
         except Exception as error:  # the loaders raise whatever the file makes them stumble on
             raise ConfigError(_no_credentials(settings, error)) from error
-        return cls(client.ApiClient(configuration), timeout_seconds=settings.kubernetes_timeout_seconds)
+        return cls(client.ApiClient(configuration), timeout_seconds=timeout_seconds, credentials_may_block=may_block)
 
     def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
         """One object, or a list."""
@@ -201,35 +203,39 @@ class KubeApi:
         seconds = deadline.cap(self._timeout_seconds)
         url = f"{self._client.configuration.host}{path}" + (f"?{urlencode(query)}" if query else "")
         data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
-        headers = self._headers(None if data is None else content_type)
+        call_deadline = Deadline.after(seconds, deadline.clock)
+        headers = self._headers(None if data is None else content_type, call_deadline)
+        seconds = call_deadline.cap(seconds)
+        pool_manager = self._client.rest_client.pool_manager
         with Limits(seconds, BODY_LIMIT_BYTES, deadline.clock) as limits:
             try:
-                response = self._client.rest_client.pool_manager.urlopen(
-                    method, url, body=data, headers=headers, timeout=seconds, retries=False, redirect=False
+                response = pool_manager.urlopen(
+                    method,
+                    url,
+                    body=data,
+                    headers=headers,
+                    timeout=seconds,
+                    retries=False,
+                    redirect=False,
+                    preload_content=False,
                 )
+                content = limits.read(response)
             except (HTTPError, OSError, ValueError) as error:
                 raise failure(SYSTEM, what, error, limits) from error
-        answer = _parse(response.data)
+        answer = _parse(content)
         if response.status >= HTTPStatus.MULTIPLE_CHOICES:
             raise _refusal(f"{what}: {response.status}", response, answer)
         if answer is None:
             raise Unreachable(SYSTEM, f"{what}: the answer is no JSON object")
         return answer
 
-    def _headers(self, content_type: str | None) -> dict[str, str]:
+    def _headers(self, content_type: str | None, deadline: Deadline | None = None) -> dict[str, str]:
+        deadline = deadline or Deadline.after(self._timeout_seconds)
         headers = {"Accept": "application/json", "User-Agent": f"trimtab/{__version__}"}
         if content_type:
             headers["Content-Type"] = content_type
-        try:
-            # Asked anew for each call: the client's hook re-reads a projected token that rotates.
-            auth = self._client.configuration.auth_settings().get("BearerToken")
-        except Exception as error:  # an unreadable or empty token file, a credential plugin that fails
-            raise Denied(SYSTEM, f"credentials cannot be read: {one_line(error)}") from error
-        if auth and auth.get("value"):
-            value = str(auth["value"]).strip()
-            if not value.isprintable():  # the HTTP library would tell it whole, as no header that it can send
-                raise Denied(SYSTEM, "the token holds more than one line of text")
-            headers["Authorization"] = value
+        if authorization := self._credentials.authorization(deadline):
+            headers["Authorization"] = authorization
         return headers
 
 
@@ -240,7 +246,7 @@ def _use_pod_credentials(settings: Settings) -> bool:
 
 
 def _no_credentials(settings: Settings, error: Exception) -> str:
-    reason = one_line(error).replace("Invalid kube-config file. No configuration found.", "no kubeconfig there")
+    reason = one_line(error)
     if settings.kubernetes == "in-cluster":
         return f"--kubernetes in-cluster: {reason}; this needs a pod with a service account token"
     if settings.kubeconfig:
@@ -273,7 +279,12 @@ def _refusal(what: str, response: BaseHTTPResponse, answer: dict[str, Any] | Non
             managers = dict.fromkeys(_manager_of(str(cause.get("message", ""))) for cause in conflicts)
             fields = dict.fromkeys(str(cause.get("field", "")) for cause in conflicts)
             return FieldConflict(message, tuple(managers), tuple(fields))
-    return refusal(response.status)(SYSTEM, message)
+    error_type = refusal(response.status)
+    is_status = answer is not None and answer.get("kind") == "Status"
+    if error_type is Unreachable and is_status and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        # Such as the scale of a custom resource without `spec.replicas`, or a call whose webhook is down.
+        return Unreachable(SYSTEM, message, server_answered=True)
+    return error_type(SYSTEM, message)
 
 
 def _manager_of(message: str) -> str:

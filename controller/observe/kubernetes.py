@@ -36,6 +36,10 @@ from controller.scaler.read import find, instead, read_all, stranger, with_statu
 OFF = "Kubernetes is switched off (--kubernetes off)"
 PLURALS = {"Deployment": "deployments", "StatefulSet": "statefulsets"}
 _SERVER_WIDE = (Unreachable, TimedOut, Throttled)
+_BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
+"""API groups that the API server serves without webhooks or extension servers, so that their failures are its own."""
+OUTAGE_FAILURES = 2
+"""So many 5xx responses for built-in resources, before any success in the tick, mean that the API server is down."""
 
 T = TypeVar("T")
 
@@ -224,6 +228,8 @@ class _Calls:
         self._answers: dict[tuple[str, str], object] = {}
         """What was read, or the error, by path and selector."""
         self._down: DependencyError | None = None
+        self._down_groups: dict[str, DependencyError] = {}
+        self._built_in_failures = 0
         self._failures: dict[str, list[FailedCreate]] = {}
         self.problems: dict[str, None] = {}
         self.told: dict[str, str] = {}
@@ -262,23 +268,41 @@ class _Calls:
 
     def _once(self, key: tuple[str, str], ask: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
         if key not in self._answers:
-            self._answers[key] = self._down or self._asked(ask)
+            group = _api_group(key[0])
+            self._answers[key] = self._down or self._down_groups.get(group) or self._asked(ask, group)
         answer = self._answers[key]
         if isinstance(answer, NotFound) and missing is not None:
             return Known(missing)
         return self.unknown(answer.message) if isinstance(answer, DependencyError) else Known(cast("T", answer))
 
-    def _asked(self, ask: Callable[[], T]) -> T | DependencyError:
+    def _asked(self, ask: Callable[[], T], group: str) -> T | DependencyError:
         if self._deadline.expired():
             self._down = TimedOut(SYSTEM, "no time left in the tick")
             return self._down
         try:
             return ask()
         except _SERVER_WIDE as error:
-            self._down = error
+            self._record_failure(error, group)
             return error
         except Exception as error:  # noqa: BLE001 - missing data for who asked for this, and for no other one
             return unreadable(SYSTEM, error)
+
+    def _record_failure(self, error: DependencyError, group: str) -> None:
+        """Decide whether a failure affects one call, one API group or the whole server."""
+        is_built_in = group in _BUILT_IN_GROUPS
+        if isinstance(error, Unreachable) and error.server_answered:
+            self._built_in_failures += is_built_in
+            if self._built_in_failures >= OUTAGE_FAILURES and not self.answered():
+                self._down = error
+        elif is_built_in:
+            self._down = error
+        else:  # a conversion webhook or an extension server may hang or fail while the rest works
+            self._down_groups[group] = error
+
+
+def _api_group(path: str) -> str:
+    """Return the API group of a request path; the core group is the empty string."""
+    return path.split("/")[2] if path.startswith("/apis/") else ""
 
 
 class ReadyPods:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import cached_property, lru_cache
+from io import BytesIO
 from traceback import clear_frames
 from typing import Any, TypeVar
 from urllib.parse import quote_plus
@@ -19,7 +21,7 @@ from requests.adapters import HTTPAdapter
 from requests.auth import HTTPBasicAuth
 
 from controller.clients.deadline import Deadline
-from controller.clients.fetch import Limits, failure, limited, refusal
+from controller.clients.fetch import Limits, close_connections, failure, refusal, track_connections
 from controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, TrimtabError
 from controller.observe.answers import Answer, Labels, LabelSets, parsed, vector
 from controller.printable import printable
@@ -29,8 +31,8 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 SYSTEM = "Prometheus"
 BODY_MAX_BYTES = 4 << 20
 """20,000 series. Read, it takes up to thirty times as much of the manifest's 256 MiB."""
-MANY_SERIES = 500
-"""After an answer with so many, `answers.parsed` reads this server's instant vectors: the library takes nearly three times as long."""
+NOCACHE_RETRY_SECONDS = 3600.0
+"""How long `nocache` is omitted after a store rejected it. Each new attempt costs such a store one rejected call."""
 _READING = threading.Lock()
 """One answer is read at a time: however many servers there are, only one may need that much."""
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -46,17 +48,49 @@ class ScrapeTarget:
     error: str
 
 
+class _BadRequest(Rejected):
+    """An HTTP 400 response."""
+
+    def __init__(self, system: str, message: str, *, mentions_nocache: bool = False) -> None:
+        super().__init__(system, message)
+        self.mentions_nocache = mentions_nocache
+
+
+class _Response(requests.Response):
+    """A response whose JSON is parsed once, by the fast parser, for both prometheus-api-client and this module."""
+
+    @cached_property
+    def _document(self) -> Any:
+        return parsed(self.content)
+
+    def json(self, **_options: Any) -> Any:
+        return self._document
+
+
 class _Adapter(HTTPAdapter):
-    """Keeps the `Limits` of a call, also through a proxy."""
+    """A transport adapter that enforces the active `Limits`, with or without a proxy."""
 
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
         super().init_poolmanager(*args, **options)
-        limited(self.poolmanager)
+        track_connections(self.poolmanager)
 
     def proxy_manager_for(self, *args: Any, **options: Any) -> Any:
         manager = super().proxy_manager_for(*args, **options)
-        limited(manager)
+        track_connections(manager)
         return manager
+
+    def build_response(self, req: requests.PreparedRequest, resp: Any) -> requests.Response:
+        response = _Response()
+        response.raw = BytesIO(Limits.active().read(resp))
+        response.status_code = resp.status
+        response.headers.update(resp.headers)
+        response.url = req.url or ""
+        response.request = req
+        return response
+
+    def close(self) -> None:
+        for manager in (self.poolmanager, *self.proxy_manager.values()):
+            close_connections(manager)
 
 
 class _Session(requests.Session):
@@ -109,7 +143,8 @@ class PrometheusServer:
         self.url = Url(url).rstrip("/")
         self._settings = settings
         self._own = self.url == settings.prometheus_url.rstrip("/")
-        self._most_series = 0
+        self._accepts_nocache = False
+        self._omit_nocache_until = -math.inf
         self._session = session = _Session()
         # The environment's proxies and certificates are looked up once, not for each query; a .netrc is not asked.
         around = session.merge_environment_settings(self.url, {}, None, settings.prometheus_ca_file or True, None)
@@ -121,7 +156,11 @@ class PrometheusServer:
         if self._own and settings.prometheus_tenant:
             session.headers["X-Scope-OrgID"] = settings.prometheus_tenant
         self._connect = PrometheusConnect(self.url, session=session, timeout=settings.prometheus_timeout_seconds)
-        session.mount(self.url, _Adapter())  # in place of the library's, which tries again: the next tick does
+        # The library's adapter retries, which is left to the next tick. requests normalises URLs before it picks an
+        # adapter, so one that is mounted on the URL as configured could be bypassed.
+        session.adapters.clear()
+        for scheme in ("http://", "https://"):
+            session.mount(scheme, _Adapter())
 
     def begin(self) -> None:
         """Read the credentials anew, once a tick.
@@ -149,11 +188,12 @@ class PrometheusServer:
     def read(self, query: str, at: float, deadline: Deadline, labels: LabelSets[R]) -> Answer[R]:
         """The same, with what is made of each label set."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
-        # VictoriaMetrics answers for half a minute ago unless its cache is left out; others do not know the word.
-        params = {"time": f"{at:.3f}", "nocache": "1", "timeout": _a_little_less(seconds)}
-        answer = self._asked(lambda: self._answer(labels, *self._query(query, params, seconds)), seconds)
-        self._most_series = max(self._most_series, len(answer.numbers))
-        return answer
+
+        def query_once(options: Mapping[str, str], timeout: float) -> Answer[R]:
+            params = {"time": f"{at:.3f}", **options}
+            return self._answer(labels, self._connect.custom_query(query, params, timeout), self._document())
+
+        return self._evaluate(query_once, seconds)
 
     def range(
         self, query: str, since: float, until: float, step: float, deadline: Deadline
@@ -164,9 +204,12 @@ class PrometheusServer:
         """
         seconds = deadline.remaining_seconds()
         begin, end = (datetime.fromtimestamp(at, UTC) for at in (since, until))
-        params = {"nocache": "1", "timeout": _a_little_less(seconds)}
-        asked = query, begin, end, f"{step:.0f}", params, seconds
-        return self._asked(lambda: _points(self._connect.custom_query_range(*asked), self._document()), seconds)
+
+        def query_once(options: Mapping[str, str], timeout: float) -> tuple[tuple[float, float], ...]:
+            series = self._connect.custom_query_range(query, begin, end, f"{step:.0f}", dict(options), timeout)
+            return _points(series, self._document())
+
+        return self._evaluate(query_once, seconds)
 
     def labels(self, series: str, at: float, deadline: Deadline) -> tuple[str, ...]:
         """The names of the labels that the series of a selector have had in the last five minutes."""
@@ -183,16 +226,33 @@ class PrometheusServer:
         """Close the connections."""
         self._connect.close()
 
-    def _query(self, query: str, params: dict[str, str], seconds: float) -> tuple[Any, Mapping[str, Any]]:
-        """The result, and the document that it is in."""
-        if self._most_series < MANY_SERIES:
-            return self._connect.custom_query(query, params, seconds), self._document()
-        url, auth = f"{self.url}/api/v1/query", self._connect.auth
-        answer = self._session.get(url, params={"query": query, **params}, auth=auth, timeout=seconds)
-        if answer.status_code != requests.codes.ok:
-            raise requests.HTTPError
-        document = parsed(answer.content)
-        return document["data"]["result"], document
+    def _evaluate(self, query_once: Callable[[Mapping[str, str], float], A], seconds: float) -> A:
+        """Run an instant or range query, with `nocache` unless the store rejects that parameter.
+
+        Without `nocache`, VictoriaMetrics returns data that is 30 s old, and behind a proxy it cannot be recognised.
+        Most other stores ignore the parameter, but Google's managed Prometheus answers 400.
+        """
+        deadline = Deadline.after(seconds, self.clock)
+
+        def attempt(timeout: float, **options: str) -> A:
+            options["timeout"] = _a_little_less(timeout)
+            return self._asked(lambda: query_once(options, timeout), timeout)
+
+        if self.clock.monotonic() < self._omit_nocache_until:
+            return attempt(seconds)
+        try:
+            result = attempt(seconds, nocache="1")
+        except _BadRequest as error:
+            may_be_the_cause = not self._accepts_nocache and "parse error" not in error.message
+            if not (error.mentions_nocache or may_be_the_cause):
+                raise
+        else:
+            self._accepts_nocache = True
+            return result
+        result = attempt(deadline.cap(seconds))
+        self._accepts_nocache = False
+        self._omit_nocache_until = self.clock.monotonic() + NOCACHE_RETRY_SECONDS
+        return result
 
     def _asked(self, call: Callable[[], A], seconds: float) -> A:
         """The call, within the limits of time and size, and with our own errors."""
@@ -225,7 +285,7 @@ class PrometheusServer:
     def _document(self) -> dict[str, Any]:
         """The JSON of the last answer, for what it says beside its result; empty when it is none."""
         try:
-            document = None if self._session.answer is None else parsed(self._session.answer.content)
+            document = None if self._session.answer is None else self._session.answer.json()
         except ValueError:
             return {}
         return document if isinstance(document, dict) else {}
@@ -243,11 +303,17 @@ class PrometheusServer:
             return self._error(Rejected, f"redirects to {where}; give the address it redirects to")
         document, body = self._document(), answer.content.lstrip()
         plain = "" if body.startswith((b"<", b"{")) else body[:300].decode(errors="replace")
-        reason = " ".join(str(document.get("error", plain)).split())[:300]
+        detail = document.get("error", plain)
+        if isinstance(detail, dict):  # the error format of Google's APIs
+            detail = detail.get("message", detail)
+        reason = " ".join(str(detail).split())[:300]
         if answer.status_code != requests.codes.ok:
             late = answer.status_code >= requests.codes.server_error and "timed out" in reason
             leaf = TimedOut if late else refusal(answer.status_code)
-            return self._error(leaf, f"HTTP {answer.status_code}{': ' + reason if reason else ''}")
+            message = f"HTTP {answer.status_code}{': ' + reason if reason else ''}"
+            if answer.status_code == requests.codes.bad_request:
+                return _BadRequest(SYSTEM, f"{self.url}: {message}", mentions_nocache=b"nocache" in body)
+            return self._error(leaf, message)
         if "status" not in document:
             return self._error(Rejected, "the answer is no JSON of Prometheus; is this its URL?")
         return self._error(Rejected, otherwise if document["status"] == "success" else reason or "the query failed")

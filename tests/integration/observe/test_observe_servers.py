@@ -31,11 +31,6 @@ AT = 1_790_000_000.0
 EMPTY = {"status": "success", "data": {"resultType": "vector", "result": []}}
 
 
-@pytest.fixture(autouse=True, params=[adapter.MANY_SERIES, 0], ids=["small fleet", "large fleet"])
-def _either_way_to_read(request, monkeypatch):
-    monkeypatch.setattr(adapter, "MANY_SERIES", request.param)
-
-
 def settings(url, **more):
     return Settings(prometheus_url=url, **({"prometheus_timeout_seconds": PATIENCE_SECONDS} | more))
 

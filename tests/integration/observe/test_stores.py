@@ -29,10 +29,20 @@ def refused(handler, status, text):
     return True
 
 
+GOOGLE_PARAMETERS = {
+    "/api/v1/query": {"query", "time", "timeout"},
+    "/api/v1/query_range": {"query", "start", "end", "step", "timeout"},
+}
+
+
 def google(handler, path, query):
-    """Of the API only queries, and each must name its metric."""
-    if path != "/api/v1/query":
+    """Serve only queries that name their metric and have no parameter outside the Prometheus API."""
+    if path not in GOOGLE_PARAMETERS:
         return refused(handler, 404, "not found")
+    for name in parse_qs(urlsplit(handler.path).query).keys() - GOOGLE_PARAMETERS[path]:
+        message = f'Invalid JSON payload received. Unknown name "{name}": Cannot bind query parameter.'
+        handler.reply({"error": {"code": 400, "message": message, "status": "INVALID_ARGUMENT"}}, 400)
+        return True
     if NO_NAME.search(re.sub(r'"[^"]*"', '""', query)):
         return refused(handler, 400, "a query must name its metric")
     return False

@@ -8,7 +8,6 @@ from support.scripted_api import STALLS, Answer
 
 from controller.clients.deadline import Deadline
 from controller.errors import TimedOut
-from controller.observe import prometheus as adapter
 from controller.observe.prometheus import PrometheusServer
 from controller.observe.signals import MetricsReader
 from controller.policy.schema import LoadPolicy
@@ -39,12 +38,6 @@ def prometheus(api, settings, clock):
         yield client
 
 
-@pytest.fixture(params=[adapter.MANY_SERIES, 0], ids=["small fleet", "large fleet"])
-def either_query_path(request, monkeypatch):
-    monkeypatch.setattr(adapter, "MANY_SERIES", request.param)
-
-
-@pytest.mark.usefixtures("either_query_path")
 @pytest.mark.parametrize(("tick_seconds", "limit_seconds"), LIMITS)
 @pytest.mark.parametrize("how", STALLS)
 def test_a_stalled_query_ends_at_exactly_its_limit(
@@ -85,7 +78,6 @@ def test_connecting_to_prometheus_is_tried_once_and_ends_at_the_timeout(promethe
     assert (clock.elapsed, sockets.connects) == (TIMEOUT_SECONDS, [TIMEOUT_SECONDS])
 
 
-@pytest.mark.usefixtures("either_query_path")
 def test_a_stalled_prometheus_costs_two_timeouts_in_the_first_tick_and_one_in_each_later_tick(api, settings, clock):
     api.handler = lambda _request: Answer(how="drip_status_line")
     spec = {"instances": {"selector": {"service": "svc"}}, "signals": {"preset": "fastapi"}}
