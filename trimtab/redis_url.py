@@ -21,6 +21,8 @@ from redis.backoff import NoBackoff
 from redis.crc import key_slot
 from redis.retry import Retry
 
+from trimtab.redis_tls import CertificateNames, verify_against
+
 Address = tuple[str, int]
 
 SLOTS = 16384
@@ -88,6 +90,7 @@ class Place:
             self._shards = ((SLOTS, ("", 0)),)
         else:
             self._read(url)
+        self._certificate_names = CertificateNames(self.hosts)
         self.options: dict[str, Any] = {"retry": Retry(NoBackoff(), 0), "health_check_interval": 0} | options
         self.clustered = False
         """Whether it was a cluster when it was last asked."""
@@ -128,12 +131,14 @@ class Place:
         made = redis.asyncio.Redis.from_url(self.url, **self.options | {"retry": AsyncRetry(NoBackoff(), 0)} | options)
         if self.hosts:
             pool = made.connection_pool
+            verify_against(pool, self._certificate_names)
             pool.connection_class = _async_connection(pool.connection_class, self, slot_of(key))
         return made
 
     def guide(self, pool: ConnectionPool, slot: int) -> None:
         """Let the connections of a pool go to the server that has the slot."""
         if self.hosts:
+            verify_against(pool, self._certificate_names)
             pool.connection_class = _connection(pool.connection_class, self, slot)
 
     def find(self, slot: int) -> tuple[int, Address]:
@@ -204,6 +209,7 @@ class Place:
         """A connection of its own. Replies are text and lists."""
         pool = ConnectionPool.from_url(self.url, **self.options | {"protocol": 2, "retry": Retry(NoBackoff(), 0)})
         pool.connection_kwargs.update(login, host=host[0], port=host[1], db=0, protocol=2, decode_responses=True)
+        verify_against(pool, self._certificate_names)
         connection: Any = pool.make_connection()
 
         def say(*command: str) -> Any:
