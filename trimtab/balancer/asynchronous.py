@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from types import TracebackType
 from typing import Any, Self, overload
 
 from redis.asyncio import Redis, RedisCluster
-from redis.exceptions import NoPermissionError, NoScriptError, RedisError
+from redis.exceptions import NoPermissionError, NoScriptError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.heartbeat import SCRIPT, SHA
-from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, place_of
+from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, log, place_of
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import Pending, wait_async
 from trimtab.contract import WANTED_SECONDS
 from trimtab.redis_url import Place
+from trimtab.subscription import AsyncSubscription
 
 RedisLike = Redis | RedisCluster | str
 
@@ -182,29 +184,38 @@ class _Follower:
 
     async def _follow(self) -> None:
         clock = self._session.core.clock
+        channel = self._session.keys.changed
         await self._read()
-        async with self._client.pubsub(ignore_subscribe_messages=True) as pubsub:
-            listening = await self._listen(pubsub)
-            read_at = clock()  # again: a change may have come between the first read and the subscription
-            beat_at = clock()
-            while _wanted():
-                if clock() >= beat_at or self._session.stirs():
-                    await self._beat()
-                    beat_at = clock() + self._session.next_beat_seconds()
-                if clock() >= read_at:
-                    read_at = clock() + self._poll_seconds
-                    await self._read()
-                await self._say()
-                wait = max(0.0, min(SLICE_SECONDS, beat_at - clock(), read_at - clock()))
-                if not listening:
-                    await asyncio.sleep(wait)
-                elif await pubsub.get_message(timeout=wait) is not None:
-                    read_at = clock()
+        async with aclosing(AsyncSubscription(self._client, channel, log, clock)) as subscription:
+            try:
+                await self._poll(subscription)
+            except RedisTimeoutError as error:
+                log.warning("%s: Redis stopped responding; reconnecting: %s", self._session.keys.policy, error)
+                raise
 
-    async def _listen(self, pubsub: Any) -> bool:
+    async def _poll(self, subscription: AsyncSubscription) -> None:
+        """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
+        clock = self._session.core.clock
+        listening = await self._listen(subscription)
+        read_at = clock()  # again: a change may have come between the first read and the subscription
+        beat_at = clock()
+        while _wanted():
+            if clock() >= beat_at or self._session.stirs():
+                await self._beat()
+                beat_at = clock() + self._session.next_beat_seconds()
+            if clock() >= read_at:
+                read_at = clock() + self._poll_seconds
+                await self._read()
+            await self._say()
+            wait = max(0.0, min(SLICE_SECONDS, beat_at - clock(), read_at - clock()))
+            if not listening:
+                await asyncio.sleep(wait)
+            elif await subscription.receive(wait) is not None:  # a confirmation too: it may follow a reconnect
+                read_at = clock()
+
+    async def _listen(self, subscription: AsyncSubscription) -> bool:
         try:
-            await pubsub.subscribe(self._session.keys.changed)
-            await pubsub.get_message(timeout=CALL_SECONDS)
+            await subscription.receive(CALL_SECONDS)
         except NoPermissionError:
             return False  # polling will do
         return True
@@ -255,7 +266,7 @@ class _Follower:
             self._known.set()
 
     async def _leave(self) -> None:
-        with suppress(RedisError, OSError, TimeoutError):
+        with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
             async with asyncio.timeout(CALL_SECONDS):
                 if self._beats:
                     await self._evaluate(*self._session.heartbeat.farewell())

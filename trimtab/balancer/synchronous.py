@@ -10,16 +10,18 @@ from types import TracebackType
 from typing import Any, Self
 
 from redis import Redis, RedisCluster
-from redis.exceptions import NoPermissionError, NoScriptError, RedisError
+from redis.exceptions import NoPermissionError, NoScriptError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from trimtab.balancer import uwsgi
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.heartbeat import SCRIPT, SHA
-from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, place_of
+from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, log, place_of
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.contract import WANTED_SECONDS
 from trimtab.redis_url import Place
+from trimtab.subscription import Subscription
 
 RedisLike = Redis | RedisCluster | str
 
@@ -185,29 +187,38 @@ class _Follower:
 
     def _follow(self) -> None:
         clock = self._session.core.clock
+        channel = self._session.keys.changed
         self._read()
-        with closing(self._client.pubsub(ignore_subscribe_messages=True)) as pubsub:
-            listening = self._listen(pubsub)
-            read_at = clock()  # again: a change may have come between the first read and the subscription
-            beat_at = clock()
-            while not self.stopping.is_set():
-                if clock() >= beat_at or self._session.stirs():
-                    self._beat()
-                    beat_at = clock() + self._session.next_beat_seconds()
-                if clock() >= read_at:
-                    read_at = clock() + self._poll_seconds
-                    self._read()
-                self._say()
-                wait = max(0.0, min(SLICE_SECONDS, beat_at - clock(), read_at - clock()))
-                if not listening:
-                    self.stopping.wait(wait)
-                elif pubsub.get_message(timeout=wait) is not None:
-                    read_at = clock()
+        with closing(Subscription(self._client, [channel], log, clock)) as subscription:
+            try:
+                self._poll(subscription)
+            except RedisTimeoutError as error:
+                log.warning("%s: Redis stopped responding; reconnecting: %s", self._session.keys.policy, error)
+                raise
 
-    def _listen(self, pubsub: Any) -> bool:
+    def _poll(self, subscription: Subscription) -> None:
+        """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
+        clock = self._session.core.clock
+        listening = self._listen(subscription)
+        read_at = clock()  # again: a change may have come between the first read and the subscription
+        beat_at = clock()
+        while not self.stopping.is_set():
+            if clock() >= beat_at or self._session.stirs():
+                self._beat()
+                beat_at = clock() + self._session.next_beat_seconds()
+            if clock() >= read_at:
+                read_at = clock() + self._poll_seconds
+                self._read()
+            self._say()
+            wait = max(0.0, min(SLICE_SECONDS, beat_at - clock(), read_at - clock()))
+            if not listening:
+                self.stopping.wait(wait)
+            elif subscription.receive(wait) is not None:  # a confirmation too: it may follow a reconnect
+                read_at = clock()
+
+    def _listen(self, subscription: Subscription) -> bool:
         try:
-            pubsub.subscribe(self._session.keys.changed)
-            pubsub.get_message(timeout=CALL_SECONDS)
+            subscription.receive(CALL_SECONDS)
         except NoPermissionError:
             return False  # polling will do
         return True
@@ -258,7 +269,7 @@ class _Follower:
             self.known.set()
 
     def _leave(self) -> None:
-        with suppress(RedisError, OSError):
+        with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
             if self._beats:
                 self._evaluate(*self._session.heartbeat.farewell())
             if self._owned:

@@ -22,7 +22,7 @@ from trimtab.queue.asyncworker import AsyncHandler, work
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
 from trimtab.queue.keeper import Keeper, Turn
-from trimtab.queue.link import CALL_SECONDS
+from trimtab.queue.link import CALL_SECONDS, routing_errors
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
 from trimtab.queue.waker import ALONE_PAUSE_SECONDS
 from trimtab.remade import Remade
@@ -291,7 +291,12 @@ class AsyncRequestQueue(Remade):
             raise ValueError(f"limit is {limit}; it must be at least 0")
         expiry = None if valid_for_seconds is None else max(1, int(valid_for_seconds * 1000))
         client: Any = self._link.client
-        await persist(lambda _: client.set(self.protocol.limit, limit, px=expiry), self.settings.timeout_seconds)
+
+        async def write(_repeated: bool) -> None:
+            with routing_errors(client):
+                await client.set(self.protocol.limit, limit, px=expiry)
+
+        await persist(write, self.settings.timeout_seconds)
         await self._call(script("poke"), [self.protocol.default_limit])
 
     async def inspect(self) -> Inspection:

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -16,11 +16,17 @@ from redis.asyncio import Redis, RedisCluster
 from redis.client import NEVER_DECODE
 
 from trimtab.loops import PerLoop, let_go
-from trimtab.queue.link import CALL_SECONDS, FAILED, command, evaluation, pause_after
+from trimtab.queue.link import CALL_SECONDS, FAILED, command, evaluation, pause_after, routing_errors
 from trimtab.queue.protocol import Script
 from trimtab.redis_url import Place, elsewhere, read_only, words
+from trimtab.subscription import Message, Watchdog, log_dead_connection
 
 log = logging.getLogger("trimtab.queue")
+
+READ_SECONDS = 1.0
+"""Longest read of the result listener, and so how long it outlives the last waiter."""
+RECONNECT_SECONDS = 0.5
+"""Pause of the result listener after an error."""
 
 
 class _Client:
@@ -122,10 +128,11 @@ class ClusterLink:
     async def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
         """Run a script with the queue's keys."""
         rest = (len(self._keys), *self._keys, *arguments)
-        try:
-            return await self.client.execute_command("EVALSHA", script.sha, *rest, **{NEVER_DECODE: True})
-        except redis_errors.NoScriptError:
-            return await self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
+        with routing_errors(self.client):
+            try:
+                return await self.client.execute_command("EVALSHA", script.sha, *rest, **{NEVER_DECODE: True})
+            except redis_errors.NoScriptError:
+                return await self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
 
     async def close(self) -> None:
         """Nothing is held."""
@@ -193,21 +200,21 @@ class _Ears:
         """Channels for which SUBSCRIBE was sent."""
         self._subscribing = asyncio.Lock()
         """Without it, redis-py opens a connection for each concurrent first SUBSCRIBE, and reads only from the last."""
-        self._channel: Any = None
+        self._channel: Any = client.pubsub()
+        self._watchdog = Watchdog(asyncio.get_running_loop().time)
+        self._must_resubscribe = False
         self._task: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
     async def on(self, request_id: str) -> AsyncIterator[asyncio.Event]:
         heard = asyncio.Event()
         name = self._prefix + request_id
-        if self._channel is None:
-            self._channel = self._client.pubsub()
         waiting = self._waiting.setdefault(name, [])
         waiting.append(heard)
         try:
             confirmed = self._subscribed.setdefault(name, asyncio.Event())
-            await persist(lambda _: self._subscribe(name), self._timeout_seconds)
-            if self._task is None or self._task.done():
+            await persist(lambda _: self._subscribe_waiter(name), self._timeout_seconds)
+            if not self._is_listening():
                 self._task = asyncio.create_task(self._listen())
             with contextlib.suppress(TimeoutError):  # then looking again every few seconds has to do
                 async with asyncio.timeout(CALL_SECONDS):
@@ -220,43 +227,98 @@ class _Ears:
                 self._subscribed.pop(name, None)
                 await self._unsubscribe(name)
 
-    async def _subscribe(self, name: str) -> None:
+    def _is_listening(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    async def _subscribe_waiter(self, name: str) -> None:
+        try:
+            await self._subscribe([name])
+        except FAILED:
+            # A cluster client's subscription is tied to one node, which may be gone. A listener replaces it itself.
+            if not self._is_listening() and not self._requested and not self._subscribing.locked():
+                await self._replace_connection()
+            raise
+
+    async def _subscribe(self, names: Iterable[str], *, repeat: bool = False) -> None:
+        """Send SUBSCRIBE for the channels that still have a waiter; unless `repeat` is set, only for new ones."""
         try:
             async with asyncio.timeout(CALL_SECONDS), self._subscribing:
-                if name not in self._requested:
-                    await self._channel.subscribe(name)
-                    self._requested.add(name)
+                wanted = {name for name in names if name in self._waiting}
+                added = wanted - self._requested
+                to_send = wanted if repeat else added
+                if not to_send:
+                    return
+                self._requested |= added  # before sending, so that a waiter that leaves meanwhile unsubscribes
+                try:
+                    with routing_errors(self._client):
+                        await self._channel.subscribe(*to_send)
+                except BaseException:
+                    self._requested -= added
+                    raise
+                self._watchdog.expect_confirmation()
         except TimeoutError as error:
             raise redis_errors.TimeoutError(f"no answer within {CALL_SECONDS:g} s") from error
 
     async def _unsubscribe(self, name: str) -> None:
-        if name in self._requested:
-            self._requested.remove(name)
-            with contextlib.suppress(*FAILED):
-                await self._channel.unsubscribe(name)
+        if name not in self._requested:
+            return
+        self._requested.remove(name)
+        channel = self._channel
+        with contextlib.suppress(*FAILED, TimeoutError):
+            async with asyncio.timeout(CALL_SECONDS), self._subscribing:
+                if channel is self._channel:
+                    with routing_errors(self._client):
+                        await channel.unsubscribe(name)
+
+    async def _replace_connection(self) -> None:
+        """Close the connection. The next SUBSCRIBE opens another one."""
+        async with self._subscribing:
+            previous = self._channel
+            self._channel = self._client.pubsub()
+            self._watchdog = Watchdog(asyncio.get_running_loop().time)
+            self._requested.clear()
+            self._must_resubscribe = True
+            with contextlib.suppress(*FAILED, OSError):
+                await previous.aclose()
 
     async def _listen(self) -> None:
         while self._waiting:
             try:
-                message = await self._channel.get_message(timeout=1.0)
-            except FAILED as error:
+                await self._listen_once()
+            except Exception as error:  # noqa: BLE001 - all waiters depend on this task
                 log.info("not listening for results, trying again: %s", error)
-                await asyncio.sleep(0.5)
-                continue
-            if message is None:
-                continue
-            name = message["channel"]
-            name = name.decode() if isinstance(name, bytes) else name
-            if message["type"] == "subscribe" and name in self._subscribed:
-                self._subscribed[name].set()
-            if message["type"] in ("message", "subscribe"):  # after a reconnect, a message may have been missed
-                for heard in self._waiting.get(name, ()):
-                    heard.set()
+                if isinstance(error, redis_errors.ResponseError):  # a refusal, so the connection works
+                    self._watchdog.record_reply(confirmation=True)
+                else:
+                    await self._replace_connection()
+                await asyncio.sleep(RECONNECT_SECONDS)
+
+    async def _listen_once(self) -> None:
+        if self._must_resubscribe:
+            await self._subscribe(self._waiting)
+            self._must_resubscribe = False
+            return
+        if self._watchdog.is_probe_due():
+            await self._subscribe([next(iter(self._waiting))], repeat=True)
+        message = await self._channel.get_message(timeout=self._watchdog.read_timeout(READ_SECONDS))
+        if not self._watchdog.record_read(message):
+            log_dead_connection(log, f"{self._prefix}*")
+            await self._replace_connection()
+        elif message is not None:
+            self._notify(message)
+
+    def _notify(self, message: Message) -> None:
+        name = message["channel"]
+        name = name.decode() if isinstance(name, bytes) else name
+        if message["type"] == "subscribe" and name in self._subscribed:
+            self._subscribed[name].set()
+        if message["type"] in ("message", "subscribe"):  # after a reconnect, a message may have been missed
+            for heard in self._waiting.get(name, ()):
+                heard.set()
 
     async def aclose(self) -> None:
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
-        if self._channel is not None:
-            await self._channel.aclose()
+        await self._channel.aclose()

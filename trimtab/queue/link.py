@@ -10,11 +10,13 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from redis import Redis, RedisCluster
 from redis import exceptions as redis_errors
+from redis.asyncio import RedisCluster as AsyncRedisCluster
 from redis.client import NEVER_DECODE
 
 from trimtab.errors import QueueUnavailable
@@ -25,7 +27,7 @@ TRANSIENT = (
     redis_errors.ConnectionError,  # with BusyLoadingError and Sentinel's MasterNotFoundError
     redis_errors.TimeoutError,
     redis_errors.ReadOnlyError,  # a master that has just become a replica
-    redis_errors.ClusterDownError,
+    redis_errors.ClusterError,  # with ClusterDownError, and too many redirections while a slot migrates
     redis_errors.TryAgainError,
     redis_errors.MasterDownError,
     redis_errors.RedisClusterException,  # no node answers; no RedisError
@@ -71,6 +73,24 @@ def longest_block(options: Mapping[str, Any]) -> float:
 def explain(error: Exception) -> QueueUnavailable:
     """One clear line; redis-py's messages name the address and never the password."""
     return QueueUnavailable(f"Redis: {words(error)}")
+
+
+@contextmanager
+def routing_errors(client: object) -> Iterator[None]:
+    """Convert a cluster client's routing failures into `ConnectionError`, so that the call is retried.
+
+    redis-py leaks built-in exceptions while the topology changes, such as an `AttributeError` after a redirection to
+    a node that has no slot yet. The errors of other clients pass unchanged.
+    """
+    try:
+        yield
+    except Exception as error:
+        is_redirection = isinstance(error, redis_errors.MovedError | redis_errors.AskError)
+        is_routing_failure = is_redirection or not isinstance(error, FAILED)
+        if is_routing_failure and isinstance(client, RedisCluster | AsyncRedisCluster):
+            reason = f"{type(error).__name__}: {error}"
+            raise redis_errors.ConnectionError(f"the cluster client could not route the command ({reason})") from error
+        raise
 
 
 class DirectLink:
@@ -170,15 +190,17 @@ class ClusterLink:
     def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
         """Run a script with the queue's keys."""
         rest = (len(self._keys), *self._keys, *arguments)
-        try:
-            return self.client.execute_command("EVALSHA", script.sha, *rest, **{NEVER_DECODE: True})
-        except redis_errors.NoScriptError:
-            return self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
+        with routing_errors(self.client):
+            try:
+                return self.client.execute_command("EVALSHA", script.sha, *rest, **{NEVER_DECODE: True})
+            except redis_errors.NoScriptError:
+                return self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
 
     def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:  # noqa: ARG002 - redis-py's call cannot be stopped
         """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came."""
         longest = longest_block(self.client.nodes_manager.connection_kwargs)
-        return self.client.brpop(list(keys), timeout=min(seconds, longest)) is not None
+        with routing_errors(self.client):
+            return self.client.brpop(list(keys), timeout=min(seconds, longest)) is not None
 
     def close(self) -> None:
         """Nothing is held."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import math
 import sys
 import threading
 import time
@@ -18,11 +20,14 @@ from trimtab.queue import protocol as wire
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
 from trimtab.queue.keeper import Keeper, Turn
-from trimtab.queue.link import ClusterLink, connect, persist
+from trimtab.queue.link import ClusterLink, connect, persist, routing_errors
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
 from trimtab.queue.waker import ALONE_PAUSE_SECONDS
 from trimtab.queue.worker import Handler, work
 from trimtab.remade import Remade
+from trimtab.subscription import Message, Subscription
+
+log = logging.getLogger("trimtab.queue")
 
 LOOK_AGAIN_SECONDS = 5.0
 """A waiter is told by a message; should that get lost with a connection, it looks by itself."""
@@ -140,16 +145,10 @@ class RequestQueue(Remade):
         if result is not None:
             return result
         end = None if timeout_seconds is None else time.monotonic() + timeout_seconds
-        client: Any = self._link.client
-        with contextlib.closing(client.pubsub()) as channel:
+        channel = f"{self.protocol.keys.waiters}:{id}"
+        with contextlib.closing(Subscription(self._link.client, [channel], log)) as subscription:
             # Subscribe, then register, then look: whatever ends the request from here on is heard.
-            persist(lambda _: channel.subscribe(f"{self.protocol.keys.waiters}:{id}"), self.settings.timeout_seconds)
-            while True:
-                message = persist(
-                    lambda _: channel.get_message(timeout=LOOK_AGAIN_SECONDS), self.settings.timeout_seconds
-                )
-                if message is None or message["type"] == "subscribe":
-                    break
+            self._hear(subscription, min(LOOK_AGAIN_SECONDS, math.inf if timeout_seconds is None else timeout_seconds))
             while True:
                 result = self._look(id, register=True)
                 if result is not None:
@@ -157,11 +156,16 @@ class RequestQueue(Remade):
                 left = LOOK_AGAIN_SECONDS if end is None else min(LOOK_AGAIN_SECONDS, end - time.monotonic())
                 if left <= 0:
                     raise WaitTimedOut(id, timeout_seconds or 0.0)
-                if self._hear(channel, left) is None:
+                if self._hear(subscription, left) is None:
                     self.step([], 0)  # should no worker be there, nothing else sees that deadlines and leases end
 
-    def _hear(self, channel: Any, seconds: float) -> Any:
-        return persist(lambda _: channel.get_message(timeout=seconds), self.settings.timeout_seconds)
+    def _hear(self, subscription: Subscription, seconds: float) -> Message | None:
+        def receive(_repeated: bool) -> Message | None:
+            with routing_errors(self._link.client):
+                return subscription.receive(seconds)
+
+        message: Message | None = persist(receive, self.settings.timeout_seconds)
+        return message
 
     def _look(self, name: str, *, register: bool) -> bytes | None:
         return wire.final(name, self._call(script("look"), [name.encode(), b"1" if register else b"0"]))
@@ -324,7 +328,12 @@ class RequestQueue(Remade):
             raise ValueError(f"limit is {limit}; it must be at least 0")
         expiry = None if valid_for_seconds is None else max(1, int(valid_for_seconds * 1000))
         client: Any = self._link.client
-        persist(lambda _: client.set(self.protocol.limit, limit, px=expiry), self.settings.timeout_seconds)
+
+        def write(_repeated: bool) -> None:
+            with routing_errors(client):
+                client.set(self.protocol.limit, limit, px=expiry)
+
+        persist(write, self.settings.timeout_seconds)
         self._call(script("poke"), [self.protocol.default_limit])
 
     def inspect(self) -> Inspection:

@@ -7,6 +7,8 @@ many wait in it:
     EXISTS  after each of them: is there anything in the queue?
     next    if so, every few seconds by one of them, for what comes without a word: a lease, a delay or a deadline ends
     poke    when the limit has changed, at most every POKE_SECONDS
+
+A second thread subscribes to limit changes and cancellations, and repeats its SUBSCRIBE as a health check when idle.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from redis import exceptions as redis_errors
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue.link import CALL_SECONDS, Link, connect
 from trimtab.queue.protocol import Protocol, script
+from trimtab.subscription import Subscription
 
 log = logging.getLogger("trimtab.queue")
 
@@ -183,9 +186,8 @@ class Waker:
         channels = [self._protocol.changed, self._protocol.keys.cancelled]
         while not self._stop.is_set():
             try:
-                with contextlib.closing(client.pubsub()) as channel:
-                    channel.subscribe(*channels)
-                    self._hear(link, channel)
+                with contextlib.closing(Subscription(client, channels, log, self._clock.monotonic)) as subscription:
+                    self._hear(link, subscription)
             except redis_errors.NoPermissionError as error:
                 if len(channels) == 1:
                     log.warning("not allowed to listen, so a raised limit is noticed within seconds only: %s", error)
@@ -196,14 +198,14 @@ class Waker:
                 self._stop.wait(RECONNECT_SECONDS)
         link.close()
 
-    def _hear(self, link: Any, channel: Any) -> None:
+    def _hear(self, link: Any, subscription: Subscription) -> None:
         poke_at, poked_at = math.inf, -math.inf
         while not self._stop.is_set():
             now = self._clock.monotonic()
             if now >= poke_at:
                 link.evaluate(script("poke"), [self._protocol.default_limit])
                 poke_at, poked_at = math.inf, now
-            message = channel.get_message(timeout=min(1.0, max(0.0, poke_at - now)))
+            message = subscription.receive(min(1.0, max(0.0, poke_at - now)))
             if message is None:
                 continue
             name, data = (
