@@ -56,6 +56,10 @@ local returned = {} -- leases to put back in line, or to bury
 local buried = {}  -- what becomes a dead letter
 local flags = ''
 local rare = call('EXISTS', own .. 'waited', own .. 'called_off', shared .. 'waiters') > 0 -- somebody waits, or has called something off
+if #argv == 2 then
+  -- At maxmemory, Redis rejects a script whose first write needs memory. Settling starts with ZREM; other calls need this no-op.
+  call('SREM', own .. 'waited', '')
+end
 
 for i = 3, #argv, 3 do
   local verb, lease, value = argv[i], argv[i + 1], argv[i + 2]
