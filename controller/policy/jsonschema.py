@@ -31,11 +31,13 @@ def policy_schema() -> dict[str, Any]:
     preset["anyOf"] = [{"type": "string", "enum": list(preset_names())}, {"type": "null"}]
     for section in ("Slo", "Steps"):
         _allow_empty(schema, definitions, section)
-    for owner in (schema, *definitions.values()):
+    for owner in definitions.values():  # apiVersion and kind stay constants, because tools select a schema by them
         for name, field in owner.get("properties", {}).items():
             _allow_other_spellings(field, name, is_percent=(owner["title"], name) in _PERCENT_FIELDS)
     _allow_other_spellings(definitions["Mode"], "mode", is_percent=False)
-    definitions["Duration"] = {"anyOf": [{"type": "string", "pattern": DURATION_PATTERN}, {"const": 0}]}
+    definitions["Duration"] = {
+        "anyOf": [{"type": "string", "pattern": DURATION_PATTERN}, {"type": "integer", "minimum": 0, "maximum": 0}]
+    }
     return {
         "$schema": DRAFT,
         "title": "Trimtab load policy",

@@ -266,6 +266,15 @@ def read(file: Path) -> dict[str, str]:
 
 
 def _takes_as_much(now: str, before: str) -> bool:
+    """Return whether every accepted type still is. A field may gain types, but keeps its default and requiredness."""
+    new_types, *new_suffix = re.split(r"( default .*|, required)$", now, maxsplit=1)
+    old_types, *old_suffix = re.split(r"( default .*|, required)$", before, maxsplit=1)
+    return new_suffix == old_suffix and all(
+        any(_type_takes_as_much(new, old) for new in new_types.split(" or ")) for old in old_types.split(" or ")
+    )
+
+
+def _type_takes_as_much(now: str, before: str) -> bool:
     """Whether what was good still is: an argument may get a place beside its name, and a range may grow."""
     if before.startswith("by name"):
         now = re.sub(r"^argument \d+", "by name", now)

@@ -31,3 +31,16 @@ def test_nothing_is_gone_that_users_rely_on():
 )
 def test_what_is_a_break(now, found):
     assert list(breaks({"f": "function", "f(a)": "argument 1, required"}, now)) == found
+
+
+@pytest.mark.parametrize(
+    ("now", "is_break"),
+    [
+        pytest.param("integer minimum 1 or string or null default 2", False, id="another type"),
+        pytest.param("integer minimum 1 or string default 2", True, id="a type is gone"),
+        pytest.param("integer minimum 2 or string or null default 2", True, id="a narrower range"),
+        pytest.param("integer minimum 1 or string or null default 3", True, id="another default"),
+    ],
+)
+def test_a_field_may_gain_types_but_not_lose_or_narrow_them(now, is_break):
+    assert bool(breaks({"f": "integer minimum 1 or null default 2"}, {"f": now})) is is_break

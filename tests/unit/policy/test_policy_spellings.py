@@ -63,7 +63,6 @@ def replaced(old, typed, canonical):
         spelling(DAYS, "dates: 2026/12/1", "dates: [2026-12-01]"),
         spelling(SCHEDULE, "from: 8 PM, timezone: asia/shanghai", "from: '20:00', timezone: Asia/Shanghai"),
         replaced("vllm", "vLLM", "vllm"),
-        replaced("LoadPolicy", "loadpolicy", "LoadPolicy"),
         replaced("models", "2026", "'2026'"),
         replaced("service: a", "version: 1.10, canary: True", "version: '1.10', canary: 'True'"),
         pytest.param("\ufeff" + BASE.replace("\n", "\r\n"), BASE, id="BOM and CRLF"),
@@ -97,6 +96,10 @@ def test_unambiguous_spellings_are_accepted_by_the_loader_and_the_json_schema(ty
 )
 def test_ambiguous_values_are_refused(line):
     assert len(load(policy(line)).faults) == 1
+
+
+def test_the_kind_is_accepted_in_any_case():
+    assert load(BASE.replace("LoadPolicy", "loadpolicy")).policies[0].policy.kind == "LoadPolicy"
 
 
 def test_labels_and_annotations_are_accepted_but_not_stored():
