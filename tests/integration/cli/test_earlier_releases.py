@@ -52,3 +52,17 @@ def test_a_command_that_is_gone_says_what_to_do_instead(command, words, instead)
 
 def test_the_schema_of_a_policy_may_be_named(command):
     assert command("schema", "policy").stdout == command("schema").stdout
+
+
+def test_suspicious_values_and_skipped_files_are_reported_by_validate_plan_and_run(command, tmp_path):
+    folder = tmp_path / "policies"
+    folder.mkdir()
+    text = "apiVersion: trimtab/v1\nkind: LoadPolicy\nmetadata: {name: a}\nspec:\n"
+    text += "  instances: {selector: {service: a}}\n  signals: {preset: vllm}\n  slo: {latency: 500m}\n"
+    for name in ("a.yaml", "b.YAML"):
+        (folder / name).write_text(text)
+    flags = ("--kubernetes=off", f"--policies={folder}")
+    log = command("run", "--once", *flags, "--log-format=json").stdout
+    assert log.count('"policy warning"') == 2
+    for output in (command("validate", str(folder)).stdout, command("plan", *flags).stderr, log):
+        assert (output.count("500m means 500 minutes"), output.count("not loaded")) == (1, 1)
