@@ -12,7 +12,7 @@ spec:
   endpointPickerRef:
     name: trimtab-gateway
     port: { number: 9002 }
-    failureMode: FailOpen # without the picker, the gateway spreads requests by itself
+    failureMode: FailOpen # without the picker, the gateway spreads new requests by itself; a picker that crashes still cuts responses in progress
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
