@@ -56,6 +56,7 @@ class Limits:
         self._lock = threading.Lock()
         self._is_finished = False
         self._connection: HTTPConnection | None = None
+        self._socket: Any = None
         self._response: BaseHTTPResponse | None = None
         self._clock = clock
         self._timer: Timer | None = None
@@ -80,6 +81,7 @@ class Limits:
         """Register the connection to shut down if the time runs out before the response headers are complete."""
         with self._lock:
             self._connection = connection
+            self._socket = connection.sock  # after `Connection: close`, the connection drops it before the body is read
             if self.expired:
                 self._interrupt()
 
@@ -123,7 +125,7 @@ class Limits:
             self._timer.cancel()
         with self._lock:
             self._is_finished = True
-            self._connection = self._response = None
+            self._connection = self._socket = self._response = None
 
     def _expire(self) -> None:
         with self._lock:
@@ -141,7 +143,7 @@ class Limits:
                 return  # the response has already ended
             else:
                 return
-        sock: Any = getattr(self._connection, "sock", None)
+        sock: Any = getattr(self._connection, "sock", None) or self._socket
         if sock is not None:
             with contextlib.suppress(OSError):  # already closed
                 # SSLSocket.shutdown would discard the TLS state that the reading thread still uses.
