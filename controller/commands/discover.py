@@ -14,6 +14,7 @@ from controller.model.sample import Signal
 from controller.observe.answers import Answer, Labels
 from controller.observe.cluster import Cluster, Doors, Found, Workload
 from controller.observe.promql import MODEL, matcher, matchers
+from controller.observe.spelling import respelled_preset, spellings_of
 from controller.policy.presets import Preset, load_preset, preset_names
 from controller.policy.signals import fill
 
@@ -104,7 +105,7 @@ def scraped(ask: Ask) -> list[ModelServer]:
     )
     servers: list[ModelServer] = []
     places = set[tuple[str | None, ...]]()
-    for preset in presets:
+    for preset in (variant for original in presets for variant in _variants(original.name)):
         models = {place: names for place, names in _exporting(ask, preset).items() if place not in places}
         places |= models.keys()
         if models:
@@ -119,6 +120,11 @@ def scraped(ask: Ask) -> list[ModelServer]:
                 if names is not None
             ]
     return servers
+
+
+def _variants(name: str) -> list[Preset]:
+    """Return a preset in each spelling that its metrics may be stored in."""
+    return [respelled_preset(name, spelling) for spelling in spellings_of(name)]
 
 
 def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozenset[str]]:
@@ -150,7 +156,13 @@ def similar(ask: Ask, only: Sequence[str]) -> list[str]:
     where = matcher("namespace", only) if only else ""
     down = [series.labels.get("job") for series in ask(f"group by (job) (up{{{where}}} == 0)").series]
     hints = [f"targets of job {job} are down: see Status > Targets in Prometheus" for job in down]
-    required = {metric: name for name in preset_names() for metric in load_preset(name).requires if metric != "up"}
+    required = {
+        metric: name
+        for name in preset_names()
+        for preset in _variants(name)
+        for metric in preset.requires
+        if metric != "up"
+    }
     others = ".*(request|infer|predict).*(duration|latency).*_count"
     http = f'__name__=~"{"|".join(required)}|{others}",namespace!~"kube-system|default|monitoring"'
     try:

@@ -217,6 +217,9 @@ def members_of(
 
 def _update(instance: Instance, before: InstanceMemory) -> InstanceMemory:
     routable = False if instance.terminating else before.routable if instance.ready is None else instance.ready
+    is_unjudged = instance.ready is None and before.uid is None and not instance.terminating
+    if routable is False and is_unjudged and Signal.AWAKE in instance.signals:
+        routable = None  # without Kubernetes, no readiness report follows when a sleeping server wakes
     uid = before.uid if instance.uid is None else instance.uid
     endpoint = before.endpoint if instance.endpoint is None else instance.endpoint
     if uid == before.uid and endpoint == before.endpoint and routable == before.routable:

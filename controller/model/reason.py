@@ -132,6 +132,7 @@ class Code(Enum):
     Panic = "panic: more than half of the instances fail; all are equal"
     WeightsKept = "the last weights stand: {why}"
     NotReady = "its pod is not ready"
+    ServerAsleep = "the server is asleep and takes no requests"
     Gone = "its pod is gone or ending"
     NoAddress = "the address of {instances} is not known now"
     SameAddress = "{one} and {other} have the address {endpoint}: correct instances.endpoint in the policy"

@@ -43,6 +43,8 @@ class Signal(StrEnum):
     """Tokens written per second."""
     ITL_MEAN = "itlMean"
     """Mean time between two tokens, seconds."""
+    AWAKE = "awake"
+    """0 while the server takes no requests although its pod is ready, as a sleeping vLLM does; otherwise 1."""
 
     value = property(attrgetter("_value_"))
     """As every enumeration has it, and five times as quick: it is read for each signal that each instance knows."""

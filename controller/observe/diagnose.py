@@ -12,6 +12,7 @@ from controller.errors import DependencyError
 from controller.observe.answers import Answer, Labels
 from controller.observe.prometheus import ScrapeTarget
 from controller.observe.promql import duration, matchers, quoted
+from controller.observe.spelling import in_spellings, spellings_of
 from controller.policy.presets import load_preset
 from controller.policy.quantity import duration_text
 from controller.policy.schema import LoadPolicy
@@ -51,6 +52,8 @@ def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
     selector = policy.spec.instances.selector
     others = {name: value for name, value in selector.items() if name != label}
     query = f"group by ({label}) ({metric}{{{matchers([others]) if others else ''}}})"
+    if preset:
+        query = in_spellings(query, preset, spellings_of(preset))
     present = {series.labels.get(label, "") for series in ask(query).series}
     if selector[label] in present:
         return ""

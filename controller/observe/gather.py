@@ -36,6 +36,7 @@ from controller.observe.prometheus import SYSTEM as PROMETHEUS
 from controller.observe.promql import Want, names_pods, template_labels
 from controller.observe.redis import RedisView, read_redis, unknown_redis
 from controller.observe.signals import MetricsAnswer, MetricsReader, unanswered
+from controller.observe.sleeping import SleepingServers
 from controller.policy.address import is_within
 from controller.policy.schema import LoadPolicy
 from controller.scaler.objects import SYSTEM as KUBERNETES
@@ -69,6 +70,7 @@ class Observer:
         self._kube = kube
         self._redis = redis
         self.ready = ReadyPods()
+        self._sleeping = SleepingServers()
         self._scaled: dict[str, frozenset[Workload]] = {}
         """What each policy scales: not every tick has all of them."""
         self.own: Collection[str] = ()
@@ -111,6 +113,7 @@ class Observer:
         """Drop what is remembered of other policies."""
         self._metrics.forget(kept)
         self.ready.forget(kept)
+        self._sleeping.forget(kept)
         self._scaled = {policy: workloads for policy, workloads in self._scaled.items() if policy in kept}
 
     def close(self) -> None:
@@ -149,6 +152,7 @@ class Observer:
         pods = Known((*kube.pods.value, *beside)) if beside and isinstance(kube.pods, Known) else kube.pods
         try:
             instances = instances_of(policy, answer.wants[policy.key], metrics, replace(kube, pods=pods), at)
+            instances = self._sleeping.mark(policy.key, instances, metrics)
             complete_list, problem = beside is not None and complete(policy, metrics, kube), metrics.problem
             remarks = (
                 strangers(policy, metrics, instances),

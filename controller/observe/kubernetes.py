@@ -310,9 +310,15 @@ class ReadyPods:
 
     def __init__(self) -> None:
         self._workloads: dict[str, frozenset[str]] = {}
+        self._asleep: dict[str, set[str]] = {}
+        """By policy, the pods that Kubernetes reports as ready although all their servers are asleep."""
 
-    def learn(self, policy: str, view: KubeView, instances: Iterable[Instance]) -> int | None:
+    def learn(self, policy: str, view: KubeView, instances: Collection[Instance]) -> int | None:
         """The number as of this tick."""
+        if isinstance(view.pods, Known):
+            awake = {instance.pod for instance in instances if instance.ready is not False}
+            not_serving = {instance.pod for instance in instances} - awake
+            self._asleep[policy] = {pod.name for pod in view.pods.value if pod.ready and pod.name in not_serving}
         if isinstance(view.pods, Known) and not view.selected:
             names = {instance.pod for instance in instances}
             if workloads := frozenset(pod.workload for pod in view.pods.value if pod.name in names):
@@ -327,7 +333,8 @@ class ReadyPods:
         pods = (
             view.pods.value if view.selected else [pod for pod in view.pods.value if pod.workload in (workloads or ())]
         )
-        return sum(pod.ready and not pod.terminating for pod in pods)
+        asleep = self._asleep.get(policy, ())
+        return sum(pod.ready and not pod.terminating and pod.name not in asleep for pod in pods)
 
     def read(self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline) -> dict[str, int | None]:
         """The number now, by policy."""
@@ -336,4 +343,4 @@ class ReadyPods:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._workloads)
+        forget(kept, self._workloads, self._asleep)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from math import inf, isnan, nan
@@ -14,9 +14,11 @@ from controller.errors import NotFound, Rejected, TimedOut
 from controller.model.past import MINUTE, Column, Past
 from controller.model.sample import Signal
 from controller.observe.asking import Asking, Habits
+from controller.observe.pod_cgroups import CONTAINERS, POD_CGROUP, find_unlabelled
 from controller.observe.prometheus import PrometheusServer
 from controller.observe.promql import Want, duration, matchers, pod_selector, questions, wants_of
 from controller.observe.scraping import Scraping, apart, as_scraped, histograms, scrapings
+from controller.observe.spelling import ORIGINAL_ONLY, Spelling, in_spellings, respell, spellings_of
 from controller.policy.pace import SCRAPES
 from controller.policy.presets import Preset, load_preset
 from controller.policy.scaling import ScaleTarget
@@ -105,7 +107,7 @@ def ask_about(
     preset = None if policy.spec.signals.preset is None else load_preset(policy.spec.signals.preset)
     selector = matchers([policy.spec.instances.selector])
     seen = ""
-    for metric in ("up", *(preset.requires[:1] if preset else ())):
+    for metric in ("up", *(_first_required(preset, spellings_of(preset.name)) if preset else ())):
         seen = seen or f"{metric}{{{selector}}}"
         step = max(5 * MINUTE, (until - since) // 5000 // MINUTE * MINUTE)
         begin = until - (until - since) // step * step  # so that the end is one of the instants
@@ -122,7 +124,16 @@ def ask_about(
     scraping = [_scraping(server, policy, at) for at in dict.fromkeys((there[0][0] + 4 * MINUTE, there[-1][0]))]
     slowest = float(round(max(one.every or 0.0 for one in scraping))) or MINUTE / SCRAPES
     labels = tuple(sorted({label for one in scraping for label in one.labels}))
-    scraped = Scraping(slowest, labels, native=_native(server, policy, selector, there[-1][0]))
+    spellings = tuple(spelling for spelling in Spelling if any(spelling in one.spellings for one in scraping))
+    reads_cpu = by_cpu or (preset is not None and Signal.CPU in preset.queries)
+    scraped = Scraping(
+        slowest,
+        labels,
+        native=_native(server, policy, selector, there[-1][0], spellings),
+        spellings=spellings,
+        pod_cgroups=reads_cpu and bool(find_unlabelled(_asking(server, there[-1][0]), [policy])[policy.key]),
+    )
+    required = _first_required(preset, spellings) if preset else []
 
     def about(seconds: float, scraped: Scraping = scraped) -> dict[Column, str]:
         signals = policy.spec.signals.model_copy(update={"window": seconds})
@@ -137,9 +148,16 @@ def ask_about(
         about(window),
         lambda seconds: about(seconds + PRESENT * slowest),  # a longer one begins with the last scrape before it
         max(1, int(window) // MINUTE),
-        _twice(preset.requires[0], selector, apart(policy, labels)) if preset and preset.requires else "",
+        _twice(required[0], selector, apart(policy, labels)) if len(required) == 1 else "",
         plain,
     )
+
+
+def _first_required(preset: Preset, spellings: Sequence[Spelling]) -> list[str]:
+    """Return the name of the preset's first required metric in each spelling."""
+    return [
+        respell(name, preset.name, spelling) for name in preset.requires[:1] for spelling in spellings or ORIGINAL_ONLY
+    ]
 
 
 def _twice(metric: str, selector: str, labels: tuple[str, ...]) -> str:
@@ -269,17 +287,23 @@ def _fill(
 
 def _scraping(server: PrometheusServer, policy: LoadPolicy, at: float) -> Scraping:
     """How the service was scraped at that instant."""
-    return scrapings(Asking(server, at, Deadline.after(PATIENCE_SECONDS, server.clock), {}, Habits()), [policy])[
-        policy.key
-    ]
+    return scrapings(_asking(server, at), [policy])[policy.key]
 
 
-def _native(server: PrometheusServer, policy: LoadPolicy, selector: str, at: float) -> bool:
+def _asking(server: PrometheusServer, at: float) -> Asking:
+    return Asking(server, at, Deadline.after(PATIENCE_SECONDS, server.clock), {}, Habits())
+
+
+def _native(
+    server: PrometheusServer, policy: LoadPolicy, selector: str, at: float, spellings: Sequence[Spelling]
+) -> bool:
     """Whether its histograms are one series each."""
-    names = histograms(policy.spec.signals.preset) if policy.spec.signals.preset else ()
+    preset = policy.spec.signals.preset or ""
+    names = histograms(preset) if preset else ()
 
     def there(ending: str) -> bool:
         query = " or ".join(f"count({name}{ending}{{{selector}}})" for name in sorted(names))
+        query = in_spellings(query, preset, spellings)
         return bool(server.ask(query, at, Deadline.after(PATIENCE_SECONDS, server.clock)).series)
 
     return bool(names) and not there("_count") and there("")
@@ -349,7 +373,9 @@ class _Writer:
             ):
                 found[column] = self._of_all(wants[signal], each[signal], rate)
         if Column.ITL in found:
-            found[Column.PACE] = " or ".join(self._paces(wants[Signal.ITL])) or found[Column.ITL]
+            original = as_scraped(wants_of(self._scaled(), self.preset), self.scraping._replace(spellings=()))
+            itl = next(want for want in original if want.what is Signal.ITL)
+            found[Column.PACE] = " or ".join(self._paces(itl)) or found[Column.ITL]
         return found
 
     def _paces(self, itl: Want) -> Iterator[str]:
@@ -359,7 +385,8 @@ class _Writer:
             quantile = f"histogram_quantile($quantile, sum by ($by, le) (rate({own}_bucket{{$selector}}[$window])))"
             mean = " / ".join(f"sum by ($by) (rate({name}_{part}{{$selector}}[$window]))" for part in ("sum", "count"))
             for template in (quantile, mean):
-                yield self._of_all(replace(itl, template=template), "", "")
+                spelled = in_spellings(template, itl.preset, self.scraping.spellings) if itl.preset else template
+                yield self._of_all(replace(itl, template=spelled), "", "")
 
     def _of_all(self, want: Want, each: str, rate: str) -> str:
         """Of all requests together where the query can tell that, else the mean of the instances, by their requests."""
@@ -390,9 +417,12 @@ class _Writer:
             of_one = f"sum by (pod) (last_over_time(kube_pod_container_resource_requests{{{where}}}[{lately}]))"
             found[Column.GPUS] = f"max({of_one} {ours})"
             of_pods = matchers([pod_selector(self.policy)])
-            used = (
-                f'rate(container_cpu_usage_seconds_total{{container!~"|POD",{of_pods}}}[{duration(SCRAPES * MINUTE)}])'
+            used, of_whole_pods = (
+                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{duration(SCRAPES * MINUTE)}])"
+                for series in (CONTAINERS, POD_CGROUP)
             )
+            if self.scraping.pod_cgroups:
+                used += f" or on (pod) {of_whole_pods}"
             asked = f'kube_pod_container_resource_requests{{resource="cpu",{of_pods}}}'
             parts = (f"sum(max by (pod, container) ({part}) {ours})" for part in (used, asked))
             if rules is not None:

@@ -14,8 +14,10 @@ from typing import NamedTuple
 from controller.errors import DependencyError
 from controller.model.sample import Signal
 from controller.observe.asking import Asking
-from controller.observe.attribution import PolicyMetrics, attribute
+from controller.observe.attribution import PolicyMetrics, attribute, found_metrics
+from controller.observe.pod_cgroups import reads_kubelet, with_fallback
 from controller.observe.promql import Age, Want, duration, matchers, questions, short
+from controller.observe.spelling import Spelling, in_spellings, respell, spellings_of
 from controller.policy.presets import load_preset
 from controller.policy.schema import LoadPolicy
 
@@ -40,11 +42,15 @@ class Scraping(NamedTuple):
         every: seconds between two scrapes; None when that is not known.
         labels: those that Prometheus gives to its targets.
         native: whether the server's histograms are stored as native ones.
+        spellings: how the preset's metric names are stored; empty if unknown, in which case the original is read.
+        pod_cgroups: whether some kubelet measures only whole pods.
     """
 
     every: float | None = None
     labels: tuple[str, ...] = PUSHED
     native: bool = False
+    spellings: tuple[Spelling, ...] = ()
+    pod_cgroups: bool = False
 
 
 def scrapings(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, Scraping]:
@@ -55,8 +61,7 @@ def scrapings(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, Scrapin
     by_policy: dict[str, Scraping] = {}
     for group in chain.from_iterable(short(group, _targets) for group in alike.values()):
         labels = _labels(tick, group)
-        every = _every(tick, group)
-        by_policy |= {policy.key: Scraping(every.get(policy.key), labels) for policy in group}
+        by_policy |= {key: scraping._replace(labels=labels) for key, scraping in _measure(tick, group).items()}
     return by_policy
 
 
@@ -73,6 +78,9 @@ def as_scraped(wants: Iterable[Want], scraping: Scraping) -> tuple[Want, ...]:
                 template = once(template, apart(want.policy, scraping.labels))
             if scraping.native:
                 template = native(template, histograms(want.preset))
+            template = in_spellings(template, want.preset, scraping.spellings)
+        elif scraping.pod_cgroups and reads_kubelet(want):
+            template = with_fallback(want)
         changed.append(replace(want, template=template) if template is not want.template else want)
     return tuple(changed)
 
@@ -150,19 +158,24 @@ def _labels(tick: Asking, group: list[LoadPolicy]) -> tuple[str, ...]:
     return (*labels, *USUAL) if labels else PUSHED
 
 
-def _every(tick: Asking, group: list[LoadPolicy]) -> Mapping[str, float]:
-    """The seconds between the newest samples of two scrapes, by policy key."""
-    found = {policy.key: PolicyMetrics() for policy in group}
+def _measure(tick: Asking, group: list[LoadPolicy]) -> Mapping[str, Scraping]:
+    """Return the scrape interval and the spellings of metric names in use, by policy key."""
+    results = {policy.key: PolicyMetrics() for policy in group}
+    tags: dict[str, set[str]] = {}
     for question in questions(_between(policy) for policy in group):
         try:
-            attribute(question, tick.rows(question), found)
+            answer = tick.rows(question)
         except DependencyError:
             continue
-    seconds = {
-        key: [every for every in metrics.values.get(Age.NEWEST, {}).values() if 0 < every < math.inf]
-        for key, metrics in found.items()
-    }
-    return {key: as_configured(median_low(every)) for key, every in seconds.items() if every}
+        attribute(question, answer, results)
+        tags |= found_metrics(question, answer)
+    measured = {}
+    for key, metrics in results.items():
+        intervals = [seconds for seconds in metrics.values.get(Age.NEWEST, {}).values() if 0 < seconds < math.inf]
+        every = as_configured(median_low(intervals)) if intervals else None
+        spellings = tuple(spelling for spelling in Spelling if spelling in tags.get(key, ()))
+        measured[key] = Scraping(every, spellings=spellings)
+    return measured
 
 
 def as_configured(seconds: float) -> float:
@@ -177,4 +190,10 @@ def _between(policy: LoadPolicy) -> Want:
     age = load_preset(signals.preset).age if signals.preset else "max by ($by) (timestamp(up{$selector}))"
     past = f"(({age})[{duration(10 * signals.window)}:{duration(signals.window / 6)}])"
     template = f"(max_over_time{past} - min_over_time{past}) / changes{past}"
+    if signals.preset and len(spellings := spellings_of(signals.preset)) > 1:
+        # Tagging each variant finds the spellings in use without a query of its own.
+        template = " or ".join(
+            f'label_replace({respell(template, signals.preset, spelling)}, "metric", "{spelling}", "", "")'
+            for spelling in spellings
+        )
     return Want(policy, Age.NEWEST, template, signals.preset)

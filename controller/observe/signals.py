@@ -26,9 +26,11 @@ from controller.observe.attribution import (
     selector_text,
 )
 from controller.observe.diagnose import cause, near_misses
+from controller.observe.pod_cgroups import explain_missing, find_unlabelled, reads_kubelet
 from controller.observe.prometheus import SYSTEM, PrometheusServer
 from controller.observe.promql import Age, Question, Want, last_seen, questions, requirements, wants_of
 from controller.observe.scraping import KNOWN_SECONDS, UNKNOWN_SECONDS, Scraping, as_scraped, histograms, scrapings
+from controller.observe.spelling import ORIGINAL_ONLY, respell, spellings_of
 from controller.policy.pace import paced
 from controller.policy.presets import load_preset
 from controller.policy.schema import LoadPolicy
@@ -101,7 +103,7 @@ class MetricsReader:
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
         for server in self._servers.values():
-            forget(kept, server.wants, server.fitting, server.causes, server.scraping)
+            forget(kept, server.wants, server.fitting, server.causes, server.scraping, server.unlabelled)
             server.ageless.intersection_update(kept)
 
     def close(self) -> None:
@@ -127,6 +129,7 @@ class _Server:
             after again.
         causes: of those without request figures, why.
         ageless: those of which it was told that the age of their samples is not known.
+        unlabelled: until when it holds, and the instances whose kubelet exports no `container` label.
     """
 
     client: PrometheusServer
@@ -138,6 +141,7 @@ class _Server:
     fitting: dict[tuple[str, str | None], frozenset[Signal]] = field(default_factory=dict)
     causes: dict[str, _Diagnosis] = field(default_factory=dict)
     ageless: set[str] = field(default_factory=set)
+    unlabelled: dict[str, tuple[float, frozenset[str]]] = field(default_factory=dict)
 
     def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsAnswer:
         """What it says of these policies."""
@@ -155,6 +159,7 @@ class _Server:
         tick.ask(self.asked[1])
         if tick.down is None:
             self._ask_again(tick, wants)
+            self._check_kubelets(tick, wants)
         return MetricsAnswer(tick.metrics, wants, tick.finish())
 
     def _learn(self, tick: Asking, policies: Sequence[LoadPolicy]) -> None:
@@ -163,7 +168,14 @@ class _Server:
         for key, scraping in (scrapings(tick, new) if new else {}).items():
             before = self.scraping.get(key, _UNKNOWN)[1]
             until = tick.at + (UNKNOWN_SECONDS if scraping.every is None else KNOWN_SECONDS) * (tick.down is None)
-            self.scraping[key] = until, scraping._replace(every=scraping.every or before.every, native=before.native)
+            self.scraping[key] = (
+                until,
+                before._replace(
+                    every=scraping.every or before.every,
+                    labels=scraping.labels,
+                    spellings=scraping.spellings or before.spellings,
+                ),
+            )
 
     def _wants(self, policy: LoadPolicy) -> tuple[Want, ...]:
         key, scraping = policy.key, self.scraping[policy.key][1]
@@ -184,22 +196,34 @@ class _Server:
         gaps = {key: _absent_of_preset(wants[key], tick.metrics[key]) for key in answered}
         unsure = [key for key, gap in gaps.items() if gap and self.fitting.get(_fit(wants[key][0].policy)) != gap]
         ages = [want for key in unsure for want in wants[key] if want.what is Age.NEWEST and want.preset is not None]
-        required = {want.preset: load_preset(want.preset).requires for want in ages if want.preset is not None}
-        natives = {preset: {f"{name}_count": name for name in histograms(preset)} for preset in required}
-        sought = {
-            preset: (*names, *(natives[preset][name] for name in names if name in natives[preset]))
-            for preset, names in required.items()
-        }
+        sought = {want.preset: _required_names(want.preset) for want in ages if want.preset is not None}
         for question in requirements(ages, sought):
             answer = tick.answer(question)
             for key, found in (found_metrics(question, answer) if answer is not None else {}).items():
                 preset = next(want.preset for want in question.wants if want.policy.key == key) or ""
-                missing = tuple(name for name in required[preset] if name not in found)
-                native = bool(missing) and all(natives[preset].get(name) in found for name in missing)
-                if native != self.scraping[key][1].native:
-                    wants[key] = self._read_natively(tick, wants[key], native=native)
-                self._judge_preset(tick, wants[key][0].policy, () if native else missing, gaps[key])
+                scraping, missing = _match_storage(preset, found, self.scraping[key][1])
+                if scraping != self.scraping[key][1]:
+                    tick.ask(questions(self._switch(tick, wants, key, scraping)))
+                self._judge_preset(tick, wants[key][0].policy, missing, gaps[key])
         tick.settle()
+
+    def _check_kubelets(self, tick: Asking, wants: dict[str, tuple[Want, ...]]) -> None:
+        """Read whole pods where the kubelet exports no `container` label, and report what is still missing."""
+        due = [
+            theirs[0].policy
+            for key, theirs in wants.items()
+            if tick.at >= self.unlabelled.get(key, (-math.inf,))[0] and _lacks_kubelet_data(theirs, tick.metrics[key])
+        ]
+        changed: list[Want] = []
+        for key, instances in find_unlabelled(tick, due).items():
+            own = instances & tick.metrics[key].names()
+            self.unlabelled[key] = tick.at + KNOWN_SECONDS, own
+            if own:
+                changed += self._switch(tick, wants, key, self.scraping[key][1]._replace(pod_cgroups=True))
+        tick.ask(questions(changed))
+        for key, (_, instances) in self.unlabelled.items():
+            if instances and key in wants and (why := explain_missing(wants[key], tick.metrics[key], instances)):
+                tick.problems.append(Problem(SYSTEM, why, policy=key))
 
     def _find_cause(self, tick: Asking, wants: tuple[Want, ...]) -> None:
         """Why there are no request figures; asked once in a while, as it costs queries of the policy's own."""
@@ -222,17 +246,15 @@ class _Server:
                 Problem(SYSTEM, f"no request figures for {selector_text(policy)}: {why}", policy=policy.key)
             )
 
-    def _read_natively(self, tick: Asking, wants: tuple[Want, ...], *, native: bool) -> tuple[Want, ...]:
-        """Ask anew what is read of histograms, as they turned out to be stored."""
-        policy = wants[0].policy
-        until, scraping = self.scraping[policy.key]
-        self.scraping[policy.key] = until, scraping._replace(native=native)
-        new = self._wants(policy)
-        changed = [want for want, before in zip(new, wants, strict=True) if want.template != before.template]
+    def _switch(self, tick: Asking, wants: dict[str, tuple[Want, ...]], key: str, scraping: Scraping) -> list[Want]:
+        """Adopt a newly detected form of storage, and return the queries that must be repeated in this tick."""
+        previous = wants[key]
+        self.scraping[key] = self.scraping[key][0], scraping
+        wants[key] = self._wants(previous[0].policy)
+        changed = [want for want, before in zip(wants[key], previous, strict=True) if want.template != before.template]
         for want in changed:
-            tick.metrics[policy.key].values.pop(want.what, None)
-        tick.ask(questions(changed))
-        return new
+            tick.metrics[key].values.pop(want.what, None)
+        return changed
 
     def _judge_preset(self, tick: Asking, policy: LoadPolicy, missing: tuple[str, ...], gap: frozenset[Signal]) -> None:
         """Whether the preset fits the server."""
@@ -267,6 +289,33 @@ def unanswered(policies: Sequence[LoadPolicy], error: DependencyError) -> Metric
 def _wants(policy: LoadPolicy) -> tuple[Want, ...]:
     name = policy.spec.signals.preset
     return wants_of(policy, load_preset(name) if name is not None else None)
+
+
+def _required_names(preset: str) -> tuple[str, ...]:
+    """Return every name under which a preset's required metrics may be stored."""
+    required = load_preset(preset).requires
+    native = [name for name in sorted(histograms(preset)) if f"{name}_count" in required]
+    return tuple(respell(name, preset, spelling) for spelling in spellings_of(preset) for name in (*required, *native))
+
+
+def _match_storage(preset: str, found: Collection[str], scraping: Scraping) -> tuple[Scraping, tuple[str, ...]]:
+    """Return the spelling and histogram form that the found metrics are in, and the required metrics that are missing."""
+    in_use = scraping.spellings or ORIGINAL_ONLY
+    native_names = {f"{name}_count": name for name in histograms(preset)}
+    missing_by_spelling = {}
+    for spelling in dict.fromkeys((*in_use, *spellings_of(preset))):
+        missing = [name for name in load_preset(preset).requires if respell(name, preset, spelling) not in found]
+        if all(name in native_names and respell(native_names[name], preset, spelling) in found for name in missing):
+            spellings = scraping.spellings if spelling in in_use else (spelling,)
+            return scraping._replace(native=bool(missing), spellings=spellings), ()
+        missing_by_spelling[spelling] = tuple(respell(name, preset, spelling) for name in missing)
+    return scraping._replace(native=False), missing_by_spelling[in_use[0]]
+
+
+def _lacks_kubelet_data(wants: Sequence[Want], metrics: PolicyMetrics) -> bool:
+    signals = [want.what for want in wants if reads_kubelet(want) and want.what not in metrics.failed]
+    names = metrics.names() if signals else set()
+    return any(not names <= metrics.values.get(signal, {}).keys() for signal in signals)
 
 
 def _fit(policy: LoadPolicy) -> tuple[str, str | None]:

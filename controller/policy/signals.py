@@ -93,6 +93,7 @@ class Signals(Section):
     arrived: CustomSignal | None = Field(None, description="Requests that ever came: finished (a counter) and inside.")
     tokens: CustomSignal | None = Field(None, description="Tokens written per second.")
     itlMean: CustomSignal | None = Field(None, description="Mean time between two tokens, seconds.")
+    awake: CustomSignal | None = Field(None, description="0 while the server takes no requests, otherwise 1.")
 
     def left_out(self) -> frozenset[Signal]:
         """The preset's signals that the policy does without: those that it gives as null."""

@@ -11,6 +11,7 @@ FIRST, BETWEEN = 0.08, 0.02
 TOLD = {
     Signal.LATENCY: 0.5, Signal.LATENCY_QUANTILE: 0.4875, Signal.TTFT: 0.078, Signal.ITL: 0.0195, Signal.CPU: 0.4, Signal.MEMORY: 0.5,
     Signal.UTILISATION: 0.6, Signal.IN_FLIGHT: 2.0, Signal.QUEUE: 1.0, Signal.ARRIVED: 3300.0, Signal.TOKENS: 200.0, Signal.ITL_MEAN: 0.02,
+    Signal.AWAKE: 1.0,
 }  # fmt: skip
 """What the presets are to say: a quantile lies at 95 % of a bucket that holds all, from half of the time to the whole."""
 BESIDE = {Signal.RATE: 5.0, Signal.ERRORS: 0.2}

@@ -124,6 +124,8 @@ def _rows(
         elif not view.trusted or m.seen is None or (f.dark and (m.memory.capacity is not None or f.stale)):
             state = EndpointState.STALE
         why = reasons[name] if m.routable else not_ready
+        if not m.routable and _last(m, Signal.AWAKE) == 0.0:
+            why = Code.ServerAsleep()
         endpoint, weight = m.memory.endpoint or "", weights.get(name, 0.0)
         rows.append(RankedEndpoint(endpoint, name, position, weight, state, f.age, latency, cpu, memory, why))
     return tuple(rows)

@@ -14,6 +14,9 @@ notes:
   - >-
     Gauges count each data-parallel rank once, however many schedulers report; keep labels such as tp_rank out of
     the selector, since the counters have none.
+  - >-
+    With prefill and decode disaggregated, requests that wait for KV cache, its transfer or the bootstrap handshake
+    count as queued.
 age: |-
   max by ($by) (timestamp(sglang:num_running_reqs{$selector}))
 queries:
@@ -41,13 +44,31 @@ queries:
   inFlight: |-
     sum by ($by) (rate(sglang:e2e_request_latency_seconds_sum{$selector}[$window])) > 0
     or sum by ($by) (max by ($by, dp_rank) (sglang:num_running_reqs{$selector,priority=""}))
-    + sum by ($by) (max by ($by, dp_rank) (sglang:num_queue_reqs{$selector,priority=""}))
+    + sum by ($by) (
+      max by ($by, dp_rank) (sglang:num_queue_reqs{$selector,priority=""})
+      or label_replace(max by ($by, dp_rank) (sglang:num_decode_prealloc_queue_reqs{$selector,priority=""}), "stage", "decode_prealloc", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_decode_transfer_queue_reqs{$selector,priority=""}), "stage", "decode_transfer", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_prefill_bootstrap_queue_reqs{$selector,priority=""}), "stage", "prefill_bootstrap", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_prefill_prealloc_queue_reqs{$selector,priority=""}), "stage", "prefill_prealloc", "", "")
+    )
   queue: |-
-    sum by ($by) (max by ($by, dp_rank) (sglang:num_queue_reqs{$selector,priority=""}))
+    sum by ($by) (
+      max by ($by, dp_rank) (sglang:num_queue_reqs{$selector,priority=""})
+      or label_replace(max by ($by, dp_rank) (sglang:num_decode_prealloc_queue_reqs{$selector,priority=""}), "stage", "decode_prealloc", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_decode_transfer_queue_reqs{$selector,priority=""}), "stage", "decode_transfer", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_prefill_bootstrap_queue_reqs{$selector,priority=""}), "stage", "prefill_bootstrap", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_prefill_prealloc_queue_reqs{$selector,priority=""}), "stage", "prefill_prealloc", "", "")
+    )
   arrived: |-
     sum by ($by) (sglang:e2e_request_latency_seconds_count{$selector})
     + sum by ($by) (max by ($by, dp_rank) (sglang:num_running_reqs{$selector,priority=""}))
-    + sum by ($by) (max by ($by, dp_rank) (sglang:num_queue_reqs{$selector,priority=""}))
+    + sum by ($by) (
+      max by ($by, dp_rank) (sglang:num_queue_reqs{$selector,priority=""})
+      or label_replace(max by ($by, dp_rank) (sglang:num_decode_prealloc_queue_reqs{$selector,priority=""}), "stage", "decode_prealloc", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_decode_transfer_queue_reqs{$selector,priority=""}), "stage", "decode_transfer", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_prefill_bootstrap_queue_reqs{$selector,priority=""}), "stage", "prefill_bootstrap", "", "")
+      or label_replace(max by ($by, dp_rank) (sglang:num_prefill_prealloc_queue_reqs{$selector,priority=""}), "stage", "prefill_prealloc", "", "")
+    )
   tokens: |-
     sum by ($by) (rate(sglang:inter_token_latency_seconds_count{$selector}[$window]))
     or sum by ($by) (rate(sglang:time_per_output_token_seconds_count{$selector}[$window]))

@@ -18,6 +18,9 @@ notes:
     A pod with several engines exports one series per engine; they are summed.
   - >-
     Keep `model_name` out of the selector: http_requests_total does not have it, so errors would not be known.
+  - >-
+    After `POST /sleep` the pod stays ready, but `awake` is 0: the server gets no requests and counts as no capacity.
+    Releases without vllm:engine_sleep_state count as awake.
 age: |-
   max by ($by) (timestamp(vllm:num_requests_running{$selector}))
 queries:
@@ -56,3 +59,6 @@ queries:
   itlMean: |-
     sum by ($by) (rate(vllm:inter_token_latency_seconds_sum{$selector}[$window])) / sum by ($by) (rate(vllm:inter_token_latency_seconds_count{$selector}[$window]))
     or sum by ($by) (rate(vllm:time_per_output_token_seconds_sum{$selector}[$window])) / sum by ($by) (rate(vllm:time_per_output_token_seconds_count{$selector}[$window]))
+  awake: |-
+    max by ($by) (vllm:engine_sleep_state{$selector,sleep_state="awake"})
+    or group by ($by) (vllm:num_requests_running{$selector})

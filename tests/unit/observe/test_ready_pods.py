@@ -93,3 +93,14 @@ def test_not_known_is_not_zero():
     assert ready.count(KEY, KubeView(pods=Unknown("refused"), selected=True)) is None
     assert ready.count(KEY, KubeView()) is None
     assert ready.count(KEY, KubeView(pods=Known(()), selected=True)) == 0
+
+
+def test_a_ready_pod_whose_server_is_asleep_is_not_counted_until_it_wakes(plain):
+    kube, ready = Kube(), ReadyPods()
+    kube.pods = [pod("r1-a"), pod("r1-b")]
+    deadline = Deadline.after(1, VirtualClock())
+    view = read_kubernetes(kube, [plain], deadline)[0][KEY]
+    asleep = Instance("r1-a", None, {}, ready=False, pod="r1-a")
+    assert ready.learn(KEY, view, [asleep, *instances("r1-b")]) == 1
+    assert ready.read(kube, [plain], deadline) == {KEY: 1}
+    assert ready.learn(KEY, view, instances("r1-a", "r1-b")) == 2

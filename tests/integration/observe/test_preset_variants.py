@@ -1,0 +1,169 @@
+"""Presets on a real Prometheus: rewritten names, sleeping engines, disaggregated queues and pod-level kubelet series."""
+
+from contextlib import closing
+
+import pytest
+from support.eventually import PATIENCE_SECONDS
+from support.model_servers import SERVERS
+from support.remote_write import sample, write
+
+from controller.clients.deadline import Deadline
+from controller.commands.discover import scraped
+from controller.decide.decide import decide
+from controller.model.memory import Memory
+from controller.model.past import Column
+from controller.model.sample import Signal
+from controller.model.snapshot import ServiceSnapshot
+from controller.observe import past
+from controller.observe.gather import instances_of
+from controller.observe.kubernetes import KubeView
+from controller.observe.prometheus import PrometheusServer
+from controller.observe.signals import MetricsReader
+from controller.observe.sleeping import SleepingServers
+from controller.observe.spelling import spellings_of
+from controller.settings import Settings
+from trimtab._clock import SYSTEM_CLOCK
+
+pytestmark = pytest.mark.integration
+
+NOW = int(SYSTEM_CLOCK.time()) // 60 * 60
+WITH_COLONS = {preset: series for (preset, _), (series, *_) in SERVERS.items() if len(spellings_of(preset)) > 1}
+VLLM = [series for series in WITH_COLONS["vllm"] if series[0] != "vllm:engine_sleep_state"]
+FASTAPI = next(series for (preset, _), (series, *_) in SERVERS.items() if preset == "fastapi")
+
+
+@pytest.fixture(scope="module")
+def url(backfilled_prometheus):
+    return backfilled_prometheus("", "--web.enable-remote-write-receiver")
+
+
+def store(url, service, pod, series, rename=str):
+    """Write 15 minutes of (name, labels, first value, increase per second), in a namespace of the service's own."""
+    target = {"namespace": service, "service": service, "pod": pod, "instance": f"{pod}:8000"}
+    write(
+        url,
+        [
+            (
+                {**labels, **target, "__name__": rename(name)},
+                [sample(first + rate * seconds, NOW - 900 + seconds) for seconds in range(0, 901, 15)],
+                [],
+            )
+            for name, labels, first, rate in [("up", {}, 1, 0), *series]
+        ],
+    )
+
+
+def underscores(name):
+    return name.replace(":", "_")
+
+
+def normalised(name):
+    return underscores(name).lstrip("_").replace("serving_request_count", "serving_request_count_total")
+
+
+@pytest.fixture
+def observe(url, policy):
+    def read(service, preset, **spec):
+        made = policy(service, selector={"namespace": service, "service": service}, signals={"preset": preset}, **spec)
+        settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS)
+        with closing(MetricsReader(settings)) as reader:
+            answer = reader.read([made], NOW, Deadline.after(PATIENCE_SECONDS))
+        return made, answer, answer.policies[made.key]
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("preset", "rename"), [*((preset, underscores) for preset in WITH_COLONS), ("tensorflow-serving", normalised)]
+)
+def test_rewritten_names_give_the_same_signals_as_the_original_ones(url, observe, preset, rename):
+    service = f"{preset}-{rename.__name__}"
+    store(url, f"{service}-original", "p", WITH_COLONS[preset])
+    store(url, service, "p", WITH_COLONS[preset], rename)
+    _, _, original = observe(f"{service}-original", preset)
+    _, answer, rewritten = observe(service, preset)
+    assert answer.problems == []
+    assert rewritten.values[Signal.QUEUE if preset == "llama-cpp" else Signal.RATE]
+    assert repr(rewritten.values) == repr(original.values)
+
+
+def test_a_service_with_both_spellings_is_read_whole(url, observe):
+    store(url, "mixed", "old", VLLM)
+    store(url, "mixed", "new", VLLM, underscores)
+    rates = observe("mixed", "vllm")[2].values[Signal.RATE]
+    assert rates["old"] == rates["new"] > 0
+
+
+def test_init_and_replay_read_rewritten_names(url, observe):
+    store(url, "plain", "p", VLLM)
+    store(url, "collected", "p", VLLM, underscores)
+    histories = []
+    with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
+        targets = scraped(lambda query: server.ask(query, NOW, Deadline.after(PATIENCE_SECONDS)))
+        for service in ("plain", "collected"):
+            made = observe(service, "vllm", slo={"itl": "50ms"})[0]
+            asked = past.ask_about(server, made, NOW - 900, NOW)
+            histories.append(past.read(server, asked, NOW - 120, NOW).columns)
+    assert [target.preset.name for target in targets if target.labels["service"] == "collected"] == ["vllm"]
+    assert histories[1][Column.RATE][-1] > 0
+    assert repr(histories[0]) == repr(histories[1])
+
+
+def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe):
+    for pod, awake in (("a", 0), ("b", 1)):
+        store(url, "sleepy", pod, [*VLLM, ("vllm:engine_sleep_state", {"sleep_state": "awake"}, awake, 0)])
+    store(url, "sleepy", "without-the-metric", VLLM)
+    made, answer, metrics = observe("sleepy", "vllm", routing={})
+    sleeping, memory, reported = SleepingServers(), Memory(), metrics.values[Signal.AWAKE]
+    for tick, (awake, is_routed) in enumerate([(reported, False), ({}, False), ({**reported, "a": 1.0}, True)]):
+        metrics.values[Signal.AWAKE] = awake
+        instances = instances_of(made, answer.wants[made.key], metrics, KubeView(), NOW)
+        instances = sleeping.mark(made.key, instances, metrics)
+        service = ServiceSnapshot(policy=made.key, at=NOW + 15 * tick, instances=instances, instances_complete=True)
+        plan, memory = decide(made, service, memory)
+        routed = {row.instance for row in plan.publish.endpoints if row.weight > 0}
+        assert routed == {"b", "without-the-metric"} | ({"a"} if is_routed else set())
+        assert sum(instance.serving for instance in instances) == len(routed)
+
+
+def test_sglang_counts_its_disaggregated_queues_once_per_rank(url, observe):
+    sizes = {"running": 32, "queue": 1, "decode_prealloc_queue": 40, "decode_transfer_queue": 2}
+    gauges = [
+        (f"sglang:num_{name}_reqs", {"tp_rank": rank, "dp_rank": "0"}, size, 0)
+        for name, size in sizes.items()
+        for rank in "01"
+    ]
+    store(url, "decode", "p", [*gauges, ("sglang:e2e_request_latency_seconds_count", {}, 100, 0)])
+    values = observe("decode", "sglang", scaling={"scaleTargetRef": {"name": "decode"}})[2].values
+    assert [values[signal]["p"] for signal in (Signal.QUEUE, Signal.IN_FLIGHT, Signal.ARRIVED)] == [43, 75, 175]
+
+
+POD_LEVEL = [
+    ("container_cpu_usage_seconds_total", {"id": "/kubepods/burstable/pod12"}, 0, 0.8),
+    ("container_memory_working_set_bytes", {"id": "/kubepods/burstable/pod12"}, 300, 0),
+    ("kube_pod_container_info", {"container": "server"}, 1, 0),
+    ("kube_pod_container_resource_limits", {"container": "server", "resource": "cpu"}, 2, 0),
+    ("kube_pod_container_resource_limits", {"container": "server", "resource": "memory"}, 1000, 0),
+    ("kube_pod_init_container_resource_limits", {"container": "download", "resource": "cpu"}, 8, 0),
+    ("kube_pod_init_container_status_running", {"container": "download"}, 0, 0),
+]
+
+
+def test_cpu_and_memory_come_from_the_pod_cgroup_without_a_container_label(url, observe):
+    store(url, "cgroup", "p", [*FASTAPI, *POD_LEVEL])
+    made, answer, metrics = observe("cgroup", "fastapi", scaling={"scaleTargetRef": {"name": "cgroup"}})
+    assert answer.problems == []
+    assert [metrics.values[signal]["p"] for signal in (Signal.CPU, Signal.MEMORY)] == pytest.approx([0.4, 0.3])
+    with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
+        asked = past.ask_about(server, made, NOW - 900, NOW, by_cpu=True)
+        assert past.read(server, asked, NOW - 60, NOW).columns[Column.CPU][-1] == pytest.approx(0.4)
+    assert asked.problems == []
+
+
+def test_a_pod_cgroup_with_an_unlimited_container_is_reported_and_not_read(url, observe):
+    store(url, "unlimited", "p", [*FASTAPI, *POD_LEVEL, ("kube_pod_container_info", {"container": "proxy"}, 1, 0)])
+    _, answer, metrics = observe("unlimited", "fastapi")
+    (problem,) = answer.problems
+    assert "cpu and memory missing" in problem
+    assert "no `container` label" in problem
+    assert not metrics.values[Signal.CPU]
