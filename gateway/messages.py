@@ -18,7 +18,7 @@ MESSAGES = {
     # External processing: one request, message by message.
     "ProcessingRequest": "2 HttpHeaders request_headers, 3 HttpHeaders response_headers, 4 HttpBody request_body, 5 HttpBody response_body,"
     "6 HttpTrailers request_trailers, 7 HttpTrailers response_trailers, 8 Metadata metadata_context, 11 ProtocolConfiguration protocol_config",
-    "HttpHeaders": "1 HeaderMap headers",
+    "HttpHeaders": "1 HeaderMap headers, 3 bool end_of_stream",
     "HeaderMap": "1 HeaderValue* headers",
     "HeaderValue": "1 string key, 2 string value, 3 bytes raw_value",
     "HttpBody": "1 bytes body, 2 bool end_of_stream, 3 bool end_of_stream_without_message, 4 bool grpc_message_compressed",
@@ -55,6 +55,11 @@ MESSAGES = {
     "Address": "1 SocketAddress socket_address, 3 EnvoyInternalAddress envoy_internal_address",
     "EnvoyInternalAddress": "1 string server_listener_name",
     "SocketAddress": "2 string address, 3 uint32 port_value",
+    # The access log service.
+    "StreamAccessLogsMessage": "2 HttpAccessLogEntries http_logs",
+    "HttpAccessLogEntries": "1 HttpAccessLogEntry* log_entry",
+    "HttpAccessLogEntry": "1 AccessLogCommon common_properties",
+    "AccessLogCommon": "17 Metadata metadata",
     # Health.
     "HealthCheckRequest": "1 string service",
     "HealthCheckResponse": "1 int32 status",
@@ -80,11 +85,20 @@ def _classes() -> dict[str, Any]:
 _CLASSES = _classes()
 ProcessingRequest = _CLASSES["ProcessingRequest"]
 ProcessingResponse = _CLASSES["ProcessingResponse"]
+StreamAccessLogsMessage = _CLASSES["StreamAccessLogsMessage"]
 DiscoveryRequest = _CLASSES["DiscoveryRequest"]
 DiscoveryResponse = _CLASSES["DiscoveryResponse"]
 ClusterLoadAssignment = _CLASSES["ClusterLoadAssignment"]
 HealthCheckRequest = _CLASSES["HealthCheckRequest"]
 HealthCheckResponse = _CLASSES["HealthCheckResponse"]
+
+
+def namespace_of(metadata: Any, namespace: str) -> dict[str, Any]:
+    """Return the values in one namespace of a request's dynamic metadata."""
+    for entry in metadata.filter_metadata:
+        if entry.key == namespace:
+            return {field.key: field.value for field in entry.value.fields}
+    return {}
 
 
 def read(kind: Any, data: bytes) -> Any:

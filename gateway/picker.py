@@ -5,22 +5,35 @@ Speaks Envoy's external processing, as the Endpoint Picker Protocol of the Gatew
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from functools import lru_cache
+from http import HTTPStatus
 from ipaddress import ip_address
+from secrets import token_hex
 from typing import Any
 
 from gateway.calls import UNAVAILABLE, Call, Refused
-from gateway.messages import ProcessingRequest, ProcessingResponse, read
+from gateway.messages import ProcessingRequest, ProcessingResponse, namespace_of, read
 from gateway.waiting import Waiting
 from trimtab import AsyncBalancer, NoEndpoints, TrimtabError
 from trimtab.balancer import State, Ticket
-from trimtab.integrations.target import SESSION_HEADER, base_of, verdict
+from trimtab.balancer.base import has_alternative, retry_budget
+from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
+from trimtab.integrations.target import SESSION_HEADER, base_of
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 DESTINATION = "x-gateway-destination-endpoint"
 SERVED = "x-gateway-destination-endpoint-served"
 SUBSET = "x-gateway-destination-endpoint-subset"
+REQUEST_ID = "trimtab-request"
+"""Metadata by which Envoy's access log names the request."""
+MAY_RETRY = "trimtab-may-retry"
+"""Metadata that lets Envoy retry a 429 or 503 once. The picker keeps the retry budget."""
+ABORTED_STATUS = 499
+"""What a stream counts as if it ends early and the proxy does not say why. Like any 4xx, that blames only an outlier."""
+LOG_GRACE_SECONDS = 0.02
+"""How long an ended event stream stays in flight. If Envoy had the whole response early, its log entry comes just after the end."""
 FULL_DUPLEX_STREAMED = 4
 MARGIN_SECONDS = 10
 """The proxy waits so much longer than a request does here."""
@@ -41,13 +54,19 @@ def address(endpoint: str) -> str:
 class Request(Call):
     """One request, from its headers to the end of its answer or of the client's patience."""
 
-    def __init__(self, balancer: AsyncBalancer, waiting: Waiting) -> None:
+    def __init__(self, balancer: AsyncBalancer, waiting: Waiting, in_flight: dict[str, Request]) -> None:
         super().__init__()
+        self._in_flight = in_flight
+        self._id = ""
         self._balancer = balancer
         self._waiting = waiting
         self._said: Any = None  # while it waits for a server
         self._ticket: Ticket | None = None
-        self._ok: bool | None = None  # no answer: the client gave up
+        self._status = 0  # of the server's response; 0 if the client gave up first
+        self._may_retry = False
+        self._scanner: ErrorEventScanner | None = None
+        self._awaits_body_end = False
+        self._may_be_logged = False
         self._modes: Any = None  # how the proxy sends bodies
 
     def received(self, message: bytes) -> None:
@@ -63,6 +82,8 @@ class Request(Call):
             self.send(_ANSWERED)
         else:
             part = next((name for name in BODIES + TRAILERS if said.HasField(name)), None)
+            if part in ("response_body", "response_trailers"):
+                self._response_continued(said)
             answer = ProcessingResponse()
             if part in BODIES and self._streamed(part):
                 getattr(answer, part).response.body_mutation.streamed_response.CopyFrom(getattr(said, part))
@@ -74,8 +95,34 @@ class Request(Call):
         """The answer has ended, or the client has gone."""
         if self._said is not None:
             self._waiting.leave(self)
-        if self._ticket is not None:
-            self._ticket.release(self._ok)
+        if self._may_be_logged:
+            asyncio.get_running_loop().call_later(LOG_GRACE_SECONDS, self._release)
+        else:
+            self._release()
+
+    def _release(self) -> None:
+        self._in_flight.pop(self._id, None)
+        if self._ticket is None:
+            return
+        if self._awaits_body_end:
+            self._ticket.release_with_status(ABORTED_STATUS)
+        elif self._status:
+            self._ticket.release_with_status(self._status)
+        else:
+            self._ticket.release(None)
+
+    def stream_failed(self, status: int) -> None:
+        """Count the response as one with this status, although its headers said otherwise."""
+        if self._ticket is not None and self._status:
+            self._ticket.release_with_status(status)
+
+    def _response_continued(self, said: Any) -> None:
+        """Follow a response body that the proxy sends through the picker, as gateways with an InferencePool do."""
+        body = said.response_body
+        if body.end_of_stream or said.HasField("response_trailers"):
+            self._awaits_body_end = False
+        if self._scanner is not None and (status := self._scanner.scan(body.body)):
+            self.stream_failed(status)
 
     def needs_draining(self) -> bool:
         """Return whether the proxy may send bodies through this call, so that closing it would cut the request."""
@@ -125,7 +172,12 @@ class Request(Call):
                 self._balancer.ask_for_servers()
                 raise Refused(UNAVAILABLE, str(error)) from error
             return bytes(_NO_SERVER)
-        return _choice(address(self._ticket.endpoint))
+        budget = retry_budget(self._balancer)
+        budget.deposit()
+        self._may_retry = budget.allows_retry() and has_alternative(self._balancer)
+        self._id = token_hex(8)
+        self._in_flight[self._id] = self
+        return _choice(address(self._ticket.endpoint), self._id, may_retry=self._may_retry)
 
     def _answered(self, said: Any) -> None:
         known = _metadata(said, "envoy.lb").get(SERVED)
@@ -133,18 +185,31 @@ class Request(Call):
         if served:
             self.connection.names_servers = True
         status = _number(said.response_headers, ":status")
-        ok = verdict(status) if status else None
         # A gateway that names servers has answered by itself when it names none.
-        self._ok = ok if ok or served or not self.connection.names_servers else None
+        is_from_server = status < HTTPStatus.BAD_REQUEST or served or not self.connection.names_servers
+        self._status = status if is_from_server else 0
+        self._expect_body(said.response_headers)
+        attempts = _number(said.response_headers, "x-envoy-attempt-count")
+        if attempts > 1 and self._may_retry:
+            retry_budget(self._balancer).withdraw()
         if self._ticket is None or served in ("", address(self._ticket.endpoint)):
             return
-        # Another server answered: the chosen one could not be reached, or the proxy does not know it yet. Count the request there.
-        attempts = _number(said.response_headers, "x-envoy-attempt-count")
+        # Another server answered: the chosen one refused or was unreachable, or the proxy does not know it yet.
         self._ticket.release(ok=False if attempts > 1 else None)
         try:
             self._ticket = self._balancer.pick(exclude=self._all_but({served}))
         except NoEndpoints:
             self._ticket = None
+
+    def _expect_body(self, headers: Any) -> None:
+        if not HTTPStatus.OK <= self._status < HTTPStatus.MULTIPLE_CHOICES or headers.end_of_stream:
+            return
+        has_events = is_event_stream(_header(headers, "content-type"))
+        if self._streamed("response_body"):
+            self._awaits_body_end = self._modes is not None
+            self._scanner = ErrorEventScanner() if has_events else None
+        else:
+            self._may_be_logged = has_events
 
     def _streamed(self, body: str) -> bool:
         """Whether it must be sent back. Without a word on it, it must, as the Inference Extension demands."""
@@ -170,23 +235,31 @@ def _later(seconds: int) -> bytes:
     return bytes(answer.SerializeToString())
 
 
+def _choice(destination: str, request_id: str, *, may_retry: bool) -> bytes:
+    """Return the answer that sends a request to a server."""
+    return _choice_template(destination, may_retry=may_retry).replace(_ID_PLACEHOLDER, request_id.encode())
+
+
+_ID_PLACEHOLDER = b"?" * 16
+"""As long as a request id, so that replacing it keeps the serialized message valid."""
+
+
 @lru_cache(maxsize=4096)
-def _choice(destination: str) -> bytes:
-    """The answer that sends a request there, as header and as metadata."""
+def _choice_template(destination: str, *, may_retry: bool) -> bytes:
+    """Return the answer that names the destination as a header and as metadata, without the request's id."""
     answer = ProcessingResponse()
     header = answer.request_headers.response.header_mutation.set_headers.add().header
     header.key, header.raw_value = DESTINATION, destination.encode()
     metadata = answer.dynamic_metadata.fields.add(key="envoy.lb").value.struct_value
     metadata.fields.add(key=DESTINATION).value.string_value = destination
+    metadata.fields.add(key=REQUEST_ID).value.string_value = _ID_PLACEHOLDER.decode()
+    metadata.fields.add(key=MAY_RETRY).value.string_value = "yes" if may_retry else "no"
     return bytes(answer.SerializeToString())
 
 
 def _metadata(said: Any, namespace: str) -> dict[str, Any]:
     """What the proxy says of a request under this name."""
-    for entry in said.metadata_context.filter_metadata:
-        if entry.key == namespace:
-            return {field.key: field.value for field in entry.value.fields}
-    return {}
+    return namespace_of(said.metadata_context, namespace)
 
 
 def _header(headers: Any, name: str) -> str | None:

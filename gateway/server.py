@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from gateway import endpoints, health, picker
+from gateway import endpoints, failed_streams, health, picker
 from gateway.calls import Call, Followers
 from gateway.door import Door
 from gateway.http2 import Peers
@@ -25,8 +25,10 @@ LOOKS_A_SECOND = 5
 
 def services(balancer: AsyncBalancer, followers: Followers, waiting: Waiting) -> dict[bytes, Callable[[], Call]]:
     """All calls that can be made here, by path."""
+    requests: dict[str, picker.Request] = {}
     return {
-        picker.PATH: partial(picker.Request, balancer, waiting),
+        picker.PATH: partial(picker.Request, balancer, waiting, requests),
+        failed_streams.PATH: partial(failed_streams.FailedStreams, followers, balancer, requests),
         endpoints.PATH: partial(endpoints.Endpoints, followers, balancer, waiting),
         health.CHECK: partial(health.Check, balancer),
         health.WATCH: partial(health.Watch, followers, balancer),

@@ -19,6 +19,7 @@ from lab.ports import free_port
 from lab.process import LabError, Process, http_ready, tcp_ready
 
 CONFIG = Path(__file__).parents[1] / "manifests" / "components" / "gateway" / "envoy.yaml"
+ROUTER = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router"
 LEAST_REQUEST = "type.googleapis.com/envoy.extensions.load_balancing_policies.least_request.v3.LeastRequest"
 
 
@@ -64,7 +65,10 @@ def start_plain_envoy(folder: Path, *, port: int, servers: Path, **options: Any)
 
     def change(config: Any) -> None:
         parts = config["static_resources"]
-        parts["listeners"][0]["filter_chains"][0]["filters"][0]["typed_config"]["http_filters"].pop(0)
+        for chain in parts["listeners"][0]["filter_chains"]:
+            manager = chain["filters"][0]["typed_config"]
+            manager["http_filters"] = [{"name": "router", "typed_config": {"@type": ROUTER}}]
+            del manager["access_log"]
         del parts["listeners"][1], parts["clusters"][2]  # for services that sleep
         cluster = parts["clusters"][0]
         cluster["eds_cluster_config"]["eds_config"] = {

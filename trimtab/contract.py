@@ -16,6 +16,8 @@ DOCUMENT_VERSION = 1
 """`v` of the ranking document."""
 
 
+FAILURE_REPORT_SECONDS = 30.0
+"""A client's row in `Keys.inflight` reports an endpoint's failures (field "e") for this long after the last one."""
 WANTED_SECONDS = 60
 """How long `Keys.wanted` holds: who waits longer says it again."""
 

@@ -12,6 +12,7 @@ from weakref import WeakMethod, WeakSet
 from trimtab.balancer import uwsgi
 from trimtab.balancer.core import Core
 from trimtab.balancer.feed import Feed, State
+from trimtab.balancer.retries import RetryBudget
 from trimtab.balancer.session import Session
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import Waiting
@@ -222,6 +223,16 @@ class BalancerBase(Remade):
 def others(balancer: BalancerBase, tried: Collection[str] = ()) -> bool:
     """Whether a request that is on its way, and failed at `tried` before, could still go to another endpoint."""
     return len(balancer._core.names()) > len(tried) + 1  # noqa: SLF001 - the same module
+
+
+def has_alternative(balancer: BalancerBase) -> bool:
+    """Return whether more than one endpoint takes requests, so that a retry can go elsewhere."""
+    return balancer._core.serving_count() > 1  # noqa: SLF001 - the same module
+
+
+def retry_budget(balancer: BalancerBase) -> RetryBudget:
+    """Return the budget that all integrations of this balancer share."""
+    return balancer._core.retry_budget  # noqa: SLF001 - the same module
 
 
 _noticing = Lock()

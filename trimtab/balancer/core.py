@@ -14,6 +14,7 @@ where `penalty` is the endpoint's own recent latency relative to the fleet's, ti
 Exceptions, in this order: a request with a key goes where `affinity` says; when nothing is in flight that could be met (alone: at the endpoint drawn
 first) and it is well, the first draw is taken at once, so that at low load the shares are exactly the weights; when every draw is unwell, more
 endpoints are looked at; weight 0 is used only when nothing else is left.
+An endpoint that is implausibly fast (see `outliers`) does not compete: it gets exactly the share of its weight.
 Sources: Mitzenmacher 2001 for the power of choices under old information; Dahlin 2000 for believing information by its age; Finagle for
 peak-EWMA; Envoy's `least_request`.
 """
@@ -25,17 +26,21 @@ import time
 from bisect import bisect
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import accumulate
 from math import inf
 from statistics import median_low
 from threading import RLock
 
 from trimtab.balancer import speed
-from trimtab.balancer.affinity import keeper, units
-from trimtab.balancer.health import FAILURE_FACTOR, Endpoint
+from trimtab.balancer.affinity import keeper, order, units
+from trimtab.balancer.health import FAILURE_FACTOR, SAMPLE_WEIGHT, Endpoint
 from trimtab.balancer.others import AGE_SECONDS, Others
+from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
+from trimtab.balancer.retries import RetryBudget
 from trimtab.balancer.table import Table
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import Waiting
+from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab.errors import NoEndpoints
 
 WELL = 2.0
@@ -81,6 +86,8 @@ class Core:
         self._base = 1.0
         self._base_due = 0.0
         self._others = Others()
+        self._too_fast: tuple[Endpoint, ...] = ()
+        self.retry_budget = RetryBudget()
         self.held = 0.0
         """Requests of this process in flight, each as its cost."""
         self.picks = 0
@@ -109,6 +116,7 @@ class Core:
             self._known = kept
             self._table = Table(members, utilisation)
             self._base_due = 0.0
+            self._too_fast = ()
             self._others.judge(self._table, now)
         if members:
             self.waiting.arrived()
@@ -124,6 +132,10 @@ class Core:
     def serving(self) -> tuple[str, ...]:
         """Those that requests go to, best first: with weight, or all when none has any."""
         return tuple(e.name for e in self._table.serving or self._table.idle)
+
+    def serving_count(self) -> int:
+        """Return how many endpoints requests go to."""
+        return len(self._table.serving or self._table.idle)
 
     def best(self) -> str:
         """The endpoint that is ranked first among those with weight, else first of all. Raises `NoEndpoints`."""
@@ -141,7 +153,10 @@ class Core:
             self._refresh(now)
         if self._dropped:
             self.collect()
-        endpoint = (self._keeper(key, exclude, cost, now) if key else None) or self.choose(now, exclude)
+        if self._too_fast:
+            endpoint = self._choose_limiting_fast(exclude, key, cost, now)
+        else:
+            endpoint = (self._keeper(key, exclude, cost, now) if key else None) or self.choose(now, exclude)
         ticket = Ticket(self, endpoint, now, cost)
         with self._lock:
             endpoint.in_flight += cost
@@ -149,6 +164,22 @@ class Core:
             self.picks += 1
             ticket.open = True
         return ticket
+
+    def _choose_limiting_fast(self, exclude: Collection[str], key: str | None, cost: float, now: float) -> Endpoint:
+        """Choose so that each implausibly fast endpoint gets the share of its weight, or its own keys, and no more."""
+        excluded = {exclude} if isinstance(exclude, str) else set(exclude)
+        too_fast = [endpoint for endpoint in self._too_fast if not endpoint.failures]
+        candidates = [endpoint for endpoint in self._table.serving if endpoint.name not in excluded]
+        if candidates:
+            first = order(key, candidates)[0] if key else self._draw_by_weight(candidates)
+            if first in too_fast:
+                return first
+            excluded.update(endpoint.name for endpoint in too_fast)
+        return (self._keeper(key, excluded, cost, now) if key else None) or self.choose(now, excluded)
+
+    def _draw_by_weight(self, endpoints: Sequence[Endpoint]) -> Endpoint:
+        bounds = list(accumulate(endpoint.weight for endpoint in endpoints))
+        return endpoints[bisect(bounds[:-1], self._random() * bounds[-1])]
 
     def choose(self, now: float, exclude: Collection[str] = ()) -> Endpoint:
         """The choice alone, nothing counted."""
@@ -277,6 +308,29 @@ class Core:
                     work = min(work, speed.SLOWEST * self._others.unit * endpoint.inverse)
                 endpoint.speed.observe(work, now)
 
+    def release_with_status(self, ticket: Ticket, status: int) -> None:
+        """Release a ticket, judging the endpoint by the HTTP status of its response.
+
+        429 and 5xx are failures. Another 4xx is the caller's mistake and says nothing about the endpoint, unless this
+        endpoint returns far more of them than the others do.
+        """
+        endpoint = ticket.slot
+        with self._lock:
+            if not ticket.open:
+                return
+            if status >= 500 or status == 429:
+                self.release(ticket, False, None)
+                return
+            is_rejection = status >= 400
+            endpoint.rejection_ratio += SAMPLE_WEIGHT * (is_rejection - endpoint.rejection_ratio)
+            if not is_rejection:
+                self.release(ticket, True, None)
+            elif is_rejection_outlier(endpoint, self._table.serving):
+                endpoint.blamed += 1.0
+                self.release(ticket, False, None)
+            else:
+                self.release(ticket, None, None)
+
     def record(self, name: str, seconds: float, ok: bool | None) -> None:
         """Learn from a request that no ticket was taken for. An endpoint that is not known is ignored."""
         if not 0.0 <= seconds < float("inf"):
@@ -302,6 +356,10 @@ class Core:
             table = self._table
             latencies = [e.expected_seconds(now, self._base) for e in table.everyone if e.latency is not None]
             self._others.older(table, now)
+            self._too_fast = implausibly_fast(table.serving)
+            for endpoint in table.serving:
+                if endpoint.blamed and not is_rejection_outlier(endpoint, table.serving):
+                    endpoint.forgive_rejections(now)
             if latencies:
                 # The lower one of an even number: of two endpoints, the quick one is what is typical.
                 self._base = max(median_low(latencies), 1e-9)
@@ -331,6 +389,13 @@ class Core:
         with self._lock:
             found = {name: e.recent_failures(now) for name, e in self._known.items() if e.failures}
         return {name: value for name, value in found.items() if value >= 0.05}
+
+    def failure_report(self) -> dict[str, tuple[float, float]]:
+        """Return (failed, finished) recent requests for each endpoint that has failed lately, for the controller."""
+        since = self.clock() - FAILURE_REPORT_SECONDS
+        with self._lock:
+            failing = [e for e in self._known.values() if e.last_failure_at > since and e.failed_requests]
+            return {e.name: (e.failed_requests, e.finished_requests) for e in failing}
 
     def evidence(self) -> dict[str, tuple[float, float]]:
         """What this process saw served lately, by endpoint: (answers, seconds per place in line), fading; see `speed`."""

@@ -12,7 +12,7 @@ Two numbers, both forgetful, so that an endpoint which was punished is tried aga
 
 from __future__ import annotations
 
-from math import exp
+from math import exp, inf
 
 from trimtab.balancer.speed import Speed
 
@@ -24,6 +24,10 @@ NOISE_SECONDS = 0.02
 """Added to both sides of a comparison of latencies: below this, the client's own hiccups are all that differs."""
 KEEP_MAX = 0.9
 """How much of a peak the next faster sample leaves at most, so that one hiccup among thousands of samples is soon over."""
+SAMPLE_WEIGHT = 0.1
+"""The weight of one response in an endpoint's ratios of 4xx responses and of failures: they cover about ten responses."""
+DURATION_WEIGHT = 0.3
+"""The weight of one request in the mean duration. Seven very short ones in a row lower it tenfold."""
 
 
 class Endpoint:
@@ -39,17 +43,28 @@ class Endpoint:
         scale: what a request more costs here while counts are shared: slowness / weight.
         speed: what this client saw of how fast it works.
         latency: seconds, at the moment `latency_at`; None until the first sample.
+        mean_duration: seconds from pick to release, whatever the outcome; None until the first request has ended.
+        rejection_ratio: the recent share of responses with a 4xx status.
+        blamed: how many of `failures` are 4xx responses, which are forgiven if the other endpoints come to have as many.
+        failed_requests: recent failures among `finished_requests`, for the controller. Both fade with each request.
+        last_failure_at: when a request last failed.
     """
 
     __slots__ = (
+        "blamed",
         "failed",
+        "failed_requests",
         "failures",
         "failures_at",
+        "finished_requests",
         "in_flight",
         "inverse",
+        "last_failure_at",
         "latency",
         "latency_at",
+        "mean_duration",
         "name",
+        "rejection_ratio",
         "scale",
         "seen_at",
         "shared",
@@ -71,6 +86,19 @@ class Endpoint:
         self.failures = 0.0
         self.failures_at = 0.0
         self.seen_at = 0.0
+        self.mean_duration: float | None = None
+        self.rejection_ratio = 0.0
+        self.blamed = 0.0
+        self.failed_requests = 0.0
+        self.finished_requests = 0.0
+        self.last_failure_at = -inf
+
+    def forgive_rejections(self, now: float) -> None:
+        """Take back the failures that were counted for 4xx responses."""
+        self.failures = max(0.0, self.recent_failures(now) - self.blamed)
+        self.failures_at = now
+        self.failed_requests = max(0.0, self.failed_requests - self.blamed)
+        self.blamed = 0.0
 
     def expected_seconds(self, now: float, base: float) -> float:
         """Seconds that a request is expected to take: the last estimate, forgotten towards `base`."""
@@ -100,11 +128,16 @@ class Endpoint:
             now: seconds on the caller's clock, any origin, never going back.
             base: the fleet's typical latency in seconds, above 0.
         """
+        mean = seconds if self.mean_duration is None else self.mean_duration
+        self.mean_duration = mean + DURATION_WEIGHT * (seconds - mean)
+        if ok is not None:
+            self.failed_requests = (1.0 - SAMPLE_WEIGHT) * self.failed_requests + (not ok)
+            self.finished_requests = (1.0 - SAMPLE_WEIGHT) * self.finished_requests + 1.0
         known = self.latency is not None
         expected = self.expected_seconds(now, base)
         if ok is False:
             self.failures = min(FAILURES_MAX, self.recent_failures(now) + 1.0)
-            self.failures_at = now
+            self.failures_at = self.last_failure_at = now
             # A failure is quick or slow for reasons of its own: it may make an endpoint look slower, never faster.
             if seconds <= expected and not known:
                 return

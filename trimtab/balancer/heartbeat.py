@@ -72,11 +72,14 @@ class Heartbeat:
         in_flight: Mapping[str, float],
         failures: Mapping[str, float],
         served: Mapping[str, tuple[float, float]] | None = None,
+        failure_report: Mapping[str, tuple[float, float]] | None = None,
     ) -> tuple[str, str, int, int]:
         """ARGV of the script: this client's row, with endpoints that are at zero left out."""
         self._sent = {"n": dict(in_flight), "f": {name: round(value, 2) for name, value in failures.items()}}
         if served:
             self._sent["w"] = {name: (round(count, 2), float(f"{work:.4g}")) for name, (count, work) in served.items()}
+        if failure_report:  # last, because the script does not parse what follows "w" on most beats
+            self._sent["e"] = {name: (round(bad, 2), round(total, 2)) for name, (bad, total) in failure_report.items()}
         row = json.dumps(self._sent, separators=(",", ":"))
         return self.client, row, int(LIFE_SECONDS * 1000), int(self.anew_seconds() * 1000)
 

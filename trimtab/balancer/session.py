@@ -80,7 +80,10 @@ class Session:
     def beat(self) -> tuple[str, str, int, int]:
         """ARGV of the next heartbeat."""
         self._written, self._written_at = (self.core.picks, self.core.held), self.core.clock()
-        return self.heartbeat.arguments(self.core.in_flight(), self.core.recent_failures(), self.core.evidence())
+        core = self.core
+        return self.heartbeat.arguments(
+            core.in_flight(), core.recent_failures(), core.evidence(), core.failure_report()
+        )
 
     def unchanged(self) -> bool:
         """Whether this beat need only read the sum, because this client's row is as it was written a moment ago."""

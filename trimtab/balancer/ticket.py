@@ -46,6 +46,14 @@ class Ticket:
         """
         self._core.release(self, ok, seconds)
 
+    def release_with_status(self, status: int) -> None:
+        """Release the ticket, and judge the endpoint by the HTTP status of its response.
+
+        429 and 5xx count as failures. Other 4xx responses count as failures only on an endpoint that returns far more of
+        them than the others, such as one with the wrong model.
+        """
+        self._core.release_with_status(self, status)
+
     def __enter__(self) -> str:
         return self.endpoint
 

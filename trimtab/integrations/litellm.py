@@ -10,9 +10,11 @@ requests wait so long at most for a service that sleeps.
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Any
 
 from litellm.integrations.custom_logger import CustomLogger
@@ -22,7 +24,7 @@ from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait_async
 from trimtab.errors import NoEndpoints, TrimtabError
-from trimtab.integrations.target import SESSION_HEADER, base_of, verdict
+from trimtab.integrations.target import SESSION_HEADER, base_of
 
 _MARK = "trimtab"
 
@@ -63,6 +65,20 @@ class Routing(CustomLogger):  # type: ignore[misc]
         super().__init__()
         self._balancer = balancer
         self._wait_seconds = wait_seconds
+        self._has_warned = False
+
+    def pre_call_check(self, deployment: dict[str, Any]) -> None:
+        """Warn once that a synchronous call was not balanced. LiteLLM calls this hook for those only, after its own choice."""
+        if self._has_warned:
+            return
+        ranked = {_address(endpoint) for endpoint in self._balancer.status().endpoints} - {None}
+        if _address(deployment.get("litellm_params", {}).get("api_base")) in ranked:
+            self._has_warned = True
+            logging.getLogger("trimtab.balancer").warning(
+                "%s: LiteLLM's synchronous calls, such as Router.completion(), bypass Trimtab; "
+                "use Router.acompletion(), or set api_base to the Trimtab gateway",
+                self._balancer.policy,
+            )
 
     async def async_filter_deployments(
         self,
@@ -96,25 +112,23 @@ class Routing(CustomLogger):  # type: ignore[misc]
 
     async def async_log_success_event(self, kwargs: Mapping[str, Any], *_: Any, **__: Any) -> None:
         """An answer is complete; a streamed one, too."""
-        _over(kwargs, ok=True)
+        _release(_metadata(kwargs.get("litellm_params") or {}), HTTPStatus.OK)
 
     async def async_log_failure_event(self, kwargs: Mapping[str, Any], *_: Any, **__: Any) -> None:
         """An attempt failed."""
-        _over(kwargs, ok=_says(kwargs.get("exception")))
+        _release(_metadata(kwargs.get("litellm_params") or {}), _status_of(kwargs.get("exception")))
 
     async def async_post_call_failure_hook(
         self, request_data: Mapping[str, Any], original_exception: BaseException, *_: Any, **__: Any
     ) -> None:
         """The proxy gives a request up. Of its attempts, LiteLLM may have reported the first one only."""
-        mark = _metadata(request_data).get(_MARK)
-        if isinstance(mark, _Mark):
-            mark.ticket.release(_says(original_exception))
+        _release(_metadata(request_data), _status_of(original_exception))
 
 
-def _says(error: object) -> bool | None:
-    """What LiteLLM's error says of the deployment."""
+def _status_of(error: object) -> int:
+    """Return the HTTP status that LiteLLM's error stands for. An error in a stream may carry the stream's 200."""
     status = getattr(error, "status_code", None)
-    return verdict(status) if isinstance(status, int) else False
+    return status if isinstance(status, int) and status >= HTTPStatus.BAD_REQUEST else HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 def _attempts_before(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> frozenset[str]:
@@ -126,10 +140,10 @@ def _attempts_before(request: Mapping[str, Any], metadata: Mapping[str, Any]) ->
     return mark.tried | {mark.ticket.endpoint}
 
 
-def _over(kwargs: Mapping[str, Any], *, ok: bool | None) -> None:
-    mark = _metadata(kwargs.get("litellm_params") or {}).get(_MARK)
+def _release(metadata: Mapping[str, Any], status: int) -> None:
+    mark = metadata.get(_MARK)
     if isinstance(mark, _Mark):
-        mark.ticket.release(ok)
+        mark.ticket.release_with_status(status)
 
 
 def _metadata(request: Mapping[str, Any]) -> dict[str, Any]:

@@ -22,9 +22,9 @@ from urllib3.util import Retry, Timeout
 
 from trimtab.balancer.base import BalancerBase, others
 from trimtab.balancer.ticket import Ticket
-from trimtab.balancer.ticket import verdict as left_with
 from trimtab.balancer.waiting import wait
 from trimtab.errors import NoEndpoints
+from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
 from trimtab.integrations.target import (
     CONNECT_SECONDS,
     IDEMPOTENT,
@@ -32,7 +32,6 @@ from trimtab.integrations.target import (
     base_of,
     join_path,
     relocated,
-    verdict,
 )
 
 
@@ -41,7 +40,7 @@ class BalancedAdapter(HTTPAdapter):
 
     Args:
         balancer: either form: picking waits for nothing.
-        retries: how many other endpoints may be tried when the connection fails.
+        retries: how many other endpoints may be tried when the connection fails; one of them also after a 429 or 503.
         wait_seconds: how long a request waits for a server when the service has none, for example because it sleeps.
         options: passed on to `requests.adapters.HTTPAdapter`: `max_retries`, `pool_connections`, `pool_maxsize`, `pool_block`. What `max_retries` repeats
             goes to another endpoint than the one that failed. There are pools for all endpoints, whatever `pool_connections` is.
@@ -85,7 +84,7 @@ class BalancedAdapter(HTTPAdapter):
                 by, in_time = {} if direct else proxies, course.in_time(timeout)
                 response = super().send(sent, stream=stream, timeout=in_time, verify=verify, cert=cert, proxies=by)
                 if course.repeats(ticket.endpoint, response):
-                    ticket.release(verdict(response.status_code))
+                    ticket.release_with_status(response.status_code)
                     continue
             except BaseException as error:
                 ticket.release(_verdict(error))
@@ -98,7 +97,8 @@ class BalancedAdapter(HTTPAdapter):
                 url = urlsplit(response.url)
                 response.headers["location"] = relocated(location, ticket.endpoint, f"{url.scheme}://{url.netloc}")
             response.request = request
-            response.raw = _Body(response.raw, ticket, verdict(response.status_code))
+            outcome = ResponseOutcome(ticket, response.status_code, response.headers.get("content-type"))
+            response.raw = _Body(response.raw, outcome)
             return response
 
     def _make_room(self, endpoint: str) -> None:
@@ -124,9 +124,14 @@ class _Course:
         self._tried: list[str] = []
         self._last: Exception | None = None
         self._pause: Callable[[], None] | None = None
+        self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER))
+        self._retry_ticket: Ticket | None = None
 
     def pick(self) -> Ticket:
         """An endpoint that did not fail this request yet. Raises the last error when there is none."""
+        if (ticket := self._retry_ticket) is not None:
+            self._retry_ticket = None
+            return ticket
         if self._pause is not None:
             self._pause()
             self._pause = None
@@ -154,16 +159,27 @@ class _Course:
         return isinstance(reason := _reason(error), HTTPError) and self._again(endpoint, error=reason)
 
     def repeats(self, endpoint: str, response: requests.Response) -> bool:
-        """Whether the caller wants this answer's request sent again."""
+        """Return whether the request is sent again: by the caller's `max_retries`, or else once after a refusal."""
         wanted = self._rule.is_retry(str(self._request.method), response.status_code, "retry-after" in response.headers)
         if not wanted:
-            return False
+            return self._retries_refusal(endpoint, response)
         if self._again(endpoint, response=response.raw):
             response.raw.drain_conn()
             return True
         if self._rule.raise_on_status:
             raise requests.exceptions.RetryError(f"too many {response.status_code} error responses", response=response)
         return False
+
+    def _retries_refusal(self, endpoint: str, response: requests.Response) -> bool:
+        if not self._left or not isinstance(self._request.body, bytes | str | None):
+            return False
+        self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, endpoint])
+        if self._retry_ticket is None:
+            return False
+        self._left -= 1
+        self._tried.append(endpoint)
+        response.close()
+        return True
 
     def _again(self, endpoint: str, **why: Any) -> bool:
         if not isinstance(self._request.body, bytes | str | None):
@@ -210,8 +226,9 @@ def _may_go_elsewhere(request: requests.PreparedRequest, error: BaseException) -
 class _Body:
     """urllib3's response, which releases the ticket when it was read to its end or closed; all else is passed on."""
 
-    def __init__(self, raw: Any, ticket: Ticket, ok: bool | None) -> None:
-        self._raw, self._ticket, self._ok = raw, ticket, ok
+    def __init__(self, raw: Any, outcome: ResponseOutcome) -> None:
+        self._raw = raw
+        self._outcome = outcome
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._raw, name)
@@ -219,21 +236,24 @@ class _Body:
     def stream(self, *args: Any, **kwargs: Any) -> Iterator[bytes]:
         """The body in pieces."""
         try:
-            yield from self._raw.stream(*args, **kwargs)
+            for chunk in self._raw.stream(*args, **kwargs):
+                self._outcome.received(chunk)
+                yield chunk
         except BaseException as error:
-            self._ticket.release(left_with(type(error)))
+            self._outcome.interrupted(error)
             raise
-        self._ticket.release(self._ok)
+        self._outcome.ended()
 
     def read(self, *args: Any, **kwargs: Any) -> bytes:
         """The body, or a part of it."""
         try:
             data: bytes = self._raw.read(*args, **kwargs)
         except BaseException as error:
-            self._ticket.release(left_with(type(error)))
+            self._outcome.interrupted(error)
             raise
+        self._outcome.received(data)
         if not data or (not args and "amt" not in kwargs):
-            self._ticket.release(self._ok)
+            self._outcome.ended()
         return data
 
     def __iter__(self) -> Iterator[bytes]:
@@ -241,10 +261,10 @@ class _Body:
 
     def close(self) -> None:
         """Give up what was not read."""
-        self._ticket.release(self._ok)
+        self._outcome.ended()
         self._raw.close()
 
     def release_conn(self) -> None:
         """Give the connection back to the pool."""
-        self._ticket.release(self._ok)
+        self._outcome.ended()
         self._raw.release_conn()

@@ -17,17 +17,6 @@ CONNECT_SECONDS = 1.0
 """How long connecting may take while there is another endpoint to try: a node that is gone does not answer. The last one has the caller's own time."""
 
 
-def verdict(status: int) -> bool | None:
-    """What an HTTP status says of the endpoint: True served, False failed, None neither.
-
-    429 is a failure, or an endpoint that refuses at once would look fast. The other 4xx are the caller's doing: they must neither
-    punish the endpoint nor make it look fast.
-    """
-    if status >= 500 or status == 429:
-        return False
-    return None if status >= 400 else True
-
-
 def base_of(endpoint: str) -> SplitResult:
     """The parts of a published endpoint. `10.0.0.7:8000` is taken for http. Raises `TrimtabError` when it is no address."""
     parts = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")

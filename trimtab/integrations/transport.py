@@ -8,9 +8,9 @@ from typing import Any, Self
 
 from trimtab.balancer.base import BalancerBase, others
 from trimtab.balancer.ticket import Ticket
-from trimtab.balancer.ticket import verdict as left_with
 from trimtab.balancer.waiting import wait, wait_async
 from trimtab.errors import NoEndpoints
+from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
 from trimtab.integrations.pools import Pools
 from trimtab.integrations.target import (
     CONNECT_SECONDS,
@@ -19,7 +19,6 @@ from trimtab.integrations.target import (
     base_of,
     join_path,
     relocated,
-    verdict,
 )
 
 
@@ -33,17 +32,21 @@ class Attempts:
         self._left = retries
         self._tried: list[str] = []
         self._error: Exception | None = None
+        self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER))
+        self._retry_ticket: Ticket | None = None
         self.ticket: Ticket
 
     def next(self) -> Any:
         """The request, rewritten for a newly picked endpoint. Raises the last error when there is no other endpoint."""
         request = self._request
+        key = request.headers.get(SESSION_HEADER)
         try:
-            self.ticket = self._balancer.pick(exclude=self._tried, key=request.headers.get(SESSION_HEADER))
+            self.ticket = self._retry_ticket or self._balancer.pick(exclude=self._tried, key=key)
         except NoEndpoints as error:
             if self._error is not None:
                 raise self._error from None
             raise self._http.ConnectError(str(error), request=request) from error
+        self._retry_ticket = None
         base = base_of(self.ticket.endpoint)
         raw_path = join_path(base.path, request.url.raw_path.decode("ascii")).encode("ascii")
         url = request.url.copy_with(scheme=base.scheme, host=base.hostname, port=base.port, raw_path=raw_path)
@@ -63,13 +66,26 @@ class Attempts:
         hurried = CONNECT_SECONDS if connect is None else min(connect, CONNECT_SECONDS)
         return {**extensions, "timeout": {**timeout, "connect": hurried}}
 
+    def retries_refusal(self, response: Any) -> bool:
+        """Return whether the response is a refusal that the next attempt replaces. The caller then closes it."""
+        if not self._left or not isinstance(self._request.stream, self._http.ByteStream):
+            return False
+        self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, self.ticket.endpoint])
+        if self._retry_ticket is None:
+            return False
+        self._left -= 1
+        self._tried.append(self.ticket.endpoint)
+        self.ticket.release_with_status(response.status_code)
+        return True
+
     def answered(self, response: Any, body: Callable[..., Any]) -> Any:
         """The response, whose body releases the ticket."""
         if location := response.headers.get("location"):
             url = self._request.url
             service = f"{url.scheme}://{url.netloc.decode('ascii')}"
             response.headers["location"] = relocated(location, self.ticket.endpoint, service)
-        response.stream = body(response.stream, self.ticket, verdict(response.status_code))
+        outcome = ResponseOutcome(self.ticket, response.status_code, response.headers.get("content-type"))
+        response.stream = body(response.stream, outcome)
         return response
 
     def failed(self, error: BaseException) -> None:
@@ -101,14 +117,17 @@ class Attempts:
 class Body:
     """A response's body; releases the ticket when it is closed, whatever closes it, and however far it was read."""
 
-    def __init__(self, stream: Any, ticket: Ticket, ok: bool | None) -> None:
-        self._stream, self._ticket, self._ok = stream, ticket, ok
+    def __init__(self, stream: Any, outcome: ResponseOutcome) -> None:
+        self._stream = stream
+        self._outcome = outcome
 
     def __iter__(self) -> Iterator[bytes]:
         try:
-            yield from self._stream
+            for chunk in self._stream:
+                self._outcome.received(chunk)
+                yield chunk
         except BaseException as error:
-            self._ticket.release(left_with(type(error)))
+            self._outcome.interrupted(error)
             raise
 
     def close(self) -> None:
@@ -116,21 +135,23 @@ class Body:
         try:
             self._stream.close()
         finally:
-            self._ticket.release(self._ok)
+            self._outcome.ended()
 
 
 class AsyncBody:
     """The same for asyncio."""
 
-    def __init__(self, stream: Any, ticket: Ticket, ok: bool | None) -> None:
-        self._stream, self._ticket, self._ok = stream, ticket, ok
+    def __init__(self, stream: Any, outcome: ResponseOutcome) -> None:
+        self._stream = stream
+        self._outcome = outcome
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         try:
             async for chunk in self._stream:
+                self._outcome.received(chunk)
                 yield chunk
         except BaseException as error:
-            self._ticket.release(left_with(type(error)))
+            self._outcome.interrupted(error)
             raise
 
     async def aclose(self) -> None:
@@ -138,7 +159,7 @@ class AsyncBody:
         try:
             await self._stream.aclose()
         finally:
-            self._ticket.release(self._ok)
+            self._outcome.ended()
 
 
 class Transport:
@@ -147,7 +168,7 @@ class Transport:
     Args:
         balancer: either form: picking waits for nothing.
         transport: what does the sending; by default one of the library's own for each endpoint.
-        retries: how many other endpoints may be tried when the connection fails.
+        retries: how many other endpoints may be tried when the connection fails; one of them also after a 429 or 503.
         wait_seconds: how long a request waits for a server when the service has none, for example because it sleeps.
 
     Raises:
@@ -177,7 +198,9 @@ class Transport:
             except BaseException as error:  # noqa: BLE001 - raised again in there, unless it may be retried
                 attempts.failed(error)
             else:
-                return attempts.answered(response, self.body)
+                if not attempts.retries_refusal(response):
+                    return attempts.answered(response, self.body)
+                response.close()
             finally:
                 for pool in self._pools.left():
                     pool.close()
@@ -227,7 +250,9 @@ class AsyncTransport:
             except BaseException as error:  # noqa: BLE001 - raised again in there, unless it may be retried
                 attempts.failed(error)
             else:
-                return attempts.answered(response, self.body)
+                if not attempts.retries_refusal(response):
+                    return attempts.answered(response, self.body)
+                await response.aclose()
             finally:
                 for pool in self._pools.left():
                     await pool.aclose()

@@ -39,14 +39,19 @@ static_resources:
                     - name: all
                       domains: ["*"]
                       include_attempt_count_in_response: true # tells the picker that a server could not be reached
+                      include_request_attempt_count: true # for x-trimtab-attempt
+                      response_headers_to_remove: [x-trimtab-attempt]
                       request_body_buffer_limit: 67108864 # so much of a body can be sent again, to the next server
                       routes:
                         - match: { prefix: / }
                           route:
                             cluster: servers
                             timeout: 0s # the client's own limit holds
-                            retry_policy: # only what no server has seen
-                              retry_on: connect-failure,refused-stream
+                            retry_policy: # only requests that no server has started on
+                              retry_on: connect-failure,refused-stream,retriable-headers
+                              retriable_headers: # a refusal of the first attempt, if the picker's retry budget allows it
+                                - { name: x-trimtab-attempt, string_match: { exact: 429 1 yes } }
+                                - { name: x-trimtab-attempt, string_match: { exact: 503 1 yes } }
                               num_retries: 3
                               retry_host_predicate:
                                 - name: envoy.retry_host_predicates.previous_hosts
@@ -62,12 +67,90 @@ static_resources:
                       max_message_timeout: 3600s # the picker asks for more while a service wakes
                       processing_mode: { request_header_mode: SEND, response_header_mode: SEND, response_trailer_mode: SEND }
                       forward_rules: # the picker needs no more, and sees no key of a client
-                        allowed_headers: { patterns: [{ exact: ":status" }, { exact: x-envoy-attempt-count }, { exact: x-session-id }] }
+                        allowed_headers: { patterns: [{ exact: ":status" }, { exact: content-type }, { exact: x-envoy-attempt-count }, { exact: x-session-id }] }
                       metadata_options:
                         forwarding_namespaces: { untyped: [envoy.lb] }
                         receiving_namespaces: { untyped: [envoy.lb] }
+                  - name: envoy.filters.http.lua # finds error events in streams, by the rules of trimtab/integrations/streams.py
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+                      default_source_code:
+                        inline_string: |
+                          local LONGEST_EVENT_BYTES = 16384
+                          local ERROR_EVENTS = {
+                            '\nevent: ?error\r?\ndata:[^\n]*\n',
+                            '\nevent: ?response%.failed\r?\ndata:[^\n]*\n',
+                            '\ndata: ?{%s*"error"%s*:%s*[{"][^\n]*\n',
+                            '\ndata: ?{%s*"object"%s*:%s*"error"[^\n]*\n',
+                            '\ndata: ?{%s*"type"%s*:%s*"error"[^\n]*\n',
+                            '\ndata: ?{%s*"type"%s*:%s*"response%.failed"[^\n]*\n',
+                          }
+
+                          local function error_status(text)
+                            if not (text:find('error', 1, true) or text:find('response.failed', 1, true)) then return end
+                            for _, pattern in ipairs(ERROR_EVENTS) do
+                              local event = text:match(pattern)
+                              if event then
+                                local is_invalid = event:find('"invalid_request_error"', 1, true)
+                                return event:match('"code"%s*:%s*(4%d%d)%D') or (is_invalid and '400' or '500')
+                              end
+                            end
+                          end
+
+                          local function unfinished_event(text)
+                            if text:sub(-2) == '\n\n' or text:sub(-3) == '\n\r\n' then return '\n' end
+                            return text:match('^.*\n\r?(\n.*)$') or text
+                          end
+
+                          function envoy_on_response(response)
+                            local content_type = response:headers():get('content-type') or ''
+                            if not content_type:lower():find('text/event-stream', 1, true) then return end
+                            local unfinished = '\n'
+                            for chunk in response:bodyChunks() do
+                              local text = unfinished .. chunk:getBytes(0, chunk:length())
+                              unfinished = unfinished_event(text)
+                              if #unfinished > LONGEST_EVENT_BYTES then
+                                unfinished = unfinished:sub(-1)
+                                text = text .. '\n'
+                              end
+                              local status = error_status(text)
+                              if status then
+                                response:streamInfo():dynamicMetadata():set('trimtab', 'error_event', status)
+                                return
+                              end
+                            end
+                          end
                   - name: envoy.filters.http.router
-                    typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
+                      upstream_http_filters: # num_retries alone cannot allow three connection attempts but only one refusal
+                        - name: envoy.filters.http.header_mutation
+                          typed_config:
+                            "@type": type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation
+                            mutations:
+                              response_mutations:
+                                - append:
+                                    append_action: OVERWRITE_IF_EXISTS_OR_ADD
+                                    header:
+                                      key: x-trimtab-attempt
+                                      value: "%RESP(:status)% %REQ(x-envoy-attempt-count)% %DYNAMIC_METADATA(envoy.lb:trimtab-may-retry)%"
+                        - name: envoy.filters.http.upstream_codec
+                          typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec }
+                access_log: &failed_streams # tells the picker of streams that the server cut or ended with an error event
+                  - name: envoy.access_loggers.http_grpc
+                    filter:
+                      or_filter:
+                        filters:
+                          - response_flag_filter: { flags: [UC, UR, UPE] }
+                          - metadata_filter:
+                              match_if_key_not_found: false
+                              matcher: { filter: trimtab, path: [{ key: error_event }], value: { present_match: true } }
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.access_loggers.grpc.v3.HttpGrpcAccessLogConfig
+                      common_config:
+                        log_name: failed_streams
+                        grpc_service: { envoy_grpc: { cluster_name: picker } }
+                        buffer_size_bytes: 0 # sent at once, while the picker still has the request
         - filter_chain_match: { application_protocols: [h2c] }
           filters: # HTTP/2: httpx breaks off all streams of a connection when it is told to leave, so it is told only when there are none
             - name: envoy.filters.network.http_connection_manager
@@ -78,6 +161,7 @@ static_resources:
                 common_http_protocol_options: { idle_timeout: 60s }
                 route_config: *routes
                 http_filters: *filters
+                access_log: *failed_streams
     - name: waking # the only server that the picker lists while the service sleeps: should the picker die, what waited in it tries here until there is one
       internal_listener: {}
       filter_chains:

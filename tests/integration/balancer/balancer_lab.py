@@ -131,6 +131,18 @@ class BlockingBalancer:
         self.close()
 
 
+TOKEN = b'data: {"choices": [{"delta": {"content": "an error\\ndata: {\\"error\\": {"}}]}\n\n'
+ENDINGS = {
+    "done": [b"data: [DONE]\n\n"],
+    "error": [b'data: {"err', b'or": {"message": "the engine failed", "code": 500}}\n\n', b"data: [DONE]\n\n"],
+    "anthropic": [b"event: error\r\n", b'data: {"message": "overloaded"}\r\n\r\n'],
+    "responses": [b'data: {"type": "response.failed", "response": {}}\n\n'],
+    "invalid": [b'data: {"error": {"message": "the prompt is too long", "code": 400}}\n\n'],
+    "cut": [],
+}
+"""The chunks with which `/events/NAME` ends its stream, after some tokens."""
+
+
 class Model(BaseHTTPRequestHandler):
     """`/ok`, `/status/503`, `/refused-by/one`, `/break` (closes without an answer), `/stream` (chunks until told), `/move` and `/whole/move` (redirects)."""
 
@@ -148,6 +160,9 @@ class Model(BaseHTTPRequestHandler):
         if path.endswith("/break") or self.server.broken:
             self.close_connection = True
             self.connection.close()
+            return
+        if "/events/" in path:
+            self._send_events(path.rpartition("/")[2])
             return
         if path.endswith("/stream"):
             self.send_response(200)
@@ -170,6 +185,18 @@ class Model(BaseHTTPRequestHandler):
         self.end_headers()
         if self.command != "HEAD":
             self.wfile.write(answer)
+
+    def _send_events(self, ending):
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream; charset=utf-8")
+        self.send_header("Transfer-Encoding", "chunked")
+        self.end_headers()
+        for chunk in (TOKEN, TOKEN, *ENDINGS[ending]):
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(chunk), chunk))
+        if ending == "cut":
+            self.close_connection = True
+        else:
+            self.wfile.write(b"0\r\n\r\n")
 
     do_GET = do_POST = do_HEAD = do_PUT = _answer
 

@@ -8,7 +8,7 @@ import ssl
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, closing, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, nullcontext, suppress
 
 import httpx
 import httpx2
@@ -145,14 +145,41 @@ def test_a_session_stays_at_one_endpoint(connect, models):
     assert all(server.seen for server in models)
 
 
-def test_a_session_that_was_refused_is_served_elsewhere(connect, models):
-    """Clients such as OpenAI's send the request again by themselves."""
+def test_a_refused_request_is_retried_on_another_server(connect, models):
+    one, two = models
+    client = connect(one.url, two.url)
+    for _ in range(60):  # until the choice has fallen on the server that refuses
+        assert client.send("POST", "/refused-by/one", content=b"question")[0] == 200
+        if one.seen:
+            break
+    assert (len(one.seen), two.seen[-1][3], failures(client)) == (1, b"question", {one.url: 1})
+    assert client.balancer.status().in_flight == {}
+
+
+@pytest.mark.parametrize(
+    ("status", "options", "attempts"),
+    [(429, {}, 2), (503, {}, 2), (500, {}, 1), (404, {}, 1), (503, {"retries": 0}, 1)],
+)
+def test_only_a_refusal_is_retried_and_only_once(connect, models, status, options, attempts):
+    one, two = models
+    client = connect(one.url, two.url, f"{two.url}/third", **options)
+    assert client.send("POST", f"/status/{status}", content=b"x")[0] == status
+    assert len(one.seen) + len(two.seen) == attempts
+
+
+def test_retries_stop_at_the_budget_when_every_server_refuses(connect, models):
     client = connect(*[server.url for server in models])
-    said = []
-    while 503 not in said:
-        chat = {"X-Session-Id": f"chat {len(said)}"}
-        said.append(client.send("GET", "/refused-by/one", headers=chat)[0])
-    assert client.send("GET", "/refused-by/one", headers=chat)[0] == 200
+    assert {client.send("POST", "/status/429", content=b"x")[0] for _ in range(30)} == {429}
+    assert 30 + 10 <= sum(len(server.seen) for server in models) <= 30 + 10 + 30 * 0.2
+
+
+@pytest.mark.parametrize(("ending", "count"), [("done", 0), ("error", 1), ("invalid", 0), ("cut", 1)])
+def test_a_stream_that_ends_badly_is_a_failure(connect, models, ending, count):
+    one, _ = models
+    client = connect(one.url)
+    with pytest.raises((client.error, requests.RequestException)) if ending == "cut" else nullcontext():
+        client.send("POST", f"/events/{ending}", content=b"x")
+    assert (failures(client).get(one.url, 0), client.balancer.status().in_flight) == (count, {})
 
 
 def test_an_endpoint_may_have_a_path_or_no_scheme(connect, models):
@@ -450,7 +477,7 @@ def test_the_only_server_has_the_requests_whole_time_to_accept(silent, kind):
 @pytest.mark.parametrize(("rule", "answered"), [(3, False), (Retry(3, status_forcelist=[503]), True)])
 def test_what_requests_repeats_by_itself_goes_elsewhere(models, rule, answered):
     one, two = models
-    client = Requests([one.url, two.url], max_retries=rule)
+    client = Requests([one.url, two.url], max_retries=rule, retries=0)
     for _ in range(20):
         client.balancer._core._known[two.url].failures = 5.0  # so that the first attempt goes to the other one
         client.balancer._core._known[two.url].failures_at = time.monotonic()

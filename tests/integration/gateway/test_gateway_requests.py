@@ -74,13 +74,6 @@ def test_a_client_that_hangs_up_counts_no_more(stage):
     eventually(lambda: stage.in_flight() == {})
 
 
-@pytest.mark.parametrize("status", [400, 429, 500, 503])
-def test_a_refusal_reaches_the_client_and_is_not_tried_again(stage, status):
-    answer = answer_of(stage, f"/status/{status}")
-    assert (answer.status_code, answer.json()["from"] in {"one", "two"}) == (status, True)
-    assert sum(len(model.seen) for model in stage.models) == 1
-
-
 @pytest.mark.parametrize(
     ("weights", "body"),
     [((0.05, 0.05, 0.9), b"small"), ((0.05, 0.05, 0.0, 0.9), b"x" * 10_000_000)],

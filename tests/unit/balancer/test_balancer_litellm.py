@@ -151,3 +151,12 @@ def test_requests_that_share_their_metadata_do_not_end_each_other(proxy):
     for name in ("request 1", "request 2"):
         proxy.choose(*BASES, metadata=metadata, litellm_trace_id=name)
     assert proxy.balancer._core.recent_failures() == {}
+
+
+def test_a_synchronous_call_to_a_ranked_server_warns_once_that_it_bypasses_trimtab(proxy, caplog):
+    proxy.routing.pre_call_check({"litellm_params": {"api_base": "https://other.example/v1"}})
+    assert not caplog.records
+    for base in BASES:
+        proxy.routing.pre_call_check({"litellm_params": {"api_base": base}})
+    (record,) = caplog.records
+    assert "Router.acompletion()" in record.getMessage()

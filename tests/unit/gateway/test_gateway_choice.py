@@ -2,6 +2,7 @@
 
 import pytest
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.accesslog.v3 import als_pb2
 from envoy.service.discovery.v3 import discovery_pb2
 from envoy.service.ext_proc.v3 import external_processor_pb2
 from google.protobuf.json_format import MessageToDict
@@ -9,12 +10,14 @@ from grpc_health.v1 import health_pb2
 
 from gateway.frames import Flag, Kind, frame
 from gateway.messages import _CLASSES, ProcessingRequest
-from gateway.picker import DESTINATION, PATH, SERVED
+from gateway.picker import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
 from lab.clock import VirtualClock
 from lab.http2 import Peer, whole
 
 BROKEN = "10.0.0.1:8000"
-REAL = {name: kind for m in (external_processor_pb2, discovery_pb2, health_pb2) for name, kind in vars(m).items()}
+REAL = {
+    name: kind for m in (external_processor_pb2, als_pb2, discovery_pb2, health_pb2) for name, kind in vars(m).items()
+}
 
 
 def entry(key, value):
@@ -96,3 +99,28 @@ def test_the_servers_are_told_as_envoy_reads_them():
     )
     peer.followers.look()
     assert len(peer.answers[1].body) == 5 + answer.ByteSize(), "told again only when they change"
+
+
+@pytest.mark.parametrize(
+    ("chunk", "is_complete"),
+    [(b'data: {"error": {"code": 500}}\n\n', True), (b"data: {}\n\n", False)],
+    ids=["error event", "cut"],
+)
+def test_failed_streams_are_recognized_where_bodies_pass_through_the_picker(chunk, is_complete):
+    peer = Peer(VirtualClock())
+    headers = [{"key": ":status", "raw_value": b"200"}, {"key": "content-type", "raw_value": b"text/event-stream"}]
+    chosen = []
+    for number in range(1, 600, 2):
+        first = ProcessingRequest(request_headers={}, protocol_config={"response_body_mode": FULL_DUPLEX_STREAMED})
+        peer.asks(number, PATH, first.SerializeToString(), ends=False)
+        answer = external_processor_pb2.ProcessingResponse.FromString(peer.answers[number].body[5:])
+        chosen.append(answer.dynamic_metadata["envoy.lb"][DESTINATION])
+        is_broken = chosen[-1] == BROKEN
+        body = {"body": chunk if is_broken else b"data: [DONE]\n\n", "end_of_stream": is_complete or not is_broken}
+        rest = [
+            ProcessingRequest(response_headers={"headers": {"headers": headers}}),
+            ProcessingRequest(response_body=body),
+        ]
+        peer.sends(frame(Kind.DATA, Flag.END_STREAM, number, b"".join(whole(m.SerializeToString()) for m in rest)))
+        peer.takes(1000)
+    assert chosen.count(BROKEN) < 30
