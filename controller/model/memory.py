@@ -67,6 +67,7 @@ class Record:
         since: when that began.
         until: when its last ejection ends; None when it was never ejected.
         ejections: how many there were in a row.
+        by_clients: whether only gateways and clients have seen it fail, and its own metrics have not.
     """
 
     uid: str | None
@@ -75,6 +76,7 @@ class Record:
     since: float
     until: float | None = None
     ejections: int = 0
+    by_clients: bool = False
 
 
 @immutable

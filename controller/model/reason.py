@@ -127,6 +127,7 @@ class Code(Enum):
     AtFloor = "at routing.floor, the least"
     AtMaxShare = "at routing.maxShare, the most"
     Failing = "ejected: errors {errors:.0%}, over {threshold:.0%}; back in {seconds:.0f} s"
+    ClientFailures = "ejected: clients saw {errors:.0%} of its last requests fail; back in {seconds:.0f} s"
     Slow = "ejected: answers in {latency:.3g} s, over {threshold:g} s; back in {seconds:.0f} s"
     SlowTokens = "ejected: its tokens take {ratio:.3g} x the SLO; back in {seconds:.0f} s"
     Panic = "panic: more than half of the instances fail; all are equal"

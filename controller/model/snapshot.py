@@ -307,6 +307,7 @@ class ServiceSnapshot:
         scraped_every: seconds between two scrapes of its instances; None when that is not known.
         others: instances of other workloads behind the same Service, such as a canary's: no replicas of what the policy scales.
         ready_pods: how many pods of the service Kubernetes calls ready; None when it does not say, or not which pods those are.
+        client_errors: by endpoint, the error ratio that gateways and clients report; only of those that clearly fail.
     """
 
     policy: str
@@ -322,6 +323,7 @@ class ServiceSnapshot:
     others: frozenset[str] = frozenset()
     ready_pods: int | None = None
     callers: Reading[Callers] = field(default_factory=NotAsked)
+    client_errors: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
 
 
 @immutable

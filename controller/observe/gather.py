@@ -174,6 +174,7 @@ class Observer:
             published=published.published,
             queue=published.queue,
             callers=published.callers,
+            client_errors=published.client_errors,
             scraped_every=metrics.every,
             others=frozenset(instance.name for instance in instances if instance.pod in canaries),
             ready_pods=self.ready.learn(policy.key, kube, instances),

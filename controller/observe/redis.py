@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -17,6 +17,7 @@ from controller.errors import DependencyError, Rejected, unreadable
 from controller.model.memory import frozen
 from controller.model.problem import Problem
 from controller.model.snapshot import Callers, DueWork, Known, NotAsked, Published, QueueView, Reading, Unknown
+from controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
 from controller.policy.schema import LoadPolicy
 from trimtab.contract import Keys
 from trimtab.errors import QueueError
@@ -36,6 +37,7 @@ class RedisView:
     callers: Reading[Callers] = field(default_factory=NotAsked)
     state: str = ""
     """As text, not checked yet; empty when there is none."""
+    client_errors: Mapping[str, float] = field(default_factory=dict)
 
 
 def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
@@ -56,23 +58,7 @@ def read_redis(
     # No transaction: policies live in different hash slots, and a cluster client refuses to join those.
     pipeline = client.pipeline(transaction=False)
     for policy in policies:
-        keys = Keys(policy.key)
-        # Parts of texts, as others may have written what never ends.
-        pipeline.getrange(keys.ranking, 0, RANKING_MAX_BYTES)
-        pipeline.getrange(keys.limit, 0, TEXT_MAX_BYTES)
-        pipeline.hmget(keys.fence, "epoch", "seq", "limit_reason", "hpa")
-        if policy.key not in own:
-            pipeline.getrange(keys.state, 0, MAX_BYTES)
-        if policy.spec.concurrency is not None:
-            queue = keys.queue(policy.spec.concurrency.queue)
-            pipeline.zcard(queue.waiting)
-            pipeline.zcard(queue.leases)
-            pipeline.hexists(queue.counters, "totals")
-            pipeline.zcard(queue.earlier_waiting)
-            pipeline.hexists(queue.counters, "due_starts")
-        if policy.spec.sleeps:
-            pipeline.exists(keys.wanted)
-            pipeline.hget(keys.inflight, "total")
+        _add_reads(pipeline, policy, with_state=policy.key not in own)
     try:
         with redis_errors():
             replies = iter(pipeline.execute(raise_on_error=False))
@@ -87,12 +73,16 @@ def read_redis(
         state = "" if policy.key in own else next(replies)
         sizes = [next(replies) for _ in range(0 if policy.spec.concurrency is None else 5)]
         used = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
+        rows = None if policy.spec.routing is None else next(replies)
         try:
             view = _published(policy.key, ranking, limit, fence, problems=problems)
             waiting = _queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
             can_wait += [policy] if sizes and sizes[4] is True else []
             callers = _callers(*used) if used else NotAsked()
-            views[policy.key] = RedisView(view, waiting, callers, state if isinstance(state, str) else "")
+            client_errors = _client_errors(policy.key, rows, problems)
+            views[policy.key] = RedisView(
+                view, waiting, callers, state if isinstance(state, str) else "", client_errors
+            )
         except Exception as error:  # noqa: BLE001 - missing data for this policy, and for no other one
             reason = Problem(SYSTEM, unreadable(SYSTEM, error).message, policy=policy.key)
             problems.append(reason)
@@ -101,6 +91,36 @@ def read_redis(
         if isinstance(views[key].queue, Known):
             views[key] = replace(views[key], queue=queue_view)
     return views, list(dict.fromkeys(problems))
+
+
+def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
+    """Add one policy's commands to the pipeline, in the order in which `read_redis` takes their replies."""
+    keys = Keys(policy.key)
+    # Parts of texts, as others may have written what never ends.
+    pipeline.getrange(keys.ranking, 0, RANKING_MAX_BYTES)
+    pipeline.getrange(keys.limit, 0, TEXT_MAX_BYTES)
+    pipeline.hmget(keys.fence, "epoch", "seq", "limit_reason", "hpa")
+    if with_state:
+        pipeline.getrange(keys.state, 0, MAX_BYTES)
+    if policy.spec.concurrency is not None:
+        queue = keys.queue(policy.spec.concurrency.queue)
+        pipeline.zcard(queue.waiting)
+        pipeline.zcard(queue.leases)
+        pipeline.hexists(queue.counters, "totals")
+        pipeline.zcard(queue.earlier_waiting)
+        pipeline.hexists(queue.counters, "due_starts")
+    if policy.spec.sleeps:
+        pipeline.exists(keys.wanted)
+        pipeline.hget(keys.inflight, "total")
+    if policy.spec.routing is not None:
+        pipeline.hrandfield(keys.inflight, SAMPLED_CLIENTS, withvalues=True)
+
+
+def _client_errors(policy: str, rows: Any, problems: list[Problem]) -> Mapping[str, float]:
+    if isinstance(rows, Exception):
+        _refused(policy, "inflight", rows, problems)
+        return {}
+    return error_ratios(rows or ())
 
 
 def _published(

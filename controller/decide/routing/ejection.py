@@ -12,6 +12,7 @@ from controller.model.immutable import immutable, replace
 from controller.model.memory import InstanceFault, Record
 from controller.model.reason import Code, Reason
 from controller.policy.schema import Spec
+from trimtab.contract import FAILURE_REPORT_SECONDS
 
 MOSTLY_FAILING = 0.5
 """An instance with more errors than this is ejected even if the others are full. One with fewer may refuse requests only because it is
@@ -21,6 +22,8 @@ SLOW_MOST = 0.1
 LONGEST = 10
 """The second ejection in a row lasts twice as long as the first, the third three times, up to this. After as long without a fault, the
 count begins anew."""
+CLIENT_LONGEST = 2
+"""The same limit for failures that clients report. They avoid the instance themselves, so an early return costs little."""
 
 
 @immutable
@@ -62,12 +65,37 @@ def eject(view: ServiceView, before: Mapping[str, Record]) -> Ejections:
                 times = min(record.ejections + 1, LONGEST)
                 records[name] = replace(record, until=now + times * _ejection_seconds(spec), ejections=times)
                 out.add(name)
+    if not panic:
+        records |= _ejected_by_clients(view, fleet, records)
     return Ejections(
         ejected={} if panic else {n: _why(r, spec, now) for n, r in records.items() if _is_out(r, now)},
         back_at={n: r.until for n, r in records.items() if r.until is not None and now >= r.until},
         panic=panic,
         records=records,
     )
+
+
+def _ejected_by_clients(view: ServiceView, fleet: list[Member], records: Mapping[str, Record]) -> dict[str, Record]:
+    """Return new ejections of the instances that clients see fail. A failure that most instances share is an overload."""
+    reported = view.service.client_errors
+    if not reported:
+        return {}
+    out = {name for name, record in records.items() if _is_out(record, view.now)}
+    ratios = {m.name: reported.get(m.memory.endpoint or "", 0.0) for m in fleet}
+    failing = [m for m in fleet if m.name not in out and ratios[m.name] > failing_from(view.policy.spec)]
+    if len(out) + len(failing) > len(fleet) // 2:
+        return {}
+    ejected = {}
+    for m in failing:
+        if m.name in view.faults:
+            continue  # its own metrics show the fault, so the rules for those apply
+        ratio = ratios[m.name]
+        if ratio <= MOSTLY_FAILING and not _spare(fleet, len(out) + len(failing), unknown=True):
+            continue
+        times = min(records[m.name].ejections + 1, CLIENT_LONGEST) if m.name in records else 1
+        until = view.now + times * FAILURE_REPORT_SECONDS  # by then, the reports that caused it have expired
+        ejected[m.name] = Record(m.memory.uid, InstanceFault.FAILING, ratio, view.now, until, times, by_clients=True)
+    return ejected
 
 
 def _first_seconds(spec: Spec) -> float:
@@ -89,7 +117,13 @@ def _record(m: Member, view: ServiceView, before: Record | None) -> Record | Non
         before = None
     if before is not None and before.until is not None and now < before.until:
         # Without metrics no ejection ends.
-        return before if view.trusted else replace(before, until=max(before.until, now + 2.0 * spec.interval))
+        return (
+            before
+            if view.trusted or before.by_clients
+            else replace(before, until=max(before.until, now + 2.0 * spec.interval))
+        )
+    if before is not None and before.by_clients:
+        before = replace(before, fault=None, by_clients=False)  # its ejection is over, and new reports decide
     if not view.trusted:
         return before
     fault, seconds = view.faults.get(m.name), response_time(f, spec)
@@ -117,6 +151,8 @@ def _spare(fleet: list[Member], out: int, *, unknown: bool) -> bool:
 
 def _why(record: Record, spec: Spec, now: float) -> Reason:
     seconds = (record.until or now) - now
+    if record.by_clients:
+        return Code.ClientFailures(errors=record.value, seconds=seconds)
     if record.fault is InstanceFault.FAILING:
         return Code.Failing(errors=record.value, threshold=failing_from(spec), seconds=seconds)
     if by_tokens(spec):

@@ -1,0 +1,69 @@
+"""The failures that gateways and clients report in their heartbeat rows, as an error ratio for each endpoint.
+
+They see what a server's own metrics miss: error events in streams, cut streams, and 4xx responses from one server alone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+SAMPLED_CLIENTS = 32
+"""Rows read for each policy and tick. More would make the ratio only slightly steadier."""
+ROW_MAX_BYTES = 256 << 10
+LEAST_FAILURES = 2.5
+"""Three recent failures reach this, as each one fades a little with the next request."""
+LEAST_ERROR_RATIO = 0.25
+"""A client's counts cover about ten requests, so a lower ratio can be chance."""
+MOST_COUNT = 10.0
+"""No client's word weighs more than those ten requests."""
+
+
+def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
+    """Return the error ratio of each endpoint that clearly fails.
+
+    Args:
+        fields: the reply of HRANDFIELD WITHVALUES. Clients write there, so anything malformed is skipped.
+    """
+    failed: dict[str, float] = defaultdict(float)
+    finished: dict[str, float] = defaultdict(float)
+    texts = list(_row_texts(fields))
+    if not any('"e":' in text for text in texts):
+        return {}
+    for row in _parsed(texts):
+        reports = dict(_pairs(row.get("e")))
+        for endpoint, (bad, total) in reports.items():
+            failed[endpoint] += min(bad, total, MOST_COUNT)
+            finished[endpoint] += min(total, MOST_COUNT)
+        # Other clients' successes keep one client's broken network path from ejecting a healthy server.
+        for endpoint, (served, _) in _pairs(row.get("w")):
+            if endpoint not in reports:
+                finished[endpoint] += min(served, MOST_COUNT)
+    ratios = {endpoint: count / finished[endpoint] for endpoint, count in failed.items() if count >= LEAST_FAILURES}
+    return {endpoint: ratio for endpoint, ratio in ratios.items() if ratio >= LEAST_ERROR_RATIO}
+
+
+def _row_texts(fields: Sequence[Any]) -> Iterator[str]:
+    is_resp3 = bool(fields) and isinstance(fields[0], list | tuple)
+    for client, text in fields if is_resp3 else zip(fields[::2], fields[1::2], strict=False):
+        if client != "total" and isinstance(text, str) and len(text) <= ROW_MAX_BYTES:
+            yield text
+
+
+def _parsed(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
+    for text in texts:
+        try:
+            row = json.loads(text.partition(" ")[2])
+        except (ValueError, RecursionError):
+            continue
+        if isinstance(row, dict):
+            yield row
+
+
+def _pairs(values: object) -> Iterator[tuple[str, tuple[float, float]]]:
+    for endpoint, pair in values.items() if isinstance(values, dict) else ():
+        match pair:
+            case [int() | float() as first, int() | float() as second] if first >= 0 and second >= 0:
+                yield endpoint, (first, second)
