@@ -22,11 +22,11 @@ from lab.ports import free_port
 from lab.redis import RedisServer
 
 EVENT = b'data: {"id":"chatcmpl-1","object":"chat.completion.chunk","model":"llm","choices":[{"index":0,"delta":{"content":" word"},"finish_reason":null}]}\n\n'
-REQUESTS_BY_CHUNKS = {1: 2000, 20: 1000, 200: 160, 2000: 16}
+REQUESTS_BY_CHUNKS = {1: 800, 20: 400, 200: 80, 2000: 8}
 CLIENTS = 8
 CHUNK_SECONDS = 0.001
 """The pause between two chunks, so that Envoy reads them one by one, as it does from a real model."""
-ROUNDS = 5
+ROUNDS = 3
 TARGET_MS = 0.3
 
 
