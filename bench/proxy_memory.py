@@ -13,9 +13,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from controller.clients.deadline import Deadline
-from controller.observe.prometheus import PrometheusServer
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.settings import Settings
 
 BODY = b'{"status":"success","data":{"resultType":"vector","result":[{"metric":{"pod":"a"},"value":[1,"1"]}]}}'
 WARM_UP_QUERIES = 100

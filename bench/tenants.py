@@ -29,11 +29,11 @@ from bench.fuzz.policies import HONEST, honest, hostile, text
 from bench.fuzz.prometheus import SHARED, Prometheus, answering
 from bench.fuzz.run import INTERVAL_SECONDS, START, Broken, quiet
 from bench.report import Report
-from controller.app import App, build
-from controller.clients.kube import KubeApi
-from controller.settings import Settings
 from lab.redis import RedisServer
 from trimtab.contract import Keys
+from trimtab_controller.app import App, build
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.settings import Settings
 
 TICKS = int(os.environ.get("BENCH_TICKS", "10000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))

@@ -1,8 +1,13 @@
-"""`python -m controller` is `trimtab`."""
+"""Run the `trimtab` command as `python -m controller`."""
 
 import sys
+from pathlib import Path
 
-from controller.cli import main
+_ROOT = Path(__file__).resolve().parents[1]
+if (_ROOT / "controller" / "trimtab_controller").is_dir():  # a clone: run its own code, not an installed copy
+    sys.path[:0] = [str(_ROOT / "controller"), str(_ROOT / "gateway")]
+
+from trimtab_controller.cli import main  # noqa: E402 - needs the path above
 
 if __name__ == "__main__":
     sys.exit(main())

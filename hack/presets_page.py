@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from controller.model.sample import Signal
-from controller.policy.presets import Preset, load_preset, preset_names
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.presets import Preset, load_preset, preset_names
 
 _HEAD = """# Presets
 
 `signals.preset` names one of these. A preset holds one query per signal, and the metrics without which it does not fit the server.
-Its name leads to what it needs; from there a link leads to its queries. This page is written from `controller/policy/presets/*.yaml`, and a test keeps it in step.
+Its name leads to what it needs; from there a link leads to its queries. This page is written from `controller/trimtab_controller/policy/presets/*.yaml`, and a test keeps it in step.
 """
 
 _SIGNALS = """## Signals

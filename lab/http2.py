@@ -9,16 +9,27 @@ from typing import Any
 
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
-from gateway import endpoints, health, picker
-from gateway.calls import Call, Followers
-from gateway.frames import FRAME_BYTES, HEAD, MOST, PREFACE, SETTING, WINDOW_BYTES, Flag, Kind, Setting, frame
-from gateway.http2 import Peers
-from gateway.server import services
-from gateway.waiting import Waiting
 from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_gateway.admission import Waiting
+from trimtab_gateway.envoy import eds, ext_proc, health
+from trimtab_gateway.grpc.connection import Peers
+from trimtab_gateway.grpc.frames import (
+    FRAME_BYTES,
+    HEAD,
+    MOST,
+    PREFACE,
+    SETTING,
+    WINDOW_BYTES,
+    Flag,
+    Kind,
+    Setting,
+    frame,
+)
+from trimtab_gateway.grpc.stream import Call, Followers
+from trimtab_gateway.server import services
 
-PATHS = (picker.PATH, endpoints.PATH, health.CHECK, health.WATCH, b"/nothing")
+PATHS = (ext_proc.PATH, eds.PATH, health.CHECK, health.WATCH, b"/nothing")
 
 
 @lru_cache

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import IO, Self
 from urllib.parse import urlsplit
 
-from controller.errors import TrimtabError
 from lab import guard
+from trimtab_controller.errors import TrimtabError
 
 POLL_SECONDS = 0.02
 READY_WITHIN_SECONDS = 180.0

@@ -14,7 +14,7 @@ from bench.balancer.leaks import tasks, threads_and_forks
 from bench.balancer.simulation import ALIKE, SPEEDS, Alone, Fleet, Rare, Shared, simulate
 from bench.report import Report
 from trimtab.balancer import AsyncBalancer, Balancer
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
 
 TARGETS_MICROSECONDS = {20: 8.0, 1000: 15.0}
 SEEDS = range(3)

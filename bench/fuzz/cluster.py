@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from bench.fuzz.odd import TEXTS, changed
-from controller.errors import NotFound, Rejected
+from trimtab_controller.errors import NotFound, Rejected
 
 SHARED, THEIRS = "models", "theirs"
 """A namespace that all teams share, and one whose lists may be odd as a whole."""

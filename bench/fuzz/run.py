@@ -18,27 +18,27 @@ from bench.fuzz.cluster import Cluster
 from bench.fuzz.policies import HONEST, honest, hostile, text
 from bench.fuzz.prometheus import SHARED, Prometheus, answering
 from bench.fuzz.store import Store
-from controller.act.actor import Actor
-from controller.clients.deadline import Deadline
-from controller.clients.kube import KubeApi
-from controller.lead.solo import Solo
-from controller.limiter.loop import LimitExplainer, LimitLoop
-from controller.limiter.redis import LimitWriter, read_counters
-from controller.loop import Loop
-from controller.model.plan import Plan
-from controller.model.snapshot import Snapshot, known
-from controller.model.tick import TickReport, carried_out
-from controller.observe.gather import Observer
-from controller.policy.files import PolicyFile
-from controller.policy.load import settle
-from controller.policy.schema import LoadPolicy
-from controller.report.explainer import Explainer
-from controller.report.health import Health
-from controller.report.logs import configure
-from controller.report.metrics import Metrics
-from controller.settings import Settings
 from lab.clock import VirtualClock
 from trimtab.contract import Keys
+from trimtab_controller.act.actor import Actor
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.election.single import Solo
+from trimtab_controller.limiter.loop import LimitExplainer, LimitLoop
+from trimtab_controller.limiter.redis import LimitWriter, read_counters
+from trimtab_controller.loop import Loop
+from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.snapshot import Snapshot, known
+from trimtab_controller.model.tick import TickReport, carried_out
+from trimtab_controller.observe.observer import Observer
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import settle
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.logs import configure
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.tick_reporter import Explainer
+from trimtab_controller.settings import Settings
 
 START, INTERVAL_SECONDS = 1_800_000_000.0, 15.0
 HPA = "HorizontalPodAutoscaler"

@@ -11,8 +11,8 @@ from typing import Any
 import redis
 
 from bench.fuzz.odd import TEXTS, changed
-from controller.act.publish import SCRIPT as PUBLISH_SCRIPT
-from controller.limiter.redis import SCRIPT as LIMIT_SCRIPT
+from trimtab_controller.act.publish import SCRIPT as PUBLISH_SCRIPT
+from trimtab_controller.limiter.redis import SCRIPT as LIMIT_SCRIPT
 
 WRONG_TYPE = redis.ResponseError("WRONGTYPE Operation against a key holding the wrong kind of value")
 

@@ -32,7 +32,7 @@ TARGET_MS = 0.3
 
 async def stream_events(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Answer each `GET /N` with N events."""
-    with suppress(asyncio.IncompleteReadError, ConnectionError):
+    with suppress(asyncio.IncompleteReadError, asyncio.CancelledError, ConnectionError):
         while True:
             path = (await reader.readuntil(b"\r\n\r\n")).split()[1]
             writer.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")

@@ -15,18 +15,18 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-import gateway
+import trimtab_gateway
 from bench.report import Report
-from gateway.frames import FRAME_BYTES, SETTING, Flag, Kind, Setting, frame
-from gateway.messages import HealthCheckRequest, ProcessingRequest
 from lab.http2 import PATHS, Peer, headers, whole
+from trimtab_gateway.envoy.protos import HealthCheckRequest, ProcessingRequest
+from trimtab_gateway.grpc.frames import FRAME_BYTES, SETTING, Flag, Kind, Setting, frame
 
 STREAMS = int(os.environ.get("BENCH_STREAMS", "1000000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
 HANG_SECONDS = 10.0
 LOOKED_AT = 0.1
 """Of all peers, for the code that they reach: it takes ten times as long."""
-OURS = str(Path(gateway.__file__).parent)
+OURS = str(Path(trimtab_gateway.__file__).parent)
 PARTS = ("request_headers", "response_headers", "request_body", "response_body", "request_trailers")
 MESSAGES = [ProcessingRequest(**{part: {}}).SerializeToString() for part in PARTS]
 MESSAGES += [HealthCheckRequest(service=name).SerializeToString() for name in ("", "readiness", "?")]

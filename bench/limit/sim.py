@@ -10,9 +10,9 @@ from bench.limit.peers.envoy import Envoy
 from bench.limit.peers.gradient2 import Gradient2
 from bench.limit.peers.vegas import Vegas
 from bench.limit.plant import SLO_SECONDS, Observed, Plant
-from controller.decide.concurrency.rule import Period, next_limit
-from controller.model.memory import ConcurrencyState
-from controller.policy.schema import Concurrency, Slo
+from trimtab_controller.decide.concurrency.algorithm import Period, next_limit
+from trimtab_controller.model.state import ConcurrencyState
+from trimtab_controller.policy.schema import Concurrency, Slo
 
 LEAST, MOST, READY, DEFAULT = 2, 1000, 4, 20
 SLO = Slo.model_validate({"latency": f"{SLO_SECONDS}s", "quantile": 0.95})

@@ -20,10 +20,10 @@ from bench.scaling.scalers import Trimtab
 from bench.scaling.server import Request, Server
 from bench.scaling.service import SYNC_SECONDS, WARM_SECONDS, Seeing, Service, requests
 from bench.scaling.traces import Trace
-from controller.model.snapshot import DueWork, Known, QueueView
-from controller.replay.behavior import History
-from controller.replay.hpa import Hpa, Seen, sync
-from controller.replay.replicas import Pod, Replicas
+from trimtab_controller.hpa_model.behavior import History
+from trimtab_controller.hpa_model.replica_calculator import Pod, Replicas
+from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.model.snapshot import DueWork, Known, QueueView
 
 HOURS, JOBS = float(os.environ.get("BENCH_HOURS", "8")), int(os.environ.get("BENCH_JOBS", "10000"))
 LOAD, SEED = float(os.environ.get("BENCH_LOAD", "2")), int(os.environ.get("BENCH_SEED", "1"))

@@ -25,7 +25,6 @@ import yaml
 from bench.real.kubelet import Kubelet
 from bench.real.servers import ENVIRONMENTS, PORT, ROOT, SERVERS, install, start
 from bench.report import Report
-from controller.policy.schema import LoadPolicy
 from lab import load
 from lab.fleet import free_network
 from lab.ports import free_port
@@ -34,6 +33,7 @@ from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
 from lab.slow import slowed, tree
 from trimtab.contract import Keys, parse_ranking
+from trimtab_controller.policy.schema import LoadPolicy
 
 SETTLE_SECONDS = float(os.environ.get("BENCH_SETTLE", "120"))
 """After the start and after a change of speed: not in the figures."""

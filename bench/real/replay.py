@@ -28,18 +28,18 @@ from bench.real.kubelet import usage
 from bench.real.servers import PORT, SERVERS, install, start
 from bench.replay.fleet import days
 from bench.report import Report
-from controller.commands.history import Store, from_prometheus
-from controller.model.past import MINUTE
-from controller.policy.files import PolicyFile
-from controller.policy.load import parse
-from controller.replay.replayed import replayed
-from controller.settings import Settings, Url
 from lab.connections import Client
 from lab.fleet import free_network
 from lab.load import SIGMA
 from lab.process import Process, http_ready
 from lab.prometheus import PrometheusServer, Target
 from lab.slow import beside
+from trimtab_controller.commands.replay.history_file import Store, from_prometheus
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import parse
+from trimtab_controller.replay.backtest import replayed
+from trimtab_controller.settings import Settings, Url
 
 SERVICES = ("one", "two", "three", "four", "five")
 PART, LOOK_SECONDS, SAVED_SECONDS = 0.1, 0.01, 0.02

@@ -25,8 +25,8 @@ from bench.scaling.scalers import Keda
 from bench.scaling.service import play
 from bench.scaling.synthetic import SHAPES
 from bench.scaling.traces import Trace
-from controller.model.past import MINUTE
-from controller.replay.replayed import replayed
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.replay.backtest import replayed
 
 DAYS, LOAD, RAN, MOST = 2, 2.3, 4, 16
 """The mean load is what so many replicas just serve; at noon it is more than twice as much."""

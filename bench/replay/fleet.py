@@ -20,13 +20,13 @@ from bench.scaling.kinds import KINDS
 from bench.scaling.server import Kind, Server, exposed
 from bench.scaling.service import SYNC_SECONDS, Replica, Scaler, Seeing
 from bench.scaling.traces import Trace
-from controller.model.past import Past
-from controller.observe.past import ask_about, read
-from controller.observe.prometheus import PrometheusServer as Client
-from controller.policy.schema import LoadPolicy
-from controller.replay.replicas import AverageValue, Metric, Read
-from controller.settings import Settings, Url
 from lab.prometheus import PrometheusServer
+from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
+from trimtab_controller.model.metric_history import Past
+from trimtab_controller.observe.prometheus import PrometheusServer as Client
+from trimtab_controller.observe.range_queries import ask_about, read
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.settings import Settings, Url
 
 LABELS = 'namespace="models",service="llm"'
 

@@ -17,9 +17,9 @@ from bench.replay.fleet import Given, Recorder, policy_text, prometheus_of
 from bench.scaling.kinds import KINDS
 from bench.scaling.service import play
 from bench.scaling.traces import read
-from controller.commands.look_back import Wanted, look_back
-from controller.model.past import MINUTE
-from controller.settings import Settings, Url
+from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.settings import Settings, Url
 
 LOAD, SCRAPE_SECONDS, ROOM = 2.5, 30.0, 0.9
 """The mean load is what so many replicas just serve; people keep some room."""

@@ -24,9 +24,9 @@ from bench.replay.fleet import Given, Recorder, days, policy_text, prometheus_of
 from bench.report import Report
 from bench.scaling.kinds import KINDS
 from bench.scaling.service import play
-from controller.model.past import MINUTE
 from lab.prometheus import PrometheusServer
 from lab.slow import tree
+from trimtab_controller.model.metric_history import MINUTE
 
 FLEET, HOURS, SECONDS = "cache", 4, 10 * 86400
 MOST_SECONDS = {1: 30.0, 50: 300.0}

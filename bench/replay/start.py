@@ -19,8 +19,8 @@ from bench.scaling.kinds import KINDS
 from bench.scaling.scalers import Trimtab
 from bench.scaling.service import SYNC_SECONDS, play
 from bench.scaling.traces import Trace
-from controller.model.past import MINUTE
-from controller.replay.recalled import recalled
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.warm_start.seed import recalled
 
 LOAD, RAN, MOST = 3.0, 5, 30
 """The mean load is what so many replicas just serve."""

@@ -9,15 +9,15 @@ from typing import Any
 from bench.routing.peers import Chooser, weighted_draw
 from bench.routing.servers import Job
 from bench.routing.sharing import Sharing
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.plan import Plan
-from controller.model.sample import Absent, Sample, Signal, sample_of
-from controller.model.snapshot import Instance, ServiceSnapshot
-from controller.policy.schema import LoadPolicy
-from trimtab.balancer.core import Core
 from trimtab.balancer.heartbeat import Heartbeat
+from trimtab.balancer.selector import Core
 from trimtab.balancer.ticket import Ticket
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.sample import Absent, Sample, Signal, sample_of
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy
 
 DELIVERY_SECONDS = 0.1
 """From a publish to its use: one message and one read."""

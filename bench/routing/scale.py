@@ -7,14 +7,14 @@ import time
 from random import Random
 
 from bench.routing.product import policy
-from controller.app import calm_collector
-from controller.decide.decide import decide
-from controller.decide.routing.controller import decide as route
-from controller.decide.view import view_of
-from controller.model.memory import Memory
-from controller.model.plan import Plan, Publish
-from controller.model.sample import Fresh, Signal
-from controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.app import calm_collector
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.routing.controller import decide as route
+from trimtab_controller.decide.view import view_of
+from trimtab_controller.model.plan import Plan, Publish
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.model.state import Memory
 
 TICKS = 5
 

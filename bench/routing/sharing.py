@@ -15,10 +15,10 @@ from operator import itemgetter
 from random import Random
 
 from bench.routing.world import World
-from trimtab.balancer.core import Core
 from trimtab.balancer.health import FAILURE_TAU_SECONDS
 from trimtab.balancer.heartbeat import ANEW_ROWS, LIFE_SECONDS
-from trimtab.balancer.speed import LEAST, TAU_SECONDS
+from trimtab.balancer.selector import Core
+from trimtab.balancer.service_time import LEAST, TAU_SECONDS
 
 _FORGOTTEN = 0.05
 

@@ -33,7 +33,7 @@ from bench.scaling.kinds import KINDS
 from bench.scaling.scalers import Hpa, Keda, Oracle, Steered, Trimtab
 from bench.scaling.service import Outcome, Scaler, play
 from bench.scaling.traces import Trace, read
-from controller.replay.hpa import Controller
+from trimtab_controller.hpa_model.sync import Controller
 
 LOAD = 7.0
 """Replicas that the mean of a trace keeps just within the SLO."""

@@ -7,9 +7,9 @@ from math import inf
 
 from bench.scaling.server import ITL_BUCKETS, TTFT_BUCKETS, Kind, Scrape
 from bench.scaling.service import Replica, Seeing
-from controller.model.sample import OF_DEMAND, Absent, Sample, Signal, sample_of
-from controller.model.snapshot import Instance
-from controller.policy.signals import Signals
+from trimtab_controller.model.sample import OF_DEMAND, Absent, Sample, Signal, sample_of
+from trimtab_controller.model.snapshot import Instance
+from trimtab_controller.policy.signals import Signals
 
 LOOKBACK_SECONDS = 300.0
 """So long the last scrape of a series answers for now."""

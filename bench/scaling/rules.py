@@ -15,11 +15,11 @@ from bench.report import Report
 from bench.scaling import prometheus, synthetic
 from bench.scaling.__main__ import LOAD, OURS, outcome
 from bench.scaling.kinds import KINDS
-from controller.decide.replicas import arrivals, demand, target
-from controller.decide.replicas.target import learn
-from controller.model.replicas import TargetState
-from controller.model.sample import Signal
-from controller.policy.section import Slo
+from trimtab_controller.decide.replicas import arrival_rate, demand, replica_capacity
+from trimtab_controller.decide.replicas.replica_capacity import learn
+from trimtab_controller.model.replicas_state import TargetState
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.base import Slo
 
 SEEDS = (1, 2, 3)
 
@@ -61,24 +61,24 @@ def _without_cliff(*args: Any, **options: Any) -> TargetState | None:
 # fmt: off
 RULES = (
     Rule("arrivals are counted, not a rate", "event", "cache", prometheus, {"OF_LLM": {*prometheus.OF_LLM} - {Signal.ARRIVED}}),
-    Rule("half of the trend", "waves:3", "computing", arrivals, {"TREND_PART": 0.0}),
-    Rule("a rise is above the last three minutes", "hump", "computing", arrivals, {"CALM_SECONDS": 0.0}),
-    Rule("what usually comes on top", "waves", "web", arrivals, {"USUAL": 0.0}),
-    Rule("but not while the load stands still", "event:2", "computing", arrivals, {"STILL_SECONDS": inf}),
+    Rule("half of the trend", "waves:3", "computing", arrival_rate, {"TREND_PART": 0.0}),
+    Rule("a rise is above the last three minutes", "hump", "computing", arrival_rate, {"CALM_SECONDS": 0.0}),
+    Rule("what usually comes on top", "waves", "web", arrival_rate, {"USUAL": 0.0}),
+    Rule("but not while the load stands still", "event:2", "computing", arrival_rate, {"STILL_SECONDS": inf}),
     Rule("what waits in the servers", "noise", "slots", demand, {"_waiting": lambda *_: 0.0}, first=4),
-    Rule("at most a fifth above what arrives", "event", "cache", arrivals, {"MOST": inf}),
+    Rule("at most a fifth above what arrives", "event", "cache", arrival_rate, {"MOST": inf}),
     Rule("what was needed is kept for five minutes", "waves", "cache", demand, {"highest_of_late": lambda _, now, at, __: ((at, now),)}),
     Rule("less than a tenth is not taken away", "hump", "computing", demand, {"TOLERANCE": 0.0}),
-    Rule("the line of token times", "noise", "few", target, {"SLOWER": 1.0}),
-    Rule("it is followed a little at a time", "waves", "few", target, {"FARTHEST": inf}),
-    Rule("70 % full, where a server says how full it is", "event", "web", target, {"FULL": 0.0}),
-    Rule("while the SLO has room, more is tried", "waves", "room", target, {"TRIED": 1.0, "WARNED": 1.0}),
-    Rule("but not just after a backlog", "event:2", "answers", target, {"_recovered": lambda *_: True}),
-    Rule("up to 40 % more near the SLO", "waves", "room", target, {"NEAR": inf}),
-    Rule("not past three times the token time", "hump", "computing", target, {"MOST_SLOWER": inf}),
-    Rule("where the SLO broke is remembered", "event", "web", target, {"learn": _without_cliff}),
-    Rule("so is where requests begin to wait", "noise", "few", target, {"SOME": inf}),
-    Rule("a cliff below the usual work is tried again", "noise", "cache", target, {"_lifted": lambda cliff, *_: cliff}, during="prompts"),
+    Rule("the line of token times", "noise", "few", replica_capacity, {"SLOWER": 1.0}),
+    Rule("it is followed a little at a time", "waves", "few", replica_capacity, {"FARTHEST": inf}),
+    Rule("70 % full, where a server says how full it is", "event", "web", replica_capacity, {"FULL": 0.0}),
+    Rule("while the SLO has room, more is tried", "waves", "room", replica_capacity, {"TRIED": 1.0, "WARNED": 1.0}),
+    Rule("but not just after a backlog", "event:2", "answers", replica_capacity, {"_recovered": lambda *_: True}),
+    Rule("up to 40 % more near the SLO", "waves", "room", replica_capacity, {"NEAR": inf}),
+    Rule("not past three times the token time", "hump", "computing", replica_capacity, {"MOST_SLOWER": inf}),
+    Rule("where the SLO broke is remembered", "event", "web", replica_capacity, {"learn": _without_cliff}),
+    Rule("so is where requests begin to wait", "noise", "few", replica_capacity, {"SOME": inf}),
+    Rule("a cliff below the usual work is tried again", "noise", "cache", replica_capacity, {"_lifted": lambda cliff, *_: cliff}, during="prompts"),
     Rule("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
 )
 # fmt: on

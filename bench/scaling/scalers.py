@@ -13,10 +13,10 @@ from bench.scaling.prometheus import instances, newest
 from bench.scaling.server import Kind
 from bench.scaling.service import BUSY_CORES, LEAST, MOST, SYNC_SECONDS, WARM_SECONDS, Replica, Seeing
 from bench.scaling.traces import Trace
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.replicas import ArrivalsState, ReplicasState
-from controller.model.snapshot import (
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
+from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
+from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
     Known,
@@ -27,11 +27,11 @@ from controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from controller.policy.pace import paced
-from controller.policy.schema import LoadPolicy
-from controller.replay.replicas import AverageValue, Metric, PodMetric, Read, Utilization
-from controller.scaler.kinds import HPA, SCALED_OBJECT
-from controller.scaler.triggers import REQUESTS
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.policy.scrape_defaults import paced
+from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
+from trimtab_controller.scaler.triggers import REQUESTS
 
 POLICIES = Path(__file__).parents[2] / "policies"
 CPU_SECONDS = 30.0

@@ -16,9 +16,9 @@ from typing import Protocol
 
 from bench.scaling.server import LONGER, Kind, Request, Scrape, Server
 from bench.scaling.traces import Trace
-from controller.replay.behavior import History
-from controller.replay.hpa import Controller, Hpa, Seen, sync
-from controller.replay.replicas import Metric, Pod, Read, Replicas
+from trimtab_controller.hpa_model.behavior import History
+from trimtab_controller.hpa_model.replica_calculator import Metric, Pod, Read, Replicas
+from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
 
 SYNC_SECONDS = 15.0
 WARM_SECONDS = 180.0

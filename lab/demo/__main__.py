@@ -3,8 +3,8 @@
 import argparse
 import sys
 
-from controller.errors import ConfigError, TrimtabError
 from lab.demo.command import add_arguments, run
+from trimtab_controller.errors import ConfigError, TrimtabError
 
 
 def main() -> int:

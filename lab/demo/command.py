@@ -15,13 +15,13 @@ from types import FrameType
 
 from rich.console import Console
 
-from controller.errors import ConfigError
 from lab.demo import replayed, script, summary
 from lab.demo.stage import Stage
 from lab.demo.tally import Tail, Tally
 from lab.demo.view import View, observe
 from lab.load import Phase
 from lab.process import LabError
+from trimtab_controller.errors import ConfigError
 
 EVERY_SECONDS = 0.5
 INTERRUPTED = 130

@@ -8,18 +8,18 @@ from dataclasses import replace
 
 import yaml
 
-from controller.clients.deadline import Deadline
-from controller.commands.replayed import compared, words
-from controller.commands.table import table
-from controller.errors import TrimtabError
-from controller.model.past import MINUTE
-from controller.observe.answers import Answer, LabelSets, R
-from controller.observe.past import ask_about, read
-from controller.observe.prometheus import PrometheusServer
-from controller.policy.schema import LoadPolicy
-from controller.replay.replayed import replayed
-from controller.scaler.read import read as read_hpa
-from controller.settings import Settings, Url
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.commands.replay.report import compared, words
+from trimtab_controller.commands.table import table
+from trimtab_controller.errors import TrimtabError
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.prometheus_response import Answer, LabelSets, R
+from trimtab_controller.observe.range_queries import ask_about, read
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.backtest import replayed
+from trimtab_controller.scaler.parse import read as read_hpa
+from trimtab_controller.settings import Settings, Url
 
 WINDOW = re.compile(r"(?<=[\[ ])(\d+)(ms|s|m|h)\b")
 SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}

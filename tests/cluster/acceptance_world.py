@@ -14,11 +14,11 @@ from support import remote_write
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import Paths, deployment
 
-from controller.app import build
-from controller.model.outcome import Result
-from controller.settings import Settings
 from lab.cluster.api import ApiError
 from trimtab.contract import Keys
+from trimtab_controller.app import build
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.settings import Settings
 
 ROOT = Path(__file__).parents[2]
 

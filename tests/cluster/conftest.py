@@ -53,10 +53,10 @@ def world(scaling_cluster, namespace, prometheus, _world_redis, tmp_path, monkey
     _world_redis.follow(clock)
     _world_redis.reset()
     # The daemon caps its Redis socket timeouts, which are in real time, at a fraction of a second.
-    monkeypatch.setattr("controller.app.REDIS_SHARE", PATIENCE_SECONDS)
-    monkeypatch.setattr("controller.app.LIMIT_REDIS_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr("trimtab_controller.app.REDIS_SHARE", PATIENCE_SECONDS)
+    monkeypatch.setattr("trimtab_controller.app.LIMIT_REDIS_SECONDS", PATIENCE_SECONDS)
     # How many Events precede the one that a test looks for depends on when the HPA controller scales.
-    monkeypatch.setattr("controller.act.events.BURST", 1000.0)
+    monkeypatch.setattr("trimtab_controller.act.events.BURST", 1000.0)
     with Redis(host="127.0.0.1", port=_world_redis.port, decode_responses=True) as redis:
         yield World(scaling_cluster, namespace, tmp_path, redis=redis, prometheus=prometheus, clock=clock)
 

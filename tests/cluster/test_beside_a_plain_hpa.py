@@ -5,7 +5,7 @@ import time
 from support.eventually import PATIENCE_SECONDS
 from twin import STEERED, STEPS, Counted, compared, hpa_writes, killed, never_fewer_than_the_plain_one
 
-from controller.clients.deadline import Deadline
+from trimtab_controller.clients.deadline import Deadline
 
 
 def test_a_spike_and_its_decay(twin):

@@ -6,8 +6,8 @@ import pytest
 from support.eventually import eventually
 from support.objects import hpa
 
-from controller.act import bounds_watch
 from trimtab._clock import Clock
+from trimtab_controller.act import bounds_watch
 
 MANIFEST = hpa(least=2, most=12)
 PEAK = 6

@@ -5,7 +5,7 @@ from acceptance_world import outcome_of
 from support.eventually import eventually
 from support.objects import hpa
 
-from controller.model.outcome import Result
+from trimtab_controller.model.outcome import Result
 
 TICKS_A_MINUTE = 4
 """At the default interval of 15 s, a revert each minute comes every fourth tick."""

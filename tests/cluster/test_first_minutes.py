@@ -17,10 +17,10 @@ from support.exporters import Exporters
 from support.objects import Paths, deployment, hpa, objects, scaled_object
 from support.pages import PAGES, commands
 
-from controller.commands.draft import installation
 from lab.prometheus import PrometheusServer
 from lab.redis import RedisServer
 from trimtab.contract import Keys
+from trimtab_controller.commands.init.templates import installation
 
 SERVERS = {"llm": "vllm", "embed": "fastapi", "rank": "mlserver"}
 

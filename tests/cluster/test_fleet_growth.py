@@ -5,7 +5,7 @@ from acceptance_world import holds
 from support.objects import hpa
 from vllm_fleet import CAPACITY_RPS, POLICY_SECTIONS, VllmFleet
 
-from controller.model.reason import Code
+from trimtab_controller.model.reason import Code
 
 WARM_UP_TICKS = 8
 """Enough for two rate windows, after which Trimtab has a first estimate of a replica's throughput."""

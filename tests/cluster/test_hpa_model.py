@@ -11,10 +11,19 @@ from plugins.planes import HPA_STABILIZATION_SECONDS, HPA_SYNC_SECONDS, fresh_na
 from support.eventually import eventually
 from support.objects import Paths, deployment, hpa, utilization
 
-from controller.replay.behavior import Behavior, Direction, History, RatePolicy, Select
-from controller.replay.hpa import Controller, Hpa, Seen, sync
-from controller.replay.replicas import AverageValue, Failed, Pod, PodMetric, PodsAverage, Replicas, Timing, Utilization
 from lab.cluster.binaries import find_binaries
+from trimtab_controller.hpa_model.behavior import Behavior, Direction, History, RatePolicy, Select
+from trimtab_controller.hpa_model.replica_calculator import (
+    AverageValue,
+    Failed,
+    Pod,
+    PodMetric,
+    PodsAverage,
+    Replicas,
+    Timing,
+    Utilization,
+)
+from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
 
 # As the cluster of the tests runs its controller manager.
 CONTROLLER = Controller(

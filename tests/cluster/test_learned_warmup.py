@@ -1,6 +1,6 @@
 """The warm-up time, from pods that a real API server created and a kubelet made ready."""
 
-from controller.decide.replicas.warmup import warm_up_seconds
+from trimtab_controller.decide.replicas.warmup import warm_up_seconds
 
 
 def test_the_pods_that_run_teach_it_and_a_restart_loses_nothing(world):

@@ -9,9 +9,9 @@ from acceptance_world import ROOT, overlay_for
 from support.eventually import eventually
 from support.objects import Paths
 
-from controller.policy.store import PolicyStore
-from controller.settings import Settings
 from lab.cluster.api import ApiError
+from trimtab_controller.policy.store import PolicyStore
+from trimtab_controller.settings import Settings
 
 ELECTION = "components: [../../components/leader-election]"
 GUARDS = ("leader-election", "known-names", "network-policy", "redis-password")

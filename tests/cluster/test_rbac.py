@@ -11,7 +11,7 @@ from plugins.planes import fresh_namespace
 from support.eventually import eventually
 from support.objects import deployment, hpa, scaled_object
 
-from controller.model.outcome import Result
+from trimtab_controller.model.outcome import Result
 
 KINDS = {"web": "Deployment", "db": "StatefulSet", "llm": "ScaledObject", "vllm": "PodAutoscaler"}
 PLURALS = {"Deployment": "deployments", "StatefulSet": "statefulsets"}

@@ -10,8 +10,8 @@ from acceptance_world import outcome_of
 from support.daemon import trimtab
 from support.objects import hpa
 
-from controller.commands.plan import plan
-from controller.commands.status import status
+from trimtab_controller.commands.plan import plan
+from trimtab_controller.commands.status import status
 
 COMMAND = re.compile(r"kubectl annotate .*$", re.MULTILINE)
 

@@ -7,8 +7,8 @@ from acceptance_world import BUSY, History, repeat_until
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.objects import hpa, managers
 
-from controller.clients.deadline import Deadline
 from trimtab.contract import Keys
+from trimtab_controller.clients.deadline import Deadline
 
 MARKS = {"trimtab/policy", "trimtab/original", "trimtab/installation"}
 

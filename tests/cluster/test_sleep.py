@@ -9,16 +9,16 @@ from support.eventually import eventually
 from support.objects import deployment, hpa
 from test_restored_hpa import let_go, removes, turn, turns_until
 
-from controller.act.hpa import HpaWriter
-from controller.act.sleep import SleepWriter
-from controller.clients.deadline import Deadline
-from controller.clients.kube import KubeApi
-from controller.commands.status import status
-from controller.errors import Unreachable
-from controller.model.fence import Fence
-from controller.model.outcome import Result
-from controller.model.plan import ScaleWrite
 from trimtab.contract import Keys, parse_ranking
+from trimtab_controller.act.hpa import HpaWriter
+from trimtab_controller.act.scale_to_zero import SleepWriter
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.commands.status import status
+from trimtab_controller.errors import Unreachable
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.plan import ScaleWrite
 
 ASLEEP = "trimtab/asleep"
 QUIET = (0.1, 0.0, 0.0)

@@ -9,8 +9,8 @@ from acceptance_world import BUSY, done, holds, outcome_of
 from support.eventually import eventually
 from support.objects import hpa, managers, utilization
 
-from controller.clients.kube import KubeApi
-from controller.model.outcome import Result
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.model.outcome import Result
 
 POLICY, ORIGINAL, PAUSED = "trimtab/policy", "trimtab/original", "trimtab/paused"
 

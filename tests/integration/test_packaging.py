@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from controller.policy.load import load_paths
 from trimtab import __version__
+from trimtab_controller.policy.load import load_paths
 
 ROOT = Path(__file__).parents[2]
 OFFLINE = re.compile(r"NewConnectionError|NameResolutionError|Temporary failure in name resolution|Connection refused")
@@ -185,10 +185,21 @@ def test_the_daemons_wheel_holds_the_client_library_and_all_data(image):
     _, files = shipped()
     data = {f for f in files if f.endswith((".lua", "py.typed", ".yaml")) and not f.startswith("manifests/")}
     assert {
-        f.replace("trimtab/", "controller/library/trimtab/", 1) if f.startswith("trimtab/") else f for f in data
+        f"trimtab_controller/library/{f}" if f.startswith("trimtab/") else f.partition("/")[2] for f in data
     } <= names
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
-    assert tops == {"controller", "gateway", "trimtab_controller.pth"}
+    assert tops == {"controller", "trimtab_controller", "trimtab_gateway", "trimtab_controller.pth"}
+    assert [name for name in names if name.startswith("controller/")] == ["controller/__main__.py"]
+
+
+@pytest.mark.integration
+@pytest.mark.realtime
+@pytest.mark.parametrize("package", ["controller", "gateway"])
+def test_an_application_can_import_its_own_folder_of_the_same_name(image, tmp_path, package):
+    (tmp_path / package).mkdir()
+    (tmp_path / package / "users.py").write_text("NAME = 'mine'")
+    code = f"import trimtab_controller.cli; from {package}.users import NAME; print(NAME)"
+    assert run(str(image / "opt" / "trimtab" / "bin" / "python"), "-c", code, cwd=tmp_path).stdout == "mine\n"
 
 
 @pytest.fixture(scope="module")
@@ -216,7 +227,7 @@ def test_the_daemon_is_installed_from_git_and_the_client_beside_it_changes_nothi
     python, pip = env / "bin" / "python", ("pip", "--python", str(env))
     run(*pip, "uninstall", "--yes", "trimtab-controller", cwd=tmp_path)
     run(*pip, "install", repository, cwd=tmp_path)
-    assert library(python, tmp_path) == "controller/library/trimtab/__init__.py"
+    assert library(python, tmp_path) == "trimtab_controller/library/trimtab/__init__.py"
 
     # Its wheel as the recipe builds the daemon's, which is quicker than from git; the next test has that.
     run("pip", "wheel", "--no-deps", "--no-build-isolation", str(image / "src" / "trimtab"), cwd=tmp_path)

@@ -3,7 +3,7 @@
 Each answers four requests a second in half a second, and one more fails each second. A server that times failures too has three and one.
 """
 
-from controller.model.sample import Signal
+from trimtab_controller.model.sample import Signal
 
 ANSWERS, FAILURES, SECONDS = 4.0, 1.0, 0.5
 FIRST, BETWEEN = 0.08, 0.02

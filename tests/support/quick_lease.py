@@ -3,8 +3,8 @@
 import sys
 from functools import partial
 
-from controller import cli
-from controller.lead import lease
+from trimtab_controller import cli
+from trimtab_controller.election import lease
 
 if __name__ == "__main__":
     lease.Timing = partial(lease.Timing, lease=4.0, renew=3.0, retry=0.3)

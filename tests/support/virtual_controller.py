@@ -9,12 +9,12 @@ from functools import partial
 import requests
 from support.eventually import PATIENCE_SECONDS
 
-from controller.app import build
-from controller.commands.explain import explain
-from controller.commands.plan import plan
-from controller.commands.status import status
-from controller.report.http import HttpServer
-from controller.report.logs import configure
+from trimtab_controller.app import build
+from trimtab_controller.commands.explain import explain
+from trimtab_controller.commands.plan import plan
+from trimtab_controller.commands.status import status
+from trimtab_controller.report.http import HttpServer
+from trimtab_controller.report.logs import configure
 
 STOP_SECONDS = 30
 """Virtual time that a controller gets to stop: two default intervals."""
@@ -106,11 +106,11 @@ def run_commands_on(clock, monkeypatch):
     def explain_now(*args, **options):
         return explain(*args, now=clock.now(), **options)
 
-    monkeypatch.setattr("controller.app.build", partial(build, clock=clock))
-    monkeypatch.setattr("controller.commands.init.SYSTEM_CLOCK", clock)
-    monkeypatch.setattr("controller.commands.plan.plan", partial(plan, clock=clock))
-    monkeypatch.setattr("controller.commands.status.status", partial(status, clock=clock))
-    monkeypatch.setattr("controller.commands.explain.explain", explain_now)
+    monkeypatch.setattr("trimtab_controller.app.build", partial(build, clock=clock))
+    monkeypatch.setattr("trimtab_controller.commands.init.command.SYSTEM_CLOCK", clock)
+    monkeypatch.setattr("trimtab_controller.commands.plan.plan", partial(plan, clock=clock))
+    monkeypatch.setattr("trimtab_controller.commands.status.status", partial(status, clock=clock))
+    monkeypatch.setattr("trimtab_controller.commands.explain.explain", explain_now)
 
 
 def drop_query_timeouts(monkeypatch):

@@ -104,7 +104,7 @@ def commands() -> Entries:
         raise InterruptedError
 
     with mock.patch.object(argparse.ArgumentParser, "parse_args", caught), suppress(InterruptedError):
-        import_module("controller.cli").main(["version"])
+        import_module("trimtab_controller.cli").main(["version"])
     yield from flags("trimtab", built[0])
 
 
@@ -128,7 +128,7 @@ def flags(name: str, parser: argparse.ArgumentParser) -> Entries:
 def settings() -> Entries:
     """Environment variables, with the daemon's defaults."""
     yield from literals(r"TRIMTAB_[A-Z_]+", "trimtab", "variable")
-    for field in fields(import_module("controller.settings").Settings):
+    for field in fields(import_module("trimtab_controller.settings").Settings):
         yield f"TRIMTAB_{field.name.upper()}", f"default {str(field.default)!r}"
 
 
@@ -137,7 +137,7 @@ def settings() -> Entries:
 
 def policies() -> Entries:
     """Each field with its type, range and default."""
-    schema = import_module("controller.policy.jsonschema").policy_schema()
+    schema = import_module("trimtab_controller.policy.jsonschema").policy_schema()
     yield from below("LoadPolicy", schema, schema["definitions"])
 
 
@@ -197,12 +197,12 @@ def redis() -> Entries:
     yield from ((f"ranking endpoints[].{name}", "field") for name in ranking["endpoints"][0])
     scripts = Path(contract.__file__ or "").parent.glob("lua/*.lua")
     yield from ((f"trimtab/lua/{script.name}", "script") for script in scripts)
-    yield from literals(r"trimtab:[a-z]+[a-z:]*", "controller", "key")
+    yield from literals(r"trimtab:[a-z]+[a-z:]*", "trimtab_controller", "key")
 
 
 def reported() -> Entries:
     """Metrics with their labels, routes, annotations, Events, and the codes of reasons."""
-    registry = import_module("controller.report.metrics").Metrics().registry
+    registry = import_module("trimtab_controller.report.metrics").Metrics().registry
     for collector in dict.fromkeys(registry._collector_to_names):  # a series without a value is told nowhere else
         (family,) = collector.describe()
         labels = ", ".join(collector._labelnames)
@@ -210,10 +210,10 @@ def reported() -> Entries:
             f"{family.name}{'_total' * (family.type == 'counter')}",
             f"{family.type} by {labels}" if labels else family.type,
         )
-    yield from literals(r"/[a-z]*[a-z./]*", "controller", "route", "report/http.py")
-    yield from literals(r"trimtab/(?!v\d)[a-z-]+", "controller", "annotation")
-    yield from literals(r"Trimtab[A-Z][a-z]+", "controller", "Event")
-    for code in import_module("controller.model.reason").Code:
+    yield from literals(r"/[a-z]*[a-z./]*", "trimtab_controller", "route", "report/http.py")
+    yield from literals(r"trimtab/(?!v\d)[a-z-]+", "trimtab_controller", "annotation")
+    yield from literals(r"Trimtab[A-Z][a-z]+", "trimtab_controller", "Event")
+    for code in import_module("trimtab_controller.model.reason").Code:
         numbers = sorted(set(re.findall(r"{(\w+)", code.value)))
         yield f"reason {code.name}", f"values {', '.join(numbers) or 'none'}"
 

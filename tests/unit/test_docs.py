@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from controller.policy.files import PolicyFile
-from controller.policy.load import parse
-from controller.report.metrics import Metrics
-from controller.settings import Settings, flag, variable
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import parse
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.settings import Settings, flag, variable
 
 ROOT = Path(__file__).parents[2]
 

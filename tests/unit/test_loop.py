@@ -2,24 +2,24 @@
 
 import pytest
 
-from controller import loop as loop_module
-from controller.clients.deadline import Deadline
-from controller.loop import Loop
-from controller.model.fence import Fence
-from controller.model.memory import Memory
-from controller.model.outcome import Outcome, Result
-from controller.model.plan import Change, Hold, Plan, Publish
-from controller.model.problem import Problem
-from controller.model.reason import Code
-from controller.model.replicas import ArrivalsState, ReplicasState, TargetState
-from controller.model.sample import Absent, Fresh, Invalid, Signal
-from controller.model.snapshot import Instance, ServiceSnapshot, Snapshot
-from controller.model.tick import TickReport
-from controller.policy.schema import LoadPolicy
-from controller.report.explainer import Explainer
-from controller.report.health import Health
-from controller.report.metrics import Metrics
 from lab.clock import VirtualClock
+from trimtab_controller import loop as loop_module
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.loop import Loop
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import Change, Hold, Plan, Publish
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState, TargetState
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Snapshot
+from trimtab_controller.model.state import Memory
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.tick_reporter import Explainer
 
 AT = 1_790_000_000.0
 

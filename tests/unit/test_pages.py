@@ -10,9 +10,9 @@ import pytest
 import yaml
 from support.pages import BLOCK, NOT_RUN, PAGES, ROOT, shown
 
-from controller.policy.files import PolicyFile
-from controller.policy.load import parse
-from controller.policy.schema import Spec
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.schema import Spec
 
 NOT_HERE = {"fastapi", "openai", "prometheus_fastapi_instrumentator"}
 """Packages that examples import and the tests' environment does not have."""

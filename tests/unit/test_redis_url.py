@@ -5,7 +5,7 @@ import re
 import pytest
 from redis import exceptions
 
-from trimtab.redis_url import Place, words
+from trimtab._redis_topology import Place, words
 
 
 @pytest.mark.parametrize(

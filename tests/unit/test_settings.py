@@ -2,8 +2,8 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from controller.errors import ConfigError
-from controller.settings import Settings, Url, bare, read_secret
+from trimtab_controller.errors import ConfigError
+from trimtab_controller.settings import Settings, Url, bare, read_secret
 
 
 def test_a_flag_wins_over_a_variable_and_a_variable_over_the_default():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab.subscription import Watchdog
+from trimtab._subscription import Watchdog
 
 CONFIRMATION = {"type": "subscribe"}
 MESSAGE = {"type": "message"}

@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from trimtab.balancer.base import Status
-from trimtab.balancer.feed import State
+from trimtab.balancer.ranking_cache import State
 from trimtab.balancer.ticket import Ticket
 
 if TYPE_CHECKING:

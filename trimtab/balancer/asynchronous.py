@@ -12,14 +12,14 @@ from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from trimtab._redis_topology import Place
+from trimtab._subscription import AsyncSubscription
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.heartbeat import SCRIPT, SHA
 from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, log, place_of
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import Pending, wait_async
 from trimtab.contract import WANTED_SECONDS
-from trimtab.redis_url import Place
-from trimtab.subscription import AsyncSubscription
 
 RedisLike = Redis | RedisCluster | str
 

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from threading import Lock
 from weakref import WeakMethod, WeakSet
 
+from trimtab._pickling import Remade
 from trimtab.balancer import uwsgi
-from trimtab.balancer.core import Core
-from trimtab.balancer.feed import Feed, State
+from trimtab.balancer.ranking_cache import Feed, State
 from trimtab.balancer.retries import RetryBudget
+from trimtab.balancer.selector import Core
 from trimtab.balancer.session import Session
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import Waiting
 from trimtab.contract import Keys
 from trimtab.errors import NoEndpoints
-from trimtab.remade import Remade
 
 log = logging.getLogger("trimtab.balancer")
 UNREAD_SECONDS = 5.0

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from math import exp, inf
 
-from trimtab.balancer.speed import Speed
+from trimtab.balancer.service_time import Speed
 
 LATENCY_TAU_SECONDS = 10.0
 FAILURE_TAU_SECONDS = 30.0

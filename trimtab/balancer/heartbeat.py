@@ -20,7 +20,7 @@ from importlib.resources import files
 from typing import Any
 from uuid import uuid4
 
-from trimtab.balancer.speed import LEAST
+from trimtab.balancer.service_time import LEAST
 
 PERIOD_SECONDS = (0.025, 1.25)
 """The least and the most between two heartbeats of one client; the most also while it has nothing to do."""

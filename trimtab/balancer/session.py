@@ -10,11 +10,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from trimtab.balancer.core import Core
-from trimtab.balancer.feed import Feed
+from trimtab._redis_topology import Place, words
 from trimtab.balancer.heartbeat import JITTER, LIFE_SECONDS, WRITE_SECONDS, Heartbeat
+from trimtab.balancer.ranking_cache import Feed
+from trimtab.balancer.selector import Core
 from trimtab.contract import WANTED_SECONDS, Keys
-from trimtab.redis_url import Place, words
 
 log = logging.getLogger("trimtab.balancer")
 READ_SCRIPT = "return {redis.call('GET', KEYS[1]), redis.call('TIME')}"

@@ -13,6 +13,8 @@ from redis import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from trimtab._redis_topology import Place
+from trimtab._subscription import Subscription
 from trimtab.balancer import uwsgi
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.heartbeat import SCRIPT, SHA
@@ -20,8 +22,6 @@ from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, S
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.contract import WANTED_SECONDS
-from trimtab.redis_url import Place
-from trimtab.subscription import Subscription
 
 RedisLike = Redis | RedisCluster | str
 

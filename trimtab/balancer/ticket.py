@@ -6,8 +6,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trimtab.balancer.core import Core
     from trimtab.balancer.health import Endpoint
+    from trimtab.balancer.selector import Core
 
 
 class Ticket:

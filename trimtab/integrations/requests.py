@@ -25,14 +25,7 @@ from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
-from trimtab.integrations.target import (
-    CONNECT_SECONDS,
-    IDEMPOTENT,
-    SESSION_HEADER,
-    base_of,
-    join_path,
-    relocated,
-)
+from trimtab.integrations.target import CONNECT_SECONDS, IDEMPOTENT, SESSION_HEADER, base_of, join_path, relocated
 
 
 class BalancedAdapter(HTTPAdapter):

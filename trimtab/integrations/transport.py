@@ -12,14 +12,7 @@ from trimtab.balancer.waiting import wait, wait_async
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
 from trimtab.integrations.pools import Pools
-from trimtab.integrations.target import (
-    CONNECT_SECONDS,
-    IDEMPOTENT,
-    SESSION_HEADER,
-    base_of,
-    join_path,
-    relocated,
-)
+from trimtab.integrations.target import CONNECT_SECONDS, IDEMPOTENT, SESSION_HEADER, base_of, join_path, relocated
 
 
 class Attempts:

@@ -15,17 +15,17 @@ from redis.asyncio import Redis as AsyncRedis
 from redis.asyncio import RedisCluster as AsyncRedisCluster
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._pickling import Remade
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
-from trimtab.queue.asynclink import ClusterLink, Ears, connect, persist
-from trimtab.queue.asyncworker import AsyncHandler, work
+from trimtab.queue.async_transport import ClusterLink, Ears, connect, persist
+from trimtab.queue.async_worker import AsyncHandler, work
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
-from trimtab.queue.keeper import Keeper, Turn
-from trimtab.queue.link import CALL_SECONDS, routing_errors
+from trimtab.queue.lease_renewer import Keeper, Turn
+from trimtab.queue.notifier import ALONE_PAUSE_SECONDS
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
-from trimtab.queue.waker import ALONE_PAUSE_SECONDS
-from trimtab.remade import Remade
+from trimtab.queue.transport import CALL_SECONDS, routing_errors
 
 LOOK_AGAIN_SECONDS = 5.0
 """A waiter is told by a message; should that get lost with a connection, it looks by itself."""

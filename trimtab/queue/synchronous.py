@@ -15,17 +15,17 @@ from typing import Any, Self
 from redis import Redis, RedisCluster
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._pickling import Remade
+from trimtab._subscription import Message, Subscription
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
-from trimtab.queue.keeper import Keeper, Turn
-from trimtab.queue.link import ClusterLink, connect, persist, routing_errors
+from trimtab.queue.lease_renewer import Keeper, Turn
+from trimtab.queue.notifier import ALONE_PAUSE_SECONDS
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
-from trimtab.queue.waker import ALONE_PAUSE_SECONDS
+from trimtab.queue.transport import ClusterLink, connect, persist, routing_errors
 from trimtab.queue.worker import Handler, work
-from trimtab.remade import Remade
-from trimtab.subscription import Message, Subscription
 
 log = logging.getLogger("trimtab.queue")
 

@@ -1,6 +1,7 @@
 """A BentoML service: `bentoml serve bentoml_app:Model`."""
 
 import bentoml
+
 from model import predict
 
 

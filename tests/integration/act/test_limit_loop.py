@@ -7,23 +7,23 @@ from functools import partial
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from controller.act.publish import Publisher
-from controller.clients.deadline import Deadline
-from controller.clients.redis import connect
-from controller.decide.concurrency.rule import LimitInputs
-from controller.errors import LostLease
-from controller.limiter.decision import LimitMove
-from controller.limiter.loop import LimitLoop
-from controller.limiter.redis import LimitWriter, read_counters
-from controller.model.fence import ANY_EPOCH, Fence
-from controller.model.outcome import Result
-from controller.model.plan import Publish
-from controller.model.snapshot import Known, Unknown
-from controller.observe.redis import read_redis
-from controller.policy.schema import Concurrency, LoadPolicy
 from lab.clock import VirtualClock
 from trimtab import RequestQueue
 from trimtab.contract import Keys
+from trimtab_controller.act.publish import Publisher
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.redis import connect
+from trimtab_controller.decide.concurrency.algorithm import LimitInputs
+from trimtab_controller.errors import LostLease
+from trimtab_controller.limiter.decision import LimitMove
+from trimtab_controller.limiter.loop import LimitLoop
+from trimtab_controller.limiter.redis import LimitWriter, read_counters
+from trimtab_controller.model.fence import ANY_EPOCH, Fence
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.plan import Publish
+from trimtab_controller.model.snapshot import Known, Unknown
+from trimtab_controller.observe.redis import read_redis
+from trimtab_controller.policy.schema import Concurrency, LoadPolicy
 
 pytestmark = pytest.mark.integration
 
@@ -262,7 +262,7 @@ def test_a_policy_that_is_not_adaptive_or_only_observed_is_left_alone(redis, bin
 
 
 def test_of_many_idle_queues_some_are_read_each_second_and_all_that_work(binary, policy, redis_port, monkeypatch):
-    monkeypatch.setattr("controller.limiter.loop.MOST_IDLE", 2)
+    monkeypatch.setattr("trimtab_controller.limiter.loop.MOST_IDLE", 2)
     names = [f"{policy.metadata.name}-{n}" for n in range(6)]
     named = [policy.metadata.model_copy(update={"name": name}) for name in names]
     policies = [policy.model_copy(update={"metadata": metadata}) for metadata in named]

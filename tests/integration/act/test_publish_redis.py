@@ -8,14 +8,14 @@ from redis_server import redis_server
 from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import oldest_redis
 
-from controller.act.publish import Publisher
-from controller.clients.redis import connect
-from controller.errors import LostLease, Rejected, Unreachable
-from controller.model.fence import ANY_EPOCH, Fence
-from controller.model.plan import EndpointState, Overload, Publish, RankedEndpoint
-from controller.settings import Settings
 from lab.proxy import FaultProxy
 from trimtab.contract import Keys, parse_ranking
+from trimtab_controller.act.publish import Publisher
+from trimtab_controller.clients.redis import connect
+from trimtab_controller.errors import LostLease, Rejected, Unreachable
+from trimtab_controller.model.fence import ANY_EPOCH, Fence
+from trimtab_controller.model.plan import EndpointState, Overload, Publish, RankedEndpoint
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

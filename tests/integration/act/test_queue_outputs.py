@@ -9,16 +9,16 @@ from bullmq import Queue, Worker
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.redis_lab import RedisServer, free_port
 
-from controller.act.actor import Actor
-from controller.act.output import OutputWriter
-from controller.clients.deadline import Deadline
-from controller.clients.redis import connect
-from controller.errors import Denied, Unreachable
-from controller.model.fence import Fence
-from controller.model.outcome import Result
-from controller.model.plan import Plan, Publish
-from controller.policy.schema import LoadPolicy
-from controller.settings import Settings
+from trimtab_controller.act.actor import Actor
+from trimtab_controller.act.bullmq import OutputWriter
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.redis import connect
+from trimtab_controller.errors import Denied, Unreachable
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.plan import Plan, Publish
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

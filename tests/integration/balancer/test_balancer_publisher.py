@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 from balancer_lab import POLICY, eventually
 
-from controller.act.publish import Publisher
-from controller.model.fence import ANY_EPOCH, Fence
-from controller.model.plan import EndpointState, Publish, RankedEndpoint
 from trimtab.balancer import State, base
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
+from trimtab_controller.act.publish import Publisher
+from trimtab_controller.model.fence import ANY_EPOCH, Fence
+from trimtab_controller.model.plan import EndpointState, Publish, RankedEndpoint
 
 pytestmark = pytest.mark.integration
 

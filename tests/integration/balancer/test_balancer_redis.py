@@ -18,7 +18,7 @@ from support.eventually import PATIENCE_SECONDS
 
 from trimtab import Balancer, NoEndpoints
 from trimtab.balancer import State, base
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
 
 pytestmark = [
     pytest.mark.integration,

@@ -6,7 +6,7 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.refusing import refusing_socket
 
-from controller.cli import main
+from trimtab_controller.cli import main
 
 
 @dataclass(frozen=True)

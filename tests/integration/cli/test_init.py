@@ -9,12 +9,12 @@ from support.exporters import Exporters
 from support.remote_write import sample, staleness_marker, write
 from support.virtual_controller import run_commands_on
 
-from controller.clients.deadline import Deadline
-from controller.commands.discover import scraped
-from controller.observe.prometheus import PrometheusServer as Client
-from controller.settings import Settings
 from lab.clock import VirtualClock
 from lab.prometheus import PrometheusServer
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.commands.init.discovery import scraped
+from trimtab_controller.observe.prometheus import PrometheusServer as Client
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 NOW = 1_750_000_000.0

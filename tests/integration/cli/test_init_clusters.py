@@ -9,11 +9,11 @@ from support.exporters import VLLM, Exporters
 from support.remote_write import write
 from support.virtual_controller import run_commands_on
 
-from controller.model.snapshot import ResourceTarget
-from controller.scaler.triggers import target_of
 from lab.clock import VirtualClock
 from lab.emulator.emulator import Emulator
 from lab.prometheus import PrometheusServer
+from trimtab_controller.model.snapshot import ResourceTarget
+from trimtab_controller.scaler.triggers import target_of
 
 pytestmark = pytest.mark.integration
 ROUTER = 'vllm:num_requests_running{server="http://10.0.0.1:8000"} 3\n'

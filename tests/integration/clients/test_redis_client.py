@@ -14,9 +14,9 @@ from cryptography.x509.oid import NameOID
 from redis_server import free_port, redis_server
 from support.eventually import PATIENCE_SECONDS
 
-from controller.clients.redis import connect, redis_errors, translate
-from controller.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
-from controller.settings import Settings
+from trimtab_controller.clients.redis import connect, redis_errors, translate
+from trimtab_controller.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

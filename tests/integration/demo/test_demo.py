@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from support.eventually import eventually
 
-from controller.errors import ConfigError
 from lab import process
 from lab.demo import command, script
 from lab.demo.stage import Stage
 from lab.load import Phase
 from lab.process import LabError, Process
+from trimtab_controller.errors import ConfigError
 
 pytestmark = pytest.mark.realtime
 STAND_IN = Path(__file__).with_name("stand_in.py")

@@ -12,11 +12,11 @@ from support.queue_forms import FORMS, open_queue
 from support.redis_lab import RedisServer, free_cluster_port, free_port, until
 from support.redis_topology import shard_of, three_shards
 
-from controller.clients.redis import connect, redis_errors
-from controller.errors import DependencyError, Unreachable
-from controller.settings import Settings
 from trimtab import Balancer, QueueUnavailable, RequestQueue
 from trimtab.contract import Keys, ranking_document
+from trimtab_controller.clients.redis import connect, redis_errors
+from trimtab_controller.errors import DependencyError, Unreachable
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 both_forms = pytest.mark.parametrize("form", FORMS)

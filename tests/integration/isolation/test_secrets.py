@@ -12,8 +12,8 @@ from support.redis_lab import RedisServer
 from support.refusing import refusing_socket
 from support.teams import TeamPrometheus, policy, write
 
-from controller import settings
-from controller.cli import main
+from trimtab_controller import settings
+from trimtab_controller.cli import main
 
 pytestmark = pytest.mark.integration
 

@@ -18,8 +18,8 @@ from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import free_cluster_port
 from support.refusing import refusing_socket
 
-from controller.policy.schema import LoadPolicy
 from lab.ports import free_port
+from trimtab_controller.policy.schema import LoadPolicy
 
 
 def make_policy(name="svc", *, selector=None, key="pod", endpoint="http://{pod}:8000", signals=None, **spec):

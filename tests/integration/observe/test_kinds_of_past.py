@@ -6,8 +6,8 @@ import time
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from controller.commands.look_back import Wanted, look_back
-from controller.settings import Settings
+from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 
@@ -138,7 +138,7 @@ def told(backfilled_prometheus, tmp_path_factory):
         (folder / f"{service}.yaml").write_text(policy(service))
     said = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("controller.commands.look_back.say", lambda words, *_: said.append(words))
+        patch.setattr("trimtab_controller.commands.replay.from_prometheus.say", lambda words, *_: said.append(words))
         look_back(
             Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
             (),

@@ -6,11 +6,11 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.remote_write import histogram, sample, write
 
-from controller.clients.deadline import Deadline
-from controller.model.sample import Fresh, Signal
-from controller.observe.attribution import samples_of
-from controller.observe.signals import MetricsReader
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.observe.series_matching import samples_of
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -7,10 +7,10 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from controller.clients.deadline import Deadline
-from controller.model.sample import Signal
-from controller.observe.signals import MetricsReader
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

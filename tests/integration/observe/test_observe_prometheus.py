@@ -8,13 +8,13 @@ import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.remote_write import sample, staleness_marker, write
 
-from controller.clients.deadline import Deadline
-from controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
-from controller.observe.attribution import samples_of
-from controller.observe.signals import MetricsReader
-from controller.policy.presets import preset_names
-from controller.settings import Settings
 from lab.prometheus import PrometheusServer, Target
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.observe.series_matching import samples_of
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.policy.presets import preset_names
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -5,10 +5,10 @@ import json
 import pytest
 import redis
 
-from controller.errors import ConfigError
-from controller.model.snapshot import Known, NotAsked, Published, QueueView, Unknown
-from controller.observe.redis import read_redis
 from trimtab.contract import Keys
+from trimtab_controller.errors import ConfigError
+from trimtab_controller.model.snapshot import Known, NotAsked, Published, QueueView, Unknown
+from trimtab_controller.observe.redis import read_redis
 
 pytestmark = pytest.mark.integration
 

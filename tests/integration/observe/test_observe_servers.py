@@ -18,12 +18,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from support.eventually import PATIENCE_SECONDS, eventually
 
-from controller.clients.deadline import Deadline
-from controller.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
-from controller.observe import prometheus as adapter
-from controller.observe.prometheus import PrometheusServer
-from controller.observe.signals import MetricsReader
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.errors import Denied, NotFound, Rejected, Throttled, TimedOut, Unreachable
+from trimtab_controller.observe import prometheus as adapter
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -13,12 +13,12 @@ from support.daemon import PROGRAM, environment
 from support.eventually import PATIENCE_SECONDS
 from support.pages import commands
 
-from controller.commands.look_back import Wanted, look_back
-from controller.errors import ConfigError
-from controller.policy.schema import LoadPolicy
-from controller.replay.recall import Recall
-from controller.settings import Settings
 from lab.emulator.emulator import Emulator
+from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+from trimtab_controller.errors import ConfigError
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.settings import Settings
+from trimtab_controller.warm_start.loader import Recall
 
 pytestmark = pytest.mark.integration
 

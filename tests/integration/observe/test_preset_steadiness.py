@@ -8,11 +8,11 @@ import pytest
 from support.batching import Server, serve
 from support.eventually import PATIENCE_SECONDS
 
-from controller.clients.deadline import Deadline
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.observe.gather import Observer
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.state import Memory
+from trimtab_controller.observe.observer import Observer
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -7,22 +7,22 @@ from support.eventually import PATIENCE_SECONDS
 from support.model_servers import SERVERS
 from support.remote_write import sample, write
 
-from controller.clients.deadline import Deadline
-from controller.commands.discover import scraped
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.past import Column
-from controller.model.sample import Signal
-from controller.model.snapshot import ServiceSnapshot
-from controller.observe import past
-from controller.observe.gather import instances_of
-from controller.observe.kubernetes import KubeView
-from controller.observe.prometheus import PrometheusServer
-from controller.observe.signals import MetricsReader
-from controller.observe.sleeping import SleepingServers
-from controller.observe.spelling import spellings_of
-from controller.settings import Settings
 from trimtab._clock import SYSTEM_CLOCK
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.commands.init.discovery import scraped
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.metric_history import Column
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.model.snapshot import ServiceSnapshot
+from trimtab_controller.model.state import Memory
+from trimtab_controller.observe import range_queries
+from trimtab_controller.observe.kubernetes import KubeView
+from trimtab_controller.observe.observer import instances_of
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.observe.sleeping import SleepingServers
+from trimtab_controller.observe.spelling import spellings_of
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 
@@ -102,8 +102,8 @@ def test_init_and_replay_read_rewritten_names(url, observe):
         targets = scraped(lambda query: server.ask(query, NOW, Deadline.after(PATIENCE_SECONDS)))
         for service in ("plain", "collected"):
             made = observe(service, "vllm", slo={"itl": "50ms"})[0]
-            asked = past.ask_about(server, made, NOW - 900, NOW)
-            histories.append(past.read(server, asked, NOW - 120, NOW).columns)
+            asked = range_queries.ask_about(server, made, NOW - 900, NOW)
+            histories.append(range_queries.read(server, asked, NOW - 120, NOW).columns)
     assert [target.preset.name for target in targets if target.labels["service"] == "collected"] == ["vllm"]
     assert histories[1][Column.RATE][-1] > 0
     assert repr(histories[0]) == repr(histories[1])
@@ -155,8 +155,8 @@ def test_cpu_and_memory_come_from_the_pod_cgroup_without_a_container_label(url, 
     assert answer.problems == []
     assert [metrics.values[signal]["p"] for signal in (Signal.CPU, Signal.MEMORY)] == pytest.approx([0.4, 0.3])
     with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
-        asked = past.ask_about(server, made, NOW - 900, NOW, by_cpu=True)
-        assert past.read(server, asked, NOW - 60, NOW).columns[Column.CPU][-1] == pytest.approx(0.4)
+        asked = range_queries.ask_about(server, made, NOW - 900, NOW, by_cpu=True)
+        assert range_queries.read(server, asked, NOW - 60, NOW).columns[Column.CPU][-1] == pytest.approx(0.4)
     assert asked.problems == []
 
 

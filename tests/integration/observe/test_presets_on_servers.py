@@ -9,12 +9,12 @@ from support.eventually import PATIENCE_SECONDS
 from support.model_servers import SERVERS, TOLD
 from support.remote_write import sample, write
 
-from controller.clients.deadline import Deadline
-from controller.model.sample import Absent, Fresh, Signal
-from controller.observe.attribution import samples_of
-from controller.observe.signals import MetricsReader
-from controller.policy.presets import load_preset, preset_names
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.model.sample import Absent, Fresh, Signal
+from trimtab_controller.observe.series_matching import samples_of
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.policy.presets import load_preset, preset_names
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

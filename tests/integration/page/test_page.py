@@ -11,16 +11,16 @@ import urllib.request
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Fresh, Signal
-from controller.model.snapshot import Instance, Known, Published, ScaleView, ServiceSnapshot, Snapshot
-from controller.model.tick import TickReport
-from controller.policy.schema import LoadPolicy
-from controller.report.health import Health
-from controller.report.history import MOST_TICKS, History
-from controller.report.http import HttpServer
-from controller.report.metrics import Metrics
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.snapshot import Instance, Known, Published, ScaleView, ServiceSnapshot, Snapshot
+from trimtab_controller.model.state import Memory
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.http import HttpServer
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.recent_ticks import MOST_TICKS, History
 
 KEY, START, INTERVAL = "models/web", 1_700_000_000.0, 15.0
 HOSTILE = "<img src=x onerror=document.title='taken'>"

@@ -8,7 +8,7 @@ import pytest
 from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import Proxy, until
 
-from trimtab import AsyncBalancer, Balancer, subscription
+from trimtab import AsyncBalancer, Balancer, _subscription
 from trimtab.contract import Keys
 from trimtab.queue import asynchronous, synchronous
 
@@ -42,8 +42,8 @@ class ForgetfulProxy(Proxy):
 @pytest.fixture
 def proxy(server, monkeypatch, caplog):
     """Yield the proxy, with short health checks and no polling. `test_subscription_watchdog.py` has the real times."""
-    monkeypatch.setattr(subscription, "PROBE_AFTER_SECONDS", 0.05)
-    monkeypatch.setattr(subscription, "CONFIRM_SECONDS", 0.1)
+    monkeypatch.setattr(_subscription, "PROBE_AFTER_SECONDS", 0.05)
+    monkeypatch.setattr(_subscription, "CONFIRM_SECONDS", 0.1)
     for module in (synchronous, asynchronous):
         monkeypatch.setattr(module, "LOOK_AGAIN_SECONDS", 3600)
     with ForgetfulProxy(server.port) as proxy:

@@ -14,7 +14,7 @@ from support.queue_forms import Worker, stop_renewing
 from support.redis_lab import until
 
 from trimtab import AsyncRequestQueue, RequestCancelled
-from trimtab.queue import keeper
+from trimtab.queue import lease_renewer
 
 pytestmark = pytest.mark.integration
 
@@ -52,7 +52,7 @@ def test_a_cancelled_asyncio_worker_gives_its_request_back(server, policy):
 
 
 def _in_a_child(queue, server, answers):
-    keeper.RENEWALS_PER_LEASE = 6000  # frequent renewals of a lease that cannot expire during the test
+    lease_renewer.RENEWALS_PER_LEASE = 6000  # frequent renewals of a lease that cannot expire during the test
     (job,) = queue.take()
     with server.client() as redis:
         expiry = redis.zscore(queue.protocol.keys.leases, job.key)

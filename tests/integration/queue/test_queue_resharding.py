@@ -9,7 +9,7 @@ from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import RedisServer, free_cluster_port, until
 from support.redis_topology import info
 
-from trimtab.redis_url import slot_of
+from trimtab._redis_topology import slot_of
 
 pytestmark = pytest.mark.integration
 

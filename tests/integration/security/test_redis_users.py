@@ -16,10 +16,10 @@ from support.redis_lab import RedisServer
 from support.teams import TeamPrometheus, policy
 from support.virtual_controller import Log
 
-from controller.app import build
-from controller.settings import Settings
 from trimtab import Balancer, RequestQueue
 from trimtab.contract import Keys, parse_ranking
+from trimtab_controller.app import build
+from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from controller.act.fights import Fights
-from controller.scaler.read import read
+from trimtab_controller.act.conflict_backoff import Fights
+from trimtab_controller.scaler.parse import read
 
 
 def live(minimum, *owners, maximum=10, installation="here", policy="models/m"):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from controller.act.output import write_limit
-from controller.policy.section import Output
+from trimtab_controller.act.bullmq import write_limit
+from trimtab_controller.policy.base import Output
 
 
 class Client(dict):

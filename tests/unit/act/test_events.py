@@ -1,9 +1,9 @@
 """Which Events reach `kubectl describe hpa`."""
 
-from controller.act.events import ADOPTED, BURST, HELD, Recorder
-from controller.clients.deadline import Deadline
-from controller.model.snapshot import HpaSpec, HpaView
 from lab.clock import VirtualClock
+from trimtab_controller.act.events import ADOPTED, BURST, HELD, Recorder
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.model.snapshot import HpaSpec, HpaView
 
 
 class Kube:

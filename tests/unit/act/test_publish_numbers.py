@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from controller.act.publish import _ranking
-from controller.model.plan import EndpointState, Publish, RankedEndpoint
+from trimtab_controller.act.publish import _ranking
+from trimtab_controller.model.plan import EndpointState, Publish, RankedEndpoint
 
 
 def document(instance, latency):

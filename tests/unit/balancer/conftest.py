@@ -3,7 +3,7 @@ from functools import partial
 import pytest
 
 from trimtab.balancer import base
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
 
 
 @pytest.fixture(autouse=True)

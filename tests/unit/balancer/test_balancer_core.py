@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
 from trimtab.errors import NoEndpoints
 
 WEIGHTS = {"a": 0.4, "b": 0.3, "c": 0.2, "d": 0.07, "e": 0.03}

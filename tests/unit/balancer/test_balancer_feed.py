@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab.balancer import AsyncBalancer, State
-from trimtab.balancer.core import Core
-from trimtab.balancer.feed import Feed
 from trimtab.balancer.heartbeat import Heartbeat
+from trimtab.balancer.ranking_cache import Feed
+from trimtab.balancer.selector import Core
 from trimtab.balancer.session import Session
 from trimtab.contract import Endpoint, Keys, ranking_document
 from trimtab.errors import NoEndpoints

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab.balancer.affinity import BOUND, FEW
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
 from trimtab.errors import NoEndpoints
 
 KEYS = [f"chat {i}" for i in range(300)]

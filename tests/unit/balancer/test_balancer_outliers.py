@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from trimtab.balancer.core import Core
+from trimtab.balancer.selector import Core
 from trimtab.integrations.streams import ErrorEventScanner
 
 SERVERS = "abcd"

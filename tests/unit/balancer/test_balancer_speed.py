@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab.balancer.core import Core
-from trimtab.balancer.speed import ENOUGH, SLOWEST, TAU_SECONDS, Speed, slowness, unit
+from trimtab.balancer.selector import Core
+from trimtab.balancer.service_time import ENOUGH, SLOWEST, TAU_SECONDS, Speed, slowness, unit
 
 POSITIVE = st.floats(1e-6, 1e6)
 

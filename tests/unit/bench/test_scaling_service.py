@@ -10,8 +10,8 @@ from bench.scaling.scalers import Keda, Oracle, Trimtab
 from bench.scaling.server import Request
 from bench.scaling.service import WARM_SECONDS, Outcome, Seeing, Service, play, requests
 from bench.scaling.traces import Trace
-from controller.model.sample import Absent, Signal, fresh_value
-from controller.policy.signals import Signals
+from trimtab_controller.model.sample import Absent, Signal, fresh_value
+from trimtab_controller.policy.signals import Signals
 
 KIND = KINDS["slots"]
 FLAT = Trace("flat", [0.0, 600.0], [7.0, 7.0])

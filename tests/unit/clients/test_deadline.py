@@ -1,4 +1,4 @@
-from controller.clients.deadline import FLOOR_SECONDS, Deadline
+from trimtab_controller.clients.deadline import FLOOR_SECONDS, Deadline
 
 
 def test_a_call_gets_the_smaller_of_its_own_timeout_and_what_is_left(clock):

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from controller.clients.state import MAX_BYTES, as_text, from_text
-from controller.model.memory import InstanceFault, InstanceMemory, Memory, Record, RoutingState, frozen
-from controller.model.replicas import ReplicasState
-from controller.model.sample import Signal
+from trimtab_controller.clients.state_codec import MAX_BYTES, as_text, from_text
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.model.state import InstanceFault, InstanceMemory, Memory, Record, RoutingState, frozen
 
 KEY, AT = "models/chat", 1_790_000_000.125
 ONE = InstanceMemory("uid-1", 12.3, "http://10.0.0.1:8000", routable=True, known=frozenset({Signal.CPU, Signal.RATE}))

@@ -2,13 +2,11 @@
 
 from datetime import UTC, datetime
 
-from controller.decide.decide import decide
-from controller.journal.file import Journal
-from controller.model.memory import Memory
-from controller.model.outcome import Outcome, Result
-from controller.model.record import decision, detail
-from controller.model.sample import Absent, Fresh, Signal, Stale
-from controller.model.snapshot import (
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.journal.file import Journal
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.sample import Absent, Fresh, Signal, Stale
+from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
     Instance,
@@ -19,9 +17,11 @@ from controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from controller.model.tick import PolicyTick
-from controller.policy.schema import LoadPolicy
-from controller.settings import Settings
+from trimtab_controller.model.state import Memory
+from trimtab_controller.model.tick import PolicyTick
+from trimtab_controller.model.tick_record import decision, detail
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.settings import Settings
 
 KEY = "models/model-service"
 BEGUN = datetime(2026, 11, 27, 14, 0, tzinfo=UTC).timestamp()

@@ -5,15 +5,15 @@ import re
 import pytest
 import yaml
 
-from controller.clients.deadline import Deadline
-from controller.commands import draft
-from controller.commands.discover import SIGNS, ModelServer, Service, scraped, services
-from controller.model.sample import Signal
-from controller.observe.answers import Answer
-from controller.observe.cluster import Cluster, Found, read_cluster
-from controller.policy.presets import load_preset, preset_names
-from controller.scaler.kinds import HPA
 from lab.clock import VirtualClock
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.commands.init import templates
+from trimtab_controller.commands.init.discovery import SIGNS, ModelServer, Service, scraped, services
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.cluster_inventory import Cluster, Found, read_cluster
+from trimtab_controller.observe.prometheus_response import Answer
+from trimtab_controller.policy.presets import load_preset, preset_names
+from trimtab_controller.scaler.kinds import HPA
 
 KNOWN = [name for name in preset_names() if "kubernetes" in load_preset(name).extends and load_preset(name).port]
 
@@ -109,7 +109,7 @@ def test_one_podmonitor_may_select_several_services():
 def test_the_window_holds_four_scrapes(every, window):
     (target,) = pods("a", service="llm")
     service = Service("models", "llm", target._replace(every=every), 1, "pod", "http://{pod_ip}:8000", None, None, ())
-    assert yaml.safe_load(draft.policy(service))["spec"]["signals"]["window"] == window
+    assert yaml.safe_load(templates.policy(service))["spec"]["signals"]["window"] == window
 
 
 @pytest.mark.parametrize(
@@ -125,14 +125,14 @@ def test_the_window_holds_four_scrapes(every, window):
 def test_the_slo_is_a_round_time_above_what_the_service_does(preset, slow, latency):
     (target,) = pods("a", service="llm", preset=preset)
     service = Service("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", slow, None, ())
-    assert yaml.safe_load(draft.policy(service))["spec"]["slo"] == {"latency": latency}
+    assert yaml.safe_load(templates.policy(service))["spec"]["slo"] == {"latency": latency}
 
 
 def test_a_server_of_llms_promises_what_is_measured_of_tokens():
     (target,) = pods("a", service="llm")
     tokens = {Signal.TTFT: 0.6, Signal.ITL: 0.021}
     service = Service("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", 4.8, None, (), tokens)
-    text = draft.policy(service)
+    text = templates.policy(service)
     assert yaml.safe_load(text)["spec"]["slo"] == {"ttft": "1s", "itl": "50ms"}
     assert "95 % took up to ttft 0.6 s and itl 0.021 s" in text
 
@@ -265,8 +265,8 @@ def test_the_autoscaler_is_found_whatever_it_scales(one, target):
     cluster = read_cluster(Kube(one, target=target), ["models"], Deadline.after(5, VirtualClock()))
     ((service,), _) = services(pods("llm-0", service="llm"), cluster, nothing)
     assert service.scaler.name == "llm"
-    assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in draft.policy(service)
-    (advice,) = draft.manifest_advice([service])
+    assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in templates.policy(service)
+    (advice,) = templates.manifest_advice([service])
     assert "remove minReplicas from the manifest of HPA models/llm." in advice
 
 
@@ -277,8 +277,8 @@ def test_an_hpa_that_another_controller_owns_is_left_to_it():
     ((service,), _) = services(
         pods("llm-0", service="llm"), read_cluster(kube, ["models"], Deadline.after(5, VirtualClock())), nothing
     )
-    assert "belongs to InferenceService iris" in draft.policy(service)
-    assert draft.manifest_advice([service]) == []
+    assert "belongs to InferenceService iris" in templates.policy(service)
+    assert templates.manifest_advice([service]) == []
 
 
 def test_a_canary_behind_the_same_service_leaves_the_stable_ones_autoscaler():

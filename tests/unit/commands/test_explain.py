@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from journal_world import KEY, NOW
 
-from controller.commands.explain import explain
-from controller.commands.explained import Style, text
-from controller.commands.instant import ago, instant
-from controller.errors import ConfigError, TrimtabError
-from controller.settings import Settings
+from trimtab_controller.commands.explain import explain
+from trimtab_controller.commands.explain_text import Style, text
+from trimtab_controller.commands.time_args import ago, instant
+from trimtab_controller.errors import ConfigError, TrimtabError
+from trimtab_controller.settings import Settings
 
 GOLDEN = Path(__file__).with_name("explain.txt")
 

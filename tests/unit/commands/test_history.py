@@ -2,8 +2,8 @@
 
 from math import isnan, nan
 
-from controller.commands.history import Store, joined
-from controller.model.past import Column, Past
+from trimtab_controller.commands.replay.history_file import Store, joined
+from trimtab_controller.model.metric_history import Column, Past
 
 
 def rates(begins, *values):

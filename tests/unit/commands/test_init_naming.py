@@ -5,12 +5,12 @@ from collections import Counter
 import pytest
 import yaml
 
-from controller.commands import draft, init
-from controller.commands.discover import ModelServer, Service
-from controller.observe.cluster import Cluster
-from controller.policy.load import load_paths
-from controller.policy.presets import load_preset
-from controller.settings import Settings
+from trimtab_controller.commands.init import command, templates
+from trimtab_controller.commands.init.discovery import ModelServer, Service
+from trimtab_controller.observe.cluster_inventory import Cluster
+from trimtab_controller.policy.load import load_paths
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.settings import Settings
 
 
 def service(namespace, name, label=None):
@@ -22,12 +22,14 @@ def service(namespace, name, label=None):
 @pytest.fixture
 def run_init(tmp_path, monkeypatch, capsys):
     def run(fleet, *, overwrite=False):
-        monkeypatch.setattr(init.KubeApi, "connect", lambda _settings: None)
-        monkeypatch.setattr(init, "read_cluster", lambda *_arguments: Cluster())
-        monkeypatch.setattr(init.PrometheusServer, "begin", lambda _server: None)
-        monkeypatch.setattr(init.discover, "scraped", lambda _ask: [])
-        monkeypatch.setattr(init.discover, "services", lambda *_arguments: (fleet, []))
-        assert init.init(Settings(), tmp_path / "fleet", {}, only=(), image="", overwrite=overwrite, as_json=False) == 0
+        monkeypatch.setattr(command.KubeApi, "connect", lambda _settings: None)
+        monkeypatch.setattr(command, "read_cluster", lambda *_arguments: Cluster())
+        monkeypatch.setattr(command.PrometheusServer, "begin", lambda _server: None)
+        monkeypatch.setattr(command.discover, "scraped", lambda _ask: [])
+        monkeypatch.setattr(command.discover, "services", lambda *_arguments: (fleet, []))
+        assert (
+            command.init(Settings(), tmp_path / "fleet", {}, only=(), image="", overwrite=overwrite, as_json=False) == 0
+        )
         return capsys.readouterr().err
 
     return run
@@ -79,7 +81,7 @@ def test_a_dangling_link_is_not_followed_out_of_the_folder(run_init, tmp_path):
 
 
 def test_kustomizations_keep_yaml_special_namespaces_as_text():
-    files = draft.installation(["2026.a.yaml"], "../manifests", Counter({"2026": 2, "no": 1}), {}, "")
+    files = templates.installation(["2026.a.yaml"], "../manifests", Counter({"2026": 2, "no": 1}), {}, "")
     root = yaml.safe_load(files["kustomization.yaml"])
     assert root["resources"] == ["../manifests/base", "no"]
     assert yaml.safe_load(root["transformers"][0])["metadata"]["namespace"] == "2026"

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from journal_world import KEY, NOW
 
-from controller.commands.replay import run
-from controller.errors import ConfigError, TrimtabError
-from controller.journal.read import after
-from controller.replay.recorded import snapshot_of
-from controller.settings import Settings
+from trimtab_controller.commands.replay.from_journal import run
+from trimtab_controller.errors import ConfigError, TrimtabError
+from trimtab_controller.journal.read import after
+from trimtab_controller.replay.journal_replay import snapshot_of
+from trimtab_controller.settings import Settings
 
 
 def replayed(settings, capsys, **more):

@@ -4,15 +4,15 @@ import re
 
 import pytest
 
-from controller.commands.replay_page import page, service
-from controller.commands.suggested import write
-from controller.errors import ConfigError
-from controller.policy.store import PolicyStore
-from controller.replay.capacity import Capacity
-from controller.replay.history import History
-from controller.replay.player import Run
-from controller.replay.replayed import Replayed
-from controller.replay.suggest import Change
+from trimtab_controller.commands.replay.policy_edit import write
+from trimtab_controller.commands.replay.report_html import page, service
+from trimtab_controller.errors import ConfigError
+from trimtab_controller.policy.store import PolicyStore
+from trimtab_controller.replay.backtest import Replayed
+from trimtab_controller.replay.capacity_fit import Capacity
+from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.suggest import Change
+from trimtab_controller.replay.timeline import History
 
 HEAD = """\
 # mine

@@ -2,11 +2,10 @@
 
 from dataclasses import replace
 
-from controller.decide.view import view_of
-from controller.model.memory import Memory, RoutingState
-from controller.model.replicas import ReplicasState
-from controller.model.sample import Fresh, Signal
-from controller.model.snapshot import (
+from trimtab_controller.decide.view import view_of
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
     Instance,
@@ -17,7 +16,8 @@ from controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from controller.policy.schema import LoadPolicy
+from trimtab_controller.model.state import Memory, RoutingState
+from trimtab_controller.policy.schema import LoadPolicy
 
 KEY = "models/m"
 TARGETS = (ResourceTarget("cpu", 70), ResourceTarget("memory", 80))

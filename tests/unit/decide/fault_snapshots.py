@@ -7,10 +7,9 @@ fault has been held, not merely left.
 from dataclasses import dataclass, field, replace
 from math import ceil
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory, frozen
-from controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
-from controller.model.snapshot import (
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
     Instance,
@@ -23,7 +22,8 @@ from controller.model.snapshot import (
     ServiceSnapshot,
     Unknown,
 )
-from controller.policy.presets import load_preset
+from trimtab_controller.model.state import Memory, frozen
+from trimtab_controller.policy.presets import load_preset
 
 INSTANCES = 4
 SLACK = 1e-6

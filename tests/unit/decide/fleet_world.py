@@ -6,13 +6,13 @@ from dataclasses import dataclass
 
 from decide_world import demand_policy, instance, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Absent, Signal
-from controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
-from controller.replay.behavior import History
-from controller.replay.hpa import Controller, Hpa, Seen, sync
-from controller.replay.replicas import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.hpa_model.behavior import History
+from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
+from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
+from trimtab_controller.model.state import Memory
 
 TICK = 15.0
 WARM = 180.0

@@ -3,9 +3,9 @@
 import pytest
 from decide_world import instance, policy, view
 
-from controller.decide.replicas.arrivals import ahead, count, rate
-from controller.model.replicas import ArrivalsState
-from controller.model.sample import Absent, Signal
+from trimtab_controller.decide.replicas.arrival_rate import ahead, count, rate
+from trimtab_controller.model.replicas_state import ArrivalsState
+from trimtab_controller.model.sample import Absent, Signal
 
 TICK = 15.0
 

@@ -5,9 +5,9 @@ import json
 import pytest
 from decide_world import NOTHING, instance, policy, snapshot
 
-from controller.decide.decide import decide
-from controller.model.reason import Code
-from controller.observe.client_failures import error_ratios
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.observe.client_failures import error_ratios
 
 FLEET = [instance(name) for name in "abcd"]
 A, B, C = (f"http://{name}:8000" for name in "abc")

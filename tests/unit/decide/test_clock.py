@@ -3,8 +3,8 @@
 import pytest
 from decide_world import hpa, instance, policy, queue, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.state import Memory
 
 HOUR, TICK = 3600.0, 15.0
 RULES = policy(

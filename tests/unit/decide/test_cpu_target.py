@@ -7,12 +7,12 @@ from decide_world import change, hold, hpa, instance, policy, remember, scale, s
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.decide.replicas.cpu_target import learn, propose
-from controller.model.replicas import CpuTargetState
-from controller.model.sample import Stale
-from controller.model.snapshot import ResourceTarget
-from controller.policy.scaling import CpuTarget
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.cpu_target import learn, propose
+from trimtab_controller.model.replicas_state import CpuTargetState
+from trimtab_controller.model.sample import Stale
+from trimtab_controller.model.snapshot import ResourceTarget
+from trimtab_controller.policy.scaling import CpuTarget
 
 DAY = 86400.0
 CPU = CpuTarget(target=70, between=[50, 85])

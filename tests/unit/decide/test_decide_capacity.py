@@ -18,9 +18,9 @@ from decide_world import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.model.memory import InstanceMemory
-from controller.model.sample import Absent, Invalid, Signal, Stale
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Invalid, Signal, Stale
+from trimtab_controller.model.state import InstanceMemory
 
 ROUTED = policy(routing={"floor": "1%"})
 

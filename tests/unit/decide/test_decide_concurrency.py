@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from decide_world import NOTHING, change, hold, instance, policy, published, queue, remember, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import ConcurrencyState
-from controller.model.sample import Absent, Signal, Stale
-from controller.model.snapshot import Known, Published, QueueView, Unknown
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.model.snapshot import Known, Published, QueueView, Unknown
+from trimtab_controller.model.state import ConcurrencyState
 
 STATIC = policy(concurrency={"perInstance": 5, "min": 2, "max": 30})
 ADAPTIVE = policy(concurrency={"perInstance": 5, "min": 2, "max": 300, "adaptive": True})

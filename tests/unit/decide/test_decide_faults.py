@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from fault_snapshots import fallen, faults
 
-from controller.policy.schema import LoadPolicy
-from controller.policy.store import PolicyStore
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.policy.store import PolicyStore
 
 EXAMPLES = PolicyStore(Path(__file__).parents[3] / "policies").load().policies
 

@@ -20,9 +20,9 @@ from decide_world import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.model.memory import InstanceMemory
-from controller.model.sample import OF_DEMAND, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import OF_DEMAND, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.state import InstanceMemory
 
 ROUTED = policy(routing={})
 KINDS = {"stale": Stale(0.0, 90.0), "absent": Absent("no series answered"), "invalid": Invalid("NaN")}

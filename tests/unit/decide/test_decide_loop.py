@@ -6,10 +6,10 @@ from math import ceil
 import pytest
 from decide_world import TARGETS, policy, published, queue, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Absent, Fresh, Signal
-from controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ScaleView
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Fresh, Signal
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ScaleView
+from trimtab_controller.model.state import Memory
 
 SLOTS = 4
 EVERY = 15.0

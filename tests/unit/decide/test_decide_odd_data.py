@@ -7,10 +7,10 @@ from decide_world import policy, weights
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Signal, sample_of
-from controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Signal, sample_of
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.model.state import Memory
 
 ROUTED = policy(routing={})
 NAMES = "abcde"

@@ -9,11 +9,10 @@ from decide_world import hpa, instance, policy, published, remember, scale, snap
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.decide.view import view_of
-from controller.model.memory import ConcurrencyState, InstanceFault, InstanceMemory, Memory, Record
-from controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
-from controller.model.snapshot import (
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.view import view_of
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
     Instance,
@@ -26,6 +25,7 @@ from controller.model.snapshot import (
     ServiceSnapshot,
     Unknown,
 )
+from trimtab_controller.model.state import ConcurrencyState, InstanceFault, InstanceMemory, Memory, Record
 
 NAMES = "abcdefg"
 NOW = 1000.0

@@ -3,9 +3,9 @@
 import pytest
 from decide_world import hpa, instance, policy, remember, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.model.reason import Code
-from controller.model.snapshot import Hand, Holder
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import Hand, Holder
 
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 9}, "maxReplicas": {"from": 5, "to": 14}}
 QUIET = [instance(name, cpu=0.1) for name in "abcdefg"]

@@ -17,10 +17,10 @@ from decide_world import (
     whole_policy,
 )
 
-from controller.clients.state import as_text, from_text
-from controller.decide.decide import decide
-from controller.model.plan import EndpointState
-from controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.clients.state_codec import as_text, from_text
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.plan import EndpointState
+from trimtab_controller.model.sample import Absent, Signal, Stale
 
 ROUTED = policy(routing={})
 SLOW = {"latency": 0.9}

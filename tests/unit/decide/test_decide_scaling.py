@@ -1,10 +1,19 @@
 import pytest
 from decide_world import NOTHING, change, hold, hpa, instance, policy, queue, remember, scale, snapshot, whole_policy
 
-from controller.decide.decide import decide
-from controller.model.reason import Code
-from controller.model.sample import Absent, Fresh, Signal, Stale
-from controller.model.snapshot import Hand, HpaSpec, Known, NotAsked, Published, ResourceTarget, ScaleView, Unknown
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Absent, Fresh, Signal, Stale
+from trimtab_controller.model.snapshot import (
+    Hand,
+    HpaSpec,
+    Known,
+    NotAsked,
+    Published,
+    ResourceTarget,
+    ScaleView,
+    Unknown,
+)
 
 TARGETS = (ResourceTarget("cpu", 70), ResourceTarget("memory", 80))
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 6}, "maxReplicas": {"from": 10, "to": 14}}

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.routing.controller import fill, project
+from trimtab_controller.decide.routing.controller import fill, project
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from decide_world import hold, hpa, instance, policy, published, queue, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Absent, Signal
-from controller.model.snapshot import Callers, Known, QueueView, Unknown
-from controller.scaler.kinds import SCALED_OBJECT
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.snapshot import Callers, Known, QueueView, Unknown
+from trimtab_controller.model.state import Memory
+from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 INTERVAL, IDLE_AFTER = 15.0, 600.0
 MARK = {"trimtab/asleep": "2026-12-23T00:10:00Z"}

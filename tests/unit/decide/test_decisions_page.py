@@ -4,7 +4,7 @@ from pathlib import Path
 
 from decide_world import NOTHING, demand_policy, hpa, instance, policy, published, queue, scale, snapshot, weights
 
-from controller.decide.decide import decide
+from trimtab_controller.decide.decide import decide
 
 PAGE = (Path(__file__).parents[3] / "docs" / "decisions.md").read_text()
 RATES = {"a": 12.0, "b": 12.0, "c": 6.0}

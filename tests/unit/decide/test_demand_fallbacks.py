@@ -3,11 +3,11 @@
 import pytest
 from decide_world import demand_policy, hpa, instance, policy, queue, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.reason import Code
-from controller.model.sample import Absent, Invalid, Signal
-from controller.scaler.kinds import SCALED_OBJECT
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Absent, Invalid, Signal
+from trimtab_controller.model.state import Memory
+from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 RULES = demand_policy(40)
 CAPACITY_RPS = 5.0

@@ -7,11 +7,11 @@ from decide_world import change, hold, hpa, instance, policy, scale, snapshot, v
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.decide.replicas.arrivals import count, rate
-from controller.decide.replicas.due import floor
-from controller.model.memory import Memory
-from controller.model.snapshot import Callers, DueWork, Known, QueueView
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.arrival_rate import count, rate
+from trimtab_controller.decide.replicas.due_jobs import floor
+from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView
+from trimtab_controller.model.state import Memory
 
 HOUR, TICK = 3600.0, 15.0
 RULES = policy(concurrency={"perInstance": 10})

@@ -5,13 +5,13 @@ from decide_world import change, hold, hpa, instance, policy, queue, scale, snap
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.decide.replicas.arrivals import count
-from controller.decide.replicas.demand import demand
-from controller.model.memory import Memory
-from controller.model.replicas import NeededState
-from controller.model.sample import Signal, Stale
-from controller.model.snapshot import Unknown
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.arrival_rate import count
+from trimtab_controller.decide.replicas.demand import demand
+from trimtab_controller.model.replicas_state import NeededState
+from trimtab_controller.model.sample import Signal, Stale
+from trimtab_controller.model.snapshot import Unknown
+from trimtab_controller.model.state import Memory
 
 FLEET = [instance(n, rate=10.0, cpu=0.5) for n in "abcd"]
 TICK = 15.0

@@ -6,9 +6,9 @@ from decide_world import hpa, instance, policy, queue, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory, frozen
-from controller.model.sample import Signal, Stale
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Signal, Stale
+from trimtab_controller.model.state import Memory, frozen
 
 RULES = policy(
     routing={},

@@ -6,14 +6,14 @@ from decide_world import hpa, instance, policy, scale, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.decide.replicas.schedule import floor
-from controller.model.memory import Memory
-from controller.model.sample import Signal, Stale
-from controller.model.snapshot import Unknown
-from controller.replay.behavior import History
-from controller.replay.hpa import Hpa, Seen, sync
-from controller.replay.replicas import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.schedule import floor
+from trimtab_controller.hpa_model.behavior import History
+from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.model.sample import Signal, Stale
+from trimtab_controller.model.snapshot import Unknown
+from trimtab_controller.model.state import Memory
 
 START = 1_774_000_000.0  # 2026-03-20, nine days before Berlin's clocks go forward
 times = st.integers(0, 24 * 4 - 1).map(lambda quarter: f"{quarter // 4:02}:{quarter % 4 * 15:02}")

@@ -6,9 +6,9 @@ from itertools import pairwise
 import pytest
 from decide_world import change, hpa, instance, policy, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.decide.replicas.schedule import floor
-from controller.model.memory import Memory
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.schedule import floor
+from trimtab_controller.model.state import Memory
 
 BERLIN = {"name": "office", "days": ["mon", "tue", "wed", "thu", "fri"], "from": "08:00", "to": "20:00",
           "timezone": "Europe/Berlin", "minReplicas": 8}  # fmt: skip

@@ -5,13 +5,13 @@ from decide_world import policy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.moves import Move
-from controller.decide.replicas.guards import MAX, MIN, Limits, at_once, guarded_bounds
-from controller.model.reason import Code
-from controller.model.replicas import ReplicasState
-from controller.replay.behavior import Behavior, Event, History
-from controller.replay.hpa import Hpa, Seen, sync
-from controller.replay.replicas import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.decide.proposal import Move
+from trimtab_controller.decide.replicas.guards import MAX, MIN, Limits, at_once, guarded_bounds
+from trimtab_controller.hpa_model.behavior import Behavior, Event, History
+from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import ReplicasState
 
 counts = st.integers(1, 40)
 RESTED = ReplicasState(hpa_seen_at=0.0)

@@ -3,9 +3,9 @@
 import pytest
 from decide_world import hpa, instance, remember, scale, snapshot, whole_policy
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.snapshot import Condition
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.snapshot import Condition
+from trimtab_controller.model.state import Memory
 
 
 def rules():

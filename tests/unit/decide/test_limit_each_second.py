@@ -7,9 +7,9 @@ import pytest
 from decide_world import policy
 from support.counted import counted
 
-from controller.decide.concurrency.rule import LimitInputs
-from controller.limiter.decision import LimitState, LimitView, next_second
 from trimtab.queue import Counters
+from trimtab_controller.decide.concurrency.algorithm import LimitInputs
+from trimtab_controller.limiter.decision import LimitState, LimitView, next_second
 
 POLICY = policy(concurrency={"adaptive": True, "min": 2, "max": 400}, slo={"latency": "1s"})
 

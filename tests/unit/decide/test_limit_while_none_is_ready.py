@@ -4,11 +4,11 @@ import pytest
 from decide_world import hold, instance, policy, published, queue, remember, scale, snapshot
 from support.counted import counted
 
-from controller.decide.concurrency.rule import LimitInputs
-from controller.decide.decide import decide
-from controller.limiter.decision import LimitState, LimitView, next_second
-from controller.model.memory import ConcurrencyState
-from controller.model.snapshot import Unknown
+from trimtab_controller.decide.concurrency.algorithm import LimitInputs
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.limiter.decision import LimitState, LimitView, next_second
+from trimtab_controller.model.snapshot import Unknown
+from trimtab_controller.model.state import ConcurrencyState
 
 STATIC = policy(concurrency={"perInstance": 5, "min": 2})
 ADAPTIVE = policy(concurrency={"perInstance": 5, "min": 2, "adaptive": True})

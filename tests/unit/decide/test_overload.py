@@ -3,10 +3,10 @@
 import pytest
 from decide_world import hpa, instance, policy, published, queue, remember, scale, snapshot, whole_policy
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Absent, Signal
-from controller.model.snapshot import Known, QueueView, Unknown
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.snapshot import Known, QueueView, Unknown
+from trimtab_controller.model.state import Memory
 
 AT = 1000.0
 WHOLE = whole_policy()

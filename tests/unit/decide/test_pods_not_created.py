@@ -3,10 +3,10 @@
 import pytest
 from decide_world import hpa, instance, policy, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.reason import Code
-from controller.model.snapshot import Unknown
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import Unknown
+from trimtab_controller.model.state import Memory
 
 RULES = policy(scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 4, "warmUp": "20s"})
 TICK_SECONDS = 15.0

@@ -3,12 +3,12 @@
 import pytest
 from decide_world import hpa, instance, policy, remember, scale, snapshot
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.reason import Code
-from controller.model.sample import Signal
-from controller.model.snapshot import Hand, ResourceTarget
-from controller.scaler.kinds import SCALED_OBJECT
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.model.snapshot import Hand, ResourceTarget
+from trimtab_controller.model.state import Memory
+from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 8, "steps": {"every": "30s", "lowerEvery": "5m"}}  # fmt: skip
 LONG_AGO, AT = 1.0, 10_000.0

@@ -7,9 +7,9 @@ import pytest
 from decide_world import instance, policy, snapshot, weights
 from support.batching import Server, serve
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Signal
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.model.state import Memory
 
 WINDOW = 4
 """Scrapes of 15 s."""

@@ -4,11 +4,11 @@ import pytest
 from decide_world import instance, policy, scale, snapshot
 from support.objects import scaled_object
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.reason import Code
-from controller.model.snapshot import Known
-from controller.scaler.read import read
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import Known
+from trimtab_controller.model.state import Memory
+from trimtab_controller.scaler.parse import read
 
 SCHEDULES = {"schedules": [{"name": "office", "from": "08:00", "to": "20:00", "timezone": "UTC", "minReplicas": 4}]}
 REQUESTS = {"requests": {"between": [12, 64]}}

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 from decide_world import KEY, instance, published, queue, scale, snapshot, whole_policy
 
-from controller.clients.deadline import Deadline
-from controller.clients.state import as_text
-from controller.loop import Loop
-from controller.model.fence import Fence
-from controller.model.memory import InstanceMemory
-from controller.model.plan import HpaWrite
-from controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, Snapshot
 from lab.clock import VirtualClock
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.state_codec import as_text
+from trimtab_controller.loop import Loop
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, Snapshot
+from trimtab_controller.model.state import InstanceMemory
 
 TICK, TICKS = 15.0, 120
 RULES = whole_policy(slo={"latency": "500ms"}, concurrency={"adaptive": True})

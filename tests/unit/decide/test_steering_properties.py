@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from test_decide_properties import memories, snapshots
 from test_floors_properties import START, broken, schedules
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.replicas import ArrivalsState, CpuTargetState, TargetState, WarmedPod
-from controller.model.snapshot import Known, ResourceTarget
-from controller.replay.behavior import History
-from controller.replay.hpa import Hpa, Seen, sync
-from controller.replay.replicas import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.hpa_model.behavior import History
+from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
+from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.model.replicas_state import ArrivalsState, CpuTargetState, TargetState, WarmedPod
+from trimtab_controller.model.snapshot import Known, ResourceTarget
+from trimtab_controller.model.state import Memory
 
 NOW = 1000.0
 times = st.floats(0.0, NOW)

@@ -5,8 +5,8 @@ from decide_world import instance, policy, view
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.replicas.target import answers, learn
-from controller.model.sample import Signal
+from trimtab_controller.decide.replicas.replica_capacity import answers, learn
+from trimtab_controller.model.sample import Signal
 
 RULES = policy(signals={"preset": "vllm"}, slo={"ttft": "2s", "itl": "100ms"})
 TOKENS = 200.0

@@ -2,12 +2,12 @@
 
 from itertools import pairwise
 
-from controller.decide.tick_load import TickLoad
-from controller.model.plan import Plan, ServiceLevel
-from controller.model.reason import Code
-from controller.model.snapshot import Snapshot
-from controller.model.tick import TickReport
-from controller.policy.schema import LoadPolicy
+from trimtab_controller.decide.tick_budget import TickLoad
+from trimtab_controller.model.plan import Plan, ServiceLevel
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import Snapshot
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.policy.schema import LoadPolicy
 
 INTERVAL = 15.0
 SLOW = ServiceLevel(1.0, 0.0, Code.SloExceeded(quantile=0.95, latency=1.0, slo=0.5), None, ())

@@ -3,8 +3,8 @@
 import pytest
 from decide_world import NOTHING, hpa, instance, policy, published, queue, scale, snapshot, view, weights
 
-from controller.decide.decide import decide
-from controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Signal, Stale
 
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 6}, "maxReplicas": 10}
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from controller.decide.decide import decide
-from controller.model.memory import Memory
-from controller.model.sample import Absent, Invalid, Signal, sample_of
-from controller.model.snapshot import Instance, Known, Published, ServiceSnapshot
-from controller.policy.schema import LoadPolicy
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.sample import Absent, Invalid, Signal, sample_of
+from trimtab_controller.model.snapshot import Instance, Known, Published, ServiceSnapshot
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy
 
 AT, INTERVAL, DEAD_SECONDS, WINDOW_SECONDS = 1_790_000_000.0, 15, 120, 60
 POLICY = LoadPolicy.model_validate(

@@ -3,7 +3,7 @@
 import pytest
 from decide_world import hold, hpa, instance, policy, remember, scale, snapshot
 
-from controller.decide.decide import decide
+from trimtab_controller.decide.decide import decide
 
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 20}, "maxReplicas": {"from": 20, "to": 40}}
 PRESSED = remember(at=985.0, pressure_since=985.0, hpa_seen_at=0.0)

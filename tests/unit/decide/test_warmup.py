@@ -5,10 +5,10 @@ from decide_world import change, hold, hpa, instance, policy, remember, scale, s
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.decide.replicas.warmup import KEPT, Coming, coming, learn, warm_up_seconds
-from controller.model.reason import Code
-from controller.model.replicas import WarmedPod
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.warmup import KEPT, Coming, coming, learn, warm_up_seconds
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import WarmedPod
 
 
 def pod(name, created, ready_at=None, **fields):

@@ -3,10 +3,10 @@ import json
 import pytest
 import yaml
 
-from controller.policy.schema import LoadPolicy
 from lab.demo import script, summary
 from lab.demo.tally import Change, Tally
 from lab.load import GATEWAY, ROUND_ROBIN
+from trimtab_controller.policy.schema import LoadPolicy
 
 START = 1_000.0
 LIMIT = Change(START + 20, "limit", 32, 25, "p95 0.8 s is over the SLO 0.6 s")

@@ -1,6 +1,6 @@
 import pytest
 
-from gateway.picker import address
+from trimtab_gateway.envoy.ext_proc import address
 
 
 @pytest.mark.parametrize(

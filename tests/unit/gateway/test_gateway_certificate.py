@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from controller.cli import main
-from gateway.tls import certificate
 from lab.cluster.certificates import Authority
+from trimtab_controller.cli import main
+from trimtab_gateway.grpc.tls import certificate
 
 
 @pytest.fixture(scope="module")

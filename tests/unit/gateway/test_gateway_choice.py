@@ -8,11 +8,11 @@ from envoy.service.ext_proc.v3 import external_processor_pb2
 from google.protobuf.json_format import MessageToDict
 from grpc_health.v1 import health_pb2
 
-from gateway.frames import Flag, Kind, frame
-from gateway.messages import _CLASSES, ProcessingRequest
-from gateway.picker import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
 from lab.clock import VirtualClock
 from lab.http2 import Peer, whole
+from trimtab_gateway.envoy.ext_proc import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
+from trimtab_gateway.envoy.protos import _CLASSES, ProcessingRequest
+from trimtab_gateway.grpc.frames import Flag, Kind, frame
 
 BROKEN = "10.0.0.1:8000"
 REAL = {

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gateway import answers, frames, http2
-from gateway.frames import Error, Flag, Kind, frame
-from gateway.messages import HealthCheckRequest, ProcessingRequest, ProcessingResponse
 from lab.http2 import PATHS, Peer, headers, whole
+from trimtab_gateway.envoy.protos import HealthCheckRequest, ProcessingRequest, ProcessingResponse
+from trimtab_gateway.grpc import connection, frames, writer
+from trimtab_gateway.grpc.frames import Error, Flag, Kind, frame
 
 REQUEST = ProcessingRequest(request_headers={}).SerializeToString()
 BODY = ProcessingRequest(request_body={"body": b"x" * 50_000}).SerializeToString()
@@ -125,7 +125,7 @@ def test_a_peer_that_breaks_the_rules_is_told_why_and_left(sent, error):
 
 
 def test_calls_past_the_limit_are_refused(monkeypatch):
-    monkeypatch.setattr(http2, "CALLS", 2)
+    monkeypatch.setattr(connection, "CALLS", 2)
     peer, told = Peer(), []
     peer._got = lambda kind, _flags, number, body: told.append((kind, number, body))
     for number in (1, 3, 5):
@@ -134,7 +134,7 @@ def test_calls_past_the_limit_are_refused(monkeypatch):
 
 
 def test_what_peers_make_the_picker_hold_has_a_limit(monkeypatch):
-    monkeypatch.setattr(answers, "HELD_BYTES", 100_000)
+    monkeypatch.setattr(writer, "HELD_BYTES", 100_000)
     peer = Peer()
     peer.asks(1, PATHS[0], b"x" * 90_000, ends=False)
     for number in (3, 5):

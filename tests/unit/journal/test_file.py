@@ -3,9 +3,9 @@ from pathlib import Path
 
 import pytest
 
-from controller.errors import ConfigError
-from controller.journal import file as file_module
-from controller.journal.file import KEEP_DAYS, Journal, parts, records
+from trimtab_controller.errors import ConfigError
+from trimtab_controller.journal import file as file_module
+from trimtab_controller.journal.file import KEEP_DAYS, Journal, parts, records
 
 DAY = 86400.0
 

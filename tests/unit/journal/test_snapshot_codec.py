@@ -10,13 +10,11 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from controller.decide.decide import decide
-from controller.model.codec import decode_snapshot, encode_snapshot
-from controller.model.memory import Memory
-from controller.model.record import decision, detail
-from controller.model.redaction import MAX_TOTAL_SIZE
-from controller.model.sample import Fresh, Signal
-from controller.model.snapshot import (
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.codec import decode_snapshot, encode_snapshot
+from trimtab_controller.model.redaction import MAX_TOTAL_SIZE
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.snapshot import (
     Condition,
     HpaSpec,
     HpaView,
@@ -28,9 +26,11 @@ from controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from controller.model.tick import PolicyTick
-from controller.policy.schema import LoadPolicy
-from controller.replay.recorded import has_inputs, replay, snapshot_of
+from trimtab_controller.model.state import Memory
+from trimtab_controller.model.tick import PolicyTick
+from trimtab_controller.model.tick_record import decision, detail
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.journal_replay import has_inputs, replay, snapshot_of
 
 POLICY = LoadPolicy.model_validate(
     {

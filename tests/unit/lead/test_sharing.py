@@ -6,12 +6,12 @@ from contextlib import suppress
 
 import pytest
 
-from controller.errors import Conflict, DependencyError, NotFound
-from controller.lead import sharing
-from controller.lead.lease import LeaseLeader, Timing
-from controller.lead.shares import Row, Shares
-from controller.lead.sharing import SharingLeader
 from lab.clock import VirtualClock
+from trimtab_controller.election import sharding
+from trimtab_controller.election.lease import LeaseLeader, Timing
+from trimtab_controller.election.shard_table import Row, Shares
+from trimtab_controller.election.sharding import SharingLeader
+from trimtab_controller.errors import Conflict, DependencyError, NotFound
 
 MOST = 4
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
@@ -94,7 +94,7 @@ class Fleet:
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch):
-    monkeypatch.setattr(sharing, "OVERTAKEN_SECONDS", 0.0)
+    monkeypatch.setattr(sharding, "OVERTAKEN_SECONDS", 0.0)
 
 
 STEPS = (*["beat"] * 6, *["tick"] * 3, "overtake", "wait", "wait", "add", "kill", "stop", "round")

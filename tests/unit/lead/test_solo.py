@@ -1,6 +1,6 @@
-from controller.lead.leader import Leader
-from controller.lead.solo import Solo
-from controller.model.fence import ANY_EPOCH
+from trimtab_controller.election.protocol import Leader
+from trimtab_controller.election.single import Solo
+from trimtab_controller.model.fence import ANY_EPOCH
 
 
 def test_a_lone_replica_leads_until_it_stops():

@@ -3,14 +3,14 @@
 import pytest
 from support.counted import counted
 
-from controller.clients.deadline import Deadline
-from controller.limiter.decision import LimitView
-from controller.limiter.ready_watch import ReadyWatch, may_stand_still
-from controller.model.memory import Memory
-from controller.model.replicas import IdleState, ReplicasState
-from controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
-from controller.policy.schema import LoadPolicy
 from lab.clock import VirtualClock
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.limiter.decision import LimitView
+from trimtab_controller.limiter.ready_watch import ReadyWatch, may_stand_still
+from trimtab_controller.model.replicas_state import IdleState, ReplicasState
+from trimtab_controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy
 
 
 def make(mode="enforce", **concurrency):

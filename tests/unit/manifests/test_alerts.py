@@ -5,8 +5,8 @@ from pathlib import Path
 
 import yaml
 
-from controller.model.reason import AS_WANTED, WAITING
-from controller.report.metrics import Metrics
+from trimtab_controller.model.reason import AS_WANTED, WAITING
+from trimtab_controller.report.metrics import Metrics
 
 ROOT = Path(__file__).parents[3]
 COMPONENT = ROOT / "manifests/components/monitoring"

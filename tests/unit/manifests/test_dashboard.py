@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from controller.report.metrics import Metrics
+from trimtab_controller.report.metrics import Metrics
 
 DASHBOARD = json.loads((Path(__file__).parents[3] / "manifests/components/dashboard/trimtab.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]

@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from controller.decide.moves import TargetMove
-from controller.model.immutable import replace
-from controller.model.sample import Absent
+from trimtab_controller.decide.proposal import TargetMove
+from trimtab_controller.model.immutable import replace
+from trimtab_controller.model.sample import Absent
 
 
 @dataclasses.dataclass(frozen=True)

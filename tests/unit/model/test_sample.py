@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.model.sample import (
+from trimtab_controller.model.sample import (
     Absent,
     Fresh,
     Invalid,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from controller.model.outcome import Outcome, Result
-from controller.model.plan import Actuator, Change, Plan
-from controller.model.reason import Code
-from controller.model.tick import carried_out
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import Actuator, Change, Plan
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.tick import carried_out
 
 LIMIT = Change("limit", 10, 12, Code.LimitReached())
 BOUND = Change("minReplicas", 2, 4, Code.Calm(seconds=9.0), actuator=Actuator.HPA)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.observe.answers import LabelSets, Parts, parsed, vector
+from trimtab_controller.observe.prometheus_response import LabelSets, Parts, parsed, vector
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12) | st.sampled_from(
     ['"value":[1,"2"]', '},{"metric":{', '"}],"result":[', "\\", 'a"b']

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.observe.answers import Answer
-from controller.observe.diagnose import cause
+from trimtab_controller.observe.diagnose import cause
+from trimtab_controller.observe.prometheus_response import Answer
 
 
 @pytest.mark.parametrize(("scrapes", "said"), [(1, True), (4, False)])

@@ -4,15 +4,22 @@ import math
 
 import pytest
 
-from controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
-from controller.model.snapshot import Known, NotAsked, Unknown
-from controller.observe.answers import Answer, Series
-from controller.observe.attribution import PolicyMetrics, attribute, found_metrics, missing_text, rows, samples_of
-from controller.observe.gather import complete, endpoint_of, instances_of, several
-from controller.observe.kubernetes import KubeView
-from controller.observe.pods import Pod
-from controller.observe.promql import Age, questions, requirements, wants_of
-from controller.policy.presets import load_preset
+from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
+from trimtab_controller.observe.kubernetes import KubeView
+from trimtab_controller.observe.observer import complete, endpoint_of, instances_of, several
+from trimtab_controller.observe.pods import Pod
+from trimtab_controller.observe.prometheus_response import Answer, Series
+from trimtab_controller.observe.promql import Age, questions, requirements, wants_of
+from trimtab_controller.observe.series_matching import (
+    PolicyMetrics,
+    attribute,
+    found_metrics,
+    missing_text,
+    rows,
+    samples_of,
+)
+from trimtab_controller.policy.presets import load_preset
 
 AT = 1_790_000_000.0
 RATE = {"rate": {"query": "sum by ($by) (rate(r{$selector}[$window]))"}}

@@ -5,12 +5,12 @@ import threading
 import pytest
 import redis
 
-from controller.clients.deadline import Background, Deadline
-from controller.errors import TimedOut, Unreachable
-from controller.model.sample import Absent, Signal
-from controller.model.snapshot import Known, NotAsked, Unknown
-from controller.observe.gather import Observer
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Background, Deadline
+from trimtab_controller.errors import TimedOut, Unreachable
+from trimtab_controller.model.sample import Absent, Signal
+from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
+from trimtab_controller.observe.observer import Observer
+from trimtab_controller.settings import Settings
 
 AT = 1_790_000_000.0
 NOWHERE = Settings(prometheus_url="http://127.0.0.1:1")

@@ -2,13 +2,13 @@
 
 import pytest
 
-from controller.model.snapshot import Known, Unknown
-from controller.observe.attribution import PolicyMetrics
-from controller.observe.beside import beside, scaled_by
-from controller.observe.gather import instances_of, strangers, unserved
-from controller.observe.kubernetes import KubeView
-from controller.observe.pods import Pod
-from controller.observe.promql import Age
+from trimtab_controller.model.snapshot import Known, Unknown
+from trimtab_controller.observe.canary_pods import beside, scaled_by
+from trimtab_controller.observe.kubernetes import KubeView
+from trimtab_controller.observe.observer import instances_of, strangers, unserved
+from trimtab_controller.observe.pods import Pod
+from trimtab_controller.observe.promql import Age
+from trimtab_controller.observe.series_matching import PolicyMetrics
 
 AT = 1_790_000_000.0
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from controller.clients.deadline import Deadline
-from controller.errors import Denied, NotFound, Unreachable
-from controller.model.snapshot import Known, NotAsked, ResourceTarget, ScaleView, Unknown
-from controller.observe.kubernetes import read_kubernetes
-from controller.observe.pods import PAGE, UNFINISHED
 from lab.clock import VirtualClock
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.errors import Denied, NotFound, Unreachable
+from trimtab_controller.model.snapshot import Known, NotAsked, ResourceTarget, ScaleView, Unknown
+from trimtab_controller.observe.kubernetes import read_kubernetes
+from trimtab_controller.observe.pods import PAGE, UNFINISHED
 
 SCALING = {"scaleTargetRef": {"kind": "Deployment", "name": "svc"}}
 HPAS = "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"

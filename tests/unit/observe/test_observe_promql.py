@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.model.sample import OF_DEMAND, Signal
-from controller.observe.promql import (
+from trimtab_controller.model.sample import OF_DEMAND, Signal
+from trimtab_controller.observe.promql import (
     MATCHERS_MAX_CHARS,
     Age,
     Join,
@@ -19,7 +19,7 @@ from controller.observe.promql import (
     regex_escaped,
     wants_of,
 )
-from controller.policy.presets import load_preset
+from trimtab_controller.policy.presets import load_preset
 
 VALUES = st.text(st.characters(codec="utf-8"), max_size=30)
 CPU = 'sum by ($by) (rate(container_cpu_usage_seconds_total{$pods,container!=""}[$window]))'

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.observe.scraping import apart, native, once
-from controller.policy.pace import paced
+from trimtab_controller.observe.scrape_detection import apart, native, once
+from trimtab_controller.policy.scrape_defaults import paced
 
 JOBS = ("job", "service")
 

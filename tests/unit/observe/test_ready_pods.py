@@ -2,10 +2,10 @@
 
 import pytest
 
-from controller.clients.deadline import Deadline
-from controller.model.snapshot import Instance, Known, Unknown
-from controller.observe.kubernetes import KubeView, ReadyPods, read_kubernetes
 from lab.clock import VirtualClock
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.model.snapshot import Instance, Known, Unknown
+from trimtab_controller.observe.kubernetes import KubeView, ReadyPods, read_kubernetes
 
 KEY = "models/svc"
 

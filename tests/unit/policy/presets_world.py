@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from controller.policy.signals import fill
+from trimtab_controller.policy.signals import fill
 
 PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool (Debian package prometheus) is not installed")

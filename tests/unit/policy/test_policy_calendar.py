@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.policy.calendar import WEEKDAYS, known_date, known_zone, windows
+from trimtab_controller.policy.calendar import WEEKDAYS, known_date, known_zone, windows
 
 HOUR = 3600.0
 DAY = 24 * HOUR

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from controller.policy.files import PolicyFile
-from controller.policy.load import load_paths, settle
-from controller.policy.schema import Bound
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import load_paths, settle
+from trimtab_controller.policy.schema import Bound
 
 EARLIER = Path(__file__).parent / "earlier"
 """What each release had in `policies/` and in its examples."""

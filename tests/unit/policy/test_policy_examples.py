@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from controller.policy.files import read_folder
-from controller.policy.load import load_paths, parse
-from controller.policy.schema import Mode
+from trimtab_controller.policy.files import read_folder
+from trimtab_controller.policy.load import load_paths, parse
+from trimtab_controller.policy.schema import Mode
 
 ROOT = Path(__file__).parents[3]
 

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from controller.errors import PolicyError
-from controller.policy.files import read_folder
-from controller.policy.load import load_paths, parse
+from trimtab_controller.errors import PolicyError
+from trimtab_controller.policy.files import read_folder
+from trimtab_controller.policy.load import load_paths, parse
 
 MINIMAL = """\
 apiVersion: trimtab/v1

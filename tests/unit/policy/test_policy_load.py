@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controller.errors import PolicyError
-from controller.policy.files import PolicyFile
-from controller.policy.load import parse
-from controller.policy.presets import preset_names
-from controller.policy.schema import Concurrency, Routing, Slo
+from trimtab_controller.errors import PolicyError
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.presets import preset_names
+from trimtab_controller.policy.schema import Concurrency, Routing, Slo
 
 ROOT = Path(__file__).parents[3]
 

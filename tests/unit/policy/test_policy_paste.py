@@ -3,8 +3,8 @@
 import pytest
 from pydantic import ValidationError
 
-from controller.policy.schema import Scaling
-from controller.policy.words import in_words
+from trimtab_controller.policy.error_messages import in_words
+from trimtab_controller.policy.schema import Scaling
 
 
 def said(**schedule):

@@ -8,10 +8,10 @@ import yaml
 from presets_world import filled, needs_promtool, promtool
 from prometheus_client.parser import text_string_to_metric_families
 
-from controller.model.sample import Signal
-from controller.policy.presets import load_preset, preset_names
-from controller.policy.signals import PLACEHOLDERS, checked_query, fill
 from hack.presets_page import presets_page
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.presets import load_preset, preset_names
+from trimtab_controller.policy.signals import PLACEHOLDERS, checked_query, fill
 
 ROOT = Path(__file__).parents[3]
 CAPTURED = Path(__file__).parent / "captured"
@@ -44,7 +44,7 @@ def test_presets_are_whole(name):
     assert preset.source
     assert preset.requires
     known = {"summary", "source", "requires", "notes", "age", "queries", "extends", "port", "metrics"}
-    raw = yaml.safe_load((ROOT / "controller/policy/presets" / f"{name}.yaml").read_text())
+    raw = yaml.safe_load((ROOT / "controller/trimtab_controller/policy/presets" / f"{name}.yaml").read_text())
     assert set(raw) <= known
     for base in preset.extends:
         left_out = {signal for signal, query in raw["queries"].items() if query is None}

@@ -10,9 +10,9 @@ import pytest
 import yaml
 from presets_world import filled, needs_promtool, promtool
 
-from controller.model.sample import Signal
-from controller.policy.presets import load_preset
-from controller.policy.signals import fill
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.policy.signals import fill
 
 STEP = 15
 UNTIL = 900

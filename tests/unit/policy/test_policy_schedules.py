@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from controller.errors import PolicyError
-from controller.policy.files import PolicyFile
-from controller.policy.load import parse
+from trimtab_controller.errors import PolicyError
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import parse
 
 GOOD = {"name": "office", "from": "08:00", "to": "20:00", "timezone": "Europe/Berlin", "minReplicas": 4}
 

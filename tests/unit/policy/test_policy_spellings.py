@@ -3,12 +3,12 @@
 import pytest
 from test_policy_schema import SCHEMA, accepts
 
-from controller.errors import PolicyError
-from controller.policy import skipped
-from controller.policy.files import PolicyFile
-from controller.policy.load import as_text, from_text, load_paths, settle
-from controller.policy.store import PolicyStore
-from controller.policy.yaml import read_documents
+from trimtab_controller.errors import PolicyError
+from trimtab_controller.policy import skipped
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import as_text, from_text, load_paths, settle
+from trimtab_controller.policy.store import PolicyStore
+from trimtab_controller.policy.yaml import read_documents
 
 BASE = """\
 apiVersion: trimtab/v1

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.policy.scaling import Steps
+from trimtab_controller.policy.scaling import Steps
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from controller.errors import PolicyError
-from controller.policy.load import as_text, from_text
-from controller.policy.store import PolicyStore
+from trimtab_controller.errors import PolicyError
+from trimtab_controller.policy.load import as_text, from_text
+from trimtab_controller.policy.store import PolicyStore
 
 POLICY = """\
 apiVersion: trimtab/v1

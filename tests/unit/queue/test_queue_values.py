@@ -25,8 +25,8 @@ from trimtab.errors import QueueUnavailable, RequestDead
 from trimtab.queue import AsyncRequestQueue, Counters, Job, Reject, Retry, to_json
 from trimtab.queue import protocol as wire
 from trimtab.queue.counters import bucket_bound_seconds, pack_totals
-from trimtab.queue.link import pack, persist
 from trimtab.queue.protocol import Protocol, Request, Settings
+from trimtab.queue.transport import pack, persist
 
 SETTINGS = Settings(5, 10.0, 100, 3, 600.0, 30.0, 1.0, 5.0, 1000, 3600.0)
 READ_ONLY_6_2 = "Error running script (call to f_ab): @user_script:9: @user_script: 9: -READONLY You can't write"

@@ -3,8 +3,8 @@
 import random
 from math import nan, pi, sin
 
-from controller.model.past import Column, Past
-from controller.policy.schema import LoadPolicy
+from trimtab_controller.model.metric_history import Column, Past
+from trimtab_controller.policy.schema import LoadPolicy
 
 BEGINS = 1_700_000_040 // 60 * 60
 

@@ -1,6 +1,6 @@
 import pytest
 
-from controller.replay.replicas import (
+from trimtab_controller.hpa_model.replica_calculator import (
     AverageValue,
     Failed,
     Pod,

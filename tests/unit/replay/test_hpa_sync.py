@@ -2,10 +2,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.decide.replicas.guards import at_once
-from controller.replay.behavior import Behavior, Direction, History, RatePolicy, Select
-from controller.replay.hpa import Controller, Hpa, Seen, sync
-from controller.replay.replicas import AverageValue, Failed, Pod, PodMetric, Replicas, Timing, Utilization
+from trimtab_controller.decide.replicas.guards import at_once
+from trimtab_controller.hpa_model.behavior import Behavior, Direction, History, RatePolicy, Select
+from trimtab_controller.hpa_model.replica_calculator import (
+    AverageValue,
+    Failed,
+    Pod,
+    PodMetric,
+    Replicas,
+    Timing,
+    Utilization,
+)
+from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
 
 SLOW = Direction((RatePolicy("Pods", 1, 60.0),), window_seconds=0.0)
 

@@ -5,17 +5,17 @@ from math import isnan, nan
 import pytest
 from past_world import BEGINS, past, policy
 
-from controller.commands.replayed import as_text, words
-from controller.model.past import Column
-from controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
-from controller.policy.section import Slo
-from controller.replay.baselines import fixed, last_week
-from controller.replay.capacity import Capacity, fit, told
-from controller.replay.history import history_of, warm_up_seconds
-from controller.replay.player import Run
-from controller.replay.replayed import _trust, replayed
-from controller.replay.suggest import suggest
-from controller.scaler.kinds import HPA, SCALED_OBJECT
+from trimtab_controller.commands.replay.report import as_text, words
+from trimtab_controller.model.metric_history import Column
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
+from trimtab_controller.policy.base import Slo
+from trimtab_controller.replay.backtest import _trust, replayed
+from trimtab_controller.replay.baselines import fixed, last_week
+from trimtab_controller.replay.capacity_fit import Capacity, fit, told
+from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.suggest import suggest
+from trimtab_controller.replay.timeline import history_of, warm_up_seconds
+from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 SLO = policy().spec.slo
 

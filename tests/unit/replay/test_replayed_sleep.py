@@ -5,12 +5,12 @@ from math import nan
 import pytest
 from past_world import BEGINS, past, policy
 
-from controller.commands.replayed import as_json, as_text
-from controller.model.past import Column
-from controller.replay.history import History
-from controller.replay.player import Run
-from controller.replay.replayed import replayed
-from controller.replay.sleep import sleep
+from trimtab_controller.commands.replay.report import as_json, as_text
+from trimtab_controller.model.metric_history import Column
+from trimtab_controller.replay.backtest import replayed
+from trimtab_controller.replay.scale_to_zero import sleep
+from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.timeline import History
 
 
 def slept(loads, *, inside=None, idle_after=600.0, warm_up=90.0, replicas=2.0, schedules=()):

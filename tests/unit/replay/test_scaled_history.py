@@ -6,8 +6,8 @@ from math import nan
 import pytest
 from past_world import past, policy
 
-from controller.replay.capacity import fit
-from controller.replay.history import history_of, warm_up_seconds
+from trimtab_controller.replay.capacity_fit import fit
+from trimtab_controller.replay.timeline import history_of, warm_up_seconds
 
 SLO = policy().spec.slo
 SERVES = 3.5

@@ -5,15 +5,15 @@ from dataclasses import replace
 import pytest
 import structlog
 
-from controller.model.outcome import Outcome, Result
-from controller.model.plan import Hold, Plan
-from controller.model.problem import Problem
-from controller.model.reason import Code
-from controller.model.snapshot import ServiceSnapshot, Snapshot
-from controller.model.tick import TickReport
-from controller.report.explainer import AGAIN_SECONDS, Explainer
-from controller.report.health import Health
-from controller.report.metrics import Metrics
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import Hold, Plan
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.tick_reporter import AGAIN_SECONDS, Explainer
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-from controller.report.health import Health
+from trimtab_controller.report.health import Health
 
 
 def test_alive_until_three_intervals_without_a_tick(clock):

@@ -6,12 +6,12 @@ import threading
 
 import pytest
 
-from controller.errors import TrimtabError
-from controller.report.health import Health
-from controller.report.history import History
-from controller.report.http import HttpServer
-from controller.report.metrics import Metrics
 from lab.clock import VirtualEventLoop
+from trimtab_controller.errors import TrimtabError
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.http import HttpServer
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.recent_ticks import History
 
 
 @pytest.fixture

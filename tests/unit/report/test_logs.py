@@ -5,7 +5,7 @@ import logging
 import pytest
 import structlog
 
-from controller.report.logs import configure
+from trimtab_controller.report.logs import configure
 
 
 @pytest.fixture(autouse=True)

@@ -2,10 +2,10 @@ from dataclasses import replace
 
 from prometheus_client import generate_latest
 
-from controller.model.plan import Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
-from controller.model.reason import Code
-from controller.model.sample import Fresh, Signal
-from controller.model.snapshot import (
+from trimtab_controller.model.plan import Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
     Instance,
@@ -15,9 +15,9 @@ from controller.model.snapshot import (
     ServiceSnapshot,
     Snapshot,
 )
-from controller.model.tick import TickReport
-from controller.policy.schema import LoadPolicy
-from controller.report.metrics import MOST_ENDPOINTS, Metrics
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.metrics import MOST_ENDPOINTS, Metrics
 
 ACTED = ("models/a", "models/b")
 PROMISED = LoadPolicy.model_validate(

@@ -1,7 +1,7 @@
 import pytest
 
-from controller.model.problem import Problem
-from controller.report.problems import REMIND_AFTER_SECONDS, ProblemLog
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.report.problem_log import REMIND_AFTER_SECONDS, ProblemLog
 
 
 class Log:

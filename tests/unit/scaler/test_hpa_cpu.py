@@ -2,7 +2,7 @@
 
 import pytest
 
-from controller.scaler.read import read
+from trimtab_controller.scaler.parse import read
 
 ACTIVE = {"type": "ScalingActive", "status": "True", "reason": "ValidMetricFound"}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 63, "averageValue": "630m"}}}

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from controller.model.immutable import replace
-from controller.model.plan import HpaWrite
-from controller.scaler import manifest
-from controller.scaler.ownership import restricted_to
-from controller.scaler.read import holder_of, read
+from trimtab_controller.model.immutable import replace
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.scaler import patch
+from trimtab_controller.scaler.ownership import restricted_to
+from trimtab_controller.scaler.parse import holder_of, read
 
 ORIGINAL = {"minReplicas": 2, "maxReplicas": 10, "cpu": 70}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}
@@ -84,7 +84,7 @@ def applied_fields(raw, *named):
     """Return the spec fields in the apply of a policy that names these fields, when it raises the minimum."""
     view = restricted_to(read(raw), named)
     write = HpaWrite("models", "web", view.spec, replace(view.spec, min_replicas=4), "load")
-    return set(manifest.body(write, "models/web", view)["spec"])
+    return set(patch.body(write, "models/web", view)["spec"])
 
 
 ARGO = entry("argocd-controller", *ALL, "scaleTargetRef")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from controller.model.snapshot import ResourceTarget
-from controller.scaler.triggers import target_of, with_target
+from trimtab_controller.model.snapshot import ResourceTarget
+from trimtab_controller.scaler.triggers import target_of, with_target
 
 SERVER = {"serverAddress": "http://prometheus:9090"}
 

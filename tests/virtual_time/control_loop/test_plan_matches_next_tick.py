@@ -5,7 +5,7 @@ import json
 import pytest
 from virtual_world import IDLE_OFFSET, REPLICAS
 
-from controller.commands.plan import plan
+from trimtab_controller.commands.plan import plan
 
 TICKS = 24
 LOAD_CHANGES = {

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from controller.app import build
-from controller.commands.plan import plan
-from controller.commands.status import status
+from trimtab_controller.app import build
+from trimtab_controller.commands.plan import plan
+from trimtab_controller.commands.status import status
 
 
 def everything_stored(world):

@@ -3,9 +3,9 @@
 import pytest
 from virtual_world import INTERVAL, REPLICAS
 
-from controller.lead.lease import Timing
 from lab.proxy import Answer
 from lab.redis import RedisServer
+from trimtab_controller.election.lease import Timing
 
 DEFAULT_LIMIT = 5 * REPLICAS
 

@@ -13,11 +13,11 @@ from support.virtual_controller import Controller, Log, drop_query_timeouts
 from support.virtual_scheduler import run_apscheduler_on
 from virtual_fleet import ModelServer, Scraper, Workload
 
-from controller.settings import Settings
 from lab.emulator.faults import Faults
 from lab.emulator.server import Router, Server
 from lab.emulator.store import Store
 from lab.proxy import DropReplies, FaultProxy, Hang, Refuse
+from trimtab_controller.settings import Settings
 
 START = 1_750_000_000.0
 """In the past, because Prometheus refuses samples from the future."""

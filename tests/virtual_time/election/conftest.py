@@ -3,9 +3,9 @@ import random
 
 import pytest
 
-from controller.errors import Conflict, NotFound, TimedOut, Unreachable
-from controller.lead.lease import LeaseLeader
-from controller.lead.sharing import SharingLeader
+from trimtab_controller.election.lease import LeaseLeader
+from trimtab_controller.election.sharding import SharingLeader
+from trimtab_controller.errors import Conflict, NotFound, TimedOut, Unreachable
 
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
 

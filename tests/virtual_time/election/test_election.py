@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from controller.lead.lease import EPOCH_ZERO, LeaseLeader, micro_time
-from controller.lead.sharing import SharingLeader
 from lab.clock import START
+from trimtab_controller.election.lease import EPOCH_ZERO, LeaseLeader, micro_time
+from trimtab_controller.election.sharding import SharingLeader
 
 INSTANT = 2**-10
 """A step that is exact in floating point, and shorter than anything that an elector measures."""

@@ -4,12 +4,12 @@ from collections import defaultdict
 
 import pytest
 
-from gateway import answers, budget
-from gateway.frames import FRAME_BYTES, Flag, Kind, frame
-from gateway.messages import ProcessingRequest, ProcessingResponse
-from gateway.picker import PATH
 from lab.http2 import Peer, headers, whole
 from trimtab.contract import Endpoint, ranking_document
+from trimtab_gateway.envoy.ext_proc import PATH
+from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse
+from trimtab_gateway.grpc import budget, writer
+from trimtab_gateway.grpc.frames import FRAME_BYTES, Flag, Kind, frame
 
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
 SERVER = "http://10.0.0.1:8000"
@@ -19,7 +19,7 @@ class Proxy(Peer):
     """Interleaves the frames of all its requests, as far as the picker's windows allow."""
 
     def __init__(self, clock):
-        self.credit = defaultdict(lambda: answers.FIRST_WINDOW)
+        self.credit = defaultdict(lambda: writer.FIRST_WINDOW)
         self.unsent = {}
         self.peak_bytes = 0
         self.clock = clock
@@ -73,7 +73,7 @@ class Proxy(Peer):
 
 @pytest.fixture
 def proxy(clock, monkeypatch):
-    monkeypatch.setattr(answers, "HELD_BYTES", 1 << 20)
+    monkeypatch.setattr(writer, "HELD_BYTES", 1 << 20)
     monkeypatch.setattr(budget, "BUDGET_BYTES", 1 << 18)
     proxy = Proxy(clock)
     yield proxy
@@ -89,7 +89,7 @@ def test_bodies_that_exceed_the_memory_limit_together_are_all_served_after_a_col
     for number in numbers:
         proxy.start(number, chunks)
     proxy.upload()
-    assert proxy.peak_bytes <= len(numbers) * answers.FIRST_WINDOW
+    assert proxy.peak_bytes <= len(numbers) * writer.FIRST_WINDOW
     proxy.wake()
     proxy.upload()
     assert [len(proxy.echoed(number)) for number in numbers] == [sum(chunk_sizes)] * len(numbers)
@@ -100,14 +100,14 @@ def test_request_headers_may_be_larger_than_the_first_window(proxy):
     proxy.start(1, [b"x" * 100_000], large_headers.SerializeToString())
     proxy.upload()
     assert len(proxy.waiting) == 1
-    assert proxy.peers.held <= answers.FIRST_WINDOW
+    assert proxy.peers.held <= writer.FIRST_WINDOW
 
 
 def test_a_request_that_did_not_wait_gets_the_full_window(proxy):
     proxy.wake()
     proxy.start(1, [b"x" * 20_000])
     proxy.upload()
-    assert proxy.credit[1] > answers.CALL_WINDOW // 2
+    assert proxy.credit[1] > writer.CALL_WINDOW // 2
 
 
 def test_waiting_requests_beyond_the_memory_limit_get_503_with_retry_after(proxy):

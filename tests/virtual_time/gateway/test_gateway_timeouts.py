@@ -13,16 +13,16 @@ from datetime import timedelta
 import pytest
 from cryptography import x509
 
-from gateway import door
-from gateway.frames import HEAD, PREFACE, Flag, Kind, frame
-from gateway.messages import ProcessingRequest
-from gateway.picker import FULL_DUPLEX_STREAMED, PATH
-from gateway.server import serve
-from gateway.tls import Certificate
 from lab.clock import VirtualEventLoop
 from lab.http2 import headers, whole
 from trimtab import AsyncBalancer
 from trimtab.contract import ranking_document
+from trimtab_gateway.envoy.ext_proc import FULL_DUPLEX_STREAMED, PATH
+from trimtab_gateway.envoy.protos import ProcessingRequest
+from trimtab_gateway.grpc import listener
+from trimtab_gateway.grpc.frames import HEAD, PREFACE, Flag, Kind, frame
+from trimtab_gateway.grpc.tls import Certificate
+from trimtab_gateway.server import serve
 
 POLICY = "models/llm"
 STREAMED_BODIES = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
@@ -139,14 +139,14 @@ def gateway(clock, monkeypatch):
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock, auto_advance=False)))
         gateway = Gateway(clock, runner, stack)
-        enter = door.Door._enter
+        enter = listener.Door._enter
 
         def record_and_enter(self, peer):
             gateway.accepted[peer.getpeername()] = peer
             return enter(self, peer)
 
-        monkeypatch.setattr(door, "_sockets", lambda *_: [gateway.listener])
-        monkeypatch.setattr(door.Door, "_enter", record_and_enter)
+        monkeypatch.setattr(listener, "_sockets", lambda *_: [gateway.listener])
+        monkeypatch.setattr(listener.Door, "_enter", record_and_enter)
         yield gateway
         gateway.stop()
 
@@ -187,7 +187,7 @@ def test_a_stalled_tls_handshake_is_aborted_after_ten_seconds(gateway, monkeypat
     gateway.start(certificate=certificate)
     client = gateway.connect()
     gateway.advance_to(3)
-    client.socket.sendall(door.HANDSHAKE)
+    client.socket.sendall(listener.HANDSHAKE)
     gateway.run_until(lambda: handshakes)
     assert_closed_at(gateway, client, 13)
 

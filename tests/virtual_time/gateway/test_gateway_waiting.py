@@ -7,11 +7,11 @@ from envoy.service.discovery.v3 import discovery_pb2
 from envoy.service.ext_proc.v3 import external_processor_pb2
 from google.protobuf.json_format import MessageToDict
 
-from gateway.frames import Kind, frame
-from gateway.messages import ProcessingRequest
-from gateway.picker import PATH
 from lab.http2 import Peer, whole
 from trimtab.contract import Endpoint, ranking_document
+from trimtab_gateway.envoy.ext_proc import PATH
+from trimtab_gateway.envoy.protos import ProcessingRequest
+from trimtab_gateway.grpc.frames import Kind, frame
 
 EDS = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()

@@ -8,9 +8,9 @@ from support.queue_time import QueueClock, VirtualLoopThread
 from support.redis_lab import oldest_redis
 from support.virtual_redis import VirtualRedis
 
-from trimtab.queue import asynclink, link, synchronous
+from trimtab.queue import async_transport, synchronous, transport
+from trimtab.queue.notifier import Waker
 from trimtab.queue.protocol import Protocol
-from trimtab.queue.waker import Waker
 
 NEVER_SECONDS = 1_000_000
 """Replaces socket timeouts, which a slow machine or a jump of the clock would trip."""
@@ -81,7 +81,7 @@ def _no_notifications_by_default(request, monkeypatch):
 @pytest.fixture
 def make(form, server, policy, clock, monkeypatch):
     """A factory of queues, with the options of `RequestQueue`. A test that uses it runs once for each form."""
-    for module in (link, asynclink):
+    for module in (transport, async_transport):
         monkeypatch.setattr(module, "CALL_SECONDS", NEVER_SECONDS)
     # Otherwise a blocked `wait` would run a sweep after five seconds of real time.
     monkeypatch.setattr(synchronous, "LOOK_AGAIN_SECONDS", NEVER_SECONDS)

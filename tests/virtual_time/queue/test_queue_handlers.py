@@ -16,7 +16,7 @@ from support.queue_forms import Worker
 from lab.clock import START
 from trimtab import RequestCancelled
 from trimtab.errors import QueueError, RequestDead
-from trimtab.queue import Job, Reject, Retry, asyncworker, worker
+from trimtab.queue import Job, Reject, Retry, async_worker, worker
 
 OPTIONS = {"default_limit": 2, "max_attempts": 2, "backoff_seconds": 0}
 
@@ -173,7 +173,7 @@ def test_a_handler_that_hangs_loses_its_place_and_nothing_else(make, form, clock
 
 
 def test_too_many_hanging_handlers_end_the_worker_with_an_error(make, form, clock, monkeypatch):
-    for module in (worker, asyncworker):
+    for module in (worker, async_worker):
         monkeypatch.setattr(module, "MAX_HANGING", 2)
     queue = make(max_attempts=1)
     queue.enqueue_many([b"hangs"] * 5)

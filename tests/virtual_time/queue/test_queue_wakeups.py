@@ -7,7 +7,7 @@ import pytest
 from support.queue_forms import Worker
 
 from trimtab.queue import Request
-from trimtab.queue.waker import BLOCK_SECONDS, Waker
+from trimtab.queue.notifier import BLOCK_SECONDS, Waker
 
 
 @pytest.fixture

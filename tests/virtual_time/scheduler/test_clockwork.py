@@ -3,8 +3,8 @@
 import pytest
 from support.virtual_scheduler import run_apscheduler_on
 
-from controller.clockwork import Clockwork
 from lab.clock import START
+from trimtab_controller.scheduler import Clockwork
 
 TICK_SKIPPED = "a tick did not start: the one before it was still running"
 TURN_SKIPPED = "a turn did not start: the one before it was still running"

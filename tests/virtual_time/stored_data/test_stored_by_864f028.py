@@ -17,15 +17,15 @@ from pathlib import Path
 import pytest
 from support.socket_timeouts import SocketTimeouts
 
-from controller.app import build
-from controller.cli import main
-from controller.clients.state import as_text, from_text
-from controller.settings import Settings
 from lab.clock import VirtualClock
 from lab.ports import free_port
 from trimtab import RequestCancelled, RequestDead, RequestExpired, RequestQueue
 from trimtab.contract import Keys, parse_ranking
-from trimtab.queue.waker import Waker
+from trimtab.queue.notifier import Waker
+from trimtab_controller.app import build
+from trimtab_controller.cli import main
+from trimtab_controller.clients.state_codec import as_text, from_text
+from trimtab_controller.settings import Settings
 
 FOLDER = Path(__file__).parent / "864f028"
 DUMP = json.loads((FOLDER / "redis.json").read_text())

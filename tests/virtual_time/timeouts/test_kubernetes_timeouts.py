@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 import pytest
 from support.scripted_api import STALLS, Answer
 
-from controller.clients.deadline import Deadline
-from controller.clients.kube import KubeApi, path_of
-from controller.errors import TimedOut
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi, path_of
+from trimtab_controller.errors import TimedOut
+from trimtab_controller.settings import Settings
 
 PATH = path_of("autoscaling/v2", "horizontalpodautoscalers", "models", "hpa")
 TIMEOUT_SECONDS = 7.0

@@ -6,12 +6,12 @@ from urllib.parse import urlsplit
 import pytest
 from support.scripted_api import STALLS, Answer
 
-from controller.clients.deadline import Deadline
-from controller.errors import TimedOut
-from controller.observe.prometheus import PrometheusServer
-from controller.observe.signals import MetricsReader
-from controller.policy.schema import LoadPolicy
-from controller.settings import Settings
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.errors import TimedOut
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.signal_reader import MetricsReader
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.settings import Settings
 
 AT = 1_790_000_000.0
 TIMEOUT_SECONDS = 7.0

@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from controller.clients.redis import connect, connect_asyncio, redis_errors
-from controller.errors import TimedOut
-from controller.settings import Settings
+from trimtab_controller.clients.redis import connect, connect_asyncio, redis_errors
+from trimtab_controller.errors import TimedOut
+from trimtab_controller.settings import Settings
 
 TIMEOUT_SECONDS = 7.0
 

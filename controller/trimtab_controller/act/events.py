@@ -1,0 +1,101 @@
+"""Kubernetes Events about HPAs: what `kubectl describe hpa` shows a person. Best effort, few, never the same one twice in a row."""
+
+from __future__ import annotations
+
+import secrets
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.act.write_batch import EVENT
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import SYSTEM, KubeApi, path_of
+from trimtab_controller.errors import DependencyError
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.terminal import printable
+
+EVENTS_API = "events.k8s.io/v1"
+ADOPTED, RESCALED, HELD, RELEASED = "TrimtabAdopted", "TrimtabRescaled", "TrimtabHeld", "TrimtabReleased"
+RESTORED = "TrimtabRestored"
+QUIET_SECONDS = {RESTORED: 120.0, ADOPTED: 120.0, RESCALED: 120.0, HELD: 3600.0, RELEASED: 120.0}
+"""Between two Events that say the same. The API server forgets one after an hour."""
+BURST = 10.0
+REFILL_PER_SECOND = 1 / 30
+"""For each object, so that in a fleet of any size each has its Events, and a noisy one uses up only its own."""
+NOTE_LIMIT_BYTES = 1000
+
+
+class Recorder:
+    """Posts Events, each (object, reason, what it is about) once per quiet time, and of each object never more than a trickle."""
+
+    def __init__(self, kube: KubeApi, identity: str, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._kube = kube
+        self._identity = identity[:128] or "trimtab"
+        self._clock = clock
+        self._posted: dict[tuple[str, str, str, str], float] = {}
+        self._tokens: dict[tuple[str, str], tuple[float, float]] = {}
+        """By namespace and name: how many may be posted, as of when."""
+
+    def wanted(self, namespace: str, name: str, reason: str, about: str) -> bool:
+        """Whether this Event is new enough to be posted; `about` tells it from others of its reason."""
+        now = self._clock.monotonic()
+        self._posted = {key: at for key, at in self._posted.items() if now - at < QUIET_SECONDS[key[2]]}
+        return (namespace, name, reason, about) not in self._posted and self._left(namespace, name, now) >= 1
+
+    def _left(self, namespace: str, name: str, now: float) -> float:
+        tokens, at = self._tokens.get((namespace, name), (BURST, now))
+        return min(BURST, tokens + (now - at) * REFILL_PER_SECOND)
+
+    def tell(
+        self,
+        policy: str,
+        live: HpaView,
+        reason: str,
+        note: str,
+        deadline: Deadline,
+        *,
+        about: str = "",
+        warns: bool = False,
+    ) -> list[Outcome]:
+        """Post an Event about this HPA if it is wanted. One that cannot be posted is an outcome of its own: what it tells of has happened.
+
+        Args:
+            note: for people.
+            about: as for `wanted`; the note, if empty.
+            warns: whether a person should look.
+        """
+        if not self.wanted(live.namespace, live.name, reason, about or note):
+            return []
+        try:
+            self._post(live, reason, note, about=about or note, warns=warns, deadline=deadline)
+        except DependencyError as error:
+            return [Outcome(policy, EVENT, Result.FAILED, error.message, SYSTEM)]
+        return [Outcome(policy, EVENT, Result.DONE, reason)]
+
+    def _post(self, live: HpaView, reason: str, note: str, *, about: str, warns: bool, deadline: Deadline) -> None:
+        now, place = self._clock.monotonic(), (live.namespace, live.name)
+        self._posted[*place, reason, about] = now
+        self._tokens = {key: self._tokens[key] for key in self._tokens if self._left(*key, now) < BURST}
+        self._tokens[place] = (
+            self._left(*place, now) - 1,
+            now,
+        )  # also when it fails: a server in trouble is not asked more often
+        regarding = {
+            "apiVersion": live.scaler.api,
+            "kind": live.scaler.kind,
+            "namespace": live.namespace,
+            "name": live.name,
+        }
+        event = {
+            "apiVersion": EVENTS_API,
+            "kind": "Event",
+            "metadata": {"name": f"{live.name[:200].rstrip('.-')}.{secrets.token_hex(8)}", "namespace": live.namespace},
+            "eventTime": self._clock.now().strftime("%Y-%m-%dT%H:%M:%S.%fZ"),  # six digits, or the server refuses
+            "reportingController": "trimtab",
+            "reportingInstance": self._identity,
+            "action": reason.removeprefix("Trimtab"),
+            "reason": reason,
+            "type": "Warning" if warns else "Normal",
+            "regarding": {**regarding, **({"uid": live.uid} if live.uid else {})},
+            "note": printable(note).encode()[:NOTE_LIMIT_BYTES].decode(errors="ignore"),
+        }
+        self._kube.create(path_of(EVENTS_API, "events", live.namespace), event, deadline=deadline)

@@ -1,0 +1,180 @@
+"""Carries out one write of an HPA or a ScaledObject: looks again, then one server-side apply that touches only our fields."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from typing import Any
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.act.conflict_backoff import Fights
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, path_of
+from trimtab_controller.errors import Conflict, NotFound, Rejected
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, Scaler
+from trimtab_controller.model.state import forget
+from trimtab_controller.policy.schema import Scaling
+from trimtab_controller.scaler import give_back, patch
+from trimtab_controller.scaler.advice import annotate_command
+from trimtab_controller.scaler.kinds import HPA
+from trimtab_controller.scaler.ownership import restricted_to
+from trimtab_controller.scaler.parse import PAUSED, POLICY, read, steered_by, with_status
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """How one write ended.
+
+    Args:
+        live: the HPA, for Events; None when there is none.
+        held: whether a person should know that it was not written: another manager holds the fields.
+        adopted: whether it was another's until now.
+        restored: whether it restored a bound that another manager had lowered.
+    """
+
+    result: Result
+    detail: str
+    live: HpaView | None = None
+    held: bool = False
+    adopted: bool = False
+    restored: bool = False
+
+
+class HpaWriter:
+    """Remembers which HPAs are put back again and again, so as not to fight. What the API server does not do is a `DependencyError`."""
+
+    def __init__(self, kube: KubeApi, *, installation: str = "", clock: Clock = SYSTEM_CLOCK) -> None:
+        self._kube = kube
+        self._clock = clock
+        self._installation = installation
+        self._fights: dict[str, Fights] = {}
+        """By policy."""
+
+    def forget(self, kept: Collection[str]) -> None:
+        """Drop what is remembered of other policies."""
+        forget(kept, self._fights)
+
+    def write(
+        self, write: HpaWrite, *, policy: str, scaling: Scaling, at: float, fence: Fence, deadline: Deadline
+    ) -> Written:
+        """Create or change one HPA, or change one ScaledObject.
+
+        Args:
+            at: when it was decided, seconds since the epoch.
+        """
+        scaler = scaling.scaler
+        live = self.read(scaler, write.namespace, write.name, deadline)
+        live = None if live is None else restricted_to(steered_by(live, policy), scaling.named_fields)
+        name = f"{scaler.word} {write.name}"
+        objection = patch.objection(live, write, at)
+        if objection:
+            held = live is not None and live.holder is not None and not write.overrides_holder
+            return Written(Result.REFUSED, f"{name}: {objection}", live, held=held)
+        wanted = patch.body(write, policy, live, self._installation)
+        if live is not None and patch.is_so(live, wanted, write.after):
+            return Written(Result.UNCHANGED, f"{name}: {patch.show(write.after)}", live)
+        if not fence.valid():
+            return Written(Result.REFUSED, "this replica no longer leads", live)
+        return self._write(write, live, wanted, policy=policy, scaler=scaler, deadline=deadline)
+
+    def _write(
+        self,
+        write: HpaWrite,
+        live: HpaView | None,
+        wanted: dict[str, Any],
+        *,
+        policy: str,
+        scaler: Scaler,
+        deadline: Deadline,
+    ) -> Written:
+        name = f"{scaler.word} {write.name}"
+        fights = self._fights.setdefault(policy, Fights(self._installation, self._clock))
+        if live is not None and not write.overrides_holder and (fight := fights.quiet(live)):
+            if write.after.min_replicas <= live.spec.min_replicas:
+                return Written(Result.REFUSED, f"{name}: {fight}", live, held=True)
+            write = _only_raised_bounds(write, live.spec)
+            wanted = patch.body(write, policy, live, self._installation)
+        path = path_of(scaler.api, scaler.plural, write.namespace, write.name)
+        try:
+            answer = self._apply(path, wanted, live, deadline)
+        except FieldConflict as conflict:
+            fields = ", ".join(field.removeprefix(".") for field in conflict.fields)
+            detail = f"{name}: {', '.join(conflict.managers)} holds {fields}, and that stays"
+            return Written(Result.REFUSED, detail, live, held=True)
+        except Conflict:
+            return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
+        fights.wrote(answer if live is None else replace(answer, moved=live.moved))
+        adopts = live is not None and not live.adopted
+        detail = f"{name}: {_sentence(write)}{_adoption(live, write, policy) if live is not None and adopts else ''}"
+        return Written(Result.DONE, detail, answer, adopted=adopts)
+
+    def give_back(self, live: HpaView, *, at: float, renamed: bool, deadline: Deadline) -> Written:
+        """Put an HPA or a ScaledObject back to what it was found with, and let go of it.
+
+        Args:
+            live: as just read; nothing is written if it has changed since.
+            at: now, seconds since the epoch.
+            renamed: whether another policy steers it from now on: then only the mark of the old one goes.
+        """
+        policy, scaler = live.annotations.get(POLICY, "(unknown)"), live.scaler
+        name, path = f"{scaler.word} {live.name}", path_of(scaler.api, scaler.plural, live.namespace, live.name)
+        live = self._with_status(live, deadline)
+        obstacle = None if renamed else give_back.obstacle_to_giving_back(live, at)
+        if obstacle is not None:
+            return Written(Result.REFUSED, f"{name}: policy {policy} is gone, but {obstacle}", live)
+        query = {"fieldManager": FIELD_MANAGER}
+        back, words = ([], "another policy steers it now") if renamed else give_back.original(live)
+        try:
+            if back:
+                live = read(self._kube.patch_json(path, back, query=query, deadline=deadline))
+            self._kube.patch_json(path, give_back.release(live, renamed=renamed), query=query, deadline=deadline)
+        except Rejected as error:  # the test of its version: it changed since it was read
+            return Written(Result.REFUSED, f"{name}: {error.message}", live)
+        return Written(Result.DONE, f"{name}: policy {policy} is gone; {words}", live)
+
+    def read(self, scaler: Scaler, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
+        """The object as it is now; None when there is none."""
+        try:
+            live = read(self._kube.get(path_of(scaler.api, scaler.plural, namespace, name), deadline=deadline))
+        except NotFound:
+            return None
+        return self._with_status(live, deadline)
+
+    def _with_status(self, live: HpaView, deadline: Deadline) -> HpaView:
+        if live.scaler == HPA:
+            return live
+        return with_status(live, self.read(HPA, live.namespace, live.made, deadline) if live.made else None)
+
+    def _apply(self, path: str, wanted: dict[str, Any], live: HpaView | None, deadline: Deadline) -> HpaView:
+        """Forced, since the bounds and targets are ours to move by now."""
+        try:
+            return read(self._kube.apply(path, wanted, deadline=deadline))
+        except FieldConflict:
+            if live is None:
+                raise
+            return read(self._kube.apply(path, wanted, force=True, deadline=deadline))
+
+
+def _only_raised_bounds(write: HpaWrite, live: HpaSpec) -> HpaWrite:
+    """Return the part of a write that adds capacity. Backing off from another writer must not withhold it."""
+    maximum = max(write.after.max_replicas, live.max_replicas)
+    return replace(write, after=replace(live, min_replicas=write.after.min_replicas, max_replicas=maximum))
+
+
+def _sentence(write: HpaWrite) -> str:
+    after = patch.show(write.after)
+    if write.before is None:
+        return f"created with {after}"
+    moved = f"{after}, as it was" if write.before == write.after else f"{patch.show(write.before)} -> {after}"
+    return moved + (f" ({write.reason})" if write.reason else "")
+
+
+def _adoption(live: HpaView, write: HpaWrite, policy: str) -> str:
+    """What its owner should know of it."""
+    if not live.moved:
+        return f". Policy {policy} names none of its bounds or targets, so they stay as they are"
+    stop = annotate_command(live.scaler, write.name, write.namespace, f"{PAUSED}=true")
+    return f". From now on policy {policy} moves its {live.moved_names}. To stop that: {stop}"

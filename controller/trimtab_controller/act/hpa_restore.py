@@ -1,0 +1,124 @@
+"""Give back HPAs and ScaledObjects whose policy is gone, and wake workloads that no policy would wake any more.
+
+There is seldom anything to do, so the cluster is read only when something may have changed. What is left over is found by
+the annotations of this installation. A faulty file, an empty folder and one that cannot be read remove no policy
+(`policy/store.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import product
+
+from structlog.typing import FilteringBoundLogger
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.act.actor import Actor
+from trimtab_controller.act.waker import Waker, steers
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi, items_at, path_of
+from trimtab_controller.errors import Denied, DependencyError
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy, Mode
+from trimtab_controller.scaler.kinds import KINDS
+from trimtab_controller.scaler.parse import INSTALLATION, POLICY, read_all
+
+SETTLE_SECONDS = 60.0
+"""So long a set of policies must stand before HPAs are given back: a file that is only being replaced is back in time."""
+RETRY_SECONDS, DENIED_SECONDS = 30.0, 600.0
+"""Until the next look, after a failure and after an answer 401 or 403."""
+
+
+@dataclass
+class Restorer:
+    """Looks a minute after the policies or the leader changed, and again until all is given back.
+
+    Args:
+        installation: this installation's name, the namespace of its Lease; without one nothing is known to be its own.
+        policies: those in force.
+        memories: the loop's state by policy, which records sleeps whose annotations were lost.
+    """
+
+    kube: KubeApi
+    actor: Actor
+    installation: str
+    log: FilteringBoundLogger
+    policies: Sequence[LoadPolicy]
+    clock: Clock = SYSTEM_CLOCK
+    settle_seconds: float = SETTLE_SECONDS
+    memories: Mapping[str, Memory] = field(default_factory=dict)
+    _waker: Waker = field(init=False)
+    _namespaces: set[str] = field(default_factory=set)
+    _look_at: float | None = None
+    _led: bool = False
+    _denied: bool = False
+    _told: dict[str, str] = field(default_factory=dict)
+    _stopped: frozenset[str] = frozenset()
+
+    def __post_init__(self) -> None:
+        self._waker = Waker(self.kube, self.installation, self.log, self.clock)
+
+    def changed(self, policies: Sequence[LoadPolicy], stopped: frozenset[str] = frozenset()) -> None:
+        """Take note of the policies in force, and of those that a fault has stopped: they are not gone."""
+        self._stopped = stopped
+        self._namespaces |= {policy.metadata.namespace for policy in self.policies}
+        self._waker.remember_policies(self.policies)
+        self.policies = policies
+        self._look_at = self.clock.monotonic() + self.settle_seconds
+
+    def tick(self, fence: Fence | None, deadline: Deadline) -> None:
+        """Look, if it is time; nothing is asked of the API server otherwise."""
+        if not self.installation or fence is None:
+            self._led = False
+            return
+        self._waker.remember_sleeps(self.memories)
+        if not self._led:  # the one that led before may have left something
+            self._led, self._look_at = True, self.clock.monotonic() + self.settle_seconds
+        if self._look_at is None or self.clock.monotonic() < self._look_at or deadline.expired():
+            return
+        if "" in self._stopped:  # a file that cannot be read may hold any policy
+            return
+        self._denied = False
+        try:
+            scalers = list(self._hpas(deadline))
+            done = [self._waker.wake_all(scalers, self.policies, self._stopped, fence, deadline)]
+            done += [self._give_back(live, fence, deadline) for live in scalers]
+        except DependencyError:
+            done = [False]  # the tick before has said so
+        self._look_at = None if all(done) else self.clock.monotonic() + RETRY_SECONDS
+        if all(done) and self._denied:  # perhaps for a moment only
+            self._look_at = self.clock.monotonic() + DENIED_SECONDS
+        elif all(done):  # nothing of ours is left there
+            self._namespaces.clear()
+            self._told.clear()
+            self._waker.reset()
+
+    def _hpas(self, deadline: Deadline) -> Iterator[HpaView]:
+        namespaces = {self.installation, *self._namespaces, *(p.metadata.namespace for p in self.policies)}
+        for scaler, namespace in product(KINDS.values(), sorted(namespaces)):
+            try:
+                raw = items_at(self.kube, path_of(scaler.api, scaler.plural, namespace), deadline=deadline)
+                yield from filter(None, read_all(raw, scaler))
+            except Denied:
+                self._denied = True
+
+    def _give_back(self, live: HpaView, fence: Fence, deadline: Deadline) -> bool:
+        """Whether nothing is left to do for this HPA."""
+        marks = live.annotations
+        if not live.adopted or marks.get(INSTALLATION) != self.installation or live.deleted:
+            return True
+        if marks[POLICY] in self._stopped or not fence.covers(marks[POLICY]):
+            return True
+        policy = next((p for p in self.policies if steers(p, live)), None)
+        if policy is not None and (policy.key == marks[POLICY] or policy.spec.mode is not Mode.ENFORCE):
+            return True
+        outcomes = self.actor.give_back(live, fence, deadline, renamed=policy is not None)
+        for outcome in outcomes:
+            if outcome.detail != self._told.get(f"{outcome.policy} {outcome.actuator}"):
+                self._told[f"{outcome.policy} {outcome.actuator}"] = outcome.detail
+                self.log.info("policy gone", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
+        return outcomes[0].result is Result.DONE

@@ -1,0 +1,218 @@
+"""Publishes ranking, weights and limit of one policy to Redis in one atomic, fenced, expiring step."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from hashlib import sha1
+from importlib.resources import files
+from typing import Any, NamedTuple, cast
+
+import redis
+from pydantic_core import to_json
+from redis.exceptions import NoScriptError
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.contract import Endpoint, Keys, ranking_document
+from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate
+from trimtab_controller.clients.state_codec import as_text
+from trimtab_controller.errors import LostLease, Rejected
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.plan import Publish
+from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.policy.schema import LoadPolicy
+
+ATTEMPTS = 5
+TOGETHER = 100
+"""So many policies are written in one round trip."""
+REFUSED_SECONDS = 30.0
+"""A replica whose epoch Redis has refused for so long, and that leads all the while, has renewed its Lease since: there is no newer leader."""
+SCRIPT = files(__package__).joinpath("publish.lua").read_text(encoding="utf-8")
+
+
+@dataclass(frozen=True, slots=True)
+class _Last:
+    """This replica's last publish of a policy: epoch and seq as they were in Redis after it, its ranking, and the SHA-1 of that document."""
+
+    epoch: int
+    seq: int
+    ranking: Publish
+    digest: str
+
+
+class _Message(NamedTuple):
+    """What `publish.lua` is sent."""
+
+    keys: list[str]
+    arguments: list[Any]
+    digest: str
+
+
+class Publisher:
+    """Remembers the last seq of each policy; a refusal teaches it the one that Redis holds.
+
+    What Redis does not do, or not answer, is a `DependencyError`.
+    """
+
+    def __init__(self, client: redis.Redis, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._client = client
+        self._clock = clock
+        self._script = client.register_script(SCRIPT)  # sends itself anew after SCRIPT FLUSH and restarts
+        self._seq: dict[str, int] = {}
+        self._last: dict[str, _Last] = {}
+        self._sent: dict[str, tuple[_Message, Any]] = {}
+        """Policy -> what `send` has sent, and the reply."""
+        self._refused: dict[str, tuple[int, float]] = {}
+        """Policy -> the epoch that Redis refuses, and since when."""
+        self.foreign: dict[str, str] = {}
+        """Policy -> the key that its last publish found written by something else, and replaced."""
+
+    def send(self, wanted: Iterable[tuple[str, Publish]], *, at: float, fence: Fence) -> None:
+        """Send all of these in one round trip. `publish` then reads the reply for its policy."""
+        self._sent, pipeline = {}, self._client.pipeline(transaction=False)
+        messages = {policy: self._message(policy, publish, at, fence) for policy, publish in wanted}
+        for message in messages.values():
+            pipeline.evalsha(self._script.sha, len(message.keys), *message.keys, *message.arguments)
+        with redis_errors():
+            replies = pipeline.execute(raise_on_error=False)
+        self._sent = {policy: (messages[policy], reply) for policy, reply in zip(messages, replies, strict=True)}
+
+    def publish(self, policy: str, publish: Publish, *, at: float, fence: Fence) -> int:
+        """Make one publish the current one.
+
+        Args:
+            at: when it was decided, seconds since the epoch.
+
+        Returns:
+            Its seq, higher than any before, whichever replica published that.
+
+        Raises:
+            LostLease: this replica may not act, or Redis has seen a newer epoch.
+            DependencyError: Redis did not do it.
+        """
+        keys, last, foreign = Keys(policy), self._last.get(policy), ""
+        for _ in range(ATTEMPTS):
+            if not fence.valid():
+                raise LostLease(f"{policy}: this replica does not lead")
+            if foreign and last is not None and publish.endpoints is None:  # what stands must not stay
+                publish = replace(publish, endpoints=last.ranking.endpoints, panic=last.ranking.panic)
+            sent = self._seq.get(policy, 0) + 1
+            digest, verdict, epoch, seq = self._reply(policy, publish, at, fence, foreign=bool(foreign))
+            self._seq[policy] = seq
+            if verdict == "ok":
+                self._refused.pop(policy, None)
+                self.foreign[policy] = foreign
+                if publish.endpoints is not None:
+                    self._last[policy] = _Last(epoch, seq, publish, digest)
+                elif last is not None:
+                    self._last[policy] = replace(last, epoch=epoch, seq=seq)
+                return seq
+            if verdict == "epoch":
+                if not self._refused_for_long(policy, fence):
+                    raise LostLease(f"{policy}: Redis has seen epoch {epoch}, this replica's is {fence.epoch}")
+                with redis_errors():
+                    self._client.hdel(keys.fence, "epoch")
+            # The very seq that was sent may be from a message before, whose reply was lost.
+            if verdict != "seq" or (last is not None and epoch == last.epoch and seq > sent):
+                foreign = keys.ranking if verdict == "ranking" else keys.fence
+        raise Rejected(
+            SYSTEM,
+            f"{policy}: something else publishes this policy at the same time (seq is at {seq}). "
+            "See which: kubectl get deploy -A -l app.kubernetes.io/name=trimtab",
+        )
+
+    def forget(self, kept: Collection[str]) -> None:
+        """Drop what is remembered of other policies."""
+        forget(kept, self._seq, self._last, self._refused, self.foreign)
+
+    def remember_hpa(self, policy: str, mark: str) -> None:
+        """Keep in mind that the policy's HPA was there: if it is gone later, a person has deleted it."""
+        with redis_errors():
+            self._client.hset(Keys(policy).fence, "hpa", mark)
+
+    def remember(self, states: Sequence[tuple[LoadPolicy, Memory]]) -> None:
+        """Keep what is remembered of each policy as long as its ranking, in one round trip for many.
+
+        Not fenced: of two documents readers take the newer, and the next tick replaces both.
+        """
+        for first in range(0, len(states), TOGETHER):
+            pipeline = self._client.pipeline(transaction=False)
+            for policy, memory in states[first : first + TOGETHER]:
+                text = as_text(policy.key, memory)
+                pipeline.set(Keys(policy.key).state, text, px=round(policy.spec.valid_for * 1000))
+            with redis_errors():
+                pipeline.execute()
+
+    def _refused_for_long(self, policy: str, fence: Fence) -> bool:
+        epoch, since = self._refused.get(policy, (None, 0.0))
+        if epoch != fence.epoch:
+            since = self._clock.monotonic()
+            self._refused[policy] = fence.epoch, since
+        return self._clock.monotonic() - since >= REFUSED_SECONDS
+
+    def _reply(
+        self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool
+    ) -> tuple[str, str, int, int]:
+        """The ranking's digest, then the verdict with the epoch and the seq that stand."""
+        reply: Any
+        message, reply = self._sent.pop(policy, (None, None))
+        if message is None or isinstance(reply, NoScriptError):
+            message = self._message(policy, publish, at, fence, foreign=foreign)
+            with redis_errors():
+                reply = self._script(keys=message.keys, args=message.arguments)
+        if isinstance(reply, Exception):
+            raise translate(reply)
+        return message.digest, str(reply[0]), int(reply[1]), int(reply[2])
+
+    def _message(self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool = False) -> _Message:
+        """The next publish. `foreign`: the ranking that stands is not this replica's, and is replaced."""
+        keys, seq, last = Keys(policy), self._seq.get(policy, 0), self._last.get(policy)
+        stands = last.digest if last is not None and last.seq == seq and not foreign else ""
+        limit = "" if publish.limit is None else str(publish.limit)
+        if publish.limit_carried:
+            limit = "keep" if publish.limit else ""
+        names = [keys.ranking, keys.weights, keys.limit, keys.fence, keys.overloaded]
+        default = ""
+        if publish.queue is not None and publish.default_limit is not None:
+            default = str(publish.default_limit)
+            names.append(keys.queue(publish.queue).counters)
+        document = _ranking(policy, publish, seq + 1, at)
+        lifetime = round(publish.valid_for_seconds * 1000)
+        arguments = [fence.epoch, seq + 1, lifetime, keys.changed, limit, default, _overloaded(publish), stands]
+        return _Message(names, [*arguments, document], sha1(document.encode(), usedforsecurity=False).hexdigest())
+
+
+def _ranking(policy: str, publish: Publish, seq: int, at: float) -> str:
+    if publish.endpoints is None:
+        return ""
+    return ranking_document(
+        policy=policy,
+        seq=seq,
+        published_at=at,
+        valid_for=publish.valid_for_seconds,
+        limit=publish.limit,
+        panic=publish.panic,
+        endpoints=cast("Iterable[Endpoint]", publish.endpoints),  # with reasons, whose text is made there
+        retry_after=None if publish.overload is None else publish.overload.retry_after_seconds,
+        asleep=publish.asleep,
+        wake_seconds=publish.wake_seconds,
+        utilisation=publish.utilisation,
+        write=_as_json,
+    )
+
+
+def _as_json(document: Any) -> str:
+    """In an eighth of the time of `json.dumps`, which alone refuses a number that is not finite."""
+    text = to_json(document).decode()
+    if "NaN" in text or "Infinity" in text:
+        json.dumps(document, allow_nan=False)
+    return text
+
+
+def _overloaded(publish: Publish) -> str:
+    """Seconds with a digit behind the point, `unknown`, or nothing."""
+    if publish.overload is None:
+        return ""
+    seconds = publish.overload.retry_after_seconds
+    return "unknown" if seconds is None else f"{seconds:.1f}"

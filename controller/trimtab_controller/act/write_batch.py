@@ -1,0 +1,86 @@
+"""One system's writes of one tick: each fails alone, and a system that is down is asked once."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from trimtab_controller.act.bullmq import OUTPUT, system_of
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.errors import DependencyError, LostLease, Throttled, TimedOut, Unreachable
+from trimtab_controller.model.fence import Fence
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import Actuator, Hold, Plan
+from trimtab_controller.model.reason import WAITING
+from trimtab_controller.policy.schema import LoadPolicy, Mode
+
+PUBLISH, HPA, EVENT, STATE = "publish", "hpa", "event", "state"
+_DOWN = (Unreachable, TimedOut, Throttled)
+
+Task = tuple[LoadPolicy, Plan]
+
+
+@dataclass
+class Lane:
+    """One system's effects of one tick. Once it is down, or the lead is lost, the rest is answered without asking."""
+
+    system: str
+    fence: Fence
+    deadline: Deadline
+    outcomes: dict[tuple[str, str], list[Outcome]] = field(default_factory=dict)
+    stopped: tuple[Result, str] | None = None
+
+    def run(self, policy: str, actuator: str, effect: Callable[[], Iterable[Outcome] | None]) -> None:
+        """One effect; whatever it raises becomes its outcome."""
+        self.outcomes[policy, actuator] = list(self._outcomes(policy, actuator, effect))
+
+    def _outcomes(
+        self, policy: str, actuator: str, effect: Callable[[], Iterable[Outcome] | None]
+    ) -> Iterable[Outcome]:
+        if self.stopped is None and not self.fence.valid():
+            self.stopped = (Result.REFUSED, "this replica no longer leads")
+        if self.stopped is None and self.deadline.expired():
+            self.stopped = (Result.FAILED, "no time left in this tick")
+        if self.stopped is not None:
+            return [self._outcome(policy, actuator, *self.stopped)]
+        try:
+            return effect() or ()
+        except LostLease as error:
+            if not self.fence.valid():  # else it is this policy's fence in Redis alone that says so
+                self.stopped = (Result.REFUSED, str(error))
+            return [self._outcome(policy, actuator, Result.REFUSED, str(error))]
+        except DependencyError as error:
+            # Any number of objects may be broken at once, and none of them may block the other policies' writes.
+            is_isolated = isinstance(error, Unreachable) and error.server_answered
+            if isinstance(error, _DOWN) and not is_isolated:
+                self.stopped = (Result.FAILED, error.message)
+            return [self._outcome(policy, actuator, Result.FAILED, error.message)]
+        except Exception as error:  # noqa: BLE001 - a bug in one policy's effect must not stop the others
+            return [Outcome(policy, actuator, Result.FAILED, _bug(error))]
+
+    def _outcome(self, policy: str, actuator: str, result: Result, detail: str) -> Outcome:
+        return Outcome(policy, actuator, result, detail, self.system if result is Result.FAILED else "")
+
+
+def holds_of(plan: Plan) -> list[Hold]:
+    """Those that an Event on the HPA tells of: not those of routing and the limit, nor that the next step is not due yet."""
+    return [hold for hold in plan.holds if hold.actuator is Actuator.HPA and hold.reason.code not in WAITING]
+
+
+def asks(actuator: str, policy: LoadPolicy, plan: Plan) -> bool:
+    """Whether the plan has an effect for this actuator, and the policy lets it act."""
+    if policy.spec.mode is not Mode.ENFORCE:
+        return False
+    if actuator == PUBLISH:
+        return plan.publish is not None or plan.hpa_seen is not None
+    if actuator == OUTPUT:
+        return bool(system_of(policy)) and plan.publish is not None and plan.publish.limit is not None
+    scales = plan.hpa is not None or plan.scale is not None
+    return scales if actuator == HPA else policy.spec.scaling is not None and bool(holds_of(plan))
+
+
+def _bug(error: Exception) -> str:
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"a bug in Trimtab: {type(error).__name__}: {error} ({Path(frame.filename).name}:{frame.lineno})"

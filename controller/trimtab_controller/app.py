@@ -1,0 +1,435 @@
+"""Composition root: the one module that knows all the others. Builds the loop, turns it, stops it."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from types import FrameType
+
+import structlog
+from redis import Redis
+from structlog.typing import FilteringBoundLogger
+
+from trimtab import __version__
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.act.actor import Actor
+from trimtab_controller.act.bounds_watch import BoundsWatch
+from trimtab_controller.act.hpa_restore import Restorer
+from trimtab_controller.act.policy_backup import LastGood
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.clients.redis import connect as connect_redis
+from trimtab_controller.decide.tick_budget import TickLoad
+from trimtab_controller.election.lease import LeaseLeader
+from trimtab_controller.election.protocol import Leader
+from trimtab_controller.election.sharding import SharingLeader
+from trimtab_controller.election.single import Solo
+from trimtab_controller.errors import ConfigError, Fault, Suspicious
+from trimtab_controller.journal.file import Journal
+from trimtab_controller.limiter.loop import LimitExplainer, LimitLoop
+from trimtab_controller.limiter.ready_watch import ReadyWatch, may_stand_still
+from trimtab_controller.limiter.redis import LimitWriter, read_counters
+from trimtab_controller.loop import Loop
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.observe.observer import Observer
+from trimtab_controller.observe.redis import who_waits
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.policy.store import PolicySet, PolicyStore
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.http import HttpServer
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.recent_ticks import History
+from trimtab_controller.report.tick_reporter import Explainer
+from trimtab_controller.scheduler import Clockwork
+from trimtab_controller.settings import Settings
+from trimtab_controller.warm_start.loader import Recall
+
+POD_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
+
+TICK_SHARE = 0.9
+"""A tick ends within this share of the interval, so that the next one starts on time."""
+
+REDIS_SHARE = 0.25
+"""One Redis command may take this share of the interval: one that hangs is waited for twice a tick, and the next one must start on time."""
+
+LIMIT_SECONDS, LIMIT_TURN_SECONDS, LIMIT_REDIS_SECONDS = 1.0, 0.8, 0.25
+"""How often an adaptive limit may move; a turn ends within the second, one Redis command within the third."""
+
+PARTING_SECONDS = 5.0
+"""On a stop, for queues that let no limit expire (`Actor.before_stop`)."""
+
+DUE_SLACK_SECONDS = 0.5
+"""A policy is due this much before its interval is over: a tick that starts a little early must not skip it."""
+
+YOUNG = 100_000
+"""New containers between two looks of Python's cycle collector; a small fleet's process reaches that after many ticks."""
+
+
+@dataclass(slots=True)
+class App:
+    """One process: its settings, policies, clients, loop, and what it reports."""
+
+    settings: Settings
+    store: PolicyStore
+    kube: KubeApi | None
+    redis: Redis
+    loop: Loop
+    metrics: Metrics
+    health: Health
+    log: FilteringBoundLogger
+    clock: Clock
+    limits: LimitLoop | None = None
+    clockwork: Clockwork | None = None
+    restorer: Restorer | None = None
+    last_good: LastGood | None = None
+    bounds_watch: BoundsWatch | None = None
+    forget: tuple[Callable[[Collection[str]], None], ...] = ()
+    """Each drops what a part remembers of other policies than these."""
+    load: TickLoad = field(default_factory=TickLoad)
+    policies: Sequence[LoadPolicy] = field(init=False)
+    """Those that this replica looks after: all, unless it shares them with others."""
+    _ticked_at: dict[str, float] = field(default_factory=dict)
+    _early: frozenset[str] = frozenset()
+    """The policies that are due now, whatever their interval."""
+    _faults_told: tuple[Fault, ...] = ()
+    _lead_told: str = ""
+
+    def __post_init__(self) -> None:
+        self.policies = self.store.policies
+
+    def once(self, policies: Sequence[LoadPolicy]) -> TickReport:
+        """One tick over these policies, however recently they had one; as patient as all its calls together."""
+        self._tell_faults(self.store.current)
+        patience = self.settings.prometheus_timeout_seconds + self.settings.kubernetes_timeout_seconds
+        return self.loop.tick(policies, Deadline.after(2.0 * patience, self.clock))
+
+    def run(self) -> None:
+        """Turn the loop until SIGTERM or SIGINT; the running tick is finished first.
+
+        Raises:
+            TrimtabError: the port is taken.
+        """
+        stop = self.clock.event()
+
+        def on_signal(number: int, _frame: FrameType | None) -> None:
+            self.log.info("stopping", signal=signal.Signals(number).name)
+            stop.set()
+
+        # First of all: as process 1 of a container, Python does nothing on SIGTERM by itself.
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, on_signal)
+        server = HttpServer(self.settings.listen_address(), self.metrics, self.health, self.metrics.history)
+        server.start()
+        self.log.info(
+            "started",
+            version=__version__,
+            listen=f"{self.settings.listen_address()[0]}:{server.port}",
+            policies=[policy.key for policy in self.store.policies],
+            settings=asdict(self.settings),
+        )
+        calm_collector()
+        self.run_until(stop)
+        server.stop()
+        self.log.info("stopped")
+
+    def run_until(self, stop: threading.Event) -> None:
+        """Compete for leadership and run scheduled ticks until `stop` is set, then hand over cleanly."""
+        self.loop.leader.start()
+        self.clockwork = Clockwork(self.tick, shortest_interval(self.policies), self._missed, self.clock)
+        self.loop.now = self.clockwork.at
+        if self.limits:
+            self.clockwork.beside(self.turn, LIMIT_SECONDS, self._missed_turn)
+            self.clockwork.wake(on=any(map(_each_second, self.policies)))
+        self.clockwork.run(stop)
+        self._before_stop()
+        self.loop.leader.stop()
+
+    def tick(self) -> None:
+        """One turn: take up changed policies, then tick those that are due."""
+        started = self.clock.monotonic()
+        self._reload()
+        policies = self.policies
+        interval = shortest_interval(policies)
+        deadline = Deadline(started + TICK_SHARE * interval, self.clock)
+        early, self._early = self._early, frozenset()
+        # A tick out of turn moves no later one.
+        due = [policy for policy in policies if policy.key not in early and self._is_due(policy, started)]
+        due = self.load.first(due, self._ticked_at, started)
+        self._ticked_at |= dict.fromkeys((policy.key for policy in due), started)
+        if due := [*(policy for policy in policies if policy.key in early), *due]:
+            cpu = self.clock.cpu_time()
+            with _no_collector():
+                report = self.loop.tick(due, deadline)
+            if self.bounds_watch and self.clockwork:  # ticks that are driven by hand start no threads
+                self.bounds_watch.update(due, report)
+            self._tell_load(report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3))
+        if self.last_good:
+            # What is read comes into force with the next tick; written now, it would be missing.
+            self.last_good.write(self.store)
+            self.last_good.read(self.store)
+        if self.restorer:
+            self.restorer.tick(self.loop.leader.fence(), deadline)
+        self._tell_lead()
+        self.metrics.duration.observe(self.clock.monotonic() - started)
+
+    def _before_stop(self) -> None:
+        fence = self.loop.leader.fence()
+        if self.loop.actor is None or fence is None:
+            return
+        for outcome in self.loop.actor.before_stop(self.policies, fence, Deadline.after(PARTING_SECONDS, self.clock)):
+            self.log.info("parting", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
+
+    def turn(self) -> None:
+        """Move the adaptive limits of the policies that are in force, and see who waits for a service that sleeps."""
+        deadline = Deadline.after(LIMIT_TURN_SECONDS, self.clock)
+        if self.limits:
+            self.limits.turn(self.policies, deadline)
+            if self.limits.watch:
+                self.limits.watch.wake(self.policies, deadline)
+
+    def hurry(self, policies: Collection[str]) -> None:
+        """Tick these policies now."""
+        self._early |= frozenset(policies)
+        if self.clockwork:
+            self.clockwork.hurry()
+
+    def _is_due(self, policy: LoadPolicy, now: float) -> bool:
+        return now - self._ticked_at.get(policy.key, -float("inf")) >= policy.spec.interval - DUE_SLACK_SECONDS
+
+    def _tell_load(self, report: TickReport, *, busy: float) -> None:
+        """One line when there are more policies than a tick carries, and one when it carries all again."""
+        before = self.load.most
+        self.load.learn(report, busy=busy)
+        self.metrics.late.set(self.load.late)
+        self.health.load, self.health.policies = str(self.load), len(self.store.policies)
+        if before is None and self.load.most is not None:
+            self.log.warning("too many policies", message=str(self.load))
+        elif before is not None and self.load.most is None:
+            self.log.info("each tick carries all policies again")
+
+    def _reload(self) -> None:
+        """Take up changed files, and what other replicas have taken or left."""
+        state = self.store.refresh()
+        self._tell_faults(state)
+        replicas = self.loop.leader.share(policy.key for policy in state.policies)
+        mine = [policy for policy in state.policies if not replicas[policy.key]]
+        kept = {policy.key for policy in mine}
+        if state.changed:
+            self.log.info("policies loaded", policies=[*replicas])
+            self._ticked_at = {}
+        elif kept == {policy.key for policy in self.policies}:
+            return
+        else:
+            self.log.info("share", policies=[policy.key for policy in mine])
+            self.loop.explainer.problems.forget(kept)
+        self.policies = mine
+        self._ticked_at = {policy: at for policy, at in self._ticked_at.items() if policy in kept}
+        for forget in self.forget:
+            forget(kept)
+        self.metrics.keep(mine)
+        self.metrics.history.elsewhere = {policy: replica for policy, replica in replicas.items() if replica}
+        if self.restorer:
+            self.restorer.changed(state.policies, state.stopped())
+        self.health.interval_seconds = interval = shortest_interval(mine)
+        if self.clockwork:
+            self.clockwork.set_interval(interval)
+            self.clockwork.wake(on=any(map(_each_second, mine)))
+
+    def _tell_faults(self, state: PolicySet) -> None:
+        """One line for each fault that is new, with what it stops."""
+        self.metrics.loaded(len(state.policies), state.faults)
+        self.health.rejected = tuple(map(str, state.faults))
+        for fault in state.faults:
+            if fault not in self._faults_told:
+                goes_on = "its last good version stays in force" if state.stands(fault) else "not in force"
+                self.log.error("policy rejected", **asdict(fault), effect=goes_on)
+        for warning in state.warnings:
+            if warning in self._faults_told:
+                continue
+            if isinstance(warning, Suspicious):
+                self.log.warning("policy warning", **asdict(warning))
+            else:
+                self.log.warning("policy outdated", **asdict(warning), effect="in force as before")
+        self._faults_told = (*state.faults, *state.warnings)
+
+    def _tell_lead(self) -> None:
+        fence, policies = self.loop.leader.fence(), self.store.policies
+        led = sum(fence.covers(policy.key) for policy in policies) if fence else 0
+        self.metrics.leader.set(led / max(1, len(policies)))
+        status = self.loop.leader.status()
+        if status != self._lead_told:
+            self._lead_told = status
+            self.log.info("lead", message=status)
+
+    def _missed(self, reason: str) -> None:
+        self.metrics.missed.inc()
+        self.log.error("tick missed", message=reason, exc_info=sys.exception())
+
+    def _missed_turn(self, reason: str) -> None:
+        self.metrics.turns_missed.inc()
+        self.log.debug("turn missed", message=reason)
+
+
+@contextlib.contextmanager
+def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Clock = SYSTEM_CLOCK) -> Iterator[App]:
+    """Load the policies, construct every part and close it in the end. Asks Redis only if a policy file is faulty.
+
+    Args:
+        dry_run: build no actor, so that nothing can be written.
+        daemon: False for a command that only looks: it seeks no lead, and what it decides is kept in no journal.
+        clock: the source of time for every part.
+
+    Raises:
+        ConfigError: a setting is wrong, or no policy may be in force.
+    """
+    log: FilteringBoundLogger = structlog.get_logger("trimtab")
+    store = PolicyStore(Path(settings.policies))
+    store.refresh()
+    journal = Journal(Path(settings.journal)) if settings.journal and daemon else None
+    installation = _installation(settings)
+    with contextlib.ExitStack() as closing:
+        patience = min(settings.redis_timeout_seconds, REDIS_SHARE * shortest_interval(store.policies))
+        redis = connect_redis(replace(settings, redis_timeout_seconds=patience))
+        closing.callback(redis.close)
+        last_good = LastGood(redis, installation, clock)
+        last_good.read(store)
+        policies = store.load().policies
+        metrics = Metrics(History(clock=clock))
+        health = Health(shortest_interval(policies), clock)
+        metrics.keep(policies)
+        kube = KubeApi.connect(settings)
+        if kube:
+            closing.callback(kube.close)
+        observer = Observer(settings, kube=kube, redis=redis, clock=clock)
+        closing.callback(observer.close)
+        actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation, clock=clock)
+        if actor:
+            closing.callback(actor.close)
+        leader = _leader(settings, kube, lambda: app.hurry(()), clock) if daemon and not dry_run else Solo()
+        explainer = Explainer(
+            log=log,
+            metrics=metrics,
+            health=health,
+            systems=("Prometheus", "Redis", *(("Kubernetes",) if kube else ())),
+            keep=journal.write if journal else None,
+        )
+        recall = Recall(settings, log, clock) if daemon and actor else None
+        if recall:
+            closing.callback(recall.forget, ())
+        loop = Loop(observer, actor, leader, explainer, now=clock.time, recall=recall)
+        observer.own = loop.acted
+        limits = None
+        if not dry_run:
+            quick = _quick_redis(settings, closing)
+            write, tell = LimitWriter(quick).write, LimitExplainer(log, metrics, clock)
+            limits = LimitLoop(partial(read_counters, quick), write, leader.fence, tell, clock)
+            loop.on_snapshot = (limits.on_snapshot,)
+        restorer = None
+        if kube and actor:
+            restorer = Restorer(kube, actor, installation, log, policies, clock=clock, memories=loop.memories)
+            restorer.changed(policies, store.current.stopped())
+        kept = None if dry_run else last_good
+        app = App(
+            settings, store, kube, redis, loop, metrics, health, log, clock, limits, restorer=restorer, last_good=kept
+        )
+        if limits and kube:
+            limits.watch = ReadyWatch(
+                partial(observer.ready.read, kube), app.hurry, partial(who_waits, quick), loop.memories
+            )
+        if kube and actor:
+            app.bounds_watch = _bounds_watch(app, kube, installation, closing)
+        parts = (loop, observer, actor, limits, recall, app.bounds_watch)
+        app.forget = tuple(part.forget for part in parts if part is not None)
+        yield app
+
+
+def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> BoundsWatch:
+    watch = BoundsWatch(
+        kube,
+        identity=app.settings.identity,
+        installation=installation,
+        fence=app.loop.leader.fence,
+        record=app.metrics.acted,
+        log=app.log,
+        clock=app.clock,
+    )
+    closing.callback(watch.forget, ())
+    return watch
+
+
+def calm_collector() -> None:
+    """Leave what exists now, modules and clients, out of the cycle collector's looks, and have it look seldom.
+
+    The values of a tick form no cycles, so reference counts free them; looking at each took a quarter of a large fleet's tick.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(YOUNG, 20, 20)
+
+
+@contextlib.contextmanager
+def _no_collector() -> Iterator[None]:
+    """The cycle collector pauses. A tick frees as many old values as it makes new ones, so afterwards there is little to collect."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+def _each_second(policy: LoadPolicy) -> bool:
+    """Whether something of the policy is looked after between two ticks."""
+    return may_stand_still(policy) or policy.spec.sleeps
+
+
+def _quick_redis(settings: Settings, closing: contextlib.ExitStack) -> Redis:
+    """A connection for what runs each second: what a tick waits for must not keep it waiting."""
+    patience = min(settings.redis_timeout_seconds, LIMIT_REDIS_SECONDS)
+    redis = connect_redis(replace(settings, redis_timeout_seconds=patience), text=False)
+    closing.callback(redis.close)
+    return redis
+
+
+def _leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:
+    if not (settings.leader_election or settings.shares):
+        return Solo()
+    if kube is None:
+        raise ConfigError(
+            f"--{'shares' if settings.shares else 'leader-election'} needs Kubernetes, and --kubernetes is off"
+        )
+    identity = settings.identity or socket.gethostname()
+    # The same pod name may come back (a StatefulSet's): only with the process' start is it this replica's alone.
+    unique = f"{identity}_{os.getpid()}_{int(clock.time() * 1e9):x}"
+    namespace = settings.lease_namespace or _own_namespace()
+    if settings.shares:
+        return SharingLeader(kube, namespace=namespace, identity=unique, changed=changed, clock=clock)
+    return LeaseLeader(kube, namespace=namespace, identity=unique, clock=clock)
+
+
+def _installation(settings: Settings) -> str:
+    """The namespace of the Lease: those who share it take turns, so they are one installation. Empty when there is none."""
+    try:
+        return settings.lease_namespace or _own_namespace()
+    except ConfigError:
+        return ""
+
+
+def _own_namespace() -> str:
+    try:
+        return POD_NAMESPACE.read_text(encoding="utf-8").strip()
+    except OSError:
+        raise ConfigError("--lease-namespace is needed outside a pod") from None
+
+
+def shortest_interval(policies: Sequence[LoadPolicy]) -> float:
+    """Seconds between two turns of the loop: the shortest that any policy asks for."""
+    return min((policy.spec.interval for policy in policies), default=15.0)

@@ -1,0 +1,360 @@
+"""The commands. Parses flags, maps errors to exit codes, and leaves the work to others.
+
+Exit codes: 0 done; 1 failed while running; 2 wrong usage or an invalid policy.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from dataclasses import fields
+from pathlib import Path
+
+from trimtab import __version__
+from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
+from trimtab_controller.settings import Settings, flag, variable
+from trimtab_controller.terminal import say
+
+DONE, FAILED, USAGE, INTERRUPTED = 0, 1, 2, 130
+GONE = {
+    "demo": "in a clone of Trimtab, type: make demo",
+    "drill": "docs/operate.md says what goes on while Prometheus, Redis or Kubernetes is away",
+}
+"""Commands of earlier releases, and what to do instead."""
+
+
+OF_THE_DAEMON = ("leader_election", "lease_namespace", "identity", "listen", "log_format", "log_level")
+"""Settings that other commands take, as one set of flags may be for all, and have no use for."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one command; the exit code."""
+    parser = _parser()
+    try:
+        arguments = parser.parse_args(_present(sys.argv[1:] if argv is None else argv))
+        if "run" not in arguments:  # no command: a person who wants to know which there are
+            parser.print_help(sys.stderr)
+            return USAGE
+        return int(arguments.run(arguments))
+    except ConfigError as error:
+        return _complain(str(error) if isinstance(error, PolicyError) else f"trimtab: {error}", USAGE)
+    except TrimtabError as error:
+        return _complain(f"trimtab: {error}", FAILED)
+    except BrokenPipeError:
+        # The reader of our output went away; Python would say so once more when it flushes at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return DONE
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def _present(words: Sequence[str]) -> Sequence[str]:
+    """These words, unless they are a command that is gone."""
+    if words and words[0] in GONE:
+        raise ConfigError(f"{words[0]} is gone: {GONE[words[0]]}")
+    return words
+
+
+def _complain(text: str, code: int) -> int:
+    say(text, sys.stderr)
+    return code
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    # Before the imports, which take a second: as process 1 of a container, Python does nothing on SIGTERM by itself.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(DONE))
+    from trimtab_controller.app import build
+    from trimtab_controller.report.logs import configure
+
+    settings = Settings.load(vars(arguments))
+    configure(settings.log_format, settings.log_level)
+    with build(settings, dry_run=arguments.dry_run) as app:
+        if arguments.once:
+            return FAILED if app.once(app.store.policies).result == "failed" else DONE
+        app.run()
+    return DONE
+
+
+def _plan(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.plan import plan
+
+    return plan(Settings.load(vars(arguments)), as_json=arguments.output == "json")
+
+
+def _explain(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.explain import explain
+
+    settings = Settings.load(vars(arguments))
+    return explain(settings, arguments.policy, at=arguments.at, as_json=arguments.output == "json")
+
+
+def _replay(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.replay.from_journal import run
+    from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+
+    settings, as_json = Settings.load(vars(arguments)), arguments.output == "json"
+    options = ("until", "save", "from_file", "gpu_hour", "suggest", "write", "html")
+    options_given = {name: getattr(arguments, name) for name in options}
+    # The pod of the daemon has a journal by its environment: what only Prometheus can tell is asked there all the same.
+    only_prometheus = len(arguments.policy) != 1 or any(options_given.values())
+    if only_prometheus and arguments.journal:
+        raise ConfigError("with a journal, replay takes one POLICY and --since; without one it reads Prometheus")
+    if only_prometheus or not settings.journal:
+        told = arguments.policies or os.environ.get(variable("policies"))
+        return look_back(
+            settings, arguments.policy, Wanted(told=told, since=arguments.since, as_json=as_json, **options_given)
+        )
+    return run(settings, arguments.policy[0], since=arguments.since, as_json=as_json)
+
+
+def _patience(text: str) -> float:
+    """Seconds, or a duration such as 10m; below an hour, as Envoy waits no longer.
+
+    Raises:
+        ArgumentTypeError: it is none.
+    """
+    from trimtab_controller.policy.quantity import duration_seconds
+
+    try:
+        seconds = duration_seconds(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    if not 0.0 <= seconds <= 3500.0:
+        raise argparse.ArgumentTypeError(f"{text!r} is not 0 to 3500 seconds")
+    return seconds
+
+
+def _price(text: str) -> float:
+    """An amount of money as people type it.
+
+    Raises:
+        ArgumentTypeError: it is none.
+    """
+    try:
+        price = float(text.strip().removeprefix("$"))
+    except ValueError:
+        price = 0.0
+    if not 0.0 < price < float("inf"):
+        raise argparse.ArgumentTypeError(f"{text!r} is no price, such as 2.50")
+    return price
+
+
+def _init(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.init.command import init
+
+    given = {f.name: getattr(arguments, f.name) for f in fields(Settings) if f.name != "policies"}
+    return init(
+        Settings.load(given),
+        Path(arguments.folder or arguments.policies or "fleet"),
+        given,
+        only=arguments.namespace,
+        image=arguments.image,
+        overwrite=arguments.overwrite,
+        as_json=arguments.output == "json",
+        scaled=arguments.scaled_object,
+    )
+
+
+def _status(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.status import status
+
+    settings = Settings.load(vars(arguments))
+    return status(settings, as_json=arguments.output == "json", watch_seconds=2.0 if arguments.watch else None)
+
+
+def _uninstall(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.uninstall import uninstall
+
+    return uninstall(
+        Settings.load(vars(arguments)),
+        arguments.namespace,
+        queues=arguments.queues,
+        keep_bounds=arguments.keep_bounds,
+        dry_run=arguments.dry_run,
+    )
+
+
+def _gateway(arguments: argparse.Namespace) -> int:
+    try:
+        import uvloop
+
+        from trimtab_gateway.grpc.tls import certificate
+        from trimtab_gateway.server import serve
+
+        shown = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
+    except ImportError as error:
+        raise ConfigError(f"{error.name} is missing; in a clone of Trimtab, type: pip install '.[gateway]'") from error
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    from trimtab import AsyncBalancer
+    from trimtab_controller.clients.redis import connect_asyncio
+    from trimtab_controller.report.logs import configure
+
+    settings = Settings.load(vars(arguments))
+    configure(settings.log_format, settings.log_level)
+    try:
+        balancer = AsyncBalancer(
+            arguments.policy, connect_asyncio(settings, arguments.policy), fallback=arguments.fallback
+        )
+        uvloop.run(serve(balancer, settings.listen, shown, arguments.wait_seconds, arguments.wait_requests))
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    except RuntimeError as error:
+        raise TrimtabError(f"--listen {settings.listen}: {error}") from error
+    return DONE
+
+
+def _validate(arguments: argparse.Namespace) -> int:
+    from trimtab_controller.commands.validate import validate
+
+    valid = validate([Path(path) for path in arguments.paths], as_json=arguments.output == "json")
+    return DONE if valid else USAGE
+
+
+def _schema(arguments: argparse.Namespace) -> int:
+    if arguments.of == "budget":
+        raise ConfigError(
+            "budgets are gone: bound what services share by a ResourceQuota or by each policy's maxReplicas"
+        )
+    from trimtab_controller.policy.jsonschema import policy_schema_text
+
+    sys.stdout.write(policy_schema_text())
+    return DONE
+
+
+def _version(_arguments: argparse.Namespace) -> int:
+    sys.stdout.write(f"trimtab {__version__}\n")
+    return DONE
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="trimtab", description="Keeps AI model services steady under load, in small explained steps."
+    )
+    commands = parser.add_subparsers(metavar="COMMAND")
+
+    init = commands.add_parser(
+        "init", help="find your model servers, and write a policy for each; changes nothing else"
+    )
+    init.add_argument("folder", nargs="?", metavar="DIR", help="where to write; default: --policies, or fleet")
+    init.add_argument("-n", "--namespace", action="append", default=[], help="only this one; may be repeated")
+    init.add_argument("--image", default="", help="what to install; default: as manifests/base has it")
+    init.add_argument(
+        "--overwrite", action="store_true", help="replace files that are there, with all that you have changed in them"
+    )
+    init.add_argument(
+        "--scaled-object",
+        action="store_true",
+        help="also write KEDA's ScaledObject for each server that nothing scales",
+    )
+    init.set_defaults(run=_init)
+    run = commands.add_parser("run", help="the daemon")
+    run.add_argument("--once", action="store_true", help="one tick, then exit")
+    run.add_argument("--dry-run", action="store_true", help="observe, decide and report; write nothing")
+    run.set_defaults(run=_run)
+    plan = commands.add_parser("plan", help="what one tick would change, old -> new, with reasons; writes nothing")
+    plan.set_defaults(run=_plan)
+    status = commands.add_parser("status", help="what is in Redis and Kubernetes now")
+    status.add_argument("--watch", action="store_true", help="again every 2 seconds, until interrupted")
+    status.set_defaults(run=_status)
+    explain = commands.add_parser("explain", help="why a policy's numbers are what they are, from the daemon's journal")
+    explain.add_argument("policy", metavar="POLICY", help="namespace/name, or the name alone")
+    explain.add_argument(
+        "--at", metavar="TIME", help="2026-11-27T14:05:00Z, 14:05 (today) or '10m ago'; default: the last record"
+    )
+    explain.set_defaults(run=_explain)
+    replay = _add_replay(commands)
+    uninstall = commands.add_parser("uninstall", help="give every HPA back, and delete what a stopped daemon has left")
+    uninstall.add_argument("namespace", metavar="NAMESPACE", help="where it was installed")
+    uninstall.add_argument("--queues", action="store_true", help="also delete request queues with what they hold")
+    uninstall.add_argument(
+        "--keep-bounds", action="store_true", help="leave minReplicas and maxReplicas as they are, so no replica stops"
+    )
+    uninstall.add_argument(
+        "--dry-run", action="store_true", help="show what would happen to each autoscaler and workload; write nothing"
+    )
+    uninstall.set_defaults(run=_uninstall)
+    _add_settings(run)
+    for command in (init, plan, status, explain, replay, uninstall):
+        _add_settings(command, hidden=OF_THE_DAEMON if command in (explain, replay) else (*OF_THE_DAEMON, "journal"))
+    _add_gateway(commands)
+
+    validate = commands.add_parser(
+        "validate", help="check policy files; exit 2 and one line per fault if any; warnings stop nothing"
+    )
+    validate.add_argument("paths", nargs="+", metavar="PATH", help="policy files or folders")
+    validate.set_defaults(run=_validate)
+    for command in (init, plan, status, explain, replay, validate):
+        command.add_argument("-o", "--output", choices=("text", "json"), default="text", help="default: text")
+    schema = commands.add_parser("schema", help="the JSON Schema of a policy")
+    schema.add_argument("of", nargs="?", choices=("policy", "budget"), default="policy", help=argparse.SUPPRESS)
+    schema.set_defaults(run=_schema)
+    commands.add_parser("version", help="the version").set_defaults(run=_version)
+    return parser
+
+
+def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    gateway = commands.add_parser("gateway", help="the endpoint picker for Envoy: one URL for a policy's servers")
+    gateway.add_argument("policy", metavar="POLICY", help="namespace/name")
+    gateway.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
+    gateway.add_argument(
+        "--fallback",
+        metavar="URL",
+        action="append",
+        default=[],
+        help="a server to use until a ranking was read; may be repeated",
+    )
+    waits = "requests for a service that sleeps wait for its first server:"
+    gateway.add_argument(
+        "--wait-seconds", metavar="SECONDS", type=_patience, default=600, help=f"{waits} so long at most; default: 600"
+    )
+    gateway.add_argument(
+        "--wait-requests", metavar="NUMBER", type=int, default=1000, help=f"{waits} so many at most; default: 1000"
+    )
+    gateway.add_argument("--tls", action="store_true", help="answer TLS too, with a certificate made at start")
+    gateway.add_argument("--tls-cert", metavar="FILE", default="", help="answer TLS too, with this certificate (PEM)")
+    gateway.add_argument("--tls-key", metavar="FILE", default="", help="its private key, unless the same file has it")
+    _add_settings(gateway, "redis_", "log_")
+    gateway.set_defaults(run=_gateway)
+
+
+def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> argparse.ArgumentParser:
+    """Its options: it has most of all."""
+    replay = commands.add_parser(
+        "replay", help="what a policy would have run in the last days, from Prometheus' history; changes nothing"
+    )
+    replay.add_argument("policy", nargs="*", metavar="POLICY", help="namespace/name, or the name alone; default: all")
+    replay.add_argument(
+        "--since", metavar="TIME", help="as for explain --at; default: 10 days ago, or the whole journal"
+    )
+    replay.add_argument("--until", metavar="TIME", help="likewise; default: now")
+    replay.add_argument("--save", metavar="FILE", help="keep what was read; an interrupted call goes on from there")
+    replay.add_argument("--from-file", metavar="FILE", help="read such a file, and no Prometheus")
+    replay.add_argument("--gpu-hour", metavar="DOLLARS", type=_price, help="what a GPU costs an hour")
+    replay.add_argument("--suggest", action="store_true", help="also the change to each policy that brings most")
+    replay.add_argument("--write", action="store_true", help="make that change in the policy's file")
+    replay.add_argument("--html", metavar="FILE", help="the same as a page with charts")
+    replay.set_defaults(run=_replay)
+    return replay
+
+
+def _add_settings(parser: argparse.ArgumentParser, *only: str, hidden: Sequence[str] = ()) -> None:
+    """All settings, or those whose names begin so."""
+    group = parser.add_argument_group("settings", "each is also a variable; the flag wins")
+    for f in (f for f in fields(Settings) if not only or f.name.startswith(only)):
+        text = f"{f.metadata['doc']} [{variable(f.name)}]".replace("%", "%%")
+        if f.default not in ("", False):
+            text += f" default: {f.default:g}" if isinstance(f.default, float) else f" default: {f.default}"
+        help_text = argparse.SUPPRESS if f.name in hidden else text
+        if isinstance(f.default, bool):
+            group.add_argument(flag(f.name), action=argparse.BooleanOptionalAction, default=None, help=help_text)
+        else:
+            group.add_argument(flag(f.name), metavar=_metavar(f.name), default=None, help=help_text)
+
+
+def _metavar(name: str) -> str:
+    last = name.rpartition("_")[2]
+    return {"url": "URL", "file": "FILE", "seconds": "SECONDS", "policies": "DIR", "journal": "DIR"}.get(last, "VALUE")

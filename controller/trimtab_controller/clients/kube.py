@@ -1,0 +1,300 @@
+"""The Kubernetes API as raw JSON: one ApiClient, a limit on every call, and our own errors.
+
+Typed models would drop what a newer server knows and erase it on the way back; dicts do not, and read the same on
+kubernetes 36 and 37. Of the client library only the credentials and the connection pool are used: its retries sleep on
+`Retry-After`, and nothing here may sleep.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from urllib3 import BaseHTTPResponse
+from urllib3.exceptions import HTTPError
+
+from trimtab import __version__
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.http_limits import (
+    Limits,
+    close_connections,
+    failure,
+    one_line,
+    refusal,
+    track_connections,
+)
+from trimtab_controller.clients.kube_credentials import Credentials, load_kubeconfig
+from trimtab_controller.clients.kube_watch import Watch
+from trimtab_controller.errors import ConfigError, Conflict, Denied, DependencyError, NotFound, TimedOut, Unreachable
+from trimtab_controller.settings import Settings
+
+SYSTEM = "Kubernetes"
+FIELD_MANAGER = "trimtab"
+BODY_LIMIT_BYTES = 16 << 20
+"""2,000 pods. Read, it takes up to eight times as much of the manifest's 256 MiB."""
+SERVICE_ACCOUNT_TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"  # noqa: S105 - a path, no secret
+
+_APPLY = "application/apply-patch+yaml"  # JSON is YAML
+
+
+class FieldConflict(Conflict):
+    """A server-side apply without force met fields that others own.
+
+    Args:
+        managers: who owns them, as their managedFields entries are named.
+        fields: which, as paths: `.spec.minReplicas`.
+    """
+
+    def __init__(self, message: str, managers: tuple[str, ...], fields: tuple[str, ...]) -> None:
+        super().__init__(SYSTEM, message)
+        self.managers = managers
+        self.fields = fields
+
+
+def path_of(api: str, plural: str, namespace: str, name: str = "") -> str:
+    """The path of namespaced objects: `path_of("autoscaling/v2", "horizontalpodautoscalers", "models", "x")`."""
+    root = "/api" if api == "v1" else "/apis"
+    path = f"{root}/{api}/namespaces/{quote(namespace, safe='')}/{plural}"
+    return f"{path}/{quote(name, safe='')}" if name else path
+
+
+def items_at(kube: KubeApi, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
+    """The list of a kind at `path`; an empty one where the server does not know the kind.
+
+    It may say 403 of such a kind: whether one may see it comes before whether it is there.
+
+    Raises:
+        DependencyError: one of its leaves.
+    """
+    nothing: dict[str, Any] = {"items": [], "metadata": {}}
+    try:
+        return kube.get(path, query=query, deadline=deadline)
+    except NotFound:
+        return nothing
+    except Denied:
+        try:
+            kube.get("/".join(path.split("/")[:4]), deadline=deadline)
+        except NotFound:
+            return nothing
+        raise
+
+
+class KubeApi:
+    """The API server. Safe to share between threads. Every method raises the errors of trimtab_controller.errors.
+
+    Paths start with `/api` or `/apis`; bodies and answers are JSON objects as dicts.
+    """
+
+    def __init__(self, client: Any, *, timeout_seconds: float, credentials_may_block: bool = True) -> None:
+        self._client = client
+        self._credentials = Credentials(client.configuration, may_block=credentials_may_block)
+        self._timeout_seconds = timeout_seconds
+        track_connections(client.rest_client.pool_manager)
+
+    @classmethod
+    def connect(cls, settings: Settings) -> KubeApi | None:
+        """A client by the setting `kubernetes`; None when that is `off`. Nothing is sent yet.
+
+        Raises:
+            ConfigError: neither a pod's credentials nor a kubeconfig is there, or they cannot be read.
+        """
+        if settings.kubernetes == "off":
+            return None
+        from kubernetes import client, config  # noqa: PLC0415 - half a second and 35 MB that `validate` must not pay
+
+        load: Any = config  # without types in one of the versions
+        configuration = client.Configuration()
+        timeout_seconds = settings.kubernetes_timeout_seconds
+        may_block = False
+        try:
+            if _use_pod_credentials(settings):
+                load.load_incluster_config(client_configuration=configuration)
+            else:
+                may_block = load_kubeconfig(settings.kubeconfig, configuration, timeout_seconds)
+        except Exception as error:  # the loaders raise whatever the file makes them stumble on
+            raise ConfigError(_no_credentials(settings, error)) from error
+        return cls(client.ApiClient(configuration), timeout_seconds=timeout_seconds, credentials_may_block=may_block)
+
+    def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
+        """One object, or a list."""
+        return self._call("GET", path, query=query, deadline=deadline)
+
+    def watch(self, path: str) -> Watch:
+        """Return a watch on a collection. Nothing is sent until it is read."""
+        configuration = self._client.configuration
+        pool = type(self._client)(configuration).rest_client.pool_manager
+        headers = partial(self._headers, None)
+        return Watch(pool, f"{configuration.host}{path}", headers, timeout_seconds=self._timeout_seconds)
+
+    def create(self, path: str, body: Mapping[str, Any], *, deadline: Deadline) -> dict[str, Any]:
+        """POST to a collection."""
+        return self._call("POST", path, body=body, deadline=deadline)
+
+    def replace(self, path: str, body: Mapping[str, Any], *, deadline: Deadline) -> dict[str, Any]:
+        """PUT; a resourceVersion in the body makes it fail with Conflict when the object has changed since."""
+        return self._call("PUT", path, body=body, deadline=deadline)
+
+    def apply(
+        self,
+        path: str,
+        body: Mapping[str, Any],
+        *,
+        force: bool = False,
+        field_manager: str = FIELD_MANAGER,
+        dry_run: bool = False,
+        deadline: Deadline,
+    ) -> dict[str, Any]:
+        """Server-side apply, which also creates. Fields that we own and leave out fall back to the server's defaults.
+
+        With `dry_run` the server only says what would come of it.
+
+        Raises:
+            FieldConflict: not forced, and others own some of the fields.
+        """
+        query = {"fieldManager": field_manager, "fieldValidation": "Strict", "force": "true" if force else "false"}
+        query |= {"dryRun": "All"} if dry_run else {}
+        return self._call("PATCH", path, body=body, query=query, content_type=_APPLY, deadline=deadline)
+
+    def patch_json(
+        self,
+        path: str,
+        operations: Sequence[Mapping[str, Any]],
+        *,
+        query: Mapping[str, str] | None = None,
+        deadline: Deadline,
+    ) -> dict[str, Any]:
+        """JSON Patch. A `test` operation that fails answers Rejected."""
+        return self._call(
+            "PATCH",
+            path,
+            body=list(operations),
+            query=query,
+            content_type="application/json-patch+json",
+            deadline=deadline,
+        )
+
+    def merge(
+        self, path: str, body: Mapping[str, Any], *, query: Mapping[str, str] | None = None, deadline: Deadline
+    ) -> dict[str, Any]:
+        """JSON merge patch: None takes a field away, and one that is not there is no error."""
+        kind = "application/merge-patch+json"
+        return self._call("PATCH", path, body=body, query=query, content_type=kind, deadline=deadline)
+
+    def delete(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
+        """Delete one object."""
+        return self._call("DELETE", path, query=query, deadline=deadline)
+
+    def close(self) -> None:
+        """Close idle connections."""
+        close_connections(self._client.rest_client.pool_manager)
+
+    def _call(
+        self,
+        method: str,
+        path: str,
+        *,
+        body: Any = None,
+        query: Mapping[str, str] | None = None,
+        content_type: str = "application/json",
+        deadline: Deadline,
+    ) -> dict[str, Any]:
+        what = f"{method} {path}"
+        if deadline.expired():
+            raise TimedOut(SYSTEM, f"{what}: not asked, no time left in this tick")
+        seconds = deadline.cap(self._timeout_seconds)
+        url = f"{self._client.configuration.host}{path}" + (f"?{urlencode(query)}" if query else "")
+        data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
+        call_deadline = Deadline.after(seconds, deadline.clock)
+        headers = self._headers(None if data is None else content_type, call_deadline)
+        seconds = call_deadline.cap(seconds)
+        pool_manager = self._client.rest_client.pool_manager
+        with Limits(seconds, BODY_LIMIT_BYTES, deadline.clock) as limits:
+            try:
+                response = pool_manager.urlopen(
+                    method,
+                    url,
+                    body=data,
+                    headers=headers,
+                    timeout=seconds,
+                    retries=False,
+                    redirect=False,
+                    preload_content=False,
+                )
+                content = limits.read(response)
+            except (HTTPError, OSError, ValueError) as error:
+                raise failure(SYSTEM, what, error, limits) from error
+        answer = _parse(content)
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES:
+            raise _refusal(f"{what}: {response.status}", response, answer)
+        if answer is None:
+            raise Unreachable(SYSTEM, f"{what}: the answer is no JSON object")
+        return answer
+
+    def _headers(self, content_type: str | None, deadline: Deadline | None = None) -> dict[str, str]:
+        deadline = deadline or Deadline.after(self._timeout_seconds)
+        headers = {"Accept": "application/json", "User-Agent": f"trimtab/{__version__}"}
+        if content_type:
+            headers["Content-Type"] = content_type
+        if authorization := self._credentials.authorization(deadline):
+            headers["Authorization"] = authorization
+        return headers
+
+
+def _use_pod_credentials(settings: Settings) -> bool:
+    if settings.kubernetes == "auto":
+        return bool(os.environ.get("KUBERNETES_SERVICE_HOST")) and Path(SERVICE_ACCOUNT_TOKEN).exists()
+    return settings.kubernetes == "in-cluster"
+
+
+def _no_credentials(settings: Settings, error: Exception) -> str:
+    reason = one_line(error)
+    if settings.kubernetes == "in-cluster":
+        return f"--kubernetes in-cluster: {reason}; this needs a pod with a service account token"
+    if settings.kubeconfig:
+        return f"--kubeconfig {settings.kubeconfig}: {reason}"
+    if settings.kubernetes == "kubeconfig":
+        return f"--kubernetes kubeconfig: {reason}; give --kubeconfig FILE"
+    return f"no Kubernetes found ({reason}); give --kubeconfig FILE, or --kubernetes off to do without"
+
+
+def _parse(content: bytes) -> dict[str, Any] | None:
+    try:
+        answer = json.loads(content)
+    except (ValueError, RecursionError):
+        return None
+    return answer if isinstance(answer, dict) else None
+
+
+def _refusal(what: str, response: BaseHTTPResponse, answer: dict[str, Any] | None) -> DependencyError:
+    reason = answer.get("message") if answer else None
+    message = f"{what} {one_line(reason or response.reason or 'unknown status')}"
+    if response.status == HTTPStatus.CONFLICT and answer:
+        details = answer.get("details")
+        causes = details.get("causes") if isinstance(details, dict) else None
+        conflicts = [
+            cause
+            for cause in (causes if isinstance(causes, list) else ())
+            if isinstance(cause, dict) and cause.get("reason") == "FieldManagerConflict"
+        ]
+        if conflicts:
+            managers = dict.fromkeys(_manager_of(str(cause.get("message", ""))) for cause in conflicts)
+            fields = dict.fromkeys(str(cause.get("field", "")) for cause in conflicts)
+            return FieldConflict(message, tuple(managers), tuple(fields))
+    error_type = refusal(response.status)
+    is_status = answer is not None and answer.get("kind") == "Status"
+    if error_type is Unreachable and is_status and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        # Such as the scale of a custom resource without `spec.replicas`, or a call whose webhook is down.
+        return Unreachable(SYSTEM, message, server_answered=True)
+    return error_type(SYSTEM, message)
+
+
+def _manager_of(message: str) -> str:
+    """The name quoted in `conflict with "kubectl" using autoscaling/v2`; the whole text when none is quoted."""
+    parts = message.split('"')
+    return parts[1] if len(parts) > 2 else message

@@ -1,0 +1,89 @@
+"""`trimtab explain`: why a policy's weights, limit and bounds are what they are, from the journal of the daemon."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab_controller.commands.explain_text import Style, text
+from trimtab_controller.commands.time_args import instant
+from trimtab_controller.errors import ConfigError, TrimtabError
+from trimtab_controller.journal.read import Record, after, policies
+from trimtab_controller.policy.store import PolicyStore
+from trimtab_controller.settings import Settings
+from trimtab_controller.terminal import say
+
+
+def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, now: datetime | None = None) -> int:
+    """Print one decision whole: inputs, each step to each number, holds, and what was written. 0.
+
+    Args:
+        policy: `namespace/name`, or the name alone where only one policy has it.
+        at: the instant to look back to; None for the last record.
+        now: for tests.
+
+    Raises:
+        ConfigError: no journal, no such policy, no such time.
+        TrimtabError: the journal cannot be read, or holds nothing at that time.
+    """
+    if not settings.journal:
+        raise ConfigError(
+            "explain reads the daemon's journal, and --journal (TRIMTAB_JOURNAL) does not say where that is. On a cluster, ask the "
+            f"daemon: kubectl exec -n NAMESPACE deploy/trimtab -- python -m controller explain {policy}"
+        )
+    moment, folder = now or SYSTEM_CLOCK.now().astimezone(), Path(settings.journal)
+    wanted = moment.timestamp() if at is None else instant(at, moment)
+    key = key_of(settings, folder, policy)
+    record, since = _recorded(folder, key, wanted)
+    shown = {"age_seconds": round(moment.timestamp() - record["at"], 3), "record": record, "since": since_then(since)}
+    if as_json:
+        say(json.dumps(shown, indent=2, ensure_ascii=False, default=str))
+    else:
+        say(text(shown, Style.of(sys.stdout)))
+    return 0
+
+
+def since_then(records: Iterable[Record]) -> list[dict[str, Any]]:
+    """What changed in all these records together: each field once, from its first value to its last."""
+    moved: dict[str, dict[str, Any]] = {}
+    for record in records:
+        if not record.get("applied"):
+            continue
+        for change in record.get("changes", ()):
+            change_since = moved.setdefault(
+                change["field"], {"field": change["field"], "before": change["before"], "times": 0}
+            )
+            change_since |= {"after": change["after"], "at": record["at"], "times": change_since["times"] + 1}
+    return [change for change in moved.values() if change["before"] != change["after"]]
+
+
+def key_of(settings: Settings, folder: Path, policy: str) -> str:
+    """The policy's full key, from the folder of policies and what the journal speaks of."""
+    loaded = PolicyStore(Path(settings.policies)).refresh()
+    policies_there = {p.key for p in loaded.policies}
+    if policy not in policies_there:
+        policies_there |= policies(folder)
+    keys = [key for key in sorted(policies_there) if policy in (key, key.partition("/")[2])]
+    if len(keys) == 1:
+        return keys[0]
+    if keys:
+        raise ConfigError(f"{policy}: which one? {', '.join(keys)}")
+    wrong = "".join(f"\n{fault}" for fault in loaded.faults)
+    raise ConfigError(f"{policy}: no such policy; known are {', '.join(sorted(policies_there)) or 'none'}{wrong}")
+
+
+def _recorded(folder: Path, key: str, at: float) -> tuple[Record, list[Record]]:
+    """The last record until then, and those since."""
+    every = after(folder, key, 0.0)
+    if not every:
+        raise TrimtabError(f"journal {folder}: no record of {key}: nothing has changed or been held since it began")
+    until = [record for record in every if record["at"] <= at]
+    if not until:
+        begun = datetime.fromtimestamp(every[0]["at"], UTC).isoformat(timespec="seconds")
+        raise TrimtabError(f"journal {folder}: the first record of {key} is of {begun}, after the time asked for")
+    return until[-1], every[len(until) :]

@@ -1,0 +1,256 @@
+"""A decision record as text for people: tables where they fit, a block per instance where they do not."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, TextIO
+
+from trimtab_controller.commands.table import number, plain, table
+from trimtab_controller.commands.time_args import ago
+from trimtab_controller.decide.replicas.guards import at_once
+from trimtab_controller.model.codec import ALWAYS_WRITTEN
+from trimtab_controller.model.snapshot import HpaView
+
+Row = Mapping[str, Any]
+MOST_SINCE = 12
+UNITS = {"latency": " s", "latencyQuantile": " s", "rate": "/s"}
+SHOWN_FIELDS = {
+    "queue": ("depth", "in_flight", "due"),
+    "hpa": ("target", "min", "max", "targets", *ALWAYS_WRITTEN[HpaView]),
+    "scale": ("spec_replicas", "status_replicas", "creation_failure"),
+}
+"""The fields of each system's reading that the text shows. The JSON output has all of them."""
+PERCENT = ("errors", "cpu", "memory", "utilisation")
+
+
+@dataclass(frozen=True, slots=True)
+class Style:
+    """How wide the page is, and whether headings may be bold."""
+
+    width: int = 160
+    colour: bool = False
+
+    @classmethod
+    def of(cls, stream: TextIO) -> Style:
+        """As the stream allows: a terminal's width and, unless NO_COLOR is set, its colours; else wide and plain."""
+        if not stream.isatty():
+            return cls()
+        return cls(shutil.get_terminal_size().columns, not os.environ.get("NO_COLOR"))
+
+    def head(self, words: str) -> str:
+        """A heading."""
+        return f"\x1b[1m{words}\x1b[0m" if self.colour else words
+
+
+def text(shown: Mapping[str, Any], style: Style) -> str:
+    """The whole answer of `explain`, without a newline at its end."""
+    record = shown["record"]
+    blocks = [
+        _title(shown),
+        _titled(style, "SIGNALS", _signals(record, style)),
+        _titled(style, "WEIGHTS", _endpoints(record, style)),
+        _titled(style, "LIMIT AND BOUNDS", _proposals(record, style)),
+        _titled(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes(record, style)),
+        _titled(style, "HELD: WHY NOT", _holds(record, style)),
+        _titled(style, "WRITTEN", _written(record, style)),
+        _titled(style, "SINCE THEN", _since(shown)),
+    ]
+    return "\n\n".join(block for block in blocks if block)
+
+
+def _title(shown: Mapping[str, Any]) -> str:
+    record = shown["record"]
+    at = datetime.fromtimestamp(record["at"], UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+    return f"{record['policy']}  {at}  from the journal, {ago(shown['age_seconds'])} ago"
+
+
+def _titled(style: Style, title: str, body: str) -> str:
+    return f"{style.head(title)}\n{body}" if body else ""
+
+
+def _fitting(header: Sequence[str], rows: Sequence[Sequence[object]], style: Style) -> str:
+    """A table; where that is too wide, a block of `NAME value` lines for each row."""
+    as_table = table(header, rows, indent="  ")
+    if max(map(len, as_table.splitlines())) <= style.width:
+        return as_table
+    lines = []
+    for first, *rest in rows:
+        lines.append(f"  {'-' if first is None else first}")
+        lines += [
+            f"    {h.lower()}: {cell}" for h, cell in zip(header[1:], rest, strict=True) if cell not in (None, "")
+        ]
+    return "\n".join(lines)
+
+
+def _signals(record: Row, style: Style) -> str:
+    inputs = record.get("inputs")
+    if not inputs:
+        return "  this record holds no inputs"
+    instances = inputs["instances"]
+    names = list(dict.fromkeys(signal for instance in instances.values() for signal in instance["signals"]))
+    rows = [
+        (name, _readiness(instance), *(_sample(signal, instance["signals"].get(signal)) for signal in names))
+        for name, instance in instances.items()
+    ]
+    lines = [f"  metrics: {inputs['metrics_problem']}"] if inputs["metrics_problem"] else []
+    lines += [] if inputs["instances_complete"] else ["  not every instance is known"]
+    lines += [_fitting(("INSTANCE", "READY", *(n.upper() for n in names)), rows, style)] if rows else ["  no instance"]
+    lines += [f"  {line}" for line in _systems(inputs)]
+    return "\n".join(lines)
+
+
+def _readiness(seen: Row) -> str | None:
+    if seen.get("terminating"):
+        return "ending"
+    return {True: "yes", False: "no", None: None}[seen["ready"]]
+
+
+def _sample(signal: str, sample: Row | None) -> str | None:
+    if sample is None:
+        return None
+    if "value" not in sample:
+        return f"{sample['is']}: {sample['reason']}"
+    value = sample["value"]
+    shown = f"{value:.3g} = {value:.0%}" if signal in PERCENT and value > 1.0 else _amount(signal, value)
+    return shown if sample["is"] == "fresh" else f"{shown}, {sample['is']} {ago(sample['age'])}"
+
+
+def _amount(signal: str, value: float) -> str:
+    return f"{value:.1%}" if signal in PERCENT else f"{value:.3g}{UNITS.get(signal, '')}"
+
+
+def _systems(inputs: Row) -> Iterator[str]:
+    for name, keys in SHOWN_FIELDS.items():
+        reading = inputs.get(name)
+        if reading is None:
+            continue
+        if "unknown" in reading:
+            yield f"{name}: not known: {reading['unknown']}"
+        elif "absent" in reading:
+            yield f"{name}: there is none"
+        else:
+            shown = {key: reading.get(key) for key in keys}
+            values = {key: value for key, value in shown.items() if value not in (None, "") and value is not False}
+            if can_wait := values.pop("due", None):
+                values["can_wait"] = sum(step["requests"] for step in can_wait)
+            yield f"{name}: " + ", ".join(
+                f"{key.replace('_', ' ')} {_flat(value)}".strip() for key, value in values.items()
+            )
+
+
+def _flat(value: object) -> str:
+    if value is True:
+        return ""
+    return " ".join(f"{k} {v}" for k, v in value.items()) if isinstance(value, Mapping) else str(value)
+
+
+def _endpoints(record: Row, style: Style) -> str:
+    """In the order in which a weight is made: capacity, errors, memory, slow start, backlog, bounds."""
+    endpoints = record.get("endpoints") or []
+    if not endpoints:
+        return ""
+    steps = ("CAPACITY", "ERRORS", "MEMORY", "START", "SHARE", "BACKLOG", "FLOOR", "MOST")
+    rows = [
+        (row["instance"], row["state"], *_steps(row), _arrow(row.get("before"), row.get("weight"))) for row in endpoints
+    ]
+    lines = [
+        _fitting(("INSTANCE", "STATE", *steps, "WEIGHT"), rows, style),
+        *(f"  {row['instance']}: {row['why']}" for row in endpoints),
+    ]
+    if record.get("left_out"):
+        lines.append(f"  and {record['left_out']} more, which moved less")
+    if record.get("panic"):
+        lines.append("  panic: more than half of the instances fail, all weights are equal")
+    return "\n".join(lines)
+
+
+def _steps(row: Row) -> tuple[str | None, ...]:
+    in_flight, errors = row.get("in_flight"), row.get("errors")
+    spread, share = row.get("share_by_backlog"), row.get("share_by_capacity")
+    return (
+        number(row.get("capacity"), "/s"),
+        None if errors is None else f"{errors:.1%}{_factor(row.get('errors_factor'))}",
+        _factor(row.get("memory_factor")).strip() or None,
+        _factor(row.get("slow_start_factor")).strip() or None,
+        number(share),
+        None if spread is None else f"{spread:.3g}" + ("" if in_flight is None else f" ({in_flight:.3g} inside)"),
+        number(row.get("floor")),
+        number(row.get("most")),
+    )
+
+
+def _factor(value: float | None) -> str:
+    return "" if value is None or abs(value - 1.0) < 0.0005 else f" x{value:.3g}"
+
+
+def _arrow(before: object, after: object) -> str:
+    old, new = plain(before), plain(after)
+    return new if old == new else f"{old} -> {new}"
+
+
+def _proposals(record: Row, style: Style) -> str:
+    rows = [
+        (
+            p["field"],
+            plain(p["before"]),
+            plain(p["asked"]),
+            plain(p["after"]),
+            p["held"] or p["reason"] or "nothing asks",
+        )
+        for p in record.get("proposals") or []
+    ]
+    if not rows:
+        return ""
+    sync = _within_one_sync(record)
+    shown = _fitting(("WHAT", "STANDS", "ASKED", "SET", "WHY"), rows, style)
+    return f"{shown}\n  {sync}" if sync else shown
+
+
+def _within_one_sync(record: Row) -> str:
+    """What the bounds bring about by themselves, before the HPA asks any metric; empty where that is not known."""
+    sets = {p["field"]: p["after"] for p in record.get("proposals") or []}
+    low, high = sets.get("minReplicas"), sets.get("maxReplicas")
+    replicas = ((record.get("inputs") or {}).get("scale") or {}).get("spec_replicas")
+    if low is None or high is None or replicas is None:
+        return ""
+    soon = at_once(low, high, replicas)
+    if soon == replicas:
+        return f"these bounds start or stop no pods; the workload has {replicas} replicas set"
+    return f"these bounds change the workload's replicas at once: {replicas} -> {soon}"
+
+
+def _changes(record: Row, style: Style) -> str:
+    rows = [(c["field"], _arrow(c["before"], c["after"]), c["reason"]) for c in record["changes"]]
+    return _fitting(("WHAT", "OLD -> NEW", "WHY"), rows, style) if rows else "  nothing"
+
+
+def _holds(record: Row, style: Style) -> str:
+    rows = [(hold["field"], hold["reason"]) for hold in record["holds"]]
+    return _fitting(("WHAT", "WHY"), rows, style) if rows else ""
+
+
+def _written(record: Row, style: Style) -> str:
+    rows = [(o["actuator"], o["result"], o["detail"] or None) for o in record["outcomes"]]
+    if rows:
+        return _fitting(("WHAT", "RESULT", "DETAIL"), rows, style)
+    return (
+        "  nothing was to be written"
+        if record["applied"]
+        else "  nothing: mode observe, a dry run, or another replica leads"
+    )
+
+
+def _since(shown: Mapping[str, Any]) -> str:
+    moves = shown["since"]
+    if not moves:
+        return "  nothing has changed"
+    lines = [
+        f"  {move['field']} {_arrow(move['before'], move['after'])}"
+        + (f" in {move['times']} steps" if move["times"] > 1 else "")
+        for move in moves[:MOST_SINCE]
+    ]
+    return "\n".join([*lines, *([f"  and {len(moves) - MOST_SINCE} more"] if len(moves) > MOST_SINCE else [])])

@@ -1,0 +1,1 @@
+"""`trimtab init`: discover model servers, and write policies and an installation for them."""

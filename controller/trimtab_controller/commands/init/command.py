@@ -1,0 +1,214 @@
+"""`trimtab init`: finds the model servers and writes a policy for each, in `mode: observe`. Changes nothing but its own folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.commands.init import discovery, scaled_object, templates
+from trimtab_controller.commands.init.discovery import Service
+from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
+from trimtab_controller.commands.table import table
+from trimtab_controller.errors import ConfigError, DependencyError
+from trimtab_controller.observe.cluster_inventory import Cluster, Port, read_cluster
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.policy.load import load_paths
+from trimtab_controller.settings import Settings, Url, flag
+from trimtab_controller.terminal import say
+
+PATIENCE_SECONDS = 60.0
+MANIFESTS = Path("manifests")
+"""What installs Trimtab, in a clone of it."""
+
+
+def init(
+    settings: Settings,
+    folder: Path,
+    given: Mapping[str, Any],
+    *,
+    only: Sequence[str],
+    image: str,
+    overwrite: bool,
+    as_json: bool,
+    scaled: bool = False,
+) -> int:
+    """Print what runs, and write policies for it into `folder`. 0, or 1 when no model server was found.
+
+    Args:
+        given: the settings that were given as flags: the next command needs them too.
+        only: namespaces to look at; default all.
+        image: the image to install; empty for the one in `MANIFESTS`.
+        scaled: whether to write a ScaledObject for each that nothing scales, too.
+
+    Raises:
+        TrimtabError: Prometheus does not answer, or the folder cannot be written.
+    """
+    cluster, fleet, problems = look(settings, only, SYSTEM_CLOCK.time())
+    asked = bool(cluster.ports) and not cluster.refused
+    files = {file_name(service): templates.policy(service, asked=asked) for service in fleet}
+    url = _inside("Prometheus", settings.prometheus_url, cluster.prometheus(), [])
+    objects = scaled_object.files(fleet, url, problems) if scaled else {}
+    rows = [_row(service) for service in fleet]
+    installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
+    if fleet and cluster.ports and MANIFESTS.is_dir() and not installed:
+        homes = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(["default"])
+        redis = [
+            port for port in cluster.redis() if port.namespace in homes
+        ]  # elsewhere it may be another program's own
+        urls = {
+            "TRIMTAB_PROMETHEUS_URL": _inside("Prometheus", settings.prometheus_url, cluster.prometheus(), problems),
+            "TRIMTAB_REDIS_URL": _inside("Redis", settings.redis_url, redis, problems),
+        }
+        policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
+        files |= templates.installation(policies, os.path.relpath(MANIFESTS, folder), homes, urls, image)
+    elif fleet and cluster.ports and not installed:
+        problems.append(f"no {templates.KUSTOMIZATION} was written: run this in the root of a clone of Trimtab")
+    files |= objects
+    existing = {name for name in files if os.path.lexists(folder / name)}
+    kept = set[str]() if overwrite else existing
+    new = {name: text for name, text in files.items() if name not in kept}
+    if existing:
+        action = "overwritten" if overwrite else "kept as they are"
+        problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(existing))}")
+    if installed and new:
+        problems.append(
+            f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: {', '.join(new)}. "
+            "A new namespace needs rights, too: docs/install.md"
+        )
+    _write(folder, new)
+    problems += _check_folder(folder, fleet, kept)
+    advice = templates.manifest_advice(fleet)
+    if as_json:
+        document = {"services": rows, "files": [str(folder / name) for name in new], "problems": problems}
+        say(json.dumps({**document, "advice": advice}, indent=2, ensure_ascii=False))
+    elif rows:
+        say(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
+    for problem in problems:
+        say(f"trimtab: {problem}", sys.stderr)
+    if fleet and not as_json:
+        say(
+            f"\nWrote {len(new)} of {len(files)} files into {folder}, and changed nothing else. To see what Trimtab would do:"
+        )
+        _print_next_steps(folder, given, advice, can_install=templates.KUSTOMIZATION in files)
+    return 0 if fleet else 1
+
+
+def _check_folder(folder: Path, fleet: Sequence[Service], kept: set[str]) -> list[str]:
+    """Report policies that cannot be loaded, and services whose file name is taken by a policy for other series."""
+    if not fleet:
+        return []
+    loaded = load_paths([folder])
+    problems = [f"rejected: {fault}" for fault in loaded.faults]
+    selectors = [item.policy.spec.instances.selector for item in loaded.policies]
+    valid_files = {Path(item.file).name for item in loaded.policies}
+    for service in fleet:
+        name = file_name(service)
+        selector = service.target.selector
+        is_covered = any(other.items() <= selector.items() or selector.items() <= other.items() for other in selectors)
+        if name in kept and name in valid_files and not is_covered:
+            problems.append(
+                f"no policy was written for {json.dumps(selector, ensure_ascii=False)}: {folder / name} exists and "
+                "has another selector. If it is for another service, rename that file and its policy, and run init again"
+            )
+    return problems
+
+
+def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[str], *, can_install: bool) -> None:
+    """Print the commands that plan and install, and the advice on the user's own manifests."""
+    flags = [f"{flag(name)}={value}" for name, value in given.items() if value is not None]
+    say(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
+    if can_install:
+        say(f"To install it, only observing at first:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
+    for sentence in advice:
+        say(sentence)
+
+
+def look(settings: Settings, only: Sequence[str], at: float) -> tuple[Cluster, list[Service], list[str]]:
+    """The cluster, its model servers as Prometheus had them at that instant, and what a person should know of besides."""
+    deadline, problems, kube = Deadline.after(PATIENCE_SECONDS), list[str](), None
+    try:
+        kube = KubeApi.connect(settings)
+    except ConfigError as error:
+        problems.append(str(error))
+    server = PrometheusServer(settings.prometheus_url, settings)
+    ask = partial(server.ask, at=at, deadline=deadline)
+    try:
+        server.begin()
+        everywhere = discovery.scraped(ask)
+    except DependencyError as error:
+        ports = read_cluster(kube, (), deadline).prometheus() if kube else []
+        ways = [f". To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports]
+        raise type(error)(error.system, "".join([error.message, *ways[:1]])) from error
+    targets = [target for target in everywhere if not only or target.labels.get("namespace") in only]
+    namespaces = {target.labels["namespace"] for target in targets if "namespace" in target.labels}
+    cluster = read_cluster(kube, namespaces, deadline) if kube else Cluster()
+    clusters = Counter(target.labels["cluster"] for target in targets if "cluster" in target.labels)
+    if len(clusters) > 1:  # one Thanos or Mimir for all of them
+        here = Counter(t.labels["cluster"] for t in targets if "cluster" in t.labels and t.place in cluster.workloads)
+        this = here.most_common(1)[0][0] if here else None
+        targets = [target for target in targets if target.labels.get("cluster") == this]
+        which = f"this one is {this}" if here else "Kubernetes does not tell which one this is: give its --kubeconfig"
+        problems.append(f"Prometheus knows the clusters {', '.join(sorted(clusters))}; {which}")
+    fleet, unclear = discovery.services(targets, cluster, ask)
+    fleet, renamed = assign_names(fleet)
+    problems += [*cluster.refused, *unclear, *renamed]
+    if not fleet and not unclear:
+        where = f" in {' or '.join(only)}" if only else ""
+        problems.append(f"{settings.prometheus_url} has no metrics of a known model server{where}")
+        others = {target.labels["namespace"] for target in everywhere if "namespace" in target.labels} - set(only)
+        advice = "let it scrape your model servers: docs/presets.md has the port and path of each kind"
+        if others:
+            advice = f"there are model servers in {', '.join(sorted(others))}"
+        problems += discovery.similar(ask, only) or [advice]
+    return cluster, fleet, problems
+
+
+def _row(service: Service) -> dict[str, Any]:
+    scaler, would = service.scaler, "publish endpoint weights"
+    steered = scaler and scaler.low and not scaler.owner
+    return {
+        "service": f"{service.namespace}/{service.name}",
+        "server": service.target.preset.name,
+        "instances": service.instances,
+        "scaled_by": "; ".join(f"{one.scaler.word} {one.name}, {one.low} to {one.high}" for one in service.scalers)
+        or None,
+        "trimtab_would": f"{would}, raise minReplicas when load needs it" if steered else would,
+    }
+
+
+def _inside(system: str, url: Url, ports: Sequence[Port], problems: list[str]) -> str:
+    """The URL for a pod: one that leads to this machine is of no use there."""
+    parts = urlsplit(url)
+    if parts.hostname not in ("localhost", "127.0.0.1", "::1"):
+        return url
+    if not ports:
+        problems.append(
+            f"no Service of {system} was found: in {templates.KUSTOMIZATION}, write its URL in place of {url}"
+        )
+        return url
+    return parts._replace(netloc=f"{ports[0].service}.{ports[0].namespace}:{ports[0].port}").geturl()
+
+
+def _write(folder: Path, files: Mapping[str, str]) -> None:
+    """Write the files.
+
+    Raises:
+        ConfigError: the folder cannot be written.
+    """
+    try:
+        for name, text in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from error

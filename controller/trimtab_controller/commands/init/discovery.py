@@ -1,0 +1,323 @@
+"""Which model servers Prometheus scrapes, and which of them make one service: what `trimtab init` starts from. Reads only."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from trimtab_controller.errors import Rejected
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.cluster_inventory import Cluster, Doors, Found, Workload
+from trimtab_controller.observe.prometheus_response import Answer, Labels
+from trimtab_controller.observe.promql import MODEL, matcher, matchers
+from trimtab_controller.observe.spelling import respelled_preset, spellings_of
+from trimtab_controller.policy.presets import Preset, load_preset, preset_names
+from trimtab_controller.policy.signals import fill
+
+Ask = Callable[[str], Answer[Labels]]
+KEYS = ("pod", "kubernetes_pod_name", "instance")
+"""Labels that may name an instance, the best first."""
+GROUPS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
+"""What tells the services of one job apart where no Service is scraped, such as the `podTargetLabels` of a PodMonitor."""
+EXPORTERS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})
+"""Ports on which Triton, KServe, Dynamo, Knative and Istio show a server's metrics, and answer no requests."""
+_RAY = "its requests come through Ray's own proxy, which chooses a replica itself. To watch it, write a policy with `preset: {}`"
+FRONTED = {
+    "dynamo": "its requests come through Dynamo's frontend, which chooses a worker itself",
+    "ray-serve-llm": _RAY.format("ray-serve-llm"),
+    "ray-serve": _RAY.format("ray-serve"),
+}
+"""Presets of servers that clients do not reach, and why. Who shows several presets' metrics is of the first."""
+SIGNS = {"fastapi": ("http_request_duration_highr_seconds_count",)}
+"""Metrics beside the required ones without which it is another kind of server: Thanos and many web services have the rest."""
+_ONE = "cluster, job, instance, namespace, pod"
+"""Labels that tell a target from all others, as far as it has them."""
+
+
+class ModelServer(NamedTuple):
+    """One scraped server: the preset that fits it, the labels of its series, the seconds between two scrapes, and its models."""
+
+    preset: Preset
+    labels: Labels
+    every: float
+    models: frozenset[str] = frozenset()
+
+    @property
+    def key(self) -> str:
+        """The label that names it."""
+        return next((name for name in KEYS if name in self.labels), "instance")
+
+    @property
+    def place(self) -> tuple[str, str]:
+        """Namespace and instance name."""
+        return self.labels.get("namespace", "default"), self.labels.get(self.key, "")
+
+    @property
+    def selector(self) -> dict[str, str]:
+        """What Prometheus' operator gives the series of a Service, or else of a PodMonitor."""
+        names = ("namespace", "service") if "service" in self.labels else ("namespace", "job", *GROUPS)
+        return {name: self.labels[name] for name in ("cluster", *names) if name in self.labels}
+
+
+class Service(NamedTuple):
+    """Model servers that answer the same requests.
+
+    Args:
+        key: the label that names an instance.
+        endpoint: how clients reach an instance, as a policy says it.
+        slow: the response time that 95 % of the last hour's requests kept, seconds; NaN when there were none, None when it is not measured.
+        workload: what runs all instances, or the one of them that is scaled.
+        tokens: likewise for the time to the first token, and between two, where they are measured.
+        scalers: what scales its instances, by workload; a policy can steer one.
+    """
+
+    namespace: str
+    name: str
+    target: ModelServer
+    instances: int
+    key: str
+    endpoint: str
+    slow: float | None
+    workload: Workload | None
+    scalers: tuple[Found, ...]
+    tokens: Mapping[Signal, float] = MappingProxyType({})
+
+    @property
+    def scaler(self) -> Found | None:
+        """What a policy can steer."""
+        return self.scalers[0] if len(self.scalers) == 1 else None
+
+
+def scraped(ask: Ask) -> list[ModelServer]:
+    """Every target that has the metrics which a preset requires."""
+    presets = [load_preset(name) for name in preset_names()]
+    presets = [
+        preset for preset in presets if preset.name in FRONTED or ("kubernetes" in preset.extends and preset.port)
+    ]
+    # Servers of LLMs have general HTTP metrics too: what says most of a server comes first.
+    first = {name: place for place, name in enumerate(FRONTED)}
+    presets.sort(
+        key=lambda preset: (first.get(preset.name, len(first)), Signal.CPU in preset.queries, -len(preset.requires))
+    )
+    servers: list[ModelServer] = []
+    places = set[tuple[str | None, ...]]()
+    for preset in (variant for original in presets for variant in _variants(original.name)):
+        models = {place: names for place, names in _exporting(ask, preset).items() if place not in places}
+        places |= models.keys()
+        if models:
+            either = " or ".join(_lately(preset.requires[0]))
+            # The age of the newest sample just before the next one: the scrape interval, also of a target that is new.
+            age = "time() - timestamp(up)"
+            every = f"(max_over_time(({age})[5m:1s]) or {age}) and up and on ({_ONE}) ({either})"
+            targets = ((series, models.get(_one(series.labels))) for series in ask(every).series)
+            servers += [
+                ModelServer(preset, series.labels, series.value, names)
+                for series, names in targets
+                if names is not None
+            ]
+    return servers
+
+
+def _variants(name: str) -> list[Preset]:
+    """Return a preset in each spelling that its metrics may be stored in."""
+    return [respelled_preset(name, spelling) for spelling in spellings_of(name)]
+
+
+def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozenset[str]]:
+    """Which targets have all metrics that tell such a server, and the models that they name."""
+    wanted = (*preset.requires, *SIGNS.get(preset.name, ()))
+    # By exact names, as Google's managed Prometheus refuses a matcher on them.
+    query = " or ".join(
+        f'label_replace(group by ({MODEL}, {_ONE}) ({series}), "metric", "{name}", "", "")'
+        for name in wanted
+        for series in _lately(name)
+    )
+    metrics, models = (
+        defaultdict[tuple[str | None, ...], set[str]](set),
+        defaultdict[tuple[str | None, ...], set[str]](set),
+    )
+    for series in ask(query).series:
+        metrics[_one(series.labels)].add(series.labels.get("metric", ""))
+        models[_one(series.labels)].update(filter(None, [series.labels.get(MODEL)]))
+    return {place: frozenset(models[place]) for place, names in metrics.items() if names.issuperset(wanted)}
+
+
+def _lately(name: str) -> list[str]:
+    """A metric's series, also where the last scrapes failed, as those of a busy server do. A native histogram has no `_count`."""
+    return [f"last_over_time({spelling}[5m])" for spelling in dict.fromkeys([name, name.removesuffix("_count")])]
+
+
+def similar(ask: Ask, only: Sequence[str]) -> list[str]:
+    """Where there may be model servers all the same, in these namespaces or in all, and what to do about it."""
+    where = matcher("namespace", only) if only else ""
+    down = [series.labels.get("job") for series in ask(f"group by (job) (up{{{where}}} == 0)").series]
+    hints = [f"targets of job {job} are down: see Status > Targets in Prometheus" for job in down]
+    required = {
+        metric: name
+        for name in preset_names()
+        for preset in _variants(name)
+        for metric in preset.requires
+        if metric != "up"
+    }
+    others = ".*(request|infer|predict).*(duration|latency).*_count"
+    http = f'__name__=~"{"|".join(required)}|{others}",namespace!~"kube-system|default|monitoring"'
+    try:
+        candidates = ask(f"topk(5, count by (job, __name__) ({{{http},{where}}}))").series
+    except Rejected:  # Google's managed Prometheus takes exact names only
+        candidates = ()
+    for series in candidates:
+        name = series.labels["__name__"]
+        how = f"`preset: {required[name]}`" if name in required else "`latency` and `rate` as PromQL"
+        hints.append(f"job {series.labels.get('job')} has {name}: write a policy with {how}, see docs/policies.md")
+    return hints
+
+
+def services(targets: Iterable[ModelServer], cluster: Cluster, ask: Ask) -> tuple[list[Service], list[str]]:
+    """The targets by service, and in words those that are left out."""
+    groups: dict[tuple[Any, ...], list[ModelServer]] = defaultdict(list)
+    for target in targets:
+        # A Service may lead to several workloads; what one PodMonitor selects need not serve the same model.
+        apart = None if "service" in target.selector else cluster.workloads.get(target.place)
+        groups[tuple(target.selector.items()), apart].append(target)
+    fleet, left_out, taken = [], [], set[tuple[str, str]]()
+    alike = Counter(selector for selector, _ in groups)
+    for (selector, _), group in sorted(groups.items(), key=lambda item: (-len(item[1]), str(item[0]))):
+        places = {target.place for target in group}
+        if places <= taken:  # scraped by way of two Services
+            continue
+        taken |= places
+        parts = _by_model(group, cluster)
+        for part in parts:
+            service = _service(part, cluster, ask, shared=len(parts) > 1)
+            behind = max(cluster.behind.get(target.place, "") for target in part)
+            if why := behind or _unclear(service, alone=alike[selector] == 1, models=parts):
+                left_out.append(f"{service.namespace}/{service.name} is left out: {why}")
+            else:
+                fleet.append(service)
+    return _named_apart(fleet), [*dict.fromkeys(left_out)]
+
+
+def _by_model(group: Sequence[ModelServer], cluster: Cluster) -> list[list[ModelServer]]:
+    """The servers of each model. One that has named no model yet is beside those of its workload."""
+    parts: list[tuple[frozenset[str], list[ModelServer]]] = []
+    for target in group:
+        if target.models:
+            same = [part for part in parts if part[0] & target.models]
+            models = target.models.union(*(names for names, _ in same))
+            servers = [target, *(server for _, servers in same for server in servers)]
+            parts = [*(part for part in parts if part not in same), (models, servers)]
+    groups = [servers for _, servers in parts] or [[]]
+    for target in group:
+        if not target.models:
+            own = cluster.workloads.get(target.place)
+            next((s for s in groups if own in {cluster.workloads.get(t.place) for t in s}), groups[0]).append(target)
+    return groups
+
+
+def _unclear(service: Service, *, alone: bool, models: Sequence[Sequence[ModelServer]]) -> str | None:
+    """Why there can be no policy for it."""
+    if why := FRONTED.get(service.target.preset.name):
+        return why
+    if service.scaler is not None:  # Kubernetes tells its pods, by the workload that is scaled
+        return None
+    if len(models) > 1:
+        names = ", ".join(sorted({name for part in models for target in part for name in target.models}))
+        return f"the same Service leads to servers of several models ({names}). Give each model a Service of its own"
+    if not alone:
+        return "its series have the labels of another workload's. Add `podTargetLabels: [app]` to its PodMonitor"
+    return None
+
+
+def _service(group: list[ModelServer], cluster: Cluster, ask: Ask, *, shared: bool) -> Service:
+    target = max(group, key=lambda target: target.every)
+    preset, selector, namespace = target.preset, target.selector, target.place[0]
+    scaled = sorted({workload for target in group if (workload := cluster.scaled(target.place))})
+    workloads: list[Workload | None] = [*scaled] or [*{cluster.workloads.get(target.place) for target in group}]
+    workload = workloads[0] if len(workloads) == 1 else None
+    named = {**selector, "workload": workload[1]} if workload else selector
+    titles = ("workload", "service") if shared else ("service", "workload")
+    placeholders = {
+        "selector": matchers([selector]),
+        "by": ", ".join(selector),
+        "window": "1h",
+        "quantile": "0.95",
+        "pods": "",
+    }
+    response_times: dict[Signal, list[float]] = {}
+    for signal in (Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.ITL):
+        query = fill(preset.queries.get(signal, ""), **placeholders)
+        response_times[signal] = [series.value for series in (ask(query).series if query else ())]
+    slow = response_times.pop(Signal.LATENCY_QUANTILE)
+    key, endpoint = _address(group, cluster)
+    return Service(
+        namespace=namespace,
+        name=_slug(next(named[name] for name in (*titles, *GROUPS, "job") if name in named)),
+        target=target,
+        instances=len({(target.place, target.labels.get(key)) for target in group}),
+        key=key,
+        endpoint=endpoint,
+        slow=max(filter(math.isfinite, slow), default=math.nan if slow else None),
+        workload=workload,
+        scalers=tuple(cluster.scalers[namespace, one] for one in scaled),
+        tokens={
+            signal: max(seconds)
+            for signal, values in response_times.items()
+            if (seconds := [*filter(math.isfinite, values)])
+        },
+    )
+
+
+def _named_apart(found: Sequence[Service]) -> list[Service]:
+    """Each with a name that no other one of its namespace has: its job's, where labels say no more."""
+    names = Counter(service[:2] for service in found)
+    apart = [
+        service._replace(name=_slug(service.target.labels.get("job", service.name)))
+        if names[service[:2]] > 1
+        else service
+        for service in found
+    ]
+    return sorted(apart, key=lambda service: service[:2])
+
+
+def _slug(title: str) -> str:
+    return re.sub(r"[^a-z0-9.-]+", "-", title.rpartition("/")[2].lower()).strip("-.")
+
+
+def _address(group: Sequence[ModelServer], cluster: Cluster) -> tuple[str, str]:
+    """The label that names an instance, and how clients reach it."""
+    preset, key = group[0].preset, group[0].key
+    ports: dict[tuple[str, str], set[int]] = defaultdict(set)
+    for target in group:
+        port = target.labels.get("instance", "").rpartition(":")[2]
+        if preset.metrics.startswith("/") and port.isdecimal():  # else metrics are on a port of their own
+            ports[target.place].add(int(port))
+    # A server may also be scraped through its sidecar.
+    answering = [own - {*EXPORTERS, *cluster.doors.get(place, Doors()).silent} or own for place, own in ports.items()]
+    if any(len(own) > 1 for own in answering):  # one server for each rank of a pod
+        return "instance", "http://{instance}"
+    scraped = {port for own in answering for port in own}
+    if len(scraped) > 1:  # several servers on one machine
+        return key, "http://{instance}"
+    doors = next((cluster.doors[target.place] for target in group if target.place in cluster.doors), Doors())
+    return key, f"http://{{pod_ip}}:{_port(preset.port, next(iter(scraped), None), doors)}"
+
+
+def _port(usual: int | None, scraped: int | None, doors: Doors) -> int | None:
+    """Where a server answers: on a port of its Service, else on its usual one if the pod has it, else on the scraped one."""
+    exporters = {*EXPORTERS, *doors.silent}
+    targets, declared = ([port for port in ports if port not in exporters] for ports in (doors.targets, doors.declared))
+    if targets:
+        return next((port for port in (scraped, usual) if port in targets), usual if usual in declared else targets[0])
+    if usual in declared:
+        return usual
+    if scraped is not None and scraped not in exporters:
+        return scraped
+    return next(iter(declared), scraped if scraped in doors.silent else usual)
+
+
+def _one(labels: Labels) -> tuple[str | None, ...]:
+    return tuple(labels.get(name) for name in _ONE.split(", "))

@@ -1,0 +1,168 @@
+"""What `trimtab init` writes: a policy for a service that was found, and what installs Trimtab with it. Pure."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from trimtab_controller.commands.init.discovery import Service
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.scrape_detection import as_configured
+from trimtab_controller.policy.quantity import duration_text
+from trimtab_controller.policy.scaling import APIS
+from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
+
+KUSTOMIZATION = "kustomization.yaml"
+PROMISES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
+"""Response times to promise, seconds."""
+_PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
+_YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
+"""Words that are not text in YAML 1.1, which kubectl and kustomize read."""
+
+
+def scalar(text: str) -> str:
+    """Format text as a YAML scalar, with quotes only where it could be read as something else."""
+    return text if _PLAIN_SCALAR.fullmatch(text) and text.lower() not in _YAML_KEYWORDS else quote(text)
+
+
+def quote(text: str) -> str:
+    """Format text as a double-quoted YAML scalar on one line."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return '"' + "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in escaped) + '"'
+
+
+def policy(service: Service, *, asked: bool = True) -> str:
+    """The policy file, with the reason of each choice beside it. `asked`: whether Kubernetes has told all that it was asked."""
+    target, slow = service.target, service.slow
+    selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
+    every = as_configured(target.every)
+    if slow is None or math.isnan(slow):  # where CPU says nothing, it is a server of LLMs
+        promised = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
+        why = "its response times are not measured" if slow is None else "there were no requests in the last hour"
+    elif service.tokens:  # the response time of an LLM is as long as its answer
+        promised = {str(signal): _promise(seconds) for signal, seconds in service.tokens.items()}
+        times = " and ".join(f"{signal} {seconds:.2g} s" for signal, seconds in service.tokens.items())
+        why = f"95 % took up to {times} in the last hour"
+    else:
+        promised, why = {"latency": _promise(slow)}, f"95 % took up to {slow:.2g} s in the last hour"
+    slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in promised.items())
+    return f"""\
+# Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
+apiVersion: trimtab/v1
+kind: LoadPolicy
+metadata: {{name: {scalar(service.name)}, namespace: {scalar(service.namespace)}}}
+spec:
+  mode: observe  # observe changes nothing, enforce acts
+  instances:
+    selector: {{{selector}}}  # the labels of its series in Prometheus
+    key: {service.key}  # the label that names an instance
+    endpoint: "{service.endpoint}"  # where clients reach an instance
+  signals:
+    preset: {target.preset.name}  # it exports {target.preset.requires[0]}
+    window: {math.ceil(4 * every / 60)}m  # at least four scrapes: they come every {every:.0f} s
+  slo: {{{slo}}}  # {why}: set what you promise
+  routing: {{}}  # endpoint weights for clients, in Redis
+{_scaling(service, asked=asked)}"""
+
+
+def _promise(seconds: float) -> float:
+    """A round time with room above this one."""
+    return next((promise for promise in PROMISES if promise >= 1.5 * seconds), PROMISES[-1])
+
+
+def _scaling(service: Service, *, asked: bool) -> str:
+    autoscaler = service.scaler
+    if len(service.scalers) > 1:
+        several = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
+        return f"  # no `scaling`: its instances are scaled by {several}, and a policy steers one\n"
+    if not asked and autoscaler is None:
+        return "  # no `scaling`: Kubernetes did not tell whether there is an autoscaler\n"
+    if autoscaler is None or service.workload is None:
+        return "  # no `scaling`: no autoscaler was found, and Trimtab would create one\n"
+    if autoscaler.owner:
+        return f"  # no `scaling`: {autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}\n"
+    kind, name = service.workload if autoscaler.scaler == HPA else (autoscaler.scaler.kind, autoscaler.name)
+    api = "" if kind in APIS else f"apiVersion: {autoscaler.api}, "
+    text = f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {scalar(name)}}}  # scaled by {autoscaler.scaler.word} {autoscaler.name}\n"
+    if autoscaler.low:
+        text += f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, up to its {autoscaler.high}\n"
+    return text
+
+
+def manifest_advice(fleet: Sequence[Service]) -> list[str]:
+    """Return how to keep deployments from resetting the minimums that the generated policies move."""
+    moved = [
+        (autoscaler.scaler, f"{service.namespace}/{autoscaler.name}")
+        for service in fleet
+        if (autoscaler := service.scaler) and service.workload and autoscaler.low and not autoscaler.owner
+    ]
+    advice = []
+    if hpas := ", ".join(name for scaler, name in moved if scaler == HPA):
+        advice.append(
+            f"Once its policy is in `mode: enforce`, remove minReplicas from the manifest of HPA {hpas}. "
+            "Otherwise each deployment resets the minimum. See docs/gitops.md."
+        )
+    if scaled_objects := ", ".join(name for scaler, name in moved if scaler == SCALED_OBJECT):
+        advice.append(
+            f"Deployments can reset the minReplicaCount of ScaledObject {scaled_objects}, and omitting it means 0. "
+            "See docs/gitops.md#scaledobject."
+        )
+    return advice
+
+
+def installation(
+    policies: Sequence[str], manifests: str, namespaces: Counter[str], urls: Mapping[str, str], image: str
+) -> dict[str, str]:
+    """The files that install Trimtab with these policies, beside most of the services or in `default`, with rights in the other namespaces too."""
+    # To kustomize, what has no namespace yet is in `default`: beside the rights for that one it would stand twice.
+    home, *others = sorted(namespaces, key=lambda name: (name != "default", -namespaces[name]))
+    env = "\n".join(f'                  - {{ name: {name}, value: "{url}" }}' for name, url in urls.items())
+    name, _, tag = image.rpartition(":")
+    name, tag = (image, "latest") if not name or "/" in tag else (name, tag)  # a registry may have a port
+    images = f'images: [{{ name: trimtab, newName: "{name}", newTag: "{tag}" }}]\n' if image else ""
+    files = {
+        KUSTOMIZATION: f"""\
+# Written by `trimtab init`: Trimtab in namespace {home}, with the policies beside this file.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [{", ".join(map(scalar, [f"{manifests}/base", *others]))}]
+configMapGenerator:
+  - name: trimtab-policies
+    behavior: replace
+    files: [{", ".join(map(scalar, policies))}]
+generatorOptions: {{ disableNameSuffixHash: true }}
+transformers:
+  - |-
+    apiVersion: builtin
+    kind: NamespaceTransformer
+    metadata: {{ name: namespace, namespace: {scalar(home)} }}
+    unsetOnly: true
+{images}patches:
+  - patch: |
+      apiVersion: apps/v1
+      kind: Deployment
+      metadata:
+        name: trimtab
+      spec:
+        template:
+          spec:
+            containers:
+              - name: trimtab
+                env:
+{env}
+"""
+    }
+    for namespace in others:
+        files[f"{namespace}/{KUSTOMIZATION}"] = f"""\
+# The rights of Trimtab in namespace {namespace}.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: {scalar(namespace)}
+resources: [../{manifests}/managed-namespace]
+patches:
+  - target: {{ kind: RoleBinding }}
+    patch: '[{{"op": "replace", "path": "/subjects/0/namespace", "value": "{home}"}}]'
+"""
+    return files

@@ -1,0 +1,49 @@
+"""`trimtab plan`: one tick, nothing written."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.app import build
+from trimtab_controller.commands.table import plain, table
+from trimtab_controller.model.plan import Plan
+from trimtab_controller.policy.schema import Mode
+from trimtab_controller.report.logs import configure
+from trimtab_controller.settings import Settings
+from trimtab_controller.terminal import say
+
+
+def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:
+    """Print what one tick would change, with reasons. 0, or 1 when a policy is faulty or a system could not be asked."""
+    configure("console", "critical", sys.stderr)  # the plan itself is the output
+    with build(settings, dry_run=True, daemon=False, clock=clock) as app:
+        report = app.once(app.store.policies)
+    problems = (*(f"rejected: {fault}" for fault in app.store.current.faults), *report.snapshot.problems)
+    if as_json:
+        warnings = list(map(str, app.store.current.warnings))
+        shown = {
+            "at": report.at,
+            "problems": problems,
+            "warnings": warnings,
+            "plans": [p.as_dict() for p in report.plans],
+        }
+        say(json.dumps(shown, indent=2, ensure_ascii=False))
+    else:
+        modes = {policy.key: policy.spec.mode for policy in app.store.policies}
+        say("\n\n".join(_text(p, modes[p.policy]) for p in report.plans))
+    for problem in (*app.store.current.warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
+        say(f"trimtab: {problem}", sys.stderr)
+    return 1 if problems or report.bugs else 0
+
+
+def _text(plan: Plan, mode: Mode) -> str:
+    lines = [f"{plan.policy} ({mode})"]
+    rows = [
+        (change.field, f"{plain(change.before)} -> {plain(change.after)}", str(change.reason))
+        for change in plan.changes
+    ]
+    rows += [(hold.field, "held", str(hold.reason)) for hold in plan.holds]
+    lines.append(table(("WHAT", "OLD -> NEW", "WHY"), rows, indent="  ") if rows else "  no change")
+    return "\n".join(lines)

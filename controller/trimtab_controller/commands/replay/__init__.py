@@ -1,0 +1,1 @@
+"""`trimtab replay`: backtest policies against Prometheus history or the decision journal."""

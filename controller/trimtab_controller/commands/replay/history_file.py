@@ -1,0 +1,266 @@
+"""Where `trimtab replay` has a service's past from: Prometheus, or a file in which an earlier call has kept it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from math import inf, isnan, nan
+from pathlib import Path
+from typing import Any
+
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.commands.replay.workers import Recalled
+from trimtab_controller.errors import ConfigError, NotFound
+from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, known
+from trimtab_controller.observe.kubernetes import read_kubernetes
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.promql import matchers
+from trimtab_controller.observe.range_queries import ask_about, read, too_young
+from trimtab_controller.policy.load import LoadedPolicy, as_text, from_text
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.hpa_metrics import triggers_of
+from trimtab_controller.scaler.kinds import KINDS
+from trimtab_controller.scaler.triggers import CPU
+from trimtab_controller.settings import Settings
+from trimtab_controller.terminal import printable, say
+
+DAY_SECONDS = 86400
+PATIENCE_SECONDS = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """A piece of history in a file. `mark` changes with the questions: other answers do not fit."""
+
+    mark: str
+    past: Past
+
+
+class Store:
+    """A file of histories: a line of JSON for each policy and each day. What is there is not asked for again.
+
+    Args:
+        path: None keeps nothing.
+    """
+
+    def __init__(self, path: Path | None, *, must_exist: bool = False) -> None:
+        self.policies: dict[str, LoadedPolicy] = {}
+        self.scalers: dict[str, HpaView] = {}
+        self.problems: list[str] = []
+        self._kept: dict[str, list[Kept]] = {}
+        self._path = None if must_exist else path
+        if path is None:
+            return
+        try:
+            if must_exist or path.exists():
+                self._load(path)
+            if not must_exist:
+                with path.open("a", encoding="utf-8") as file:
+                    file.write("\n" if path.stat().st_size else "")  # an interrupted call may have left half a line
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'it is no history of trimtab'}") from error
+
+    def find(self, policy: str, mark: str, since: int, until: int) -> Past | None:
+        """What is kept of all these minutes."""
+        for kept in reversed(self._kept.get(policy, ())):
+            if kept.mark == mark and kept.past.begins <= since and kept.past.ends >= until:
+                return kept.past.between(since, until)
+        return None
+
+    def pieces(self, policy: str, mark: str) -> list[Past]:
+        """All that is kept of answers to these questions, the oldest first."""
+        return [one.past for one in self._kept.get(policy, ()) if one.mark == mark]
+
+    def left_out(self, past: Past, since: int) -> list[str]:
+        """In words, the days from `since` on that are kept and are not in this past, as they answer other questions."""
+        kept = (one.past.trimmed() for one in self._kept.get(past.policy, ()))
+        first = max(min((one.begins for one in kept if one.minutes), default=inf), since)
+        days = (past.trimmed().begins - first) / DAY_SECONDS
+        other = "were read with other `signals`, another `slo.quantile` or another version of Trimtab"
+        return [f"the first {days:.1f} days in the file {other}: they are left out"] if days >= 1.0 else []
+
+    def recalled(self, policies: Iterable[LoadPolicy], since: float, until: float) -> Iterator[Recalled]:
+        """What is kept of these, as they were last asked about."""
+        for policy in policies:
+            kept = self._kept.get(policy.key, [])
+            past = joined(policy.key, self.pieces(policy.key, kept[-1].mark) if kept else [])
+            yield Recalled(policy, past.between(since, until), self.scalers.get(policy.key))
+
+    def add_policy(self, item: LoadedPolicy) -> None:
+        """Keep the policy, so that the file is enough by itself."""
+        if as_text([item]) != as_text([self.policies[item.policy.key]] if item.policy.key in self.policies else []):
+            self._write({"policy": as_text([item])})
+
+    def add_scaler(self, policy: str, found: HpaView) -> None:
+        """Keep what scales the service, as far as replay plays it."""
+        spec: dict[str, Any] = {"kind": found.spec.target_kind, "name": found.spec.target_name}
+        spec |= {"min": found.spec.min_replicas, "max": found.spec.max_replicas}
+        spec |= {"targets": {target.name: target.percent for target in found.spec.targets}}
+        told = {
+            "name": found.name,
+            "is": found.scaler.kind,
+            "metrics": [*found.metrics],
+            "behavior": found.behavior,
+            "least": found.least,
+        }
+        self._write({"scaler_of": policy, "spec": spec, "created": found.created, **told})
+
+    def add(self, mark: str, past: Past) -> None:
+        """Keep a piece."""
+        columns = {c.value: [None if isnan(v) else v for v in values] for c, values in past.columns.items()}
+        self._write({"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns})
+
+    def _write(self, line: dict[str, Any]) -> None:
+        if self._path is not None:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write(f"{json.dumps(line, separators=(',', ':'))}\n")
+
+    def _load(self, path: Path) -> None:
+        found = 0
+        with path.open(encoding="utf-8") as file:
+            for number, text in enumerate(file, 1):
+                if not text.strip():
+                    continue
+                try:
+                    self._take(json.loads(text))
+                    found += 1
+                except (ValueError, KeyError, TypeError, AttributeError):
+                    self.problems.append(f"{path}:{number}: no line of a history, left out")
+        if not found and self.problems:
+            raise ConfigError(f"{path}: it is no history of trimtab")
+
+    def _take(self, line: dict[str, Any]) -> None:
+        if "policy" in line:
+            for item in from_text(line["policy"]):
+                self.policies[item.policy.key] = item
+            return
+        if "scaler_of" in line:
+            spec = line["spec"]
+            targets = tuple(ResourceTarget(name, percent) for name, percent in spec["targets"].items())
+            self.scalers[line["scaler_of"]] = HpaView(
+                HpaSpec(spec["kind"], spec["name"], spec["min"], spec["max"], targets),
+                name=line["name"],
+                scaler=KINDS[line["is"]],
+                metrics=tuple(line["metrics"]),
+                behavior=line.get("behavior"),
+                created=line["created"],
+                least=line["least"],
+            )
+            return
+        columns = {
+            Column(name): array("d", [nan if value is None else float(value) for value in values])
+            for name, values in line["columns"].items()
+        }
+        past = Past(str(line["of"]), int(line["begins"]), columns)
+        self._kept.setdefault(past.policy, []).append(Kept(str(line["mark"]), past))
+
+
+def joined(policy: str, parts: Sequence[Past]) -> Past:
+    """The pieces as one history; where two speak of a minute, the later one counts, unless Prometheus had forgotten it by then."""
+    parts = [part for part in parts if part.minutes]
+    if not parts:
+        return Past(policy, 0)
+    begins, ends = min(part.begins for part in parts), max(part.ends for part in parts)
+    columns = {c: array("d", [nan]) * ((ends - begins) // MINUTE + 1) for part in parts for c in part.columns}
+    for part in parts:
+        first = (part.begins - begins) // MINUTE
+        for column, values in part.columns.items():
+            whole = columns[column]
+            for minute, value in enumerate(values, first):
+                if not isnan(value):
+                    whole[minute] = value
+    return Past(policy, begins, columns)
+
+
+def from_prometheus(
+    settings: Settings, policies: Iterable[LoadedPolicy], store: Store, since: int, until: int
+) -> Iterator[Recalled]:
+    """The past of each of these services, one after the other.
+
+    Raises:
+        DependencyError: Prometheus does not answer. What was read is kept.
+    """
+    policies, servers = list(policies), dict[str, PrometheusServer]()
+    scalers, problems = _scalers(settings, [item.policy for item in policies])
+    for problem in problems:
+        say(f"trimtab: {problem}", sys.stderr)
+    try:
+        for item in policies:
+            policy = item.policy
+            url = (policy.spec.signals.prometheus or settings.prometheus_url).rstrip("/")
+            if url not in servers:
+                servers[url] = PrometheusServer(url, settings)
+                servers[url].begin()
+            store.add_policy(item)
+            if policy.key in scalers:
+                store.add_scaler(policy.key, scalers[policy.key])
+            try:
+                asked = ask_about(servers[url], policy, since, until, by_cpu=_by_cpu(scalers.get(policy.key)))
+            except NotFound as error:  # another service may well have a past
+                yield Recalled(
+                    policy, Past(policy.key, since), None, [_young(servers[url], policy, until) or error.message]
+                )
+                continue
+            days, parts = [*_days(since, until)], list[Past]()
+            for number, (first, last) in enumerate(days):
+                _progress(policy.key, number, len(days))
+                past = store.find(policy.key, asked.mark, first, last)
+                if past is None:
+                    past = read(servers[url], asked, first, last)
+                    store.add(asked.mark, past)
+                parts.append(past)
+            _progress(policy.key, len(days), len(days))
+            past = joined(policy.key, [*store.pieces(policy.key, asked.mark), *parts]).between(since, until)
+            if not past.known(Column.RATE) and (young := _young(servers[url], policy, until)):
+                past, asked.problems = Past(policy.key, since), [young]
+            asked.problems += store.left_out(past, since)
+            yield Recalled(policy, past, scalers.get(policy.key), asked.problems)
+    finally:
+        for server in servers.values():
+            server.close()
+
+
+def _young(server: PrometheusServer, policy: LoadPolicy, until: int) -> str | None:
+    return too_young(server, policy.key, until, f"up{{{matchers([policy.spec.instances.selector])}}}")
+
+
+def _scalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[str, HpaView], list[str]]:
+    """What scales each service now, as far as Kubernetes tells, and in words what it does not."""
+    asked = [policy for policy in policies if policy.spec.scaling is not None]
+    try:
+        kube = KubeApi.connect(settings) if asked else None
+    except ConfigError as error:
+        return {}, [str(error)]
+    if kube is None:
+        return {}, []
+    views, problems = read_kubernetes(kube, asked, Deadline.after(PATIENCE_SECONDS))
+    found = {key: scaler for key, view in views.items() if (scaler := known(view.hpa)) is not None}
+    return found, [*problems]
+
+
+def _by_cpu(found: HpaView | None) -> bool:
+    return found is not None and any(trigger.counts == (CPU,) for trigger in triggers_of(found)[0])
+
+
+def _days(since: int, until: int) -> Iterator[tuple[int, int]]:
+    """The time by days of UTC, so that two calls ask for the same pieces."""
+    while since <= until:
+        last = min(until, since // DAY_SECONDS * DAY_SECONDS + DAY_SECONDS - MINUTE)
+        yield since, last
+        since = last + MINUTE
+
+
+def _progress(policy: str, done: int, days: int) -> None:
+    """On a terminal a line that grows; elsewhere one line for each service."""
+    if sys.stderr.isatty():
+        bar = "#" * (30 * done // days)
+        end = "\r\x1b[K" if done == days else ""
+        sys.stderr.write(f"\r{printable(policy)}  [{bar:<30}] {done} of {days} days{end}")
+        sys.stderr.flush()
+    elif done == 0:
+        say(f"trimtab: reading {days} days of {policy}", sys.stderr)

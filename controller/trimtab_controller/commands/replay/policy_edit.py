@@ -1,0 +1,63 @@
+"""`trimtab replay --suggest`: a change to a policy in words, and in its file."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+from trimtab_controller.errors import ConfigError
+from trimtab_controller.policy.cross_validation import Source
+from trimtab_controller.replay.backtest import Replayed
+from trimtab_controller.replay.suggest import Change
+
+VALUE = r"(?:\{[^}]*\}|\d+)"
+
+
+def suggestion(change: Change | None) -> dict[str, Any] | None:
+    """For machines."""
+    if change is None:
+        return None
+    return {
+        "field": f"spec.scaling.{change.field}",
+        "before": change.before,
+        "after": change.after,
+        "replica_hours": round(change.run.hours, 2),
+        "minutes_over_slo": change.run.minutes_over,
+    }
+
+
+def suggested(verdict: Replayed, change: Change | None) -> str:
+    """For people."""
+    if change is None:
+        return "Suggested: nothing. No single change would have brought more."
+    now = verdict.runs["policy"]
+    saved = (now.hours - change.run.hours) / now.hours
+    hours = f"{abs(saved):.0%} {'fewer' if saved >= 0.0 else 'more'} replica-hours than with the policy as it is"
+    over = f"{change.run.minutes_over} minutes over the SLO instead of {now.minutes_over}"
+    return f"Suggested: {change.field} {change.before} -> {change.after}. It would have meant {hours}, and {over}."
+
+
+def write(source: Source, change: Change) -> str:
+    """Make the change in the policy's file, and say so. Nothing else in it is touched.
+
+    Raises:
+        ConfigError: there is no such file, or the line cannot be found in it.
+    """
+    path, place = Path(source.file), ("spec", "scaling", change.field)
+    line = f"{change.field}: {change.after}"
+    try:
+        lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
+        if place in source.document.lines:
+            number = source.document.lines[place] - 1
+            new, found = re.subn(rf"\b{change.field}:\s*{VALUE}", line, lines[number], count=1)
+        else:
+            number = source.document.lines["spec", "scaling", "scaleTargetRef"] - 1
+            new, found = re.subn(r"^(\s*)scaleTargetRef:.*\n", rf"\g<0>\g<1>{line}\n", lines[number], count=1)
+    except (OSError, UnicodeDecodeError, IndexError, KeyError) as error:
+        raise ConfigError(f"{path}: no file that could be changed; write {line} into spec.scaling") from error
+    if not found:
+        raise ConfigError(f"{path}:{number + 1}: write {line} into spec.scaling yourself: its form is not known")
+    lines[number] = new
+    path.write_text("".join(lines), encoding="utf-8")
+    return f" Written to {path}:{number + 1}."

@@ -1,0 +1,180 @@
+"""How `trimtab replay` tells its verdicts: the conclusion first, then the doubt."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from math import isnan
+from typing import Any
+
+from trimtab_controller.commands.table import table
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.replay.backtest import Replayed
+from trimtab_controller.replay.scale_to_zero import Slept
+from trimtab_controller.replay.simulator import Run
+
+NAMES = {
+    "ran": "what ran",
+    "policy": "with this policy",
+    "hpa": "the HPA as it is",
+    "fixed": "best fixed target",
+    "last_week": "last week's load",
+}
+GAIN = 0.02
+"""A smaller saving is none."""
+
+
+def as_json(verdict: Replayed) -> dict[str, Any]:
+    """For machines. Of what is not known, null."""
+    history, capacity, trust = verdict.history, verdict.capacity, verdict.trust
+    return {
+        "policy": verdict.policy,
+        "from": history.begins - MINUTE,
+        "to": history.begins + MINUTE * (len(history) - 1),
+        "covered": round(verdict.covered, 4),
+        "capacity": capacity and {"per_second": _number(capacity.per_second), "reached": capacity.reached},
+        "warm_up_seconds": verdict.warm_up,
+        "trust": trust and {"minutes": trust.minutes, "right": trust.right},
+        "runs": {
+            name: (run := verdict.runs.get(name))
+            and {
+                "replica_hours": round(run.hours, 2),
+                "minutes_over_slo": run.minutes_over,
+                "minutes_unknown": run.minutes_unknown,
+            }
+            for name in NAMES
+        },
+        "series": {
+            "at": [history.begins + MINUTE * minute for minute in range(len(history))],
+            "per_second": [_number(load) for load in history.load],
+            **{
+                name: [_number(count) for count in verdict.runs[name].replicas]
+                for name in ("ran", "policy")
+                if name in verdict.runs
+            },
+        },
+        "sleep": verdict.slept
+        and {
+            "idle_after_seconds": verdict.slept.idle_after,
+            "replica_hours": round(verdict.slept.hours, 2),
+            "wakes": verdict.slept.wakes,
+            "requests_waiting": verdict.slept.waited,
+        },
+        "notes": list(verdict.notes),
+    }
+
+
+def as_text(verdict: Replayed, gpu_hour: float | None) -> str:
+    """For people."""
+    header, rows = compared(verdict)
+    return "\n".join(
+        [f"{verdict.policy}  {known(verdict)}", "", table(header, rows, "  "), "", *words(verdict, gpu_hour)]
+    )
+
+
+def known(verdict: Replayed) -> str:
+    """How much history there was."""
+    span, last = len(verdict.history) / 1440, verdict.history.begins + MINUTE * (len(verdict.history) - 1)
+    ends = datetime.fromtimestamp(last, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    length = f"{span:.1f} days" if span >= 1.0 else f"{24 * span:.1f} hours"
+    return f"{length} until {ends}, {verdict.covered:.0%} of the minutes  (nothing was changed)"
+
+
+def compared(verdict: Replayed) -> tuple[list[str], list[tuple[str, ...]]]:
+    """The table of what ran and what would have run."""
+    runs, gpus = verdict.runs, verdict.gpus or 1.0
+    hours = [gpus * run.hours for run in runs.values()]
+    rows = [
+        ("GPU-hours" if verdict.gpus else "replica-hours", *(f"{n:,.0f}" if n >= 10 else f"{n:.1f}" for n in hours)),
+        (
+            f"minutes over the SLO{' (mean)' if verdict.means else ''}",
+            *(f"{run.minutes_over:,}" for run in runs.values()),
+        ),
+        ("fewest replicas", *(f"{min(_counts(run), default=0):.0f}" for run in runs.values())),
+        ("most replicas", *(f"{max(_counts(run), default=0):.0f}" for run in runs.values())),
+    ]
+    return ["", *(NAMES[name] for name in runs)], rows
+
+
+def saved_hours(verdict: Replayed) -> float:
+    """Replica-hours that the policy saves. Minutes in which a replica would have more load than any ever had save nothing."""
+    ran, policy = verdict.runs["ran"], verdict.runs["policy"]
+    minutes = zip(ran.replicas, policy.replicas, policy.over, strict=True)
+    return sum(before - after for before, after, over in minutes if over is not None and not isnan(before)) / 60.0
+
+
+def words(verdict: Replayed, gpu_hour: float | None) -> Iterator[str]:
+    """The conclusion, then the doubt."""
+    ran, policy, trust = verdict.runs["ran"], verdict.runs.get("policy"), verdict.trust
+    if policy is not None and ran.hours:
+        yield _gain(verdict, gpu_hour)
+        if verdict.target is not None:
+            yield from _compared(verdict, verdict.target)
+    if verdict.slept is not None and verdict.slept.hours > GAIN * (policy or ran).hours:
+        yield _slept(verdict, verdict.slept, gpu_hour)
+    yield _capacity(verdict)
+    if trust is not None and trust.minutes:
+        missed = f", and missed {trust.missed} of the {trust.broken} bad ones" if trust.broken else "; none was bad"
+        apart = f"{trust.minutes / 1440:.1f} days" if trust.minutes >= 1440 else f"{trust.minutes} minutes"
+        yield f"Can you trust it?  On {apart} that it had not seen, it was right about the SLO in {trust.right / trust.minutes:.1%} of the minutes{missed}."
+    if policy is not None and policy.minutes_unknown:
+        share = policy.minutes_unknown / len(policy.over)
+        yield f"Not counted: {share:.1%} of the minutes. They have no figures, or need more load on a replica than yours ever had."
+    yield from (f"Note: {note}." for note in verdict.notes)
+
+
+def _gain(verdict: Replayed, gpu_hour: float | None) -> str:
+    ran, policy = verdict.runs["ran"], verdict.runs["policy"]
+    saved = saved_hours(verdict)
+    both = zip(ran.over, policy.over, strict=True)
+    share, fewer = saved / ran.hours, round(sum(was - one for was, one in both if was is not None and one is not None))
+    if abs(share) < GAIN and fewer <= 0:
+        return "No gain here: this policy would have saved nothing."
+    money = f", about {abs(saved) * (verdict.gpus or 1.0) * gpu_hour:,.0f} dollars" if gpu_hour else ""
+    if share >= GAIN:
+        worse = f", with {-fewer} more minutes over the SLO" if fewer < 0 else ""
+        return f"It would have saved {share:.0%} of the replica-hours{money}{worse}."
+    if fewer <= 0:
+        return f"No gain here: this policy would have needed {-share:.0%} more replica-hours{money}, and kept the SLO no better."
+    cost = f" for {-share:.0%} more replica-hours{money}" if share <= -GAIN else ""
+    return f"It would have kept the SLO in {fewer} more minutes{cost}."
+
+
+def _slept(verdict: Replayed, slept: Slept, gpu_hour: float | None) -> str:
+    hours = slept.hours * (verdict.gpus or 1.0)
+    money = f", about {hours * gpu_hour:,.0f} dollars" if gpu_hour else ""
+    what = f"{hours:,.0f} {'GPU' if verdict.gpus else 'replica'}-hours"
+    wakes = f"{slept.wakes:,} wakes, and {slept.waited:,} requests would have waited, up to {verdict.warm_up:.0f} s"
+    return f"`minReplicas: 0` with `idleAfter: {slept.idle_after / 60:g}m` would save {what} of that{money}: {wakes}."
+
+
+def _compared(verdict: Replayed, target: float) -> Iterator[str]:
+    """Whether one number would have done as well, on the half on which it was not chosen."""
+    half = len(verdict.history) // 2
+    ours, fixed = (verdict.runs[name].part(half, len(verdict.history)) for name in ("policy", "fixed"))
+    if fixed.minutes_over <= ours.minutes_over and fixed.hours <= (1.0 + GAIN) * ours.hours:
+        yield f"An HPA or KEDA with a fixed target of {target:.3g} requests/s for each replica would have done as well."
+
+
+def _capacity(verdict: Replayed) -> str:
+    capacity, history = verdict.capacity, verdict.history
+    if capacity is None:
+        return "What one replica serves is not known: the SLO was never seen to hold for ten minutes under load."
+    read, written = history.per_request
+    tokens = f"{read:,.0f} tokens read and {written:,.0f}" if read else f"{written:,.0f} tokens"
+    size = f" ({tokens} written each)" if history.tokens else ""
+    if capacity.reached:
+        return f"One replica serves {capacity.per_second:.3g} requests/s{size} within the SLO; a new one takes {verdict.warm_up:.0f} s."
+    served = f"One replica has served {capacity.per_second:.3g} requests/s{size} within the SLO; more was never tried."
+    fewest = min(_counts(verdict.runs.get("policy", verdict.runs["ran"])), default=0.0)
+    if (less := capacity.tried(fewest)) < (1.0 - GAIN) * capacity.per_second:
+        return f"{served} In a fleet of {fewest:.0f}, peaks even out less: each is trusted with {less:.3g}."
+    return served
+
+
+def _counts(run: Run) -> list[float]:
+    return [count for count in run.replicas if not isnan(count)]
+
+
+def _number(value: float) -> float | int | None:
+    return None if isnan(value) else int(value) if value == int(value) else round(value, 4)

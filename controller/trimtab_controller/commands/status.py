@@ -1,0 +1,149 @@
+"""`trimtab status`: what Redis and Kubernetes hold now, as clients and the HPA see it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import asdict
+from typing import Any
+
+from redis import Redis
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
+from trimtab_controller.app import App, build
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.redis import redis_errors
+from trimtab_controller.commands.table import number, table
+from trimtab_controller.decide.slo import unmeasured
+from trimtab_controller.errors import DependencyError
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.snapshot import Holder, HpaView, Known, known
+from trimtab_controller.model.tick_record import reading
+from trimtab_controller.report.logs import configure
+from trimtab_controller.scaler.parse import ASLEEP
+from trimtab_controller.scaler.write_checks import refusal
+from trimtab_controller.settings import Settings
+from trimtab_controller.terminal import say
+
+READ_SECONDS = 6.0
+
+
+def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, clock: Clock = SYSTEM_CLOCK) -> int:
+    """Print the state of every policy, again and again if `watch_seconds` is given. 0, or 1 when a policy is faulty or a system did not answer."""
+    configure("console", "critical", sys.stderr)
+    with build(settings, dry_run=True, daemon=False, clock=clock) as app:
+        while True:
+            app.store.refresh()
+            state, problems = _state(app)
+            warnings = list(map(str, app.store.current.warnings))
+            shown = {"policies": state, "problems": problems, "warnings": warnings}
+            text = json.dumps(shown, indent=2) if as_json else _text(state, app.clock.time())
+            if watch_seconds is not None and sys.stdout.isatty():
+                sys.stdout.write("\x1b[H\x1b[2J")
+            say(text)
+            sys.stdout.flush()
+            for problem in (*warnings, *problems):
+                say(f"trimtab: {problem}", sys.stderr)
+            if watch_seconds is None:
+                return 1 if problems else 0
+            app.clock.sleep(watch_seconds)
+
+
+def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
+    now = app.clock.time()
+    snapshot = app.loop.observer.observe(app.store.policies, now, Deadline.after(READ_SECONDS, app.clock))
+    problems = [*(f"rejected: {fault}" for fault in app.store.current.faults), *snapshot.problems]
+    states = []
+    for policy in app.store.policies:
+        service = snapshot.services[policy.key]
+        ranking = _ranking(app.redis, policy.key, problems)
+        published = known(service.published)
+        state: dict[str, Any] = {
+            "policy": policy.key,
+            "mode": policy.spec.mode.value,
+            "ranking": None if ranking is None else asdict(ranking),
+            "age_seconds": None if ranking is None else max(0.0, app.clock.time() - ranking.published_at),
+            "limit": None if published is None else published.limit,
+        }
+        if state["limit"] == 0:
+            confirmed = service.ready_pods == 0
+            state["limit_reason"] = str(Code.NoneReady()) if confirmed else "until the next tick sees a ready server"
+        state["hpa"] = reading(service.hpa, _hpa_now)
+        match service.hpa:
+            case Known(value=HpaView(name=name, holder=Holder() as holder, foreign_owner=None) as hpa):
+                state["hpa"]["held"] = refusal(holder, hpa, name, policy.metadata.namespace)
+        state["not_measured"] = unmeasured(policy.spec.slo, service)
+        state["scale"] = reading(service.scale)
+        state["queue"] = reading(service.queue)
+        states.append(state)
+    return states, list(dict.fromkeys(problems))
+
+
+def _ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
+    try:
+        with redis_errors():
+            text = redis.get(Keys(policy).ranking)
+        return parse_ranking(str(text)) if text is not None else None
+    except (DependencyError, InvalidDocument) as error:
+        problems.append(str(error) if isinstance(error, DependencyError) else f"{policy}: {error}")
+        return None
+
+
+def _hpa_now(view: HpaView) -> dict[str, Any]:
+    return {**asdict(view.spec), "current_replicas": view.current_replicas, "desired_replicas": view.desired_replicas,
+            "foreign_owner": view.foreign_owner, "paused": view.paused, "asleep_since": view.annotations.get(ASLEEP),
+            "conditions": [asdict(condition) for condition in view.conditions]}  # fmt: skip
+
+
+def _text(states: list[dict[str, Any]], now: float) -> str:
+    return "\n\n".join("\n".join(_policy_lines(state, now)) for state in states)
+
+
+def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
+    lines = [f"{state['policy']} ({state['mode']})"]
+    ranking = state["ranking"]
+    if ranking is None:
+        lines.append("  ranking  none published")
+    else:
+        panic = ", panic: unweighted" if ranking["panic"] else ""
+        lines.append(
+            f"  ranking  seq {ranking['seq']}, {state['age_seconds']:.0f} s old, valid {ranking['valid_for']:.0f} s{panic}"
+        )
+        rows = [
+            (row["rank"], row["instance"], row["endpoint"], number(row["weight"]), row["state"],
+             number(row["latency"], " s"), number(row["cpu"]), row["why"])
+            for row in ranking["endpoints"]
+        ]  # fmt: skip
+        lines.append(table(("RANK", "INSTANCE", "ENDPOINT", "WEIGHT", "STATE", "LATENCY", "CPU", "WHY"), rows, "  "))
+    lines += [
+        f"  slo      {name}: promised, and cannot be measured: {why}" for name, why in state["not_measured"].items()
+    ]
+    why = f": {state['limit_reason']}" if "limit_reason" in state else ""
+    lines.append(f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_queue(state['queue'], now)}")
+    if state["hpa"] is not None:
+        lines.append(f"  hpa      {_hpa(state['hpa'])}")
+    return lines
+
+
+def _queue(queue: dict[str, Any] | None, now: float) -> str:
+    if not queue or "depth" not in queue:
+        return ""
+    due = "".join(f", {step['requests']} due in {(step['at'] - now) / 3600:.1f} h" for step in queue["due"][:1])
+    return f", {queue['in_flight']} in flight, {queue['depth']} waiting{due}"
+
+
+def _hpa(hpa: dict[str, Any]) -> str:
+    if "unknown" in hpa:
+        return f"not known: {hpa['unknown']}"
+    if "absent" in hpa:
+        return "none yet"
+    targets = ", ".join(f"{target['name']} {target['percent']} %" for target in hpa["targets"])
+    notes = [f"owned by {hpa['foreign_owner']}"] if hpa["foreign_owner"] else []
+    notes += [f"paused: {hpa['paused']}"] if hpa["paused"] else []
+    notes += [f"asleep since {hpa['asleep_since']}, until somebody asks for it"] if hpa["asleep_since"] else []
+    notes += [hpa["held"]] if hpa.get("held") else []
+    conditions = [f"{c['type']}: {c['reason']}" for c in hpa["conditions"] if c["reason"]]
+    notes += [f"it says {', '.join(conditions)}"] if conditions else []
+    bounds = f"{hpa['min_replicas']}-{hpa['max_replicas']} replicas, now {hpa['current_replicas']}"
+    return "; ".join([f"{bounds}, {targets}" if targets else bounds, *notes])

@@ -1,0 +1,279 @@
+"""`trimtab uninstall`: gives every HPA and ScaledObject back, and deletes what a stopped daemon has left in Kubernetes and Redis."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import chain
+from typing import Any
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.contract import InvalidDocument, Keys, parse_ranking
+from trimtab_controller.act.hpa import HpaWriter
+from trimtab_controller.act.policy_backup import key_of
+from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
+from trimtab_controller.act.waker import steers
+from trimtab_controller.clients import state_codec
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi, items_at, path_of
+from trimtab_controller.clients.redis import connect, redis_errors
+from trimtab_controller.election import lease
+from trimtab_controller.errors import ConfigError, Denied, DependencyError, NotFound
+from trimtab_controller.model.outcome import Result
+from trimtab_controller.model.replicas_state import SleepRecord
+from trimtab_controller.model.snapshot import HpaView, Scaler
+from trimtab_controller.policy.load import from_text
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.scaler import give_back, own_metric, sleep_marks
+from trimtab_controller.scaler.kinds import HPA, KINDS
+from trimtab_controller.scaler.parse import INSTALLATION, read_all
+from trimtab_controller.settings import Settings
+from trimtab_controller.terminal import say
+
+PATIENCE_SECONDS = 120.0
+ATTEMPTS = 50
+"""A write is refused when the HPA's controller has written its status since it was read, which it does every few seconds."""
+YOUNG_SECONDS = 60.0
+PAGE = 200
+"""HPAs or ScaledObjects in one answer."""
+HOUSEKEEPING = {"counters", "wake"}
+"""Keys of a queue that hold no request, result or dead letter."""
+
+
+def uninstall(
+    settings: Settings,
+    installation: str,
+    *,
+    queues: bool,
+    keep_bounds: bool = False,
+    dry_run: bool = False,
+    clock: Clock = SYSTEM_CLOCK,
+) -> int:
+    """Undo what the Trimtab of namespace `installation` did. Return 1 if something is left, or if nothing was found.
+
+    Args:
+        queues: also delete request queues that hold something.
+        keep_bounds: leave minReplicas and maxReplicas at their current values.
+        dry_run: only print what would happen to autoscalers and workloads. The daemon may still run.
+
+    Raises:
+        TrimtabError: it still runs, or a system does not answer.
+    """
+    kube = KubeApi.connect(settings)
+    redis = connect(settings)
+    deadline = Deadline.after(PATIENCE_SECONDS, clock)
+    found = left = False
+    if kube is None:
+        say("HPAs and ScaledObjects are not looked at: without Kubernetes", sys.stderr)
+    else:
+        if not dry_run:
+            _await_stop(kube, installation, deadline)
+        policies, sleeps = _stored(redis, installation)
+        handover = _Handover(kube, installation, policies, sleeps, deadline, keep_bounds=keep_bounds, dry_run=dry_run)
+        for done, message in handover.run():
+            say(message, None if done else sys.stderr)
+            left |= not done
+            found = True
+    if dry_run:
+        say("dry run: nothing was changed" if found else f"no autoscaler of Trimtab in {installation} was found")
+        return int(left or not found)
+    if kube is not None:
+        with contextlib.suppress(NotFound):
+            kube.delete(path_of(lease.API, "leases", installation, lease.NAME), deadline=deadline)
+            say(f"{installation}: Lease {lease.NAME}: deleted")
+            found = True
+    may_run = kube is None
+    if deleted := _clean(redis, installation, queues=queues, may_run=may_run, keep_state=left, now=clock.time()):
+        say(f"Redis: keys deleted: {deleted}")
+    elif not found:
+        say(f"no Trimtab was found in namespace {installation}", sys.stderr)
+        return 1
+    return int(left)
+
+
+def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
+    """A daemon that runs would take everything up again."""
+    query = {"labelSelector": "app.kubernetes.io/name=trimtab"}
+    while pods := kube.get(path_of("v1", "pods", installation), query=query, deadline=deadline)["items"]:
+        running = [pod["metadata"]["name"] for pod in pods if not pod["metadata"].get("deletionTimestamp")]
+        if running:
+            raise ConfigError(f"Trimtab still runs in {installation} ({running[0]}): first `kubectl delete -k FOLDER`")
+        deadline.clock.sleep(1.0)
+    with contextlib.suppress(NotFound):  # one outside the cluster has no pod there
+        held = kube.get(path_of(lease.API, "leases", installation, lease.NAME), deadline=deadline).get("spec") or {}
+        if held.get("holderIdentity") and held.get("renewTime"):
+            silent = deadline.clock.time() - datetime.fromisoformat(held["renewTime"]).timestamp()
+            if silent < (held.get("leaseDurationSeconds") or 0):
+                raise ConfigError(
+                    f"Trimtab still runs: {held['holderIdentity']} holds the Lease {lease.NAME}. Stop it first"
+                )
+
+
+def _scalers(kube: KubeApi, scaler: Scaler, installation: str, deadline: Deadline) -> Iterator[HpaView]:
+    """List the objects of one kind in all namespaces, or in the installation's own if RBAC allows no more."""
+    path, query = f"/apis/{scaler.api}/{scaler.plural}", {"limit": str(PAGE)}
+    try:
+        items_at(kube, path, query={"limit": "1"}, deadline=deadline)
+    except Denied:
+        where = f"{scaler.word}s outside namespace {installation}"
+        say(f"{where} are not looked at: this account may not list them", sys.stderr)
+        path = path_of(scaler.api, scaler.plural, installation)
+    while True:
+        page = items_at(kube, path, query=query, deadline=deadline)
+        # KEDA copies annotations to the HPAs that it owns.
+        yield from (live for live in read_all(page, scaler) if live and live.foreign_owner is None)
+        if not page["metadata"].get("continue"):
+            return
+        query["continue"] = page["metadata"]["continue"]
+
+
+def _stored(redis: Any, installation: str) -> tuple[list[LoadPolicy], list[SleepRecord]]:
+    """Return the installation's last policies and its sleeping workloads, for objects without annotations."""
+    try:
+        with redis_errors():
+            policies = [item.policy for item in from_text(redis.get(key_of(installation)) or "")]
+            memories = [state_codec.from_text(redis.get(Keys(p.key).state) or "", p.key, math.inf) for p in policies]
+    except DependencyError:  # autoscalers are given back all the same, and deleting the keys reports the failure
+        return [], []
+    return policies, [memory.replicas.asleep for memory in memories if memory and memory.replicas.asleep]
+
+
+@dataclass
+class _Handover:
+    """Wakes the installation's workloads and gives its autoscalers back. Each step yields (is done, message)."""
+
+    kube: KubeApi
+    installation: str
+    policies: Sequence[LoadPolicy]
+    sleeps: Sequence[SleepRecord]
+    deadline: Deadline
+    keep_bounds: bool
+    dry_run: bool
+
+    def __post_init__(self) -> None:
+        self._hpas = HpaWriter(self.kube)
+        self._sleep = SleepWriter(self.kube, self._hpas, self.installation)
+
+    def run(self) -> Iterator[tuple[bool, str]]:
+        """Handle each autoscaler, then each sleeping workload whose HPA was deleted."""
+        without_hpa = list(self.sleeps)
+        for live in chain(*(_scalers(self.kube, kind, self.installation, self.deadline) for kind in KINDS.values())):
+            without_hpa = [record for record in without_hpa if not sleep_marks.scales(live, record)]
+            yield from self._hand_over(live)
+        for record in without_hpa:
+            if woken := self._sleep.wake_recorded(record, None, self.deadline, dry_run=self.dry_run):
+                yield True, f"{record.namespace}: {record.kind} {record.name}: {woken}"
+
+    def _hand_over(self, live: HpaView) -> Iterator[tuple[bool, str]]:
+        owner = sleep_marks.installation_of(live)
+        if owner not in {None, self.installation}:
+            return
+        subject = f"{live.namespace}: {live.scaler.word} {live.name}"
+        record = self._sleep_record(live, is_ours=owner is not None)
+        has_our_trigger = own_metric.reads_trimtab(live) and (owner is not None or self._feeds(live))
+        woken = ""
+        if record is not None and is_wake_paused(live, self.deadline.clock.time()):
+            yield (
+                False,
+                f"{subject}: it is paused, so its workload stays asleep. End the pause, then run this command again",
+            )
+            return
+        if record is not None:
+            woken = self._sleep.wake_recorded(record, live, self.deadline, dry_run=self.dry_run)
+        elif has_our_trigger:
+            woken = self._sleep.wake_scaled_object(live, self.deadline, dry_run=self.dry_run)
+        if woken:
+            yield True, f"{subject}: {woken}, as it could not wake by itself after this"
+        if has_our_trigger:
+            yield True, f"{subject}: {own_metric.REPLACE_TRIGGER}"
+        if INSTALLATION in live.annotations:
+            yield self._give_back(live, subject, was_woken=bool(woken))
+        elif owner is not None and live.scaler == HPA and not self.dry_run:
+            self._sleep.remove_marks(live, self.deadline)
+
+    def _sleep_record(self, live: HpaView, *, is_ours: bool) -> SleepRecord | None:
+        if live.scaler != HPA:
+            return None
+        if sleep_marks.has_marks(live):
+            return sleep_marks.record_of(live) if is_ours else None
+        return next((record for record in self.sleeps if sleep_marks.scales(live, record)), None)
+
+    def _feeds(self, live: HpaView) -> bool:
+        """Return whether this installation feeds the trigger of a ScaledObject that it never annotated."""
+        addressed = own_metric.installations_read(live)
+        if self.installation in addressed:
+            return True
+        selected = own_metric.policies_read(live)
+        if self.policies:
+            return any(policy.key in selected or steers(policy, live) for policy in self.policies)
+        return not addressed and live.namespace == self.installation  # Redis has lost the policies
+
+    def _give_back(self, live: HpaView, subject: str, *, was_woken: bool) -> tuple[bool, str]:
+        namespace, name, scaler = live.namespace, live.name, live.scaler
+        if live.created and live.holder is None:
+            if not self.dry_run:
+                self.kube.delete(path_of(scaler.api, scaler.plural, namespace, name), deadline=self.deadline)
+            return True, f"{subject}: deleted, as Trimtab had created it; its workload keeps its replicas"
+        for _ in range(ATTEMPTS):
+            current = self._hpas.read(scaler, namespace, name, self.deadline)
+            if current is None:
+                return True, f"{subject}: it was deleted in the meantime"
+            if self.keep_bounds:
+                current = give_back.keeping_bounds(current)
+            now = self.deadline.clock.time()
+            if self.dry_run:
+                obstacle = None if was_woken else give_back.obstacle_to_giving_back(current, now)
+                return obstacle is None, f"{subject}: {obstacle or give_back.original(current)[1]}"
+            written = self._hpas.give_back(current, at=now, renamed=False, deadline=self.deadline)
+            if written.result is Result.DONE:
+                return True, f"{namespace}: {written.detail}"
+            if was_woken:  # the HPA updates its status every 15 s
+                self.deadline.clock.sleep(1.0)
+        return False, f"{namespace}: {written.detail}. Then run this command again"
+
+
+def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_state: bool, now: float) -> int:
+    """Delete the keys of every policy that this installation has had, and return how many. Requests and foreign keys stay.
+
+    Args:
+        keep_state: keep the policies and their state, which the next run needs to finish what this one could not.
+    """
+    own, parts = key_of(installation), defaultdict[str, list[str]](list)
+    deleted = 0
+    with redis_errors():
+        others = [redis.get(key) for key in redis.scan_iter("trimtab:policies:*") if key != own]
+        theirs = {item.policy.key for text in others for item in from_text(text or "")}
+        keys = set(redis.scan_iter("trimtab:{*}:*", count=1000))
+        for key in keys:
+            policy, _, part = key.removeprefix("trimtab:{").partition("}:")
+            if keep_state and part == "state":
+                continue
+            # Only a controller writes these two: a queue may be used without one.
+            if policy not in theirs and not keys.isdisjoint((Keys(policy).fence, Keys(policy).state)):
+                _, of_queue, name = part.partition("queue:")
+                parts[Keys(policy).queue(name.partition(":")[0]).prefix if of_queue else ""].append(key)
+        rankings = [redis.get(key) for key in parts.get("", ()) if may_run and key.endswith("}:ranking")]
+    _refuse_young(rankings, now)
+    with redis_errors():
+        for queue, names in parts.items():
+            if queue and not queues and {key.rpartition(":")[2] for key in names} - HOUSEKEEPING:
+                say(f"Redis: {queue} holds requests or results, and stays; --queues deletes it too")
+            else:
+                deleted += redis.unlink(*names)
+        return deleted if keep_state else deleted + int(redis.unlink(own))
+
+
+def _refuse_young(rankings: Sequence[Any], now: float) -> None:
+    """Without Kubernetes, only a young ranking tells that a daemon still runs."""
+    for text in rankings:
+        with contextlib.suppress(InvalidDocument):
+            ranking = parse_ranking(str(text))
+            if now - ranking.published_at < YOUNG_SECONDS:
+                raise ConfigError(
+                    f"Trimtab still runs: it has just ranked {ranking.policy}. Stop it, and wait a minute"
+                )

@@ -1,0 +1,31 @@
+"""`trimtab validate`: faults on stderr, which refuse a policy; warnings on stdout, which stop nothing."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from trimtab_controller.errors import Fault
+from trimtab_controller.policy.load import load_paths
+from trimtab_controller.terminal import say
+
+
+def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
+    """Print what is wrong or outdated in these files and folders; whether all policies are valid."""
+    loaded = load_paths(paths)
+    if as_json:
+        say(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(loaded.warnings)}, indent=2))
+        return not loaded.faults
+    for warning in loaded.warnings:
+        say(str(warning))
+    for line in dict.fromkeys(map(str, loaded.faults)):  # a YAML fault is recorded for both its file and its policy
+        say(line, sys.stderr)
+    if not loaded.faults:
+        say(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no faults")
+    return not loaded.faults
+
+
+def _rows(faults: Sequence[Fault]) -> list[dict[str, str | int]]:
+    return [{"file": f.file, "line": f.line, "field": f.field, "message": f.message} for f in faults]

@@ -1,0 +1,59 @@
+"""The value of `trimtab_desired_replicas`, on which KEDA can scale a workload."""
+
+from __future__ import annotations
+
+from trimtab_controller.decide.replicas.demand import Demanded
+from trimtab_controller.decide.replicas.floor import Floor
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.policy.schema import Scaling
+from trimtab_controller.scaler.kinds import HPA
+
+
+def desired_replicas(
+    view: ServiceView, rules: Scaling, demand: Demanded, scheduled: Floor | None, *, under_pressure: bool
+) -> int | None:
+    """Return the replicas that the service needs now; None if neither demand nor the replica count is known.
+
+    KEDA treats a missing series as an error or as zero, so missing data must not remove the value. It then stays at
+    the current replica count or above.
+
+    Args:
+        under_pressure: whether the SLO is being missed in a way that more replicas would fix.
+    """
+    scheduled_replicas = 0 if scheduled is None else scheduled.replicas
+    needed = max(scheduled_replicas, 0 if demand.floor is None else demand.floor.replicas)
+    if demand.is_complete:
+        return _clamp(needed, view, rules)
+    if view.scale is None:
+        return None
+    if view.scale.spec_replicas == 0:
+        return _desired_at_zero(view, rules, scheduled_replicas)
+    if under_pressure and view.ready is not None:
+        # Counted from the ready replicas, so that the next step waits until this one has arrived.
+        needed = max(needed, view.ready + rules.steps.of(view.ready))
+    return _clamp(max(needed, view.scale.spec_replicas), view, rules)
+
+
+def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int) -> int | None:
+    """Return the value for a workload without replicas, where only the queue can show demand."""
+    queued = view.queue is not None and view.queue.depth > 0
+    needed = max(int(queued), scheduled_replicas)
+    is_woken_by_keda = rules.scaler != HPA  # under an HPA, zero is a person's decision
+    if needed or (is_woken_by_keda and _policy_minimum(view)):
+        return _clamp(needed, view, rules)
+    return None if view.queue is None else 0
+
+
+def _clamp(replicas: int, view: ServiceView, rules: Scaling) -> int:
+    return min(max(replicas, rules.min.floor, _policy_minimum(view)), rules.max.ceiling)
+
+
+def _policy_minimum(view: ServiceView) -> int:
+    """Return the minimum that the policy itself names, or 0.
+
+    The rules in force let a ScaledObject's own minimum of 0 override it, which is right for its bounds only.
+    """
+    spec = view.policy.spec
+    if spec.scaling is None or spec.sleeps or "minReplicas" not in spec.scaling.model_fields_set:
+        return 0
+    return spec.scaling.min.floor

@@ -1,0 +1,1 @@
+"""A model of Kubernetes' HPA controller, for backtests and simulations."""

@@ -1,0 +1,143 @@
+"""One tick: observe, decide, act, explain. Read this first."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from math import ceil
+
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab_controller.act.actor import Actor
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.state_codec import from_text
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.election.protocol import Leader
+from trimtab_controller.model.plan import Actuator, Hold, Plan
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import begun_with
+from trimtab_controller.model.snapshot import Snapshot
+from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.model.tick import TickReport, carried_out
+from trimtab_controller.observe.observer import Observer
+from trimtab_controller.policy.schema import LoadPolicy, Mode
+from trimtab_controller.report.tick_reporter import Explainer
+from trimtab_controller.warm_start.loader import Recall
+
+Planned = Sequence[tuple[LoadPolicy, Plan]]
+
+OBSERVE_SHARE = 0.5
+"""Observing may take this share of a tick; what is left is for acting, so that a hanging read never costs a write."""
+
+
+@dataclass(slots=True)
+class Loop:
+    """Holds what must survive from one tick to the next: each policy's memory."""
+
+    observer: Observer
+    actor: Actor | None
+    leader: Leader
+    explainer: Explainer
+    now: Callable[[], float] = SYSTEM_CLOCK.time
+    on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
+    """Called with what each tick sees, by what runs each second between two of them."""
+    recall: Recall | None = None
+    memories: dict[str, Memory] = field(default_factory=dict)
+    acted: set[str] = field(default_factory=set)
+    """The policies that this replica has acted on since it leads."""
+    epoch: int | None = None
+    """Of the last tick's right to act."""
+
+    def tick(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> TickReport:
+        """Observe once for all policies, decide for each alone, act on what may be acted on, and explain."""
+        self._see_who_led()
+        at, seconds = self.now(), deadline.remaining_seconds()
+        snapshot = self.observer.observe(policies, at, _share(deadline, OBSERVE_SHARE))
+        observed = _used(deadline, seconds) / OBSERVE_SHARE
+        for take in self.on_snapshot:
+            take(policies, snapshot)
+        fence = self.leader.fence() if self.actor else None
+        led = {policy.key for policy in policies if fence and fence.covers(policy.key)}
+        planned, bugs = self._decide(policies, snapshot, led)
+        enforced = [
+            (policy, plan) for policy, plan in planned if policy.key in led and policy.spec.mode is Mode.ENFORCE
+        ]
+        remembered = led & self.memories.keys()
+        states = [(policy, self.memories[policy.key]) for policy in policies if policy.key in remembered]
+        outcomes = self.actor.act(enforced, fence, deadline, states) if self.actor and fence else ()
+        acted = frozenset(policy.key for policy, _ in enforced)
+        plans = carried_out((plan for _, plan in planned), outcomes)
+        report = TickReport(at, snapshot, plans, outcomes, bugs, acted, max(observed, _used(deadline, seconds)))
+        self.explainer.explain(report)
+        return report
+
+    def leads(self) -> bool:
+        """Whether this replica may act now."""
+        return self.leader.fence() is not None
+
+    def forget(self, kept: Collection[str]) -> None:
+        """Drop what is remembered of other policies."""
+        forget(kept, self.memories)
+        self.acted.intersection_update(kept)
+
+    def _see_who_led(self) -> None:
+        """With another epoch, another replica may have acted since the last tick: what it remembers is newer."""
+        fence = self.leader.fence()
+        if fence is None or fence.epoch != self.epoch:
+            self.acted.clear()
+        self.epoch = None if fence is None else fence.epoch
+
+    def _decide(
+        self, policies: Sequence[LoadPolicy], snapshot: Snapshot, led: Collection[str]
+    ) -> tuple[Planned, tuple[Exception, ...]]:
+        planned: list[tuple[LoadPolicy, Plan]] = []
+        bugs: list[Exception] = []
+        for policy in policies:
+            try:
+                plan = self._plan(policy, snapshot, acts=policy.key in led)
+            except Exception as bug:  # noqa: BLE001 - a bug in one policy's decision must not stop the others
+                stopped = Hold("everything", Code.Bug(error=repr(bug)), actuator=Actuator.HPA)
+                plan = Plan(policy.key, snapshot.at, holds=(stopped,))
+                bugs.append(bug)
+            planned.append((policy, plan))
+        return planned, tuple(bugs)
+
+    def _plan(self, policy: LoadPolicy, snapshot: Snapshot, *, acts: bool) -> Plan:
+        """Goes on from this replica's own memory while it leads, else from what the leader has written."""
+        key, service = policy.key, snapshot.services[policy.key]
+        own = self.memories.get(key, Memory())
+        # The leader may have had a tick while a command read, and a laptop's clock may be behind.
+        newest = snapshot.at if self.actor else self.now() + policy.spec.interval
+        # What this replica wrote itself it need not read back: others may write there too.
+        shared = None if key in self.acted else from_text(snapshot.states.get(key, ""), key, newest)
+        if acts:
+            self.acted.add(key)
+        if shared is not None and shared.at is not None and shared.at >= (own.at or 0.0):
+            # Who only looks is asked for the leader's next tick: what is due by then is not due yet.
+            interval = policy.spec.interval
+            at = service.at if acts else shared.at + interval * max(1, ceil((service.at - shared.at) / interval))
+            with suppress(Exception):  # whatever is wrong with a document, it then counts as none
+                begun = self._with_past(policy, shared) if acts else shared
+                plan, after = decide(policy, replace(service, at=at), begun)
+                self.memories[key] = after if acts else shared
+                return plan
+        plan, self.memories[key] = decide(policy, service, self._with_past(policy, own) if acts else own)
+        return plan
+
+    def _with_past(self, policy: LoadPolicy, memory: Memory) -> Memory:
+        """With what is known of the service's past, as soon as it was found. It is looked for where nothing was learned."""
+        past = None if self.recall is None else self.recall.take(policy.key)
+        if past is not None:
+            return replace(memory, replicas=begun_with(past, memory.replicas))
+        if self.recall is not None and memory.replicas.target is None:
+            self.recall.begin(policy)
+        return memory
+
+
+def _share(deadline: Deadline, share: float) -> Deadline:
+    return Deadline(deadline.at - (1.0 - share) * deadline.remaining_seconds(), deadline.clock)
+
+
+def _used(deadline: Deadline, seconds: float) -> float:
+    """The share of these seconds that is over."""
+    return 1.0 - deadline.remaining_seconds() / seconds if seconds > 0.0 else 1.0

@@ -1,0 +1,193 @@
+"""Why a number moves, or stays: a code with its numbers. Programs go by the code; the sentence is made when a person reads it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import field, fields, is_dataclass
+from enum import Enum, unique
+from typing import Any
+
+from trimtab_controller.model.immutable import immutable, replace
+
+
+@unique
+class Code(Enum):
+    """Each code with its sentence. A call makes a reason: `Code.Calm(seconds=300.0)`."""
+
+    # What asks for a move.
+    SloExceeded = "p{quantile:g} {latency:.3g} s is over the SLO {slo:g} s"
+    TokensExceeded = "p{quantile:g} is {ratio:.3g} x the SLO ({slo})"
+    ErrorsExceeded = "errors {errors:.2%} are over the SLO {slo:.2%}"
+    RequestsWaiting = "{waiting} requests wait while {in_flight} are in flight"
+    Busy = "{in_flight:.3g} of {limit} are in flight"
+    Utilisation = "utilisation is {utilisation:.0%}"
+    UnderTraffic = "the servers do not say how full they are"
+    Schedule = "schedule {name}, {opens} to {closes} {timezone}: at least {replicas}"
+    OpensSoon = "opens in {seconds:.0f} s"
+    Demand = (
+        "{rate:.3g}/s arrive, {expected:.3g}/s with what is coming and {waiting:.0f} waiting; "
+        "one replica answers {serves:.3g}/s at its target: {needed} needed"
+    )
+    RecentDemand = "{replicas} were needed within the last {minutes:.0f} minutes"
+    WorkDue = "{requests} requests that can wait are due within {hours:.2g} h: {replicas} replicas do it in time"
+    WarmUp = "warm-up {seconds:.0f} s"
+    Calm = "calm for {seconds:.0f} s"
+    NextStart = "the workload is at 0; without this change it would start again with {replicas} replicas"
+    BelowRange = "below the policy's floor {floor}"
+    AboveRange = "above the policy's ceiling {ceiling}"
+    Created = "created with what the policy says, and not below the {replicas} replicas that run"
+    Adopted = "adopted with the bounds that it has"
+    WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields} (docs/gitops.md)"
+    WillReset = "the next apply by {by} will reset {fields} (docs/gitops.md)"
+    OmitFromManifest = "remove {field} from the manifest"
+    BoundRestored = (
+        "{manager} lowered it to {lowered}, which would stop needed replicas (docs/gitops.md); "
+        "to keep a lower value, pause Trimtab first: {command}"
+    )
+    PolicyTarget = "the policy's target"
+    Inside = "one replica should have {requests:.0f} requests inside"
+    TargetHeld = "the SLO held for {hours:.1f} h near {percent} %"
+    TargetBroke = "the SLO broke for {seconds:.0f} s near {percent} %"
+    ReadyInstances = "{per_instance} x {ready} ready instances"
+    NoneReady = "no server is ready"
+    LimitReached = "the limit is nearly used up, and the SLO has room"
+    SetEachSecond = "{reason}"
+
+    # Sleep.
+    Unused = "nobody has used it for {seconds:.0f} s"
+    SleepsAfter = "it goes to sleep after {seconds:.0f} s"
+    FallsAsleep = "clients wait from now on, and the next tick stops its servers"
+    Asleep = "asleep since {since}, as nobody used it; the next request wakes it"
+    WakesIn = "that takes about {seconds:.0f} s"
+    SomebodyWaits = "somebody waits for a server"
+    SleepsNoMore = "the policy has no idleAfter any more"
+    Started = "somebody started it"
+    SleepUndone = (
+        "scaling to zero was reverted at once, so idleAfter starts anew; "
+        "if a deployment tool does this, omit replicas from the workload's manifest (docs/zero.md)"
+    )
+    StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
+
+    # What holds a move, or makes it smaller.
+    Asked = "asked for {value}"
+    Paused = "{why}"
+    Cooldown = "the next step may come in {seconds:.0f} s"
+    MissingData = "missing data: {what}"
+    NotMeasured = "promised, and cannot be measured: {why}"
+    AtMaxReplicas = "already at {ceiling}, the most that the policy allows"
+    OutOfRange = "the policy allows {floor} to {ceiling}"
+    StepSize = "at most {step} per step"
+    ReplicasRunning = "{replicas} replicas run"
+    ReplicasComing = "{replicas} replicas are still coming"
+    PodsStuck = "{pods} pods are stuck, not ready for more than {seconds:.0f} s; see why: kubectl describe pod {pod} -n {namespace}"
+    PodsNotCreated = (
+        "{replicas} requested replicas have had no pod for more than {seconds:.0f} s{cause}; "
+        "see why: kubectl get events -n {namespace} --field-selector reason=FailedCreate"
+    )
+    NotCounted = "no metric or trigger of the {what} is a sum of running requests, so scaling.requests has no effect"
+    ScalingModifiers = (
+        "KEDA ignores the thresholds of triggers that advanced.scalingModifiers combines, so scaling.requests has no effect; "
+        "remove one of the two"
+    )
+    IdleReplicaCount = (
+        "KEDA scales to idleReplicaCount whenever no trigger is active, even during a schedule; "
+        "remove idleReplicaCount, or add a cron trigger for the same hours"
+    )
+    NoUtilization = "the HPA has no metric `type: Resource` for {name} with a target in percent, and gets none"
+    NotBelowMin = "not below minReplicas"
+    NotAboveMax = "not above maxReplicas"
+    LoadNeeds = "the load needs {replicas} replicas"
+    OneSlowInstance = "more replicas will not help: only {instance} is over the SLO"
+    NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
+    SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
+
+    # What keeps the HPA from being touched, or from scaling.
+    NotKnown = "{what} is not known: {why}"
+    LeftAlone = "{what} is left alone: {why}"
+    AtZero = "{target} is left alone: it is {why}"
+    NotCreated = "there is no HPA {hpa}, and none is created without a metric: give scaling.cpu or scaling.memory"
+    NoTarget = "there is no {target}: correct scaling.scaleTargetRef in the policy"
+    OtherTarget = "{hpa} scales {scales}, the policy says {target}: correct scaling.scaleTargetRef there"
+    AmbiguousSelector = "another HPA selects the same pods, so neither scales: delete one of them ({message})"
+    HpaNotScaling = "the HPA itself {what}: {message}"
+    TooManyReplicas = (
+        "its own metrics ask for more than its maxReplicas {replicas}; see which: kubectl describe hpa -n {namespace}"
+    )
+    NeverSampled = "nothing is written before a fresh sample of this service was seen: {why}"
+    NoScaling = "the policy has no scaling section"
+
+    # Weights.
+    Capacity = "capacity {rate:.3g}/s"
+    MedianCapacity = "capacity {rate:.3g}/s, the fleet's median: no data yet"
+    Errors = "errors {errors:.0%}"
+    MemoryFull = "memory {memory:.0%} full"
+    SignalsMissing = "{signals} not known now"
+    SlowStart = "slow start {share:.0%}"
+    Backlog = "{in_flight:.0f} requests inside: {change:+.0%}"
+    AtFloor = "at routing.floor, the least"
+    AtMaxShare = "at routing.maxShare, the most"
+    Failing = "ejected: errors {errors:.0%}, over {threshold:.0%}; back in {seconds:.0f} s"
+    ClientFailures = "ejected: clients saw {errors:.0%} of its last requests fail; back in {seconds:.0f} s"
+    Slow = "ejected: answers in {latency:.3g} s, over {threshold:g} s; back in {seconds:.0f} s"
+    SlowTokens = "ejected: its tokens take {ratio:.3g} x the SLO; back in {seconds:.0f} s"
+    Panic = "panic: more than half of the instances fail; all are equal"
+    WeightsKept = "the last weights stand: {why}"
+    NotReady = "its pod is not ready"
+    ServerAsleep = "the server is asleep and takes no requests"
+    Gone = "its pod is gone or ending"
+    NoAddress = "the address of {instances} is not known now"
+    SameAddress = "{one} and {other} have the address {endpoint}: correct instances.endpoint in the policy"
+    NoInstance = "no instance is {what}"
+    NoSum = "the new weights do not sum to 1; the last ranking stands"
+
+    # What came of a write.
+    Refused = "{message}"
+    Failed = "{error}"
+    Bug = "a bug in Trimtab: {error}"
+
+    def __call__(self, **values: float | str) -> Reason:
+        """This code with its numbers."""
+        return Reason(self, values)
+
+
+WAITING = frozenset({Code.Cooldown, Code.RecentDemand, Code.ReplicasComing, Code.Unused, Code.Asleep})
+"""Only until the next step is due, a burst is minutes ago, or replicas that are on their way have come: no news."""
+AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted})
+"""A person's decision, or another controller's: told, but no warning. The alert TrimtabHeld leaves out both sets."""
+
+
+@immutable
+class Reason:
+    """A code, its numbers and names, and further reasons that it rests on or that limit it."""
+
+    code: Code
+    values: Mapping[str, float | str] = field(default_factory=dict)
+    more: tuple[Reason, ...] = ()
+
+    def __str__(self) -> str:
+        """The sentence."""
+        text: str = self.code._value_.format_map(self.values)  # `value` takes as long as all the rest
+        return "; ".join((text, *map(str, self.more))) if self.more else text
+
+    def and_(self, *more: Reason | None) -> Reason:
+        """With further reasons; None is none."""
+        return replace(self, more=(*self.more, *(reason for reason in more if reason is not None)))
+
+
+def plain(value: Any) -> Any:
+    """A value of the model as plain JSON types. A reason becomes its sentence, with `code` and `values` beside it."""
+    if isinstance(value, Reason):
+        return str(value)
+    if is_dataclass(value):
+        shown: dict[str, Any] = {}
+        for name in (f.name for f in fields(value)):
+            part = getattr(value, name)
+            shown[name] = plain(part)
+            if isinstance(part, Reason):
+                shown |= {"code": part.code.name, "values": dict(part.values)}
+        return shown
+    if isinstance(value, Mapping):
+        return {key: plain(part) for key, part in value.items()}
+    if isinstance(value, tuple | list):
+        return [plain(part) for part in value]
+    return value

@@ -1,0 +1,92 @@
+"""Pods of other workloads behind the same Service, such as a canary's: instances like any, and no replicas of what is scaled."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from trimtab_controller.model.snapshot import Known, Reading
+from trimtab_controller.observe.kubernetes import KubeView
+from trimtab_controller.observe.pods import Pod
+from trimtab_controller.observe.promql import MODEL, names_pods
+from trimtab_controller.observe.series_matching import PolicyMetrics
+from trimtab_controller.policy.schema import LoadPolicy
+
+SERVICE = "service"
+"""The label that Prometheus' operator gives to the series of a Service. Others, such as `job`, may hold any pods."""
+Pods = tuple[Pod, ...]
+Workload = tuple[str, str]
+"""Namespace, and kind and name as of a `Pod`."""
+NOTHING: frozenset[Workload] = frozenset()
+
+
+def others_of(policy: LoadPolicy, metrics: PolicyMetrics, view: KubeView) -> set[str]:
+    """Instances with series that are no pods of the scaled workload; empty where nobody is sent to them."""
+    spec = policy.spec
+    publishes = spec.routing is not None or spec.concurrency is not None
+    if not publishes or not view.selected or not isinstance(view.pods, Known):
+        return set()
+    own = {_place(policy, pod) for pod in view.pods.value}
+    names = metrics.names()
+    return names - own if names_pods(policy) else {name for name in names if host(name) not in own}
+
+
+def scaled_by(policy: LoadPolicy, view: KubeView, before: frozenset[Workload] = NOTHING) -> frozenset[Workload]:
+    """What the policy scales: what it names, and what made its pods; these as `before` while they are not known."""
+    if policy.spec.scaling is None:
+        return NOTHING
+    namespace, target = policy.metadata.namespace, policy.spec.scaling.scaleTargetRef
+    if view.selected and isinstance(view.pods, Known):
+        before = frozenset((namespace, pod.workload) for pod in view.pods.value)
+    return before | {(namespace, f"{target.kind}/{target.name}")}
+
+
+def host(name: str) -> str:
+    """`10.0.0.1` of `10.0.0.1:8000`, `fd00::2` of `[fd00::2]:8000`; a name of another form stays as it is."""
+    return re.sub(r"^\[?([^\[\]]*?)\]?:\d{1,5}$", r"\1", name)
+
+
+def _place(policy: LoadPolicy, pod: Pod) -> str | None:
+    """What tells the pod among the instances: its name, or under another key its address."""
+    return pod.name if names_pods(policy) else pod.ip
+
+
+def beside(
+    policies: Sequence[LoadPolicy],
+    metrics: Mapping[str, PolicyMetrics],
+    views: Mapping[str, KubeView],
+    scaled: Collection[Workload],
+    read: Callable[[Collection[str]], Mapping[str, Reading[Pods]]],
+) -> dict[str, Pods | None]:
+    """By policy, those pods; None when Kubernetes does not say which there are. Who has none is left out.
+
+    Args:
+        scaled: the workloads of all policies, also of those that are not asked about.
+        read: all pods of these namespaces.
+    """
+    others = {policy.key: others_of(policy, metrics[policy.key], views[policy.key]) for policy in policies}
+    behind = [policy for policy in policies if others[policy.key] and SERVICE in policy.spec.instances.selector]
+    if not behind:
+        return {}
+    found = read({policy.metadata.namespace for policy in behind})
+    taken = {
+        pod.uid for view in views.values() if view.selected and isinstance(view.pods, Known) for pod in view.pods.value
+    }
+    chosen: dict[str, Pods | None] = {}
+    for policy in behind:
+        namespace, labels = policy.metadata.namespace, metrics[policy.key].labels
+        pods = found[namespace]
+        if not isinstance(pods, Known):
+            chosen[policy.key] = None
+            continue
+        # A Service may lead to servers of several models, each with a policy of its own or without one.
+        own = metrics[policy.key].names() - others[policy.key]
+        models = {labels.get(name, {}).get(MODEL) for name in own} or {None}
+        same = {
+            name if names_pods(policy) else host(name)
+            for name in others[policy.key]
+            if labels.get(name, {}).get(MODEL) in models
+        }
+        free = (pod for pod in pods.value if pod.uid not in taken and (namespace, pod.workload) not in scaled)
+        chosen[policy.key] = tuple(pod for pod in free if _place(policy, pod) in same)
+    return {key: pods for key, pods in chosen.items() if pods != ()}

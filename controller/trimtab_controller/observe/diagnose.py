@@ -1,0 +1,75 @@
+"""Why a policy has no request figures: its targets, its window, or its selector. Asked only when there are none.
+
+No answer of Prometheus is a `DependencyError`.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable
+
+from trimtab_controller.errors import DependencyError
+from trimtab_controller.observe.prometheus import ScrapeTarget
+from trimtab_controller.observe.prometheus_response import Answer, Labels
+from trimtab_controller.observe.promql import duration, matchers, quoted
+from trimtab_controller.observe.spelling import in_spellings, spellings_of
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.policy.quantity import duration_text
+from trimtab_controller.policy.schema import LoadPolicy
+
+Ask = Callable[[str], Answer[Labels]]
+
+
+def cause(policy: LoadPolicy, ask: Ask, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
+    """What is wrong with the targets or the window, in words; empty when it is neither.
+
+    Args:
+        ask: puts a query to Prometheus.
+        targets: what Prometheus says of its targets.
+    """
+    signals, selector = policy.spec.signals, matchers([policy.spec.instances.selector])
+    up = ask(f"up{{{selector}}}").series
+    if up and not any(series.value for series in up):
+        return f"all targets ({len(up)}) are down, `up` is 0{_said(policy, targets)}"
+    window = duration(signals.window)
+    if up and ask(f"count_over_time(up{{{selector}}}[{window}]) < 2 and up{{{selector}}} offset {window}").series:
+        return (
+            f"signals.window {duration_text(signals.window)} is shorter than two scrapes; give it four scrape intervals, "
+            "such as 4m where Prometheus scrapes once a minute"
+        )
+    return ""
+
+
+def near_misses(policy: LoadPolicy, ask: Ask) -> str:
+    """Which series a selector that finds nothing just misses, in words; empty when there are none."""
+    return next(filter(None, (_near(policy, ask, label) for label in policy.spec.instances.selector)), "")
+
+
+def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
+    """The values of one label for which there would be series."""
+    preset = policy.spec.signals.preset
+    metric = next(iter(load_preset(preset).requires if preset else ()), "up")
+    selector = policy.spec.instances.selector
+    others = {name: value for name, value in selector.items() if name != label}
+    query = f"group by ({label}) ({metric}{{{matchers([others]) if others else ''}}})"
+    if preset:
+        query = in_spellings(query, preset, spellings_of(preset))
+    present = {series.labels.get(label, "") for series in ask(query).series}
+    if selector[label] in present:
+        return ""
+    values = difflib.get_close_matches(selector[label], present - {""}, n=3, cutoff=0.0)
+    if values:
+        return f"there are some with {' or '.join(f'{label}={quoted(value)}' for value in values)}"
+    return f"there are some without the label {label}" if present else ""
+
+
+def _said(policy: LoadPolicy, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
+    """What the last scrape ended with: 401, a refused connection. Servers such as Thanos do not know it."""
+    try:
+        scrape_targets = targets()
+    except DependencyError:
+        return "; see Status > Targets in Prometheus"
+    wanted = policy.spec.instances.selector.items()
+    return next(
+        (f": {target.error}" for target in scrape_targets if target.error and wanted <= target.labels.items()), ""
+    )

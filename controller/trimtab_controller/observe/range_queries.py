@@ -1,0 +1,435 @@
+"""A service's history from Prometheus, read by range queries that stay far below the server's limits. Reads only."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from math import inf, isnan, nan
+
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.errors import NotFound, Rejected, TimedOut
+from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.pod_cgroups import CONTAINERS, POD_CGROUP, find_unlabelled
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.promql import Want, duration, matchers, pod_selector, questions, wants_of
+from trimtab_controller.observe.query_runner import Asking, Habits
+from trimtab_controller.observe.scrape_detection import Scraping, apart, as_scraped, histograms, scrapings
+from trimtab_controller.observe.spelling import ORIGINAL_ONLY, Spelling, in_spellings, respell, spellings_of
+from trimtab_controller.policy.presets import Preset, load_preset
+from trimtab_controller.policy.scaling import ScaleTarget
+from trimtab_controller.policy.schema import LoadPolicy, Scaling
+from trimtab_controller.policy.scrape_defaults import SCRAPES
+from trimtab_controller.scaler.kinds import HPA
+
+DAY = 1440
+"""Minutes of one query at the most: an answer of 40 kB, and an eighth of the points that Prometheus allows."""
+LEAST = 15
+"""Minutes of the smallest query that is tried."""
+QUICK_SECONDS = 2.0
+"""A query that needs longer is asked for half of the time."""
+PATIENCE_SECONDS = 30.0
+"""For the smallest ones."""
+JUST, PRESENT = 1.1, 1.5
+"""Scrapes for which an instance that is no longer scraped still counts: not for the five minutes of an instant query."""
+WHOLE_SECONDS = 300.0
+"""A service that has been scraped for so long has figures of a minute, also with a scrape a minute."""
+NEEDED = frozenset({Column.RATE, Column.SERVING, Column.RUNNING})
+"""Without these there is no history; without another one there is less in it."""
+REFINING = frozenset({Column.LAST_ROUND})
+"""Columns that only make others more exact. Saved days that lack them are still used."""
+BRIDGED = 10
+"""Minutes of the longest gap of which counters tell what came."""
+SELDOM = {Column.ITL: 5}
+"""Minutes between two answers: what a policy was told only makes a curve."""
+OF_REQUESTS = (Column.TTFT, Column.ITL, Column.ITL_MEAN, Column.QUANTILE, Column.MEAN)
+HISTOGRAMS = frozenset({Column.TTFT, Column.PACE, Column.QUANTILE})
+"""They have many series: no minute is read twice."""
+COUNTED = frozenset({Column.RATE, Column.FAILED, Column.PROMPT, Column.ANSWER, Column.PACE, *OF_REQUESTS})
+"""What counters tell."""
+OF_CURVES = frozenset({Column.ITL, Column.ITL_MEAN})
+"""No single minute of these counts."""
+OF_SERVERS = COUNTED | {Column.WAITING, Column.IN_FLIGHT}
+"""What the servers tell themselves."""
+HOUR = 60 * MINUTE
+TOKEN_TIMES = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
+TOKENS = {Column.PROMPT: "prompt_tokens_total", Column.ANSWER: "generation_tokens_total"}
+OF_LLM = "e2e_request_latency_seconds_count"
+"""Servers that export it, as vLLM and SGLang do, count `TOKENS` under the same prefix."""
+
+
+@dataclass(slots=True)
+class Questions:
+    """What is asked about one service.
+
+    Args:
+        queries: PromQL with one series as its answer.
+        over: the same about so many seconds.
+        window: minutes that one answer covers.
+        twice: PromQL that is 0 for an hour in which no server was scraped twice; empty when that cannot be told.
+        plain: the queries for such a time. Prometheus answers them in a third of the time.
+        problems: what could not be read, in words.
+        spans: minutes that one query may cover, as far as the server was slow or refused.
+        patience: when it has run out, nothing more is asked.
+    """
+
+    policy: LoadPolicy
+    queries: Mapping[Column, str]
+    over: Callable[[float], Mapping[Column, str]]
+    window: int
+    twice: str = ""
+    plain: Mapping[Column, str] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+    spans: dict[Column, int] = field(default_factory=dict)
+    patience: Deadline = field(default_factory=lambda: Deadline.after(inf))
+
+    @property
+    def mark(self) -> str:
+        """Changes with what is asked: answers to other questions are another history."""
+        asked = (f"{name} {query}" for name, query in self.queries.items() if name not in REFINING)
+        return sha256("\n".join(asked).encode()).hexdigest()[:16]
+
+
+def ask_about(
+    server: PrometheusServer, policy: LoadPolicy, since: int, until: int, *, by_cpu: bool = False
+) -> Questions:
+    """The questions that fit how the service was scraped.
+
+    Args:
+        by_cpu: whether its autoscaler goes by CPU. That of the whole namespace has to be read for it.
+
+    Raises:
+        TrimtabError: Prometheus does not answer, or has nothing of the service in this time.
+    """
+    preset = None if policy.spec.signals.preset is None else load_preset(policy.spec.signals.preset)
+    selector = matchers([policy.spec.instances.selector])
+    seen = ""
+    for metric in ("up", *(_first_required(preset, spellings_of(preset.name)) if preset else ())):
+        seen = seen or f"{metric}{{{selector}}}"
+        step = max(5 * MINUTE, (until - since) // 5000 // MINUTE * MINUTE)
+        begin = until - (until - since) // step * step  # so that the end is one of the instants
+        there = server.range(
+            f"count({metric}{{{selector}}})", begin, until, step, Deadline.after(PATIENCE_SECONDS, server.clock)
+        )
+        if there:
+            seen = f"{metric}{{{selector}}}"
+            break
+    else:
+        raise NotFound(
+            "Prometheus", f"{server.url} has no series {seen} in this time; look at instances.selector of {policy.key}"
+        )
+    scraping = [_scraping(server, policy, at) for at in dict.fromkeys((there[0][0] + 4 * MINUTE, there[-1][0]))]
+    slowest = float(round(max(one.every or 0.0 for one in scraping))) or MINUTE / SCRAPES
+    labels = tuple(sorted({label for one in scraping for label in one.labels}))
+    spellings = tuple(spelling for spelling in Spelling if any(spelling in one.spellings for one in scraping))
+    reads_cpu = by_cpu or (preset is not None and Signal.CPU in preset.queries)
+    scraped = Scraping(
+        slowest,
+        labels,
+        native=_native(server, policy, selector, there[-1][0], spellings),
+        spellings=spellings,
+        pod_cgroups=reads_cpu and bool(find_unlabelled(_asking(server, there[-1][0]), [policy])[policy.key]),
+    )
+    required = _first_required(preset, spellings) if preset else []
+
+    def about(seconds: float, scraped: Scraping = scraped) -> dict[Column, str]:
+        signals = policy.spec.signals.model_copy(update={"window": seconds})
+        asks = policy.model_copy(update={"spec": policy.spec.model_copy(update={"signals": signals})})
+        queries = _Writer(asks, preset, scraped, seen).queries()
+        return {c: query for c, query in queries.items() if by_cpu or c is not Column.CPU_USED}
+
+    window = max(float(MINUTE), SCRAPES * slowest)
+    plain = {c: query for c, query in about(window, scraped._replace(labels=())).items() if c in OF_SERVERS}
+    return Questions(
+        policy,
+        about(window),
+        lambda seconds: about(seconds + PRESENT * slowest),  # a longer one begins with the last scrape before it
+        max(1, int(window) // MINUTE),
+        _twice(required[0], selector, apart(policy, labels)) if len(required) == 1 else "",
+        plain,
+    )
+
+
+def _first_required(preset: Preset, spellings: Sequence[Spelling]) -> list[str]:
+    """Return the name of the preset's first required metric in each spelling."""
+    return [
+        respell(name, preset.name, spelling) for name in preset.requires[:1] for spelling in spellings or ORIGINAL_ONLY
+    ]
+
+
+def _twice(metric: str, selector: str, labels: tuple[str, ...]) -> str:
+    """How many series of the servers, and of their targets, differ from another one in these labels alone."""
+    lately = (f"last_over_time({name}{{{selector}}}[{duration(2 * HOUR)}])" for name in (metric, "up"))
+    own, targets = (f"count({series}) - count(group without ({', '.join(labels)}) ({series}))" for series in lately)
+    return f"{own} + ({targets} or vector(0))"
+
+
+def too_young(server: PrometheusServer, what: str, until: float, series: str = "up") -> str | None:
+    """That Prometheus has known these series for too short a time by then, in words; None when it is not so.
+
+    Args:
+        what: how a person calls them.
+        until: the end of the last whole minute; what has come since counts too.
+    """
+    ends, step = min(server.clock.time(), until + MINUTE), 5.0
+    there = server.range(
+        f"count({series})", ends - WHOLE_SECONDS, ends, step, Deadline.after(PATIENCE_SECONDS, server.clock)
+    )
+    if not there or there[0][0] < ends - WHOLE_SECONDS + step:
+        return None
+    has, needs = f"{ends - there[0][0] + step:.0f} seconds of {what}", f"{WHOLE_SECONDS / MINUTE:.0f} minutes"
+    return f"Prometheus has {has}; replay needs at least {needs}, and some days to be worth it. Try again then"
+
+
+def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> Past:
+    """The history of the minutes that end from `since` to `until`.
+
+    Raises:
+        TrimtabError: Prometheus does not answer, or refuses even small questions.
+    """
+    columns = _columns(server, asked, since, until)
+    rate, running, margin = columns[Column.RATE], columns[Column.RUNNING], MINUTE * BRIDGED
+    for edge, at in ((0, since), (len(rate) - 1, until)):
+        if isnan(rate[edge]) and not isnan(running[edge]):  # a gap that goes on outside, as over midnight
+            around = _columns(server, asked, at - margin, at + margin)
+            for minute in range(max(edge - BRIDGED, 0), min(edge + BRIDGED + 1, len(rate))):
+                for column in (COUNTED | {Column.SERVING}) & columns.keys() if isnan(rate[minute]) else ():
+                    columns[column][minute] = around[column][minute - edge + BRIDGED]
+    return Past(asked.policy.key, since, columns)
+
+
+def _columns(server: PrometheusServer, asked: Questions, since: int, until: int) -> dict[Column, array[float]]:
+    columns, plain = {}, asked.plain if _scraped_once(server, asked, since, until) else {}
+    for column, query in asked.queries.items():
+        values = array("d", [nan]) * ((until - since) // MINUTE + 1)
+        try:
+            _fill(server, asked, column, since, values, query=plain.get(column, query))
+        except (Rejected, TimedOut) as error:
+            if column in NEEDED:
+                raise
+            problem = f"{column} cannot be read: {error.message}"
+            asked.problems += [] if problem in asked.problems else [problem]
+        columns[column] = values
+    _bridge(server, asked, since, columns)
+    return columns
+
+
+def _scraped_once(server: PrometheusServer, asked: Questions, since: int, until: int) -> bool:
+    """Whether it is sure that no server was scraped twice in this time."""
+    if not asked.twice or asked.patience.expired():
+        return False
+    try:
+        hours = server.range(
+            asked.twice, since, until + HOUR, HOUR, Deadline.after(asked.patience.cap(QUICK_SECONDS), server.clock)
+        )
+    except (Rejected, TimedOut):
+        return False
+    return bool(hours) and not any(count for _, count in hours)
+
+
+def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Mapping[Column, array[float]]) -> None:
+    """Servers that are too busy often do not answer Prometheus either. Their counters go on: the next scrape tells what was in between."""
+    rate, running, known = columns[Column.RATE], columns[Column.RUNNING], -1
+    told = {column for column in (COUNTED - OF_CURVES) & columns.keys() if not all(map(isnan, columns[column]))}
+    for minute, value in enumerate(rate):
+        if isnan(value):
+            continue
+        before, known = known, minute
+        gap = range(before + 1, minute)
+        if not gap or len(gap) > BRIDGED or before < 0 or any(isnan(running[n]) for n in gap):
+            continue
+        ends = since + MINUTE * gap[-1]
+        for column, query in asked.over(float(MINUTE * len(gap))).items():
+            if column in told and not asked.patience.expired():
+                found = server.ask(
+                    query, ends, Deadline.after(asked.patience.cap(PATIENCE_SECONDS), server.clock)
+                ).series
+                for n in gap if found else ():
+                    columns[column][n] = float(f"{found[0].value:.6g}")
+        if not isnan(rate[gap[0]]):
+            served = min(columns[Column.SERVING][before], columns[Column.SERVING][minute])
+            for n in gap:
+                columns[Column.SERVING][n] = served
+
+
+def _fill(
+    server: PrometheusServer, asked: Questions, column: Column, since: int, values: array[float], *, query: str
+) -> None:
+    """Ask in pieces, smaller ones where the server is slow or refuses."""
+    every = MINUTE * (asked.window if column in HISTOGRAMS else SELDOM.get(column, 1))
+    done = len(values) - 1 if column is Column.GPUS else 0  # the last one counts
+    while done < len(values) and not asked.patience.expired():
+        span = min(asked.spans.get(column, DAY), len(values) - done)
+        begin, began = since + MINUTE * done, server.clock.monotonic()
+        smallest = span <= LEAST
+        try:
+            limit = Deadline.after(asked.patience.cap(PATIENCE_SECONDS if smallest else QUICK_SECONDS), server.clock)
+            # At the same instants however long the pieces are. Each covers the minutes that end with it.
+            first, last = (-(-(begin + MINUTE * n) // every) * every for n in (0, span - 1))
+            points = server.range(query, first, last, every, limit)
+        except (Rejected, TimedOut):
+            if smallest:
+                raise
+            asked.spans[column] = span // 2
+            continue
+        if server.clock.monotonic() - began > QUICK_SECONDS / 2:
+            asked.spans[column] = max(LEAST, span // 2)
+        for at, value in points:
+            after = round((at - since) / MINUTE) + 1
+            rounded = float(f"{value:.6g}")
+            for minute in range(max(after - every // MINUTE, done), min(after, done + span)):
+                values[minute] = rounded
+        done += span
+
+
+def _scraping(server: PrometheusServer, policy: LoadPolicy, at: float) -> Scraping:
+    """How the service was scraped at that instant."""
+    return scrapings(_asking(server, at), [policy])[policy.key]
+
+
+def _asking(server: PrometheusServer, at: float) -> Asking:
+    return Asking(server, at, Deadline.after(PATIENCE_SECONDS, server.clock), {}, Habits())
+
+
+def _native(
+    server: PrometheusServer, policy: LoadPolicy, selector: str, at: float, spellings: Sequence[Spelling]
+) -> bool:
+    """Whether its histograms are one series each."""
+    preset = policy.spec.signals.preset or ""
+    names = histograms(preset) if preset else ()
+
+    def there(ending: str) -> bool:
+        query = " or ".join(f"count({name}{ending}{{{selector}}})" for name in sorted(names))
+        query = in_spellings(query, preset, spellings)
+        return bool(server.ask(query, at, Deadline.after(PATIENCE_SECONDS, server.clock)).series)
+
+    return bool(names) and not there("_count") and there("")
+
+
+@dataclass(frozen=True, slots=True)
+class _Writer:
+    """Writes the queries about one service. `seen`: the series that tell when an instance was scraped."""
+
+    policy: LoadPolicy
+    preset: Preset | None
+    scraping: Scraping
+    seen: str
+
+    def queries(self) -> dict[Column, str]:
+        """By column."""
+        every, key = self.scraping.every or MINUTE / SCRAPES, self.policy.spec.instances.key
+        lately = f"last_over_time({self.seen}[{duration(PRESENT * every)}])"
+        answered = " > 0" if self.seen.startswith("up{") else ""
+        running = f"count(group by ({key}) ({lately}))"
+        up = f"count(max by ({key}) ({lately}) > 0)" if answered else running
+        # A millisecond less, as a range of Prometheus 2 takes in both of its ends.
+        last_round = f"count(group by ({key}) (last_over_time({self.seen}[{duration(every - 0.001)}])))"
+        ours = f"and on ({key}) group by ({key}) ({lately})"
+        window = self.policy.spec.signals.window
+        whole = " ".join(
+            f"and on () (last_over_time({self.seen}[{duration(scrapes * every)}]{offset}){answered})"
+            for scrapes, offset in ((JUST, ""), (PRESENT, f" offset {duration(window)}"))
+        )
+        return (
+            {Column.RUNNING: running, Column.SERVING: up, Column.LAST_ROUND: last_round}
+            | self._signals(ours, whole)
+            | self._tokens()
+            | self._workload(ours)
+        )
+
+    def _scaled(self) -> LoadPolicy:
+        """With rules for replicas, as more is asked for these."""
+        spec = self.policy.spec
+        rules = spec.scaling or Scaling(scaleTargetRef=ScaleTarget(name=self.policy.metadata.name))
+        return self.policy.model_copy(update={"spec": spec.model_copy(update={"scaling": rules})})
+
+    def _signals(self, ours: str, whole: str) -> dict[Column, str]:
+        """`whole`: at the end of a query, that its window is full of scrapes. Else a rate is too low."""
+        wants = {want.what: want for want in as_scraped(wants_of(self._scaled(), self.preset), self.scraping)}
+        # By instance. Series of the kubelet are those of a whole namespace.
+        each = {
+            what: f"({questions([want])[0].query})" if "$selector" in want.template or "$pods" not in want.template
+            else f"(({questions([want])[0].query}) {ours})"
+            for what, want in wants.items()
+            if isinstance(what, Signal)
+        }  # fmt: skip
+        sums = ((Column.RATE, Signal.RATE), (Column.WAITING, Signal.QUEUE), (Column.IN_FLIGHT, Signal.IN_FLIGHT))
+        found = {column: f"sum{each[signal]}" for column, signal in sums if signal in each}
+        rate = each.get(Signal.RATE, "")
+        if rate:
+            found[Column.RATE] += f" {whole}"
+        if rate and Signal.ERRORS in each:
+            found[Column.FAILED] = f"sum(({each[Signal.ERRORS]} >= 0) * on ({self.policy.spec.instances.key}) {rate})"
+        if Signal.CPU in each:
+            found[Column.CPU] = f"avg{each[Signal.CPU]}"
+        promised = self.policy.spec.slo
+        for column in OF_REQUESTS:
+            signal = Signal(column.value)
+            if signal in each and (
+                signal in TOKEN_TIMES or not promised.tokens or "latency" in promised.model_fields_set
+            ):
+                found[column] = self._of_all(wants[signal], each[signal], rate)
+        if Column.ITL in found:
+            original = as_scraped(wants_of(self._scaled(), self.preset), self.scraping._replace(spellings=()))
+            itl = next(want for want in original if want.what is Signal.ITL)
+            found[Column.PACE] = " or ".join(self._paces(itl)) or found[Column.ITL]
+        return found
+
+    def _paces(self, itl: Want) -> Iterator[str]:
+        """The time between two tokens by request. vLLM has a histogram of it; else the mean is nearest, as requests share a server's pace."""
+        for name in dict.fromkeys(re.findall(r"([a-zA-Z_:][\w:]*)_bucket", itl.template)):
+            own = re.sub(r"[a-z_]+$", "request_time_per_output_token_seconds", name)
+            quantile = f"histogram_quantile($quantile, sum by ($by, le) (rate({own}_bucket{{$selector}}[$window])))"
+            mean = " / ".join(f"sum by ($by) (rate({name}_{part}{{$selector}}[$window]))" for part in ("sum", "count"))
+            for template in (quantile, mean):
+                spelled = in_spellings(template, itl.preset, self.scraping.spellings) if itl.preset else template
+                yield self._of_all(replace(itl, template=spelled), "", "")
+
+    def _of_all(self, want: Want, each: str, rate: str) -> str:
+        """Of all requests together where the query can tell that, else the mean of the instances, by their requests."""
+        key = self.policy.spec.instances.key
+        if "sum by ($by" in want.template and "max by ($by" not in want.template:
+            names = ", ".join(sorted(self.policy.spec.instances.selector))
+            return f"max({questions([replace(want, template=want.template.replace('$by', names))])[0].query})"
+        if not rate:
+            return f"avg({each} >= 0)"
+        return f"sum(({each} >= 0) * on ({key}) {rate}) / sum({rate} and on ({key}) ({each} >= 0))"
+
+    def _tokens(self) -> dict[Column, str]:
+        found: dict[Column, str] = {}
+        if self.preset is None:
+            return found
+        for llm in [name.removesuffix(OF_LLM) for name in self.preset.requires if name.endswith(OF_LLM)]:
+            for column, name in TOKENS.items():
+                template = f"sum by ($by) (rate({llm}{name}{{$selector}}[$window]))"
+                wants = as_scraped([Want(self.policy, Signal.RATE, template, self.preset.name)], self.scraping)
+                found[column] = f"sum({questions(wants)[0].query})"
+        return found
+
+    def _workload(self, ours: str) -> dict[Column, str]:
+        """What kube-state-metrics has. Its series name pods by `pod`."""
+        rules, lately, found = self.policy.spec.scaling, duration(2 * MINUTE), dict[Column, str]()
+        if self.policy.spec.instances.key == "pod":
+            where = f'resource="nvidia_com_gpu",{matchers([pod_selector(self.policy)])}'
+            of_one = f"sum by (pod) (last_over_time(kube_pod_container_resource_requests{{{where}}}[{lately}]))"
+            found[Column.GPUS] = f"max({of_one} {ours})"
+            of_pods = matchers([pod_selector(self.policy)])
+            used, of_whole_pods = (
+                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{duration(SCRAPES * MINUTE)}])"
+                for series in (CONTAINERS, POD_CGROUP)
+            )
+            if self.scraping.pod_cgroups:
+                used += f" or on (pod) {of_whole_pods}"
+            asked = f'kube_pod_container_resource_requests{{resource="cpu",{of_pods}}}'
+            parts = (f"sum(max by (pod, container) ({part}) {ours})" for part in (used, asked))
+            if rules is not None:
+                found[Column.CPU_USED] = " / ".join(parts)
+        if rules is None or rules.scaler != HPA:
+            return found
+        kind = rules.scaleTargetRef.kind.lower()
+        where = matchers([pod_selector(self.policy) | {kind: rules.scaleTargetRef.name}])
+        found[Column.ASKED] = f"max(last_over_time(kube_{kind}_status_replicas{{{where}}}[{lately}]))"
+        return found

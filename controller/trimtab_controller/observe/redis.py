@@ -1,0 +1,280 @@
+"""Redis, for all policies of a tick: what is published, and the request queues' sizes, in one round trip."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import redis
+from pydantic_core import from_json
+
+from trimtab.contract import Keys
+from trimtab.errors import QueueError
+from trimtab.queue import Counters, inspect_command, parse_inspection
+from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate
+from trimtab_controller.clients.state_codec import MAX_BYTES
+from trimtab_controller.errors import DependencyError, Rejected, unreadable
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.snapshot import Callers, DueWork, Known, NotAsked, Published, QueueView, Reading, Unknown
+from trimtab_controller.model.state import frozen
+from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
+from trimtab_controller.policy.schema import LoadPolicy
+
+RANKING_MAX_BYTES, TEXT_MAX_BYTES = 2 << 20, 1000
+LARGEST = 1 << 53
+"""Of whole numbers: beyond it, Redis' scripts cannot count."""
+
+
+@dataclass(frozen=True, slots=True)
+class RedisView:
+    """What Redis holds of one policy."""
+
+    published: Reading[Published | None]
+    queue: Reading[QueueView] = field(default_factory=NotAsked)
+    callers: Reading[Callers] = field(default_factory=NotAsked)
+    state: str = ""
+    """As text, not checked yet; empty when there is none."""
+    client_errors: Mapping[str, float] = field(default_factory=dict)
+
+
+def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
+    """The view when nothing answered."""
+    unknown = Unknown(reason)
+    queue = unknown if policy.spec.concurrency is not None else NotAsked()
+    return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked())
+
+
+def read_redis(
+    client: redis.Redis, policies: Sequence[LoadPolicy], own: Collection[str] = ()
+) -> tuple[dict[str, RedisView], list[Problem]]:
+    """Views by policy key, and one line for each thing that is wrong. Never raises for an outage.
+
+    Args:
+        own: policies whose state this replica has written itself, and need not read.
+    """
+    # No transaction: policies live in different hash slots, and a cluster client refuses to join those.
+    pipeline = client.pipeline(transaction=False)
+    for policy in policies:
+        _add_reads(pipeline, policy, with_state=policy.key not in own)
+    try:
+        with redis_errors():
+            replies = iter(pipeline.execute(raise_on_error=False))
+    except DependencyError as error:
+        return {policy.key: unknown_redis(policy, str(error)) for policy in policies}, [
+            Problem(error.system, error.message)
+        ]
+    problems: list[Problem] = []
+    views, can_wait = {}, []
+    for policy in policies:
+        ranking, limit, fence = next(replies), next(replies), next(replies)
+        state = "" if policy.key in own else next(replies)
+        sizes = [next(replies) for _ in range(0 if policy.spec.concurrency is None else 5)]
+        used = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
+        rows = None if policy.spec.routing is None else next(replies)
+        try:
+            view = _published(policy.key, ranking, limit, fence, problems=problems)
+            waiting = _queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
+            can_wait += [policy] if sizes and sizes[4] is True else []
+            callers = _callers(*used) if used else NotAsked()
+            client_errors = _client_errors(policy.key, rows, problems)
+            views[policy.key] = RedisView(
+                view, waiting, callers, state if isinstance(state, str) else "", client_errors
+            )
+        except Exception as error:  # noqa: BLE001 - missing data for this policy, and for no other one
+            reason = Problem(SYSTEM, unreadable(SYSTEM, error).message, policy=policy.key)
+            problems.append(reason)
+            views[policy.key] = unknown_redis(policy, reason)
+    for key, queue_view in read_due(client, can_wait).items():
+        if isinstance(views[key].queue, Known):
+            views[key] = replace(views[key], queue=queue_view)
+    return views, list(dict.fromkeys(problems))
+
+
+def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
+    """Add one policy's commands to the pipeline, in the order in which `read_redis` takes their replies."""
+    keys = Keys(policy.key)
+    # Parts of texts, as others may have written what never ends.
+    pipeline.getrange(keys.ranking, 0, RANKING_MAX_BYTES)
+    pipeline.getrange(keys.limit, 0, TEXT_MAX_BYTES)
+    pipeline.hmget(keys.fence, "epoch", "seq", "limit_reason", "hpa")
+    if with_state:
+        pipeline.getrange(keys.state, 0, MAX_BYTES)
+    if policy.spec.concurrency is not None:
+        queue = keys.queue(policy.spec.concurrency.queue)
+        pipeline.zcard(queue.waiting)
+        pipeline.zcard(queue.leases)
+        pipeline.hexists(queue.counters, "totals")
+        pipeline.zcard(queue.earlier_waiting)
+        pipeline.hexists(queue.counters, "due_starts")
+    if policy.spec.sleeps:
+        pipeline.exists(keys.wanted)
+        pipeline.hget(keys.inflight, "total")
+    if policy.spec.routing is not None:
+        pipeline.hrandfield(keys.inflight, SAMPLED_CLIENTS, withvalues=True)
+
+
+def _client_errors(policy: str, rows: Any, problems: list[Problem]) -> Mapping[str, float]:
+    if isinstance(rows, Exception):
+        _refused(policy, "inflight", rows, problems)
+        return {}
+    return error_ratios(rows or ())
+
+
+def _published(
+    policy: str, ranking: Any, limit: Any, fence: Any, *, problems: list[Problem]
+) -> Reading[Published | None]:
+    for key, reply in (("ranking", ranking), ("limit", limit), ("fence", fence)):
+        if isinstance(reply, Exception):
+            return _refused(policy, key, reply, problems)
+    if not any((*fence, ranking, limit)):
+        return Known(None)
+    published_at, weights = _ranking(policy, ranking, problems)
+    return Known(
+        Published(
+            seq=_integer(policy, "the fence's seq", fence[1], problems) or 0,
+            epoch=_integer(policy, "the fence's epoch", fence[0], problems) or 0,
+            limit=_integer(policy, "the limit", limit, problems),
+            weights=frozen(weights),
+            published_at=published_at,
+            limit_reason=fence[2] or "",
+            hpa=fence[3] or "",
+        )
+    )
+
+
+def integer(text: str | bytes | None) -> int | None:
+    """A number that Redis holds; None when there is none.
+
+    Raises:
+        ValueError: it is something else, or larger than any that Trimtab writes.
+    """
+    number = int(text) if text else None
+    if number is not None and abs(number) > LARGEST:
+        raise ValueError("too large")
+    return number
+
+
+def _integer(policy: str, what: str, text: str | None, problems: list[Problem]) -> int | None:
+    """The number; None when there is none, or something else that the next publish replaces."""
+    try:
+        return integer(text)
+    except ValueError:
+        problems.append(Problem(SYSTEM, f"{what} is no integer: {str(text)[:40]!r}", policy=policy))
+        return None
+
+
+def _ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, dict[str, float]]:
+    """When it was published, and the weights by instance. What cannot be read counts as none: the next publish replaces it."""
+    if not text:
+        return 0.0, {}
+    try:
+        document = from_json(text)
+        weights = {str(row["instance"]): float(row["weight"]) for row in document["endpoints"]}
+        published_at = float(document.get("published_at", 0.0))
+        sane = "".join(weights).isprintable() and all(0.0 <= weight <= 1.0 for weight in weights.values())
+        if math.isfinite(published_at) and sane:
+            return published_at, weights
+    except Exception:  # noqa: BLE001 - others may write there: whatever it is, it is this policy's alone
+        weights = {}
+    why = "the ranking is no ranking document; the next publish replaces it"
+    problems.append(Problem(SYSTEM, why, policy=policy))
+    return 0.0, {}
+
+
+def _queue(
+    policy: LoadPolicy, waiting: Any, leases: Any, counters: Any, earlier: Any, *, problems: list[Problem]
+) -> Reading[QueueView]:
+    for key, reply in (("waiting", waiting), ("leases", leases), ("counters", counters), ("earlier waiting", earlier)):
+        if isinstance(reply, Exception):
+            return _refused(policy.key, f"queue {key}", reply, problems)
+    return Known(QueueView(depth=int(waiting) + int(earlier), in_flight=int(leases), has_counters=bool(counters)))
+
+
+def _refused(policy: str, key: str, reply: Exception, problems: list[Problem]) -> Unknown:
+    """A key of the wrong type is that policy's trouble; a server that is loading or denies access is the trouble of all."""
+    error = translate(reply)
+    problem = Problem(error.system, error.message)
+    if isinstance(error, Rejected):
+        problem = Problem(SYSTEM, f"{key}: {error.message}", policy=policy)
+    problems.append(problem)
+    return Unknown(problem)
+
+
+def _callers(wanted: Any, total: Any) -> Reading[Callers]:
+    """Who uses a service that may sleep, as clients say it. Others may write there: what is no count hides no request."""
+    for reply in (wanted, total):
+        if isinstance(reply, Exception):
+            return Unknown(str(translate(reply)))
+    return Known(Callers(bool(wanted), _in_flight(total or "")))
+
+
+def who_waits(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
+    """The keys of those policies for whose service requests wait now. None when Redis does not answer: the next tick asks again."""
+    pipeline, keys_asked = client.pipeline(transaction=False), []
+    for policy in policies:
+        keys, rules = Keys(policy.key), policy.spec.concurrency
+        pipeline.exists(keys.wanted)
+        keys_asked.append(policy.key)
+        if rules is not None:
+            pipeline.zcard(keys.queue(rules.queue).waiting)
+            keys_asked.append(policy.key)
+    try:
+        with redis_errors():
+            replies = pipeline.execute(raise_on_error=False)
+    except DependencyError:
+        return set()
+    return {key for key, reply in zip(keys_asked, replies, strict=True) if isinstance(reply, int) and reply > 0}
+
+
+def _in_flight(total: str) -> float:
+    """Requests in flight by the clients' own sum (`trimtab/balancer/heartbeat.lua`); one that cannot be read counts as one request."""
+    _, _, text = total.partition(" ")
+    try:
+        counts = [float(count) for count in (json.loads(text).get("n") or {}).values()] if text else []
+    except (ValueError, AttributeError, TypeError, RecursionError):
+        return 1.0
+    return sum(count if math.isfinite(count) else 1.0 for count in counts)
+
+
+def read_due(client: redis.Redis, policies: Sequence[LoadPolicy]) -> dict[str, Reading[QueueView]]:
+    """The queues that have had work that can wait, by policy, with what is due when. Never raises for an outage."""
+    if not policies:
+        return {}
+    pipeline: Any = client.pipeline(transaction=False)
+    for policy in policies:
+        queue = "" if policy.spec.concurrency is None else policy.spec.concurrency.queue
+        pipeline.execute_command(*inspect_command(policy.key, queue))
+    try:
+        with redis_errors():
+            replies = pipeline.execute(raise_on_error=False)
+    except DependencyError as error:
+        return {policy.key: Unknown(str(error)) for policy in policies}
+    return {policy.key: _queue_with_due(reply) for policy, reply in zip(policies, replies, strict=True)}
+
+
+def _queue_with_due(reply: object) -> Reading[QueueView]:
+    try:
+        inspection = parse_inspection(reply)
+    except QueueError as error:  # workers write there
+        return Unknown(str(error))
+    due, count = tuple(DueWork(step.at, step.requests) for step in inspection.due), inspection.counters
+    return Known(
+        QueueView(
+            depth=inspection.waiting - sum(step.requests for step in due),
+            in_flight=inspection.in_flight,
+            has_counters=count.at > 0.0,
+            due=due,
+            due_starts=count.due_starts,
+            takes=_takes(count),
+        )
+    )
+
+
+def _takes(count: Counters) -> float:
+    """Such work may be larger than other requests."""
+    if count.due_done:
+        return count.due_seconds / count.due_done
+    return count.service_seconds / count.completions if count.completions else 0.0

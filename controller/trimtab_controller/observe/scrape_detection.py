@@ -1,0 +1,199 @@
+"""How Prometheus scrapes a service: how often, and by which labels it tells its targets apart. Learned from the series themselves."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from functools import lru_cache
+from itertools import chain
+from statistics import median_low
+from typing import NamedTuple
+
+from trimtab_controller.errors import DependencyError
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.pod_cgroups import reads_kubelet, with_fallback
+from trimtab_controller.observe.promql import Age, Want, duration, matchers, questions, short
+from trimtab_controller.observe.query_runner import Asking
+from trimtab_controller.observe.series_matching import PolicyMetrics, attribute, found_metrics
+from trimtab_controller.observe.spelling import Spelling, in_spellings, respell, spellings_of
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.policy.schema import LoadPolicy
+
+KNOWN_SECONDS = 300.0
+"""So long what was learned holds."""
+UNKNOWN_SECONDS = 60.0
+"""So long it is not asked again where there was no answer: the service may be new."""
+USUAL = ("container", "instance", "job", "node", "prometheus", "prometheus_replica", "service")
+"""Labels that are always the target's or its Prometheus'."""
+PUSHED = (*USUAL, "endpoint")
+"""All that is assumed where there is no `up` to tell. Else `endpoint` may be the server's own label, as BentoML's is."""
+LABELS_MAX_CHARS = 500
+PODS = ("exported_pod", "kubernetes_pod_name", "pod", "pod_name")
+_TOTAL = re.compile(r"\b(?:sum|avg) by \(\$by[^)]*\) \(")
+_TOKEN = re.compile(r'"(?:\\.|[^"\\])*"|.', re.DOTALL)
+
+
+class Scraping(NamedTuple):
+    """How a policy's instances are scraped.
+
+    Args:
+        every: seconds between two scrapes; None when that is not known.
+        labels: those that Prometheus gives to its targets.
+        native: whether the server's histograms are stored as native ones.
+        spellings: how the preset's metric names are stored; empty if unknown, in which case the original is read.
+        pod_cgroups: whether some kubelet measures only whole pods.
+    """
+
+    every: float | None = None
+    labels: tuple[str, ...] = PUSHED
+    native: bool = False
+    spellings: tuple[Spelling, ...] = ()
+    pod_cgroups: bool = False
+
+
+def scrapings(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, Scraping]:
+    """What can be told now, by policy key. Where the server does not tell, the usual is assumed."""
+    alike: dict[tuple[str, ...], list[LoadPolicy]] = {}
+    for policy in policies:
+        alike.setdefault(tuple(sorted(policy.spec.instances.selector)), []).append(policy)
+    by_policy: dict[str, Scraping] = {}
+    for group in chain.from_iterable(short(group, _targets) for group in alike.values()):
+        labels = _labels(tick, group)
+        by_policy |= {key: scraping._replace(labels=labels) for key, scraping in _measure(tick, group).items()}
+    return by_policy
+
+
+def as_scraped(wants: Iterable[Want], scraping: Scraping) -> tuple[Want, ...]:
+    """The presets' questions, so that a series which two targets lead to counts once, and native histograms are read as such.
+
+    What a user has written is asked as it stands.
+    """
+    changed = []
+    for want in wants:
+        template = want.template
+        if want.preset is not None and "$selector" in template:
+            if isinstance(want.what, Signal):
+                template = once(template, apart(want.policy, scraping.labels))
+            if scraping.native:
+                template = native(template, histograms(want.preset))
+            template = in_spellings(template, want.preset, scraping.spellings)
+        elif scraping.pod_cgroups and reads_kubelet(want):
+            template = with_fallback(want)
+        changed.append(replace(want, template=template) if template is not want.template else want)
+    return tuple(changed)
+
+
+def apart(policy: LoadPolicy, labels: Collection[str]) -> tuple[str, ...]:
+    """Of the targets' labels, those in which two scrapes of one process may differ."""
+    instances = policy.spec.instances
+    kept = {instances.key, *instances.selector, "namespace", "cluster", *PODS, "__name__"}
+    if not any(name in PODS for name in (instances.key, *labels)):
+        kept.add("instance")  # nothing else tells the processes apart
+    differ, chars = [], 0
+    # A query with the labels of a hundred annotations would be too long for the proxies on its way.
+    for name in sorted(set(labels) - kept, key=lambda name: (name not in PUSHED, name)):
+        chars += len(name) + 2
+        if chars <= LABELS_MAX_CHARS:
+            differ.append(name)
+    return tuple(sorted(differ))
+
+
+@lru_cache(maxsize=4096)
+def once(template: str, labels: tuple[str, ...]) -> str:
+    """The query with each sum taken over the largest of the series that differ in these labels only."""
+    if not labels:
+        return template
+    starts = {found.end() for found in _TOTAL.finditer(template)}
+    text: list[str] = []
+    wrapped: list[int] = []
+    depth = 0
+    for token in _TOKEN.finditer(template):
+        part = token.group()
+        if part == ")" and wrapped and wrapped[-1] == depth:
+            text.append(")")
+            wrapped.pop()
+        depth += (part == "(") - (part == ")")
+        text.append(part)
+        if token.end() in starts:
+            text.append(f"max without ({', '.join(labels)}) (")
+            wrapped.append(depth)
+    return "".join(text)
+
+
+@lru_cache(maxsize=4096)
+def native(template: str, histograms: frozenset[str]) -> str:
+    """The query for histograms that are one series each, with neither `_bucket` nor `_sum` nor `_count`."""
+    for name in histograms:
+        escaped = re.escape(name)
+        # There is no largest of histograms, and twice as many observations have the same quantiles.
+        template = re.sub(rf"max (without \([^)]*\) \(rate\({escaped})_bucket\b", r"sum \1", template)
+        template = re.sub(rf"\b{escaped}_bucket\b", name, template)
+        sums = rf"\brate\({escaped}_(sum|count)(\{{[^}}]*\}}\[\$window\])\)"
+        template = re.sub(sums, rf"histogram_\1(rate({name}\2))", template)
+        template = re.sub(
+            rf"(?<!timestamp\()\b{escaped}_count(\{{[^}}]*\}})(?!\[)", rf"histogram_count({name}\1)", template
+        )
+        template = re.sub(rf"\b{escaped}_(sum|count)\b", name, template)
+    return template
+
+
+@lru_cache(maxsize=64)
+def histograms(preset: str) -> frozenset[str]:
+    """The preset's histograms: what has buckets, or a sum."""
+    text = "\n".join(load_preset(preset).queries.values())
+    return frozenset(re.findall(r"([a-zA-Z_:][\w:]*)_(?:bucket|sum)\b", text))
+
+
+def _targets(group: Iterable[LoadPolicy]) -> str:
+    return f"up{{{matchers(policy.spec.instances.selector for policy in group)}}}"
+
+
+def _labels(tick: Asking, group: list[LoadPolicy]) -> tuple[str, ...]:
+    try:
+        labels = tick.labels(_targets(group))
+    except DependencyError:
+        return PUSHED
+    return (*labels, *USUAL) if labels else PUSHED
+
+
+def _measure(tick: Asking, group: list[LoadPolicy]) -> Mapping[str, Scraping]:
+    """Return the scrape interval and the spellings of metric names in use, by policy key."""
+    results = {policy.key: PolicyMetrics() for policy in group}
+    tags: dict[str, set[str]] = {}
+    for question in questions(_between(policy) for policy in group):
+        try:
+            answer = tick.rows(question)
+        except DependencyError:
+            continue
+        attribute(question, answer, results)
+        tags |= found_metrics(question, answer)
+    measured = {}
+    for key, metrics in results.items():
+        intervals = [seconds for seconds in metrics.values.get(Age.NEWEST, {}).values() if 0 < seconds < math.inf]
+        every = as_configured(median_low(intervals)) if intervals else None
+        spellings = tuple(spelling for spelling in Spelling if spelling in tags.get(key, ()))
+        measured[key] = Scraping(every, spellings=spellings)
+    return measured
+
+
+def as_configured(seconds: float) -> float:
+    """As people configure it, so that services that are scraped alike go on sharing their queries."""
+    step = 5.0 if seconds >= 7.5 else 1.0
+    return max(1.0, step * round(seconds / step))
+
+
+def _between(policy: LoadPolicy) -> Want:
+    """Over ten windows, in steps that miss no scrape where a window has too few of them."""
+    signals = policy.spec.signals
+    age = load_preset(signals.preset).age if signals.preset else "max by ($by) (timestamp(up{$selector}))"
+    past = f"(({age})[{duration(10 * signals.window)}:{duration(signals.window / 6)}])"
+    template = f"(max_over_time{past} - min_over_time{past}) / changes{past}"
+    if signals.preset and len(spellings := spellings_of(signals.preset)) > 1:
+        # Tagging each variant finds the spellings in use without a query of its own.
+        template = " or ".join(
+            f'label_replace({respell(template, signals.preset, spelling)}, "metric", "{spelling}", "", "")'
+            for spelling in spellings
+        )
+    return Want(policy, Age.NEWEST, template, signals.preset)

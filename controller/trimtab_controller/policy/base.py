@@ -1,0 +1,109 @@
+"""The base of every section of a policy, and three of its sections: instances, slo and concurrency.output."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
+
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.address import allowed_host, broker_url, endpoint_template
+from trimtab_controller.policy.quantity import RATIO_PATTERN, Duration, Ratio, at_least, quantile
+
+DNS_NAME = r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$"
+LABEL_NAME = r"^[a-zA-Z_][a-zA-Z0-9_]*$"
+QUEUE_NAME = r"^[A-Za-z0-9_.:-]+$"
+
+
+class Section(BaseModel):
+    """Strict and frozen: an unknown field, a string for a number, a change after loading are all errors."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+
+
+LabelName = Annotated[str, Field(pattern=LABEL_NAME)]
+
+
+class Instances(Section):
+    """Which series belong to this service, and how clients reach each of its instances."""
+
+    selector: Annotated[dict[LabelName, str], Field(min_length=1)] = Field(
+        description="Label matchers (equality) added to every query."
+    )
+    key: LabelName = Field("pod", description="The label that names an instance.")
+    endpoint: Annotated[str, Field(min_length=1), AfterValidator(endpoint_template)] = Field(
+        "http://{pod_ip}:8000",
+        description="How clients reach an instance; default: the preset's port. `{pod_ip}` comes from Kubernetes, or is the host of the label `instance`.",
+    )
+    allow: list[Annotated[str, AfterValidator(allowed_host)]] = Field(
+        default_factory=list,
+        description="Where instances may be, networks or ends of DNS names; default: the service's pods, where Kubernetes is asked.",
+    )
+
+
+Positive = Annotated[Duration, AfterValidator(at_least(0.001))]
+"""A duration above zero."""
+
+Quantile = Annotated[
+    float,
+    Field(gt=0, lt=1),
+    BeforeValidator(quantile),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "number", "exclusiveMinimum": 0, "exclusiveMaximum": 1},
+                {"type": "string", "pattern": RATIO_PATTERN},
+                {"type": "string", "pattern": r"^[pP][0-9]{2}(\.[0-9]+)?$"},
+            ]
+        }
+    ),
+]
+
+
+class Slo(Section):
+    """What the service promises."""
+
+    latency: Positive = Field(0.5, description="Response time to keep.", validate_default=False)
+    ttft: Positive | None = Field(
+        None, description="Time to first token to keep. With it or `itl`, `latency` counts only where it is given."
+    )
+    itl: Positive | None = Field(None, description="Time between two tokens to keep.")
+    quantile: Quantile = Field(0.95, description="Share of requests, or of tokens, that keep it.")
+    errors: Ratio = Field(0.01, description="Share of requests that may fail.", validate_default=False)
+
+    @cached_property
+    def tokens(self) -> Mapping[Signal, float]:
+        """What is promised of tokens, seconds by signal. Where there is any, the response time counts only if it is given too."""
+        promises = {Signal.TTFT: self.ttft, Signal.ITL: self.itl}
+        return {signal: seconds for signal, seconds in promises.items() if seconds is not None}
+
+    @property
+    def most_failed(self) -> float:
+        """The share of failed requests that breaks it as slow ones do."""
+        return max(self.errors, 1.0 - self.quantile)
+
+
+class Output(Section):
+    """An existing queue that is told the limit as well."""
+
+    kind: Literal["bullmq"] = Field(description="Whose queue it is.")
+    queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
+        description="Name of the BullMQ queue."
+    )
+    url: Annotated[str, AfterValidator(broker_url)] | None = Field(
+        None, description="Redis of the queue, without a password; default the daemon's own."
+    )
+    urlFile: Annotated[str, Field(min_length=1)] | None = Field(
+        None, description="File that holds the URL, read for each write, where it carries a password."
+    )
+    prefix: Annotated[str, Field(min_length=1, max_length=200)] = Field(
+        "bull", description="BullMQ's key prefix; with braces in a cluster, as there."
+    )
+
+    @model_validator(mode="after")
+    def _one_url(self) -> Output:
+        if self.url is not None and self.urlFile is not None:
+            raise ValueError("give url or urlFile, not both")
+        return self

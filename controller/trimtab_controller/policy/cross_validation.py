@@ -1,0 +1,151 @@
+"""Checks that need more than one field or more than one policy. They read raw values, so that other faults do not hide theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from trimtab_controller.errors import Fault
+from trimtab_controller.policy.error_messages import did_you_mean
+from trimtab_controller.policy.presets import preset_names
+from trimtab_controller.policy.yaml import Document, Path, dotted, shown
+
+_ORDERED: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
+    (("spec", "concurrency"), "min", "max", 1, 200),
+    (("spec", "scaling"), "minReplicas", "maxReplicas", 2, None),
+)
+"""Section, its lower and its upper field, and what they are when not given."""
+
+
+Claim = tuple[str, ...]
+"""What only one policy may have: a name, a workload, a queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """One policy as it was read, valid or not."""
+
+    file: str
+    document: Document
+
+    @property
+    def key(self) -> str:
+        """`namespace/name`; empty when it is not known."""
+        name = self.get("metadata", "name")
+        namespace = self.get("metadata", "namespace") or "default"
+        return f"{namespace}/{name}" if isinstance(namespace, str) and isinstance(name, str) else ""
+
+    @property
+    def place(self) -> tuple[str, str]:
+        """What stays the same from one version of it to the next."""
+        return self.file, self.key
+
+    def get(self, *path: str) -> Any:
+        """The raw value at that path; None when it or a parent is missing."""
+        value = self.document.value
+        for step in path:
+            value = value.get(step) if isinstance(value, dict) else None
+        return value
+
+    def fault(self, path: Path, message: str) -> Fault:
+        """Return a fault at that field, naming any look-alike character that may have caused it."""
+        line = self.document.line_of(path)
+        if path in self.document.lookalikes:
+            line, description = self.document.lookalikes[path]
+            message = f"{message}; {description}"
+        return Fault(self.file, line, dotted(path), message, shown(self.key))
+
+
+class Conflict(NamedTuple):
+    """A fault of one policy that another one shows."""
+
+    source: Source
+    fault: Fault
+
+
+def ordering_faults(source: Source, already: set[Path]) -> Iterator[Fault]:
+    """Lower fields above their upper ones, in sections that pydantic did not get as far as comparing."""
+    for section, low_name, high_name, low_default, high_default in _ORDERED:
+        given = source.get(*section)
+        if section in already or not isinstance(given, dict):
+            continue
+        low, high = _number(given, low_name, low_default), _number(given, high_name, high_default)
+        if low is not None and high is not None and low > high:
+            yield source.fault(section, f"{low_name} {low} is above {high_name} {high}")
+    signals = ("spec", "signals")
+    given = source.get(*signals)
+    if signals not in already and isinstance(given, dict) and given.get("preset") is None:
+        knobs = {"preset", "prometheus", "window", "freshFor"}
+        if not given.keys() - knobs:
+            yield source.fault(signals, "give a preset, or at least one signal with a query")
+
+
+def empty_faults(source: Source) -> Iterator[Fault]:
+    """`cpu:` with nothing behind it: neither the defaults nor no metric should be guessed."""
+    for name in ("cpu", "memory"):
+        path = ("spec", "scaling", name)
+        if path in source.document.empty:
+            message = f"empty; write {{}} for the default target, or null for an HPA without a {name} metric"
+            yield source.fault(path, message)
+
+
+def preset_faults(source: Source) -> Iterator[Fault]:
+    """A preset that does not exist."""
+    preset = source.get("spec", "signals", "preset")
+    names = preset_names()
+    if isinstance(preset, str) and preset not in names:
+        near = did_you_mean(preset, names)
+        listed = near if near.startswith("; known") else f"{near} Known: {', '.join(names)}"
+        yield source.fault(("spec", "signals", "preset"), f"there is no preset {shown(preset)}{listed}")
+
+
+def clash_faults(sources: Sequence[Source], holders: Mapping[Claim, tuple[str, str]]) -> Iterator[Conflict]:
+    """Policies that would fight over one name, workload or queue, each with a fault that names both.
+
+    Args:
+        holders: the places of the policies that have had each of these so far, and keep it; else the first one gets it.
+    """
+    claims = [(source, path, (what, *identity)) for source in sources for path, what, identity in _claims(source)]
+    first: dict[Claim, Source] = {}
+    for source, _, claim in claims:
+        if holders.get(claim) == source.place:
+            first.setdefault(claim, source)
+    for source, path, claim in claims:
+        holder = first.setdefault(claim, source)
+        if holder is not source:
+            name = "/".join(shown(part) for part in claim[1:])
+            message = (
+                f"two policies have one {claim[0]}, {name}: this one in {source.file} and the one at "
+                f"{holder.file}:{holder.document.line_of(path)}"
+            )
+            yield Conflict(source, source.fault(path, message))
+
+
+def claims_of(source: Source) -> Iterator[Claim]:
+    """What this policy has for itself."""
+    return ((what, *identity) for _, what, identity in _claims(source))
+
+
+def _claims(source: Source) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
+    namespace = source.get("metadata", "namespace") or "default"
+    workload = ("spec", "scaling", "scaleTargetRef")
+    kind = source.get(*workload, "kind") or "Deployment"
+    candidates: list[tuple[Path, str, tuple[Any, ...]]] = [
+        (("metadata", "name"), "name", (namespace, source.get("metadata", "name"))),
+        ((*workload, "name"), "workload", (namespace, kind, source.get(*workload, "name"))),
+    ]
+    spec = source.get("spec")
+    if isinstance(spec, dict) and "concurrency" in spec:
+        queue = source.get("spec", "concurrency", "queue")
+        candidates.append(
+            (("spec", "concurrency", "queue"), "queue", (namespace, "model_requests" if queue is None else queue))
+        )
+    for path, what, parts in candidates:
+        if all(isinstance(part, str) for part in parts):
+            yield path, what, parts
+
+
+def _number(section: Mapping[str, Any], name: str, default: int | None) -> int | None:
+    value = section.get(name, default)
+    return value if isinstance(value, int) and not isinstance(value, bool) else None

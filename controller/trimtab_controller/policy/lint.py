@@ -1,0 +1,142 @@
+"""Warn about valid values that are almost certainly not what their author meant. A warning never changes a value."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+
+from trimtab_controller.errors import Fault, Suspicious
+from trimtab_controller.policy.cross_validation import Source
+from trimtab_controller.policy.lookalikes import describe_lookalike
+from trimtab_controller.policy.quantity import duration_seconds, ratio
+from trimtab_controller.policy.yaml import Path, dotted, shown
+
+Finding = tuple[Path, str]
+
+_NULL_SECTIONS: Mapping[str, str] = {
+    "routing": "null enables routing with its defaults; remove the line to disable it",
+    "concurrency": "null enables the concurrency limit with its defaults; remove the line to disable it",
+    "slo": "null does not disable the SLO: the default SLO applies; set your own targets",
+    "scaling.steps": "null does not remove the step limits: the defaults apply; set `replicas` or `percent`",
+}
+_IMPLAUSIBLE_MINUTES: Mapping[str, float] = {
+    "slo.itl": 1,
+    "slo.ttft": 10,
+    "slo.latency": 20,
+    "routing.slowAbove": 20,
+    "interval": 100,
+    "signals.window": 100,
+    "signals.freshFor": 100,
+    "routing.ejectAfter": 100,
+    "routing.slowStart": 100,
+    "scaling.steps.every": 100,
+    "routing.validFor": 100,
+    "scaling.steps.lowerEvery": 100,
+    "scaling.warmUp": 100,
+    "scaling.idleAfter": 100,
+}
+"""For each duration field, the N from which `Nm` is probably a Kubernetes-style milli suffix and not minutes."""
+_MAY_LAST_HOURS = frozenset({"routing.validFor", "scaling.steps.lowerEvery", "scaling.warmUp", "scaling.idleAfter"})
+"""Fields in which a whole number of half hours, such as `120m`, is taken as deliberate."""
+_NEVER_MILLISECONDS = frozenset(
+    {"routing.ejectAfter", "routing.slowStart", "scaling.steps.every", "scaling.steps.lowerEvery", "scaling.warmUp"}
+)
+"""Fields that are evaluated once per interval, so that `5ms` is probably a typo for `5m`."""
+_IMPLAUSIBLE_MILLISECONDS = 100
+_IMPLAUSIBLE_ITL_SECONDS = 10.0
+_IMPLAUSIBLE_RATIOS: Mapping[str, float] = {"slo.errors": 0.5, "routing.floor": 1.0}
+"""The value from which a number without `%` was probably meant as a percentage."""
+_LOWEST_PLAUSIBLE_QUANTILE = 0.5
+_PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*' | `[^`]*` | \#.* """, re.VERBOSE)
+
+
+def lint(source: Source) -> Iterator[Fault]:
+    """Yield the warnings for a policy that has passed validation."""
+    checks = (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector, _check_queries)
+    for check in checks:
+        for path, message in check(source):
+            yield Suspicious(source.file, source.document.line_of(path), dotted(path), message, shown(source.key))
+
+
+def _path(field: str) -> tuple[str, ...]:
+    return ("spec", *field.split("."))
+
+
+def _is_null(source: Source, path: tuple[str, ...]) -> bool:
+    parent = source.get(*path[:-1])
+    return isinstance(parent, dict) and path[-1] in parent and parent[path[-1]] is None
+
+
+def _check_sections(source: Source) -> Iterator[Finding]:
+    for field, message in _NULL_SECTIONS.items():
+        path = _path(field)
+        if _is_null(source, path) and path not in source.document.empty:
+            yield path, f"{message}, or write {{}} to keep the defaults"
+    demand = _path("scaling.demand")
+    if _is_null(source, demand) and demand in source.document.empty:
+        yield demand, "an empty value disables demand-based scaling; write {} to enable it, or null to keep it disabled"
+
+
+def _check_durations(source: Source) -> Iterator[Finding]:
+    for field in _IMPLAUSIBLE_MINUTES:
+        text = source.get(*_path(field))
+        if isinstance(text, str) and (message := _duration_warning(field, text.strip())):
+            yield _path(field), message
+
+
+def _duration_warning(field: str, text: str) -> str | None:
+    match = re.fullmatch(r"([0-9.]+)\s*(m|ms|s)", text)
+    if match is None:
+        return None
+    amount = float(match[1])
+    unit = match[2]
+    if unit == "m" and amount >= _IMPLAUSIBLE_MINUTES[field]:
+        if field in _MAY_LAST_HOURS and amount % 30 == 0:
+            return None
+        hours, minutes = divmod(amount, 60)
+        length = f"{amount:g} minutes" + (f" ({amount / 60:.2g} hours)" if hours else "")
+        explicit = f"{hours:g}h{minutes:g}m" if hours else f"{amount:g}min"
+        return f"{text} means {length}; milliseconds are written {amount:g}ms. If minutes are meant, write {explicit}"
+    if unit == "ms" and field in _NEVER_MILLISECONDS and 0 < amount < _IMPLAUSIBLE_MILLISECONDS:
+        return f"{text} means {amount:g} milliseconds; write {amount:g}m for minutes, or 0s for no delay"
+    if unit == "s" and field == "slo.itl" and duration_seconds(text) >= _IMPLAUSIBLE_ITL_SECONDS:
+        return f"{text} allows {amount:g} seconds between two tokens; milliseconds are written {amount:g}ms"
+    return None
+
+
+def _check_ratios(source: Source) -> Iterator[Finding]:
+    for field, threshold in _IMPLAUSIBLE_RATIOS.items():
+        value = source.get(*_path(field))
+        if value is not None and "%" not in str(value) and (share := ratio(value)) >= threshold:
+            percentage = f"{100 * share:g}%"
+            yield _path(field), f"{value} means {percentage}; write {share:g}% if that is meant, or else {percentage}"
+    quantile = source.get(*_path("slo.quantile"))
+    if quantile is not None and "p" not in str(quantile).lower() and ratio(quantile) < _LOWEST_PLAUSIBLE_QUANTILE:
+        message = (
+            f"{quantile} requires only {100 * ratio(quantile):g}% of requests to meet the SLO; p95 is written 0.95"
+        )
+        yield _path("slo.quantile"), message
+
+
+def _check_percentages(source: Source) -> Iterator[Finding]:
+    for field in ("scaling.cpu.target", "scaling.memory.target"):
+        if source.get(*_path(field)) == 1:
+            yield _path(field), "1 means 1% of the request; write 100 for the whole request"
+
+
+def _check_selector(source: Source) -> Iterator[Finding]:
+    path = _path("instances.selector")
+    for label, value in source.get(*path).items():
+        # Inside a value, such characters may well be part of a name.
+        if description := describe_lookalike(value[:1] + value[-1:]):
+            yield (*path, label), f"the value is matched literally; unless the label really has it, {description}"
+        elif value != value.strip():
+            yield (*path, label), "the value is matched literally, including the whitespace around it"
+
+
+def _check_queries(source: Source) -> Iterator[Finding]:
+    for signal in source.get("spec", "signals"):
+        path = ("spec", "signals", signal, "query")
+        syntax = _PROMQL_STRING_OR_COMMENT.sub("", source.get(*path) or "")
+        if description := describe_lookalike(syntax):
+            yield path, f"Prometheus will reject this query; {description}"

@@ -1,0 +1,358 @@
+"""The policy, as users write it. Field descriptions end up in the JSON Schema and so in the user's editor."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+
+from trimtab_controller.model.snapshot import Scaler
+from trimtab_controller.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, Positive, Section, Slo
+from trimtab_controller.policy.calendar import (
+    CALENDAR_DATE,
+    TIME_OF_DAY,
+    WEEKDAYS,
+    Window,
+    known_date,
+    known_zone,
+    windows,
+)
+from trimtab_controller.policy.presets import load_preset, preset_names
+from trimtab_controller.policy.quantity import Duration, Interval, Ratio, at_most
+from trimtab_controller.policy.scaling import (
+    CpuTarget,
+    MemoryTarget,
+    NumberOrRange,
+    ReplicaRange,
+    Replicas,
+    RequestsTarget,
+    ScaleTarget,
+    Steps,
+    ZeroOrMore,
+)
+from trimtab_controller.policy.signals import Signals
+from trimtab_controller.scaler.kinds import HPA, KINDS
+
+DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
+
+TimeOfDay = Annotated[str, Field(pattern=TIME_OF_DAY)]
+
+
+WithDefaults = BeforeValidator(lambda value: {} if value is None else value)
+"""A section with nothing behind its colon (`routing:`) is there, with its defaults, just as `routing: {}`."""
+
+
+class Mode(StrEnum):
+    """Whether the controller acts."""
+
+    ENFORCE = "enforce"
+    OBSERVE = "observe"
+
+
+class Metadata(Section):
+    """Which service this policy is for. `namespace/name` names its Redis keys."""
+
+    name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Name of the policy, unique in its namespace.")
+    namespace: Annotated[str, Field(pattern=DNS_LABEL)] = Field(
+        "default", description="Namespace of the service, its workload and its HPA."
+    )
+    labels: dict[str, str | None] | None = Field(None, description="Ignored; for tools such as Helm and kustomize.")
+    annotations: dict[str, str | None] | None = Field(None, description="Ignored, like labels.")
+
+
+VALID_FOR_SECONDS = 900.0
+"""Kubernetes takes five minutes to give up a lost node, and the controller's pod has to start elsewhere then."""
+
+
+class Routing(Section):
+    """Endpoint weights, published to Redis."""
+
+    slowAbove: Positive | None = Field(
+        None, description="Mean response time above which an instance is slow; default slo.latency."
+    )
+    ejectAfter: Duration = Field(
+        30.0, description="How long an instance must be slow before it is ejected.", validate_default=False
+    )
+    floor: Ratio = Field(
+        0.1,
+        description="Smallest weight, as a share of an equal share, so that every instance stays known.",
+        validate_default=False,
+    )
+    maxShare: Ratio | None = Field(
+        None, description="Largest weight of one instance; default 3 / (instances + 2), as if it were three."
+    )
+    slowStart: Duration = Field(
+        30.0, description="A new instance's weight rises over this time from a tenth.", validate_default=False
+    )
+    validFor: Interval = Field(
+        VALID_FOR_SECONDS,
+        description="How long ranking and limit stay without the controller; at least two intervals.",
+        validate_default=False,
+    )
+
+
+class Concurrency(Section):
+    """The fleet-wide limit of the request queue."""
+
+    queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
+        "model_requests", description="Name of the request queue in Redis."
+    )
+    perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(5, description="Requests in flight per ready instance.")
+    min: Annotated[int, Field(ge=1, le=10_000_000)] = Field(1, description="The limit never goes below.")
+    max: Annotated[int, Field(ge=1, le=10_000_000)] = Field(200, description="The limit never goes above.")
+    adaptive: bool = Field(
+        False,
+        description="Find the limit between min and max by the response time; otherwise it is at most perInstance x ready instances.",
+    )
+    output: Output | None = Field(None, description="Tell an existing BullMQ queue the limit as well.")
+
+    @model_validator(mode="after")
+    def _ordered(self) -> Concurrency:
+        if self.min > self.max:
+            raise ValueError(f"min {self.min} is above max {self.max}")
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class Bound:
+    """How far one bound of the HPA may be moved, in replicas."""
+
+    floor: int
+    ceiling: int
+
+
+class Schedule(Section):
+    """A window on the wall clock with a higher minReplicas."""
+
+    name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Named in reasons, unique in its policy.")
+    days: Annotated[list[Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]], Field(min_length=1)] | None = Field(
+        None, description="Days on which it opens; default all, or none if `dates` are given."
+    )
+    dates: Annotated[
+        list[Annotated[str, Field(pattern=CALENDAR_DATE), AfterValidator(known_date)]], Field(min_length=1)
+    ] = Field(default_factory=list, description="Single dates on which it opens, such as 2026-12-24.")
+    from_: TimeOfDay = Field(alias="from", description="Local time at which it opens, such as 08:00.")
+    to: TimeOfDay = Field(description="Local time at which it closes; not after `from` means on the next day.")
+    timezone: Annotated[str, AfterValidator(known_zone)] = Field(description="IANA name, such as Europe/Berlin.")
+    minReplicas: Replicas = Field(description="The least minReplicas while it is open.")
+
+    @property
+    def weekdays(self) -> tuple[str, ...]:
+        """The days on which it opens, beside its dates."""
+        if self.days is not None:
+            return tuple(self.days)
+        return () if self.dates else WEEKDAYS
+
+    def windows(self, since: float, until: float) -> tuple[Window, ...]:
+        """Its openings that touch this time, seconds since the epoch."""
+        return windows(
+            days=self.weekdays,
+            dates=self.dates,
+            start=self.from_,
+            end=self.to,
+            timezone=self.timezone,
+            since=since,
+            until=until,
+        )
+
+    @model_validator(mode="after")
+    def _not_empty(self) -> Schedule:
+        if self.from_ == self.to:
+            raise ValueError(f"from and to are both {self.to}; a whole day is from 00:00 to 24:00")
+        return self
+
+
+class Demand(Section):
+    """MinReplicas follows demand. There is nothing to set."""
+
+
+class Scaling(Section):
+    """The HorizontalPodAutoscaler of a workload, and how far its bounds may be moved."""
+
+    scaleTargetRef: ScaleTarget = Field(
+        description="The workload to scale. The HPA that scales it is steered; where there is none, one of the workload's name is created."
+    )
+    minReplicas: ZeroOrMore = Field(
+        2,
+        description="The least minReplicas; schedules, demand and overload raise it, up to maxReplicas or the range's `to`. "
+        "0, with idleAfter: at least 1 while somebody uses the service. Omitted: an HPA that is there keeps its own.",
+    )
+    maxReplicas: NumberOrRange = Field(
+        10,
+        description="The most replicas; with a range, maxReplicas is raised from its one end to the other as load needs it. "
+        "Omitted: an HPA that is there keeps its own.",
+    )
+    cpu: CpuTarget | None = Field(
+        default_factory=CpuTarget,
+        description="CPU target. An HPA that is there gets it only if it has that metric; `cpu: null` creates none.",
+    )
+    memory: MemoryTarget | None = Field(
+        default_factory=MemoryTarget,
+        description="Memory target. An HPA that is there gets it only if it has that metric; `memory: null` creates none.",
+    )
+    requests: RequestsTarget | None = Field(
+        None,
+        description="Lets Trimtab move the target of an HPA's metric, or of KEDA's prometheus trigger, that sums running requests.",
+    )
+    steps: Annotated[Steps, WithDefaults] = Field(default_factory=Steps, description="How fast the bounds move.")
+    schedules: list[Schedule] = Field(
+        default_factory=list, description="Windows on the wall clock with a higher minReplicas."
+    )
+    warmUp: Annotated[Duration, AfterValidator(at_most(6 * 3600.0))] | None = Field(
+        None,
+        description="Time a new replica takes to serve; minReplicas is raised this far ahead. Omitted: learned from the pods.",
+    )
+    idleAfter: Annotated[Interval, AfterValidator(at_most(30 * 86400.0))] | None = Field(
+        None,
+        description="Scale to 0 when nobody has used the service for this long, and back for the next request. Omitted: never.",
+    )
+    demand: Demand | None = Field(
+        None,
+        description="`{}`: minReplicas follows demand. Default with LLM presets; else only a broken SLO or a backlog raises it.",
+    )
+
+    @property
+    def scaler(self) -> Scaler:
+        """The kind of object whose bounds are moved."""
+        return KINDS.get(self.scaleTargetRef.kind, HPA)
+
+    @property
+    def named_fields(self) -> frozenset[str]:
+        """Return the fields that the policy sets explicitly, other than to null."""
+        return frozenset(name for name in self.model_fields_set if getattr(self, name) is not None)
+
+    @property
+    def min(self) -> Bound:
+        """How far minReplicas may be moved; a plain number may be raised up to maxReplicas."""
+        if isinstance(self.minReplicas, ReplicaRange):
+            return Bound(self.minReplicas.from_, self.minReplicas.to)
+        least = max(self.minReplicas, 1)  # no HPA may have 0: `idleAfter` goes past it
+        return Bound(least, max(least, self.max.ceiling))
+
+    @property
+    def max(self) -> Bound:
+        """How far maxReplicas may be moved; a plain number is fixed. The default is not below what the rest asks for."""
+        if isinstance(self.maxReplicas, ReplicaRange):
+            return Bound(self.maxReplicas.from_, self.maxReplicas.to)
+        most = self.maxReplicas
+        if "maxReplicas" not in self.model_fields_set:
+            least = self.minReplicas.to if isinstance(self.minReplicas, ReplicaRange) else self.minReplicas
+            most = max(most, least, *(schedule.minReplicas for schedule in self.schedules))
+        return Bound(most, most)
+
+    @model_validator(mode="after")
+    def _ordered(self) -> Scaling:
+        least, most = self.min, self.max
+        if least.floor > most.floor:
+            raise ValueError(f"minReplicas {least.floor} is above maxReplicas {most.floor}")
+        if least.ceiling > most.ceiling:
+            raise ValueError(f"minReplicas may go to {least.ceiling}, above maxReplicas {most.ceiling}")
+        for index, schedule in enumerate(self.schedules):
+            if schedule.minReplicas > least.ceiling:
+                raise ValueError(
+                    f"schedule {schedule.name} asks for minReplicas {schedule.minReplicas}, but it may only be raised to {least.ceiling}"
+                )
+            if schedule.name in {other.name for other in self.schedules[:index]}:
+                raise ValueError(f"two schedules are named {schedule.name}")
+        return self
+
+    @model_validator(mode="after")
+    def _may_sleep(self) -> Scaling:
+        if self.minReplicas == 0 and self.idleAfter is None:
+            raise ValueError("minReplicas 0 needs idleAfter, the time without requests, such as `idleAfter: 30m`")
+        if self.idleAfter is not None and not self.scaler.sleeps:
+            raise ValueError(f"idleAfter needs an HPA or KEDA's ScaledObject: a {self.scaler.word} wakes nothing")
+        if self.minReplicas != 0 and "minReplicas" in self.model_fields_set and self.idleAfter is not None:
+            raise ValueError(
+                f"idleAfter scales to 0, and minReplicas forbids less than {self.min.floor}: write `minReplicas: 0`, or leave out one"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _targets_are_triggers(self) -> Scaling:
+        if self.scaler != HPA and any(getattr(self, name) for name in {"cpu", "memory"} & self.model_fields_set):
+            raise ValueError(
+                f"a {self.scaler.word} has its targets in its {self.scaler.metrics}, which stay yours: leave out cpu and memory"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _may_raise(self) -> Scaling:
+        """An HPA that is there keeps a minReplicas that the policy does not name: nothing could raise it."""
+        raises = "schedules" if self.schedules else "demand" if self.demand is not None else None
+        if raises is not None and "minReplicas" not in self.model_fields_set:
+            raise ValueError(f"{raises} can only raise a minReplicas that is given: add it, such as `minReplicas: 2`")
+        return self
+
+
+class Spec(Section):
+    """What to observe and what may be moved. A section that is omitted does nothing."""
+
+    interval: Interval = Field(15.0, description="How often to decide.", validate_default=False)
+    mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
+    instances: Instances = Field(description="Which instances serve, and how clients reach them.")
+    signals: Signals = Field(description="Where the numbers come from.")
+    slo: Annotated[Slo, WithDefaults] = Field(default_factory=Slo, description="What the service promises.")
+    routing: Annotated[Routing | None, WithDefaults] = Field(
+        None, description="Publish endpoint weights; omitted: none are published."
+    )
+    concurrency: Annotated[Concurrency | None, WithDefaults] = Field(
+        None, description="Move the queue's limit; omitted: no limit is set."
+    )
+    scaling: Annotated[Scaling | None, WithDefaults] = Field(
+        None, description="Steer the HPA; omitted: no HPA is touched."
+    )
+
+    @property
+    def spins(self) -> bool:
+        """Whether the CPU of the servers says nothing about their load, so that it must not scale them."""
+        return self.signals.preset in preset_names() and load_preset(self.signals.preset).spins
+
+    @property
+    def sleeps(self) -> bool:
+        """Whether the service may go to 0 replicas when nobody uses it."""
+        return self.scaling is not None and self.scaling.idleAfter is not None
+
+    @property
+    def valid_for(self) -> float:
+        """How long what is published stays in Redis, seconds."""
+        seconds = VALID_FOR_SECONDS if self.routing is None else self.routing.validFor
+        return max(seconds, 2.0 * self.interval)  # else it would be gone between two publishes
+
+    @model_validator(mode="before")
+    @classmethod
+    def _port_of_the_preset(cls, given: Any) -> Any:
+        match given:
+            case {"instances": dict() as instances, "signals": {"preset": str() as name}} if name in preset_names():
+                if port := load_preset(name).port:
+                    return {**given, "instances": {"endpoint": f"http://{{pod_ip}}:{port}", **instances}}
+        return given
+
+    @model_validator(mode="after")
+    def _tokens_are_measured(self) -> Spec:
+        name, signals = self.signals.preset, self.signals
+        if name is not None and name not in preset_names():  # told already
+            return self
+        measured = {*signals.custom(), *(load_preset(name).queries if name else ())} - signals.left_out()
+        for signal in self.slo.tokens.keys() - measured:
+            raise ValueError(
+                f"slo.{signal} is given, but {f'the preset {name}' if name else 'the policy'} has no query for it: "
+                f"add signals.{signal}: {{query: PromQL}}, or leave it out"
+            )
+        return self
+
+
+class LoadPolicy(Section):
+    """One service's load policy."""
+
+    apiVersion: Literal["trimtab/v1"] = Field(description="Version of this schema.")
+    kind: Literal["LoadPolicy"] = Field(description="Always LoadPolicy.")
+    metadata: Metadata = Field(description="Which service this policy is for.")
+    spec: Spec = Field(description="What to observe and what may be moved.")
+
+    @property
+    def key(self) -> str:
+        """`namespace/name`: how logs, metrics and Redis keys name this policy."""
+        return f"{self.metadata.namespace}/{self.metadata.name}"

@@ -1,0 +1,111 @@
+"""`spec.signals`: where the numbers come from. Observing fills the placeholders of a query; here they are named and checked."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Annotated
+
+from pydantic import AfterValidator, Field, model_validator
+
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.address import server_url
+from trimtab_controller.policy.base import Section
+from trimtab_controller.policy.quantity import Interval
+
+PLACEHOLDERS: Mapping[str, str] = {
+    "selector": "the label matchers of the policy's selector",
+    "by": "the labels that name an instance",
+    "window": "the rate window, such as 60s",
+    "quantile": "the quantile of the SLO, such as 0.95",
+    "pods": "the matcher on `namespace` alone, the selector's or else the policy's, for series that know no Service",
+}
+
+_DOLLAR = re.compile(r"\$(\{\w*\}|\w*)")
+_QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'(?:\\.|[^\'\\])*\'|`[^`]*`')
+
+
+def fill(query: str, **values: str) -> str:
+    """The query with its placeholders replaced in one pass, so that a value which looks like one stays as it is.
+
+    Raises:
+        KeyError: the query uses a placeholder that has no value.
+    """
+    return re.sub(r"\$([a-z]+)\b", lambda match: values[match.group(1)], query)
+
+
+def checked_query(query: str) -> str:
+    """The query, if it has text and every `$` outside of strings starts a placeholder.
+
+    Inside strings a `$` is a regular expression's anchor or a group, unless it names a placeholder.
+
+    Raises:
+        ValueError: what is wrong, in plain words.
+    """
+    if not query.strip():
+        raise ValueError("must not be empty")
+    bare = _QUOTED.sub('""', query)
+    for match in _DOLLAR.finditer(bare):
+        name = match.group(1)
+        if name not in PLACEHOLDERS:
+            known = ", ".join(f"${placeholder}" for placeholder in PLACEHOLDERS)
+            raise ValueError(f"unknown placeholder ${name}; known: {known}")
+    for opening, closing in ("()", "[]", "{}"):
+        if bare.count(opening) != bare.count(closing):
+            raise ValueError(f"`{opening}` and `{closing}` do not pair up")
+    return query
+
+
+class CustomSignal(Section):
+    """A signal given as PromQL, in the signal's base unit, with one series per instance.
+
+    `$selector` stands for the label matchers, `$by` for the labels to group by, `$window` for the rate window,
+    `$quantile` for the SLO's quantile, `$pods` for the matcher on the namespace alone.
+    """
+
+    query: Annotated[str, Field(min_length=1), AfterValidator(checked_query)] = Field(
+        description="PromQL with one series per instance; group it `by ($by)`."
+    )
+
+
+class Signals(Section):
+    """Where the numbers come from: a preset, and PromQL for what it lacks or gets wrong. A signal that is null is left out."""
+
+    preset: str | None = Field(
+        None, description="Name of a preset, the queries of a well-known server; docs/presets.md lists them."
+    )
+    prometheus: Annotated[str, AfterValidator(server_url)] | None = Field(
+        None, description="URL of another Prometheus than the controller's own."
+    )
+    window: Interval = Field(60.0, description="Rate window; at least four scrape intervals.", validate_default=False)
+    freshFor: Interval = Field(60.0, description="A sample older than this freezes decreases.", validate_default=False)
+    latency: CustomSignal | None = Field(None, description="Mean response time, seconds.")
+    latencyQuantile: CustomSignal | None = Field(None, description="Response time at the SLO's quantile, seconds.")
+    ttft: CustomSignal | None = Field(None, description="Time to the first token at the SLO's quantile, seconds.")
+    itl: CustomSignal | None = Field(None, description="Time between two tokens at the SLO's quantile, seconds.")
+    rate: CustomSignal | None = Field(None, description="Requests finished per second.")
+    errors: CustomSignal | None = Field(None, description="Failed share of the finished requests, 0..1.")
+    cpu: CustomSignal | None = Field(None, description="CPU used, ratio of the limit.")
+    memory: CustomSignal | None = Field(None, description="Memory used, ratio of the limit.")
+    utilisation: CustomSignal | None = Field(None, description="How full the server says it is, 0..1.")
+    inFlight: CustomSignal | None = Field(None, description="Requests inside the server, running and waiting.")
+    queue: CustomSignal | None = Field(None, description="Requests waiting inside the server.")
+    arrived: CustomSignal | None = Field(None, description="Requests that ever came: finished (a counter) and inside.")
+    tokens: CustomSignal | None = Field(None, description="Tokens written per second.")
+    itlMean: CustomSignal | None = Field(None, description="Mean time between two tokens, seconds.")
+    awake: CustomSignal | None = Field(None, description="0 while the server takes no requests, otherwise 1.")
+
+    def left_out(self) -> frozenset[Signal]:
+        """The preset's signals that the policy does without: those that it gives as null."""
+        return frozenset(s for s in Signal if s.value in self.model_fields_set and getattr(self, s.value) is None)
+
+    def custom(self) -> dict[Signal, str]:
+        """The signals that the policy gives or replaces by PromQL."""
+        signals = {signal: getattr(self, signal.value) for signal in Signal}
+        return {signal: custom.query for signal, custom in signals.items() if custom is not None}
+
+    @model_validator(mode="after")
+    def _something_to_read(self) -> Signals:
+        if self.preset is None and not self.custom():
+            raise ValueError("give a preset, or at least one signal with a query")
+        return self

@@ -1,0 +1,275 @@
+"""Policy files as values with the lines that they stand on: PyYAML, with the numbers and words of YAML 1.2."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import yaml
+
+from trimtab_controller.errors import Fault, Outdated
+from trimtab_controller.policy.lookalikes import describe_lookalike, find_lookalike_before
+
+Path = tuple[str | int, ...]
+
+_TAG = "tag:yaml.org,2002:"
+
+MAX_BYTES = 1_048_576
+"""A ConfigMap holds no more."""
+MAX_DEPTH = 40
+MAX_VALUES = 20_000
+"""After aliases are expanded, so that a few lines of aliases of aliases cannot fill the memory."""
+
+
+class _Loader(yaml.SafeLoader):
+    """Reads `on`, `012`, `1:30` and `2026-12-24` as the text that they are; the schema says where a number is wanted."""
+
+
+_Loader.yaml_implicit_resolvers = {}
+for _kind, _pattern, _first in (
+    ("null", r"~|null|Null|NULL|", ["~", "n", "N", ""]),
+    ("bool", r"true|True|TRUE|false|False|FALSE", list("tTfF")),
+    ("int", r"[-+]?(0|[1-9][0-9]{0,17})", list("-+0123456789")),
+    ("float", r"[-+]?(0|[1-9][0-9]{0,17})(\.[0-9]{0,30})?([eE][-+]?[0-9]{1,2})?", list("-+0123456789")),
+):
+    _Loader.add_implicit_resolver(_TAG + _kind, re.compile(f"^(?:{_pattern})$"), _first)
+
+_BROKEN = (yaml.YAMLError, ValueError, OverflowError, RecursionError, IndexError, TypeError)
+"""What PyYAML raises on some input: its own errors, and those of `chr` and `int` on absurd escapes and versions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """One YAML document.
+
+    Args:
+        value: mappings, lists, text, numbers, booleans and None.
+        lines: the line of each field and list item, by path, counted from 1.
+        empty: paths of fields with nothing at all behind the colon, as opposed to a written `null`.
+        faulty: paths that already have a fault.
+        faults: those faults.
+        warnings: what is no part of YAML 1.2, and read all the same.
+        literals: the source text of numbers and booleans, for fields that expect text: `1.10` is not `1.1`.
+        lookalikes: the line and description of a look-alike character in a field's name or value.
+    """
+
+    value: Any
+    line: int
+    lines: Mapping[Path, int]
+    empty: frozenset[Path] = frozenset()
+    faulty: frozenset[Path] = frozenset()
+    faults: tuple[Fault, ...] = ()
+    warnings: tuple[Fault, ...] = ()
+    literals: Mapping[Path, str] = field(default_factory=dict)
+    lookalikes: Mapping[Path, tuple[int, str]] = field(default_factory=dict)
+
+    def line_of(self, path: Path) -> int:
+        """The line of that field, or of its nearest parent that is there."""
+        for length in range(len(path), 0, -1):
+            if path[:length] in self.lines:
+                return self.lines[path[:length]]
+        return self.line
+
+
+def shown(text: str, limit: int = 60) -> str:
+    """Text fit for a one-line message: control characters are escaped, and what is too long is cut."""
+    safe = text if text.isprintable() else json.dumps(text)[1:-1]
+    return safe if len(safe) <= limit else safe[: limit - 3] + "..."
+
+
+def dotted(path: Path) -> str:
+    """`spec.scaling.cpu.between[0]`, always on one line."""
+    text = ""
+    for step in path:
+        text += f"[{step}]" if isinstance(step, int) else f".{shown(step)}"
+    return text.removeprefix(".")
+
+
+def read_documents(data: bytes, file: str) -> tuple[tuple[Document, ...], tuple[Fault, ...]]:
+    """Every document of a file that is not empty, and every fault found on the way. Never raises, whatever `data` is."""
+    text, fault = _decode(data, file)
+    if fault is not None:
+        return (), (fault,)
+    documents: list[Document] = []
+    faults: list[Fault] = []
+    try:
+        for loader, node in _nodes(text):
+            builder = _Builder(file, loader)
+            value = builder.build(node)
+            faults += builder.faults
+            documents.append(builder.document(value, node.start_mark.line + 1))
+    except _TooMuchError as error:
+        faults.append(Fault(file, error.line, "", str(error)))
+    except _BROKEN as error:
+        faults.append(_broken(error, text, file))
+    return tuple(documents), tuple(faults)
+
+
+def _decode(data: bytes, file: str) -> tuple[str, Fault | None]:
+    if len(data) > MAX_BYTES:
+        return "", Fault(file, 1, "", f"the file is larger than {MAX_BYTES} bytes, more than a ConfigMap holds")
+    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+        return "", Fault(file, 1, "", "the file is UTF-16 text; save it as UTF-8")
+    try:
+        return data.decode("utf-8-sig"), None
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        return "", Fault(file, line, "", f"the file is not UTF-8 text (byte 0x{data[error.start]:02x})")
+
+
+def _nodes(text: str) -> Iterator[tuple[_Loader, yaml.Node]]:
+    loader = _Loader(text)
+    try:
+        while loader.check_node():
+            node = loader.get_node()
+            if node is not None and not _is_blank(node):
+                yield loader, node
+    finally:
+        loader.dispose()
+
+
+def _is_blank(node: yaml.Node) -> bool:
+    return isinstance(node, yaml.ScalarNode) and node.style is None and node.value == ""
+
+
+def _is_merge(key: yaml.Node) -> bool:
+    return isinstance(key, yaml.ScalarNode) and key.value == "<<" and key.style is None
+
+
+def _broken(error: BaseException, text: str, file: str) -> Fault:
+    if isinstance(error, RecursionError):
+        return Fault(file, 1, "", f"nested deeper than {MAX_DEPTH} levels")
+    if isinstance(error, yaml.reader.ReaderError):
+        line = text.count("\n", 0, error.position) + 1
+        return Fault(file, line, "", f"the character U+{_codepoint(error.character):04X} is not allowed in YAML")
+    if isinstance(error, yaml.MarkedYAMLError):
+        mark = error.problem_mark or error.context_mark
+        problem = " ".join((error.problem or error.context or "cannot be read").split())
+        if "'\\t'" in problem:
+            problem = "a tab cannot indent YAML; use spaces"
+        line = mark.line + 1 if mark else 1
+        if lookalike := find_lookalike_before(text, line):
+            return Fault(file, lookalike[0], "", f"not valid YAML: {lookalike[1]} (line {line}: {shown(problem, 120)})")
+        return Fault(file, line, "", f"not valid YAML: {shown(problem, 120)}")
+    return Fault(file, 1, "", f"not valid YAML: {shown(str(error), 120)}")
+
+
+def _codepoint(character: object) -> int:
+    return character if isinstance(character, int) else ord(str(character)[:1] or "\0")
+
+
+class _TooMuchError(Exception):
+    def __init__(self, line: int, message: str) -> None:
+        super().__init__(message)
+        self.line = line
+
+
+@dataclass(slots=True)
+class _Builder:
+    """Turns one document's nodes into values, and collects their lines."""
+
+    file: str
+    loader: _Loader
+    lines: dict[Path, int] = field(default_factory=dict)
+    empty: set[Path] = field(default_factory=set)
+    faulty: set[Path] = field(default_factory=set)
+    faults: list[Fault] = field(default_factory=list)
+    warnings: list[Fault] = field(default_factory=list)
+    literals: dict[Path, str] = field(default_factory=dict)
+    lookalikes: dict[Path, tuple[int, str]] = field(default_factory=dict)
+    values: int = 0
+
+    def document(self, value: Any, line: int) -> Document:
+        """Combine the built value with everything that was collected about it."""
+        return Document(
+            value,
+            line,
+            self.lines,
+            empty=frozenset(self.empty),
+            faulty=frozenset(self.faulty),
+            faults=tuple(self.faults),
+            warnings=tuple(self.warnings),
+            literals=self.literals,
+            lookalikes=self.lookalikes,
+        )
+
+    def _note_lookalike(self, node: yaml.ScalarNode, path: Path) -> None:
+        if description := describe_lookalike(node.value):
+            self.lookalikes.setdefault(path, (node.start_mark.line + 1, description))
+
+    def _spend(self, node: yaml.Node, depth: int) -> None:
+        self.values += 1
+        if depth > MAX_DEPTH:
+            raise _TooMuchError(node.start_mark.line + 1, f"nested deeper than {MAX_DEPTH} levels")
+        if self.values > MAX_VALUES:
+            raise _TooMuchError(node.start_mark.line + 1, f"more than {MAX_VALUES} values (with every alias expanded)")
+
+    def build(self, node: yaml.Node, path: Path = (), depth: int = 0) -> Any:
+        self._spend(node, depth)
+        if isinstance(node, yaml.MappingNode) and node.tag == f"{_TAG}map":
+            return self._mapping(node, path, depth)
+        if isinstance(node, yaml.SequenceNode) and node.tag == f"{_TAG}seq":
+            self.lines.update({(*path, index): item.start_mark.line + 1 for index, item in enumerate(node.value)})
+            return [self.build(item, (*path, index), depth + 1) for index, item in enumerate(node.value)]
+        if not isinstance(node, yaml.ScalarNode) or node.tag.removeprefix(_TAG) not in {
+            "null",
+            "bool",
+            "int",
+            "float",
+            "str",
+        }:
+            self._fault(node, path, f"the tag {shown(node.tag.replace(_TAG, '!!'))} is not supported; leave it out")
+            return None
+        if _is_blank(node):
+            self.empty.add(path)
+        if any("\ud800" <= character <= "\udfff" for character in node.value):
+            self._fault(node, path, "holds half a surrogate pair, which is no character")
+            return None
+        self._note_lookalike(node, path)
+        value = self.loader.construct_object(node)
+        if isinstance(value, int | float):
+            self.literals[path] = node.value
+        return value
+
+    def _mapping(self, node: yaml.MappingNode, path: Path, depth: int) -> dict[str, Any]:
+        result: dict[str, Any] = {}
+        for key_node, value_node, merged in self._fields(node, path, depth):
+            if not isinstance(key_node, yaml.ScalarNode) or not key_node.value.isprintable():
+                lookalike = describe_lookalike(key_node.value) if isinstance(key_node, yaml.ScalarNode) else None
+                self._fault(key_node, path, lookalike or "a field name must be text on one line")
+                continue
+            key = str(key_node.value)
+            if key not in result:
+                self._note_lookalike(key_node, (*path, key))
+                self.lines[(*path, key)] = key_node.start_mark.line + 1
+                result[key] = self.build(value_node, (*path, key), depth + 1)
+            elif not merged:
+                self._fault(key_node, (*path, key), f"given twice; the first one is on line {self.lines[(*path, key)]}")
+        return result
+
+    def _fields(
+        self, node: yaml.MappingNode, path: Path, depth: int, *, merged: bool = False
+    ) -> Iterator[tuple[yaml.Node, yaml.Node, bool]]:
+        """Its own fields, then those that `<<` merges into it, which count where it has none of that name."""
+        sources: list[yaml.Node] = []
+        for key, value in node.value:
+            if merged:
+                self._spend(key, depth)
+            if not _is_merge(key):
+                yield key, value, merged
+                continue
+            message = "write the fields of `<<` here; YAML 1.2 has no merges"
+            self.warnings.append(Outdated(self.file, key.start_mark.line + 1, dotted((*path, "<<")), message))
+            sources += value.value if isinstance(value, yaml.SequenceNode) else [value]
+        for source in sources:
+            if isinstance(source, yaml.MappingNode):
+                yield from self._fields(source, path, depth + 1, merged=True)
+            else:
+                self._fault(source, path, "`<<` merges mappings only")
+
+    def _fault(self, node: yaml.Node, path: Path, message: str) -> None:
+        self.faulty.add(path)
+        self.faults.append(Fault(self.file, node.start_mark.line + 1, dotted(path), message))

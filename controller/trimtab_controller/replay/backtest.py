@@ -1,0 +1,219 @@
+"""One service's past, judged: what ran, what this policy would have run instead, and how far that can be trusted. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import isnan
+
+from trimtab_controller.decide.replicas.effective_spec import in_force
+from trimtab_controller.decide.replicas.warmup import DEFAULT_SECONDS
+from trimtab_controller.model.immutable import immutable, replace
+from trimtab_controller.model.metric_history import Column, Past
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.policy.base import Slo
+from trimtab_controller.policy.schema import LoadPolicy, Scaling
+from trimtab_controller.replay.baselines import fixed, last_week
+from trimtab_controller.replay.capacity_fit import Capacity, fit, told
+from trimtab_controller.replay.hpa_scaler import Standing
+from trimtab_controller.replay.policy_scaler import Steered
+from trimtab_controller.replay.replica_model import Service
+from trimtab_controller.replay.scale_to_zero import Slept, sleep
+from trimtab_controller.replay.simulator import HALF, Run, play
+from trimtab_controller.replay.timeline import History, history_of, promised, warm_up_seconds
+from trimtab_controller.scaler.kinds import HPA
+
+DAY = 1440
+"""Minutes."""
+APART = 3
+"""One of so many parts of the history, the last one, is kept apart to test the rest on it."""
+SHORT_DAYS, GAPS = 1.9, 0.1
+"""A history that is shorter, or lacks more of its minutes, is told to be so."""
+LESS, MORE_MINUTES = 0.1, 10
+"""A replica may serve so much less than was found. That is told where so many more minutes a day would break the SLO."""
+
+
+@immutable
+class Trust:
+    """What was said of minutes that were kept apart.
+
+    Args:
+        minutes: how many were judged; `right` of them rightly.
+        broken: those in which the SLO broke; `missed` of them were said to keep it.
+    """
+
+    minutes: int
+    right: int
+    broken: int
+    missed: int
+
+
+@immutable
+class Replayed:
+    """The verdict.
+
+    Args:
+        covered: share of the minutes of which Prometheus has figures.
+        capacity: None when the history does not show it; then there is no run but what ran.
+        warm_up: how long a new replica takes, seconds.
+        runs: by name; `ran` is always there.
+        target: the best fixed one, requests/s of one replica.
+        gpus: that one replica requests; None when it is not known.
+        notes: what limits all this, in words.
+        moves: when the policy would have moved a bound, seconds since the epoch, and why.
+        slept: what sleep would have saved on top.
+        means: whether the SLO is judged by mean response times, as nothing else is known.
+    """
+
+    policy: str
+    history: History
+    covered: float
+    capacity: Capacity | None
+    warm_up: float
+    trust: Trust | None
+    runs: Mapping[str, Run]
+    target: float | None = None
+    gpus: float | None = None
+    notes: tuple[str, ...] = ()
+    moves: tuple[tuple[float, str], ...] = ()
+    slept: Slept | None = None
+    means: bool = False
+
+
+def replayed(policy: LoadPolicy, past: Past, found: HpaView | None = None) -> Replayed:
+    """The verdict on a policy from a service's past.
+
+    Args:
+        policy: it need not have been in force.
+        past: as Prometheus tells it.
+        found: the HPA or ScaledObject as it stands; None when there is none, or it is not known.
+
+    Raises:
+        ValueError: the past does not tell what would be needed, in words.
+    """
+    past = past.trimmed()
+    if not past.minutes:
+        raise ValueError(
+            "no request rates in this time: nobody sent a request, or `signals` does not fit this server (see `trimtab plan`)"
+        )
+    history = history_of(past, policy.spec.slo)
+    if all(isnan(over) for over in history.over):
+        raise ValueError("no response times in this time, so nothing tells whether the SLO held")
+    covered, notes = (
+        sum(history.seen) / len(history),
+        [*_limits(history), *_unjudged(policy.spec.slo, past, history), *_assumed(policy, history, found)],
+    )
+    capacity, rules = fit(history), rules_of(policy, history, found)
+    warm_up = warm_up_seconds(history) if rules.warmUp is None else rules.warmUp
+    if warm_up is None:
+        warm_up = DEFAULT_SECONDS
+        notes.append(f"no replica was seen to start: a new one is taken to need {warm_up:.0f} s (`scaling.warmUp`)")
+    runs = {"ran": Run(history.ran, tuple(None if isnan(over) else float(over > 1.0) for over in history.over))}
+    target, moves = None, tuple[tuple[float, str], ...]()
+    if capacity is not None:
+        if not past.known(Column.CPU) and not policy.spec.spins:  # servers of LLMs spin, and nothing goes by their CPU
+            each = zip(history.load, history.ready, strict=True)
+            full = tuple(load / max(ready, 1.0) / capacity.per_second for load, ready in each)
+            history = replace(history, cpu=full, used=history.used if past.known(Column.CPU_USED) else full)
+            notes.append("this Prometheus has no CPU figures: a replica is taken to use all of its CPU when it is full")
+        bounds = rules.min.floor, rules.max.ceiling
+        service = Service(history, capacity)
+        steered = Steered(policy, rules, history, service, found)
+        runs["policy"] = play(history, capacity, warm_up, steered)
+        moves = tuple(steered.moves)
+        notes += _doubt(history, capacity, runs["policy"])
+        if found is not None:
+            standing = Standing(found, service)
+            if standing.unplayed:
+                what = f"{found.scaler.word} {found.name} also scales by {' and '.join(standing.unplayed)}"
+                notes.append(
+                    f"{what}, which this history does not tell: where that asks for more replicas, more would have run"
+                )
+            else:
+                runs["hpa"] = play(history, capacity, warm_up, standing)
+        target, runs["fixed"] = fixed(history, capacity, warm_up, bounds, runs["policy"])
+        if (weekly := last_week(history, capacity, warm_up, bounds)) is not None:
+            runs["last_week"] = weekly
+    gpus = next((count for count in reversed(past.column(Column.GPUS)) if not isnan(count)), None)
+    slept = sleep(history, runs.get("policy", runs["ran"]), rules, warm_up)
+    means = _by_means(policy.spec.slo, past)
+    if means:
+        late = f"more than {100.0 * (1.0 - policy.spec.slo.quantile):.3g}% of the requests may miss it"
+        notes.insert(0, f"this server tells mean response times only: where the mean keeps the SLO, {late}")
+    return Replayed(
+        policy.key, history, covered, capacity, warm_up, _trust(history), runs, target, gpus, tuple(notes), moves, slept, means
+    )  # fmt: skip
+
+
+def _by_means(slo: Slo, past: Past) -> bool:
+    return ("latency" in slo.model_fields_set or not slo.tokens) and not past.known(Column.QUANTILE)
+
+
+def _limits(history: History) -> Iterator[str]:
+    """What a history cannot tell."""
+    if len(history) < SHORT_DAYS * DAY:
+        yield f"only {len(history) / 60:.3g} hours of history: no night, weekend or month's end may be in it"
+    if (unseen := history.seen.count(False) / len(history)) > GAPS:
+        yield f"{unseen:.0%} of the minutes have no figures: replica-hours leave out gaps of more than 10 minutes"
+
+
+def _doubt(history: History, capacity: Capacity, run: Run) -> Iterator[str]:
+    """How much the minutes over the SLO depend on a limit that was found just right."""
+    if not capacity.reached:
+        return
+    weaker = told(replace(capacity, half=(1.0 - LESS) * capacity.half), history.load, run.serving)
+    most = round(sum(max(one or 0.0, other or 0.0) for one, other in zip(run.over, weaker, strict=True)))
+    if most - run.minutes_over > MORE_MINUTES * len(history) / DAY:
+        then = f"{most:,} minutes are over the SLO with this policy, not {run.minutes_over:,}"
+        yield f"what a replica serves is known to about {LESS:.0%}: if it is so much less, {then}"
+
+
+def _unjudged(slo: Slo, past: Past, history: History) -> Iterator[str]:
+    """What the minutes over the SLO leave out, and what they take in besides response times."""
+    for name, (column, _) in promised(past, slo).items():
+        if not past.known(column):
+            yield f"this history has no figures of `slo.{name}`: the SLO is judged without it"
+    if minutes := sum(share > slo.most_failed for share in history.failed):
+        yield f"in {minutes:,} minutes more than {100.0 * slo.most_failed:.3g}% of the requests failed: they count as over the SLO (`slo.errors`)"
+
+
+def rules_of(policy: LoadPolicy, history: History, found: HpaView | None) -> Scaling:
+    """The policy's rules for replicas; those of a usual one where it has none."""
+    rules = policy.spec.scaling
+    if rules is None:
+        most = _most(history)
+        given = {"scaleTargetRef": {"name": policy.metadata.name}, "minReplicas": min(2, most), "maxReplicas": most}
+        rules = Scaling.model_validate(given)
+    return in_force(rules, found, spins=policy.spec.spins)
+
+
+def _most(history: History) -> int:
+    return max([1, *(int(count) for count in history.ran if not isnan(count))])
+
+
+def _assumed(policy: LoadPolicy, history: History, found: HpaView | None) -> Iterator[str]:
+    """What the policy's rules leave open."""
+    rules = policy.spec.scaling
+    if rules is None:
+        most = _most(history)
+        bounds = f"minReplicas {min(2, most)} and maxReplicas {most}, the most that ran"
+        yield f"the policy has no `scaling`: played with {bounds}"
+    elif found is None and rules.scaler != HPA:
+        yield f"Kubernetes was not asked, so the {rules.scaler.metrics} of the {rules.scaler.word} are not known"
+
+
+def _trust(history: History) -> Trust | None:
+    """The model of the first part, tested on the last one: on whole days if there are enough."""
+    kept = len(history) // APART
+    kept = kept // DAY * DAY or kept
+    first = len(history) - kept
+    capacity = fit(history.part(0, first))
+    if capacity is None or not kept:
+        return None
+    rest = history.part(first, len(history))
+    judged = [
+        (said > HALF, over > 1.0)
+        for said, over in zip(told(capacity, rest.load, rest.ready), rest.over, strict=True)
+        if said is not None and not isnan(over)
+    ]
+    right, broken = sum(said is broke for said, broke in judged), [said for said, broke in judged if broke]
+    return Trust(len(judged), right, len(broken), broken.count(False))

@@ -1,0 +1,123 @@
+"""What a policy would have run: the real `decide()`, over the model of the HPA, on what its servers would have shown. Pure."""
+
+from __future__ import annotations
+
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.immutable import replace
+from trimtab_controller.model.sample import Fresh, Sample, Signal
+from trimtab_controller.model.snapshot import (
+    HpaSpec,
+    HpaView,
+    Instance,
+    Known,
+    ResourceTarget,
+    ScaleView,
+    ServiceSnapshot,
+)
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy, Scaling
+from trimtab_controller.replay.capacity_fit import NEARBY, Floor
+from trimtab_controller.replay.hpa_scaler import Autoscaler
+from trimtab_controller.replay.replica_model import Curve, Look, Service
+from trimtab_controller.replay.simulator import Seeing
+from trimtab_controller.replay.timeline import History
+
+BOUNDS = ("minReplicas", "maxReplicas")
+REST_SECONDS, KEPT_SECONDS = 300.0, 300.0
+"""While all is as before, the policy is asked so rarely. Its rule keeps what was needed in the last five minutes."""
+BROKEN, NO_ROOM = 1.5, 0.95
+"""Of the SLO: what a fleet shows that has more load than it can serve; and one that has as much as was ever seen."""
+AGE_SECONDS = 10.0
+
+
+class Steered:
+    """The policy over an HPA.
+
+    Args:
+        service: what its replicas show.
+        found: the HPA as it stands; None for one that Trimtab creates.
+    """
+
+    def __init__(
+        self, policy: LoadPolicy, rules: Scaling, history: History, service: Service, found: HpaView | None = None
+    ) -> None:
+        # The rules are those that its preset leads to.
+        signals = policy.spec.signals.model_copy(update={"preset": None})
+        alone = {
+            "scaling": rules,
+            "signals": signals,
+            "routing": None,
+            "concurrency": None,
+            "interval": REST_SECONDS / 2.0,
+        }
+        self._policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=alone)})
+        targets = () if rules.cpu is None else (ResourceTarget("cpu", rules.cpu.target),)
+        spec = HpaSpec(rules.scaleTargetRef.kind, rules.scaleTargetRef.name, rules.min.floor, rules.max.floor, targets)
+        self._hpa = HpaView(spec, name=rules.scaleTargetRef.name, created=True) if found is None else found
+        self._autoscaler, self._service, self._memory = Autoscaler(self._hpa, service), service, Memory()
+        self._recent: list[tuple[float, float]] = []
+        self.moves: list[tuple[float, str]] = []
+        """When a bound moved, and why."""
+        self._over, self._apart = Curve(history, history.told), Curve(history, history.apart)
+        self._capacity, self._floor = service.capacity, Floor(service.capacity)
+        self._written, slo = history.per_request[1], policy.spec.slo
+        self._promised = dict(slo.tokens)
+        if not self._promised or "latency" in slo.model_fields_set:
+            self._promised[Signal.LATENCY_QUANTILE] = slo.latency
+
+    def __call__(self, seeing: Seeing) -> int:
+        """The replicas to ask for."""
+        asked, look, hpa = len(seeing.replicas), self._service(seeing), self._hpa
+        if self._as_before(seeing):
+            return self._asked(seeing, look)
+        signals, serving = self._signals(look, len(seeing.ready), broke=seeing.broke), len(seeing.ready)
+        instances = tuple(
+            Instance(one.name, one.name, signals, True, one.name, created_at=one.created_at, ready_at=one.ready_at)
+            if n < serving
+            else Instance(one.name, one.name, {}, ready=False, uid=one.name, created_at=one.created_at)
+            for n, one in enumerate(seeing.replicas)
+        )
+        view = HpaView(
+            hpa.spec, hpa.name, scaler=hpa.scaler, current_replicas=asked, desired_replicas=asked, adopted=True,
+            created=hpa.created, cpu_percent=None if look.used is None else round(100.0 * look.used), least=hpa.least,
+        )  # fmt: skip
+        stands = ServiceSnapshot(
+            self._policy.key, seeing.at, instances, hpa=Known(view), scale=Known(ScaleView(asked, asked))
+        )
+        plan, self._memory = decide(self._policy, stands, self._memory)
+        if plan.hpa is not None:
+            moved = (change for change in plan.changes if change.field in BOUNDS)
+            self.moves += [(seeing.at, f"{one.field} {one.before} -> {one.after}: {one.reason}") for one in moved]
+            self._hpa = replace(hpa, spec=plan.hpa.after)
+        return self._asked(seeing, look)
+
+    def _asked(self, seeing: Seeing, look: Look) -> int:
+        """By the HPA. Where no limit was ever met, at least as many as keep each one within what was seen."""
+        spec, least = self._hpa.spec, self._floor.after(seeing.load)
+        return max(self._autoscaler(spec, seeing, look), min(least, spec.max_replicas))
+
+    def _as_before(self, seeing: Seeing) -> bool:
+        """Whether the policy would see nothing new: no more load than at one of its last ticks, and all is well."""
+        recent = self._recent = [(at, load) for at, load in self._recent if at > seeing.at - KEPT_SECONDS]
+        calm = not seeing.broke and len(seeing.ready) == len(seeing.replicas)
+        if (
+            calm
+            and recent
+            and recent[-1][0] > seeing.at - REST_SECONDS
+            and seeing.load <= max(load for _, load in recent)
+        ):
+            return True
+        recent.append((seeing.at, seeing.load))
+        return False
+
+    def _signals(self, look: Look, serving: int, *, broke: bool) -> dict[Signal, Sample]:
+        found = {Signal.RATE: look.rate, Signal.ERRORS: 0.0, Signal.IN_FLIGHT: look.inside, Signal.CPU: look.cpu}
+        if look.rate:
+            late = BROKEN + look.left / max(self._promised.values()) if broke else 0.0
+            if not self._capacity.reached and look.rate > (1.0 - NEARBY) * self._capacity.tried(serving):
+                late = NO_ROOM
+            over = max(self._over(look.rate) or 0.0, late)
+            found |= {signal: over * seconds for signal, seconds in self._promised.items()}
+        if self._written and (apart := self._apart(look.rate)) is not None:
+            found |= {Signal.TOKENS: look.rate * self._written, Signal.ITL_MEAN: apart}
+        return {signal: Fresh(value, AGE_SECONDS) for signal, value in found.items() if value is not None}

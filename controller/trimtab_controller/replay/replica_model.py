@@ -1,0 +1,100 @@
+"""What a service's replicas show under a load, learned from the minutes in which they kept the SLO. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from math import isnan
+from statistics import median
+
+from trimtab_controller.model.immutable import immutable
+from trimtab_controller.replay.capacity_fit import Capacity
+from trimtab_controller.replay.simulator import Seeing
+from trimtab_controller.replay.timeline import History
+
+BINS = 20
+
+
+class Curve:
+    """What one replica showed under each load, the median. Minutes over the SLO may have shown an older load."""
+
+    def __init__(self, history: History, values: Sequence[float], *, each: bool = False) -> None:
+        self._counts, found = each, []
+        for load, ready, value, over in zip(history.load, history.ready, values, history.over, strict=True):
+            if ready and over <= 1.0 and not isnan(load) and not isnan(value):
+                found.append((load / ready, value / ready if each else value))
+        found.sort()
+        size = max(1, len(found) // BINS)
+        parts = [found[n : n + size] for n in range(0, len(found), size)]
+        self._loads = [median(load for load, _ in part) for part in parts]
+        self._values = [median(value for _, value in part) for part in parts]
+
+    def __call__(self, load: float) -> float | None:
+        """Under this load of one replica; None when it was never known. Requests inside grow with a load that was never seen."""
+        if not self._loads:
+            return None
+        n = bisect_left(self._loads, load)
+        if n == 0:
+            return self._values[0]
+        if n == len(self._loads):
+            return self._values[-1] * (load / self._loads[-1] if self._counts else 1.0)
+        (low, high), (one, other) = self._loads[n - 1 : n + 1], self._values[n - 1 : n + 1]
+        return one + (other - one) * (load - low) / (high - low)
+
+
+@immutable
+class Look:
+    """One of the ready replicas in the last minute; None is not known.
+
+    Args:
+        rate: requests/s that it answered.
+        inside: requests in it, and how many of them `wait`.
+        cpu: as a ratio; `used` likewise, of what its pod requests.
+        left: seconds of full work that it had not done by the end.
+    """
+
+    rate: float
+    inside: float | None
+    wait: float | None
+    cpu: float | None
+    used: float | None
+    left: float
+
+
+class Service:
+    """Its replicas, which all look the same."""
+
+    def __init__(self, history: History, capacity: Capacity) -> None:
+        self.capacity = capacity
+        self._curves = {
+            "inside": Curve(history, history.inside, each=True),
+            "wait": Curve(history, history.waiting, each=True),
+            "cpu": Curve(history, history.cpu),
+            "used": Curve(history, history.used),
+        }
+        self._full = [_full(history, values) for values in (history.cpu, history.used)]
+
+    def tells(self, what: str) -> bool:
+        """Whether the history has it."""
+        return what not in self._curves or self._curves[what](0.0) is not None
+
+    def __call__(self, seeing: Seeing) -> Look:
+        """One of them, as a scaler sees it. What is too much for it waits inside."""
+        count, serves = len(seeing.ready), self.capacity.half
+        rate, left = seeing.load / count, 0.0
+        if self.capacity.reached:
+            left = seeing.left / count
+            rate = serves if left else min(rate, serves)
+        inside, wait, cpu, used = (curve(rate) for curve in self._curves.values())
+        more = left * serves
+        if left:
+            cpu, used = (full or usual for full, usual in zip(self._full, (cpu, used), strict=True))
+        return Look(
+            rate, None if inside is None else inside + more, None if wait is None else wait + more, cpu, used, left
+        )
+
+
+def _full(history: History, values: Sequence[float]) -> float | None:
+    """What a replica showed that had more to do than it could."""
+    broken = [value for value, over in zip(values, history.over, strict=True) if over > 1.0 and not isnan(value)]
+    return median(broken) if broken else None

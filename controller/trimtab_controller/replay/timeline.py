@@ -1,0 +1,200 @@
+"""What ran, minute by minute, and whether the SLO held: a service's past as replay needs it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields
+from itertools import pairwise
+from math import isnan, nan
+from statistics import median
+
+from trimtab_controller.decide.instances import PROOF
+from trimtab_controller.model.immutable import immutable, replace
+from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.base import Slo
+
+ANSWER_WEIGHT = 3.3
+"""What a written token costs, in tokens read: with it, servers with short and with long prompts have nearly the same capacity."""
+MUCH = 0.1
+"""Of the requests of a minute: a queue that moved by more."""
+ENDING = 2
+"""Minutes after the end of a long queue in which what was begun still ends."""
+LONGEST_GAP = 10
+"""Minutes without figures over which replicas and load are taken to have gone on."""
+NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
+
+
+@immutable
+class History:
+    """One value a minute; NaN where it is not known.
+
+    Args:
+        begins: the end of the first minute, seconds since the epoch.
+        ran: replicas that existed, with those that still started.
+        ready: replicas that served.
+        load: requests that came per second. Where tokens are counted, one of the usual size counts as one, a larger one as more.
+        over: how far over the SLO the worst of what is promised was, as a ratio; more than 1 breaks it.
+        told: the same as a policy is told it, which goes by single tokens where the SLO speaks of the time between them.
+        inside: requests in the servers; `waiting`: those of them that do not run yet.
+        cpu: of a replica, as a ratio; `used`: the same of what its pod requests, as an HPA has it.
+        apart: seconds between two tokens, the mean.
+        seen: whether Prometheus had figures of the minute.
+        tokens: whether the load counts tokens; then `per_request` are those of a usual request, read and written.
+        failed: the share of the requests that failed. Too many are `over` as well.
+    """
+
+    begins: int
+    ran: tuple[float, ...]
+    ready: tuple[float, ...]
+    load: tuple[float, ...]
+    over: tuple[float, ...]
+    told: tuple[float, ...]
+    inside: tuple[float, ...]
+    waiting: tuple[float, ...]
+    cpu: tuple[float, ...]
+    used: tuple[float, ...]
+    apart: tuple[float, ...]
+    seen: tuple[bool, ...]
+    tokens: bool = False
+    per_request: tuple[float, float] = (0.0, 0.0)
+    failed: tuple[float, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.load)
+
+    def part(self, first: int, last: int) -> History:
+        """Some of its minutes."""
+        columns = {f.name: getattr(self, f.name)[first:last] for f in fields(self) if f.name not in NO_COLUMNS}
+        return replace(self, begins=self.begins + MINUTE * first, **columns)
+
+
+def history_of(past: Past, slo: Slo) -> History:
+    """What these figures say of a service that promises this."""
+    rate, running = past.column(Column.RATE), _running(past)
+    serving = [
+        0.0 if isnan(served) and not isnan(there) else min(served, there)
+        for served, there in zip(past.column(Column.SERVING), running, strict=True)
+    ]
+    asked = past.column(Column.ASKED)
+    ran = [there if isnan(told) else max(told, 0.0) for told, there in zip(asked, running, strict=True)]
+    failed = [
+        min(some / every, 1.0) if every else nan for some, every in zip(past.column(Column.FAILED), rate, strict=True)
+    ]
+    load, per_request = _load(past, failed)
+    seen = tuple(not isnan(r) and not isnan(there) for r, there in zip(rate, running, strict=True))
+    over, told = (
+        tuple(value if known else nan for value, known in zip(_over(past, slo, pace), seen, strict=True))
+        for pace in (Column.PACE, Column.ITL)
+    )
+    return History(
+        past.begins,
+        tuple(_held(ran)),
+        tuple(_held(serving)),
+        tuple(_held(load)),
+        tuple(
+            share / slo.most_failed if known and share > slo.most_failed and not late > 1.0 else late
+            for late, share, known in zip(over, failed, seen, strict=True)
+        ),
+        told,
+        tuple(past.column(Column.IN_FLIGHT)),
+        tuple(past.column(Column.WAITING)),
+        tuple(past.column(Column.CPU)),
+        tuple(past.column(Column.CPU_USED if past.known(Column.CPU_USED) else Column.CPU)),
+        tuple(past.column(Column.ITL_MEAN)),
+        seen,
+        tokens=per_request != (0.0, 0.0),
+        per_request=per_request,
+        failed=tuple(failed),
+    )
+
+
+def _running(past: Past) -> list[float]:
+    """Instances by minute. One that the last round of scrapes lacks has gone, unless it is there in the next minute."""
+    lately = past.column(Column.RUNNING)
+    each = zip(lately, past.column(Column.LAST_ROUND), [*lately[1:], nan], strict=True)
+    return [max(last, later) if last < there and later < there else there for there, last, later in each]
+
+
+def warm_up_seconds(history: History) -> float | None:
+    """How long a new replica took until it served, the usual time; None when none was seen to start."""
+    took = []
+    for minute, (before, after) in enumerate(pairwise(history.ran), 1):
+        half = (before + after) / 2.0  # of many that start together, the last one is later than usual
+        if not after > before or history.ready[minute] >= half:
+            continue
+        for later in range(minute + 1, len(history)):
+            if history.ran[later] < after:
+                break
+            if history.ready[later] >= half:
+                took.append(float(MINUTE * (later - minute)))
+                break
+    return median(took) if took else None
+
+
+def promised(past: Past, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
+    """By its name in `slo`, what tells it and its seconds. `pace`: what tells the time between two tokens."""
+    found = {
+        str(signal): (pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()
+    }
+    if not found or "latency" in slo.model_fields_set:
+        found["latency"] = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN, slo.latency
+    return found
+
+
+def _over(past: Past, slo: Slo, pace: Column) -> list[float]:
+    """An idle minute keeps what is promised. Where a part of it has had no figures for long, the others cannot tell that it was kept."""
+    told = [
+        (past.column(column), seconds) for column, seconds in promised(past, slo, pace).values() if past.known(column)
+    ]
+    lately = [_held(list(column)) for column, _ in told]
+    inside, found = past.column(Column.IN_FLIGHT), []
+    for minute, rate in enumerate(past.column(Column.RATE)):
+        ratios = [ratio for column, seconds in told if not isnan(ratio := column[minute] / seconds)]
+        # Servers that hang finish nothing either.
+        idle = rate == 0.0 and not inside[minute] >= PROOF
+        worst = max(ratios, default=0.0 if idle else nan)
+        partial = rate > 0.0 and any(isnan(column[minute]) for column in lately)
+        found.append(nan if partial and worst <= 1.0 else worst)
+    return found
+
+
+def _load(past: Past, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
+    """Requests/s that came: those that ended, and by how many more waited. With the tokens of a usual one, where they are counted."""
+    rate, waiting = past.column(Column.RATE), past.column(Column.WAITING)
+    came, moved = list(rate), list[int]()
+    for minute, (before, after) in enumerate(pairwise(waiting), 1):
+        if after != before and not isnan(after - before + rate[minute]):
+            came[minute] = max(0.0, came[minute] + (after - before) / MINUTE)
+            moved += [minute] * (abs(after - before) > MUCH * MINUTE * rate[minute])
+    # The rate covers more time than the step of the queue: where a long queue has gone, the two do not meet.
+    smooth = {minute: median(came[minute - 1 : minute + 2]) for minute in moved}
+    for minute, value in smooth.items():
+        came[minute] = came[minute] if isnan(value) else value
+    # What the servers had begun by then ends in the next minutes, and did not come in them.
+    for minute in (minute for minute in moved if waiting[minute] < waiting[minute - 1] and minute + 1 not in smooth):
+        last = minute + ENDING + 1
+        if last < len(came) and not isnan(came[minute] + came[last]):
+            came[minute + 1 : last] = (min(one, max(came[minute], came[last])) for one in came[minute + 1 : last])
+    # Only minutes that have all three: a counter may have had another name.
+    served = (every if isnan(share) else every * (1.0 - share) for every, share in zip(rate, failed, strict=True))
+    prompts = past.column(Column.PROMPT) if past.known(Column.PROMPT) else [0.0] * len(rate)
+    each = enumerate(zip(served, prompts, past.column(Column.ANSWER), strict=True))
+    counted = {minute: three for minute, three in each if not isnan(sum(three))}
+    ended, read, written = (sum(three[n] for three in counted.values()) for n in range(3))
+    if not ended or not written:
+        return came, (0.0, 0.0)
+    usual = (read + ANSWER_WEIGHT * written) / ended
+    for minute, (requests, prompt, answer) in counted.items():
+        came[minute] *= (prompt + ANSWER_WEIGHT * answer) / usual / requests if requests else 1.0
+    return came, (read / ended, written / ended)
+
+
+def _held(values: list[float]) -> list[float]:
+    """With short gaps closed: what was there goes on."""
+    found, last = [], -LONGEST_GAP
+    for minute, value in enumerate(values):
+        if not isnan(value):
+            last = minute
+        found.append(values[last] if last >= 0 and minute - last <= LONGEST_GAP else value)
+    return found

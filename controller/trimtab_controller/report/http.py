@@ -1,0 +1,139 @@
+"""/metrics, /healthz, /readyz and the page, on Tornado's server: one thread, whatever connects and however slowly it speaks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import threading
+from collections import deque
+from http import HTTPStatus
+from importlib.resources import files
+from typing import Any
+
+from prometheus_client import CONTENT_TYPE_LATEST
+from tornado.httpserver import HTTPServer
+from tornado.httputil import HTTPHeaders, HTTPServerRequest, ResponseStartLine
+from tornado.iostream import IOStream
+
+from trimtab_controller.errors import TrimtabError
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.recent_ticks import History
+
+MOST_CONNECTIONS = 64
+"""One more closes the oldest, so that a probe always gets in."""
+REQUEST_SECONDS = 5.0
+"""For a whole request to arrive, however many bytes a second it brings."""
+LONGEST_REQUEST_BYTES = 16_384
+TEXT = "text/plain; charset=utf-8"
+JSON = "application/json"
+PAGE = {
+    "/": ("page.html", "text/html; charset=utf-8"),
+    "/page.css": ("page.css", "text/css; charset=utf-8"),
+    "/page.js": ("page.js", "text/javascript; charset=utf-8"),
+}
+GUARDS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+"""The page loads nothing from elsewhere, and runs nothing that an instance's name might hold."""
+
+
+class _Server(HTTPServer):
+    """A Tornado server with a bound on its connections."""
+
+    def initialize(self, *args: Any, **options: Any) -> None:
+        super().initialize(*args, **options)
+        self._newest: deque[IOStream] = deque(maxlen=MOST_CONNECTIONS)
+
+    def handle_stream(self, stream: IOStream, address: tuple[Any, ...]) -> None:
+        if len(self._newest) == MOST_CONNECTIONS:
+            self._newest[0].close()
+        self._newest.append(stream)
+        super().handle_stream(stream, address)
+
+
+class HttpServer:
+    """Listens from construction on, so that a taken port is known before the first tick."""
+
+    def __init__(self, address: tuple[str, int], metrics: Metrics, health: Health, history: History) -> None:
+        host, port = address
+        try:
+            self._socket = socket.create_server(address, family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        except OSError as error:
+            raise TrimtabError(
+                f"cannot listen on {host}:{port}: {error.strerror or error}; another address: --listen=HOST:PORT"
+            ) from error
+        self._socket.setblocking(False)
+        self._metrics, self._health, self._history = metrics, health, history
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._serve, name="http", daemon=True)
+
+    @property
+    def port(self) -> int:
+        """The port that was bound, which is news when 0 was asked for."""
+        return int(self._socket.getsockname()[1])
+
+    def start(self) -> None:
+        """Serve from a thread of its own."""
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop serving and free the port."""
+        if self._thread.is_alive():
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+        self._socket.close()
+        self._loop.close()
+
+    def _serve(self) -> None:
+        asyncio.set_event_loop(self._loop)
+        server = _Server(
+            self._answer,
+            no_keep_alive=True,
+            idle_connection_timeout=REQUEST_SECONDS,
+            body_timeout=REQUEST_SECONDS,
+            max_header_size=LONGEST_REQUEST_BYTES,
+            max_body_size=LONGEST_REQUEST_BYTES,
+        )
+        self._loop.call_soon(server.add_socket, self._socket)
+        self._loop.run_forever()
+        server.stop()
+        self._loop.run_until_complete(server.close_all_connections())
+
+    def _answer(self, request: HTTPServerRequest) -> None:
+        status, body, content_type = self._route(request)
+        headers = HTTPHeaders({"Content-Type": content_type, "Content-Length": str(len(body)), **GUARDS})
+        connection: Any = request.connection
+        connection.write_headers(
+            ResponseStartLine("HTTP/1.1", status, status.phrase), headers, b"" if request.method == "HEAD" else body
+        )
+        connection.finish()
+
+    def _route(self, request: HTTPServerRequest) -> tuple[HTTPStatus, bytes, str]:
+        if request.method not in ("GET", "HEAD"):
+            return HTTPStatus.METHOD_NOT_ALLOWED, b"use GET\n", TEXT
+        if request.path == "/metrics":
+            return HTTPStatus.OK, self._metrics.render(), CONTENT_TYPE_LATEST
+        if request.path in ("/healthz", "/readyz"):
+            good, sentence = self._health.alive() if request.path == "/healthz" else self._health.ready()
+            return HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE, f"{sentence}\n".encode(), TEXT
+        if request.path in PAGE:
+            name, content_type = PAGE[request.path]
+            return HTTPStatus.OK, files(__package__).joinpath("page", name).read_bytes(), content_type
+        document = self._look(request.path)
+        if document is not None:
+            return (
+                HTTPStatus.OK,
+                json.dumps({"now": self._history.clock.time(), **document}, separators=(",", ":")).encode(),
+                JSON,
+            )
+        return HTTPStatus.NOT_FOUND, b"try /, /metrics, /healthz or /readyz\n", TEXT
+
+    def _look(self, path: str) -> dict[str, Any] | None:
+        """What the page asks for: all services, or one by its name."""
+        if path == "/services":
+            return {"services": self._history.overview(), "elsewhere": self._history.elsewhere}
+        return self._history.service(path.removeprefix("/services/"), self._history.clock.time())

@@ -1,0 +1,280 @@
+"""Every metric that Trimtab exports, in one table. Base units.
+
+What is told of a policy is read from its last tick when it is scraped: what has vanished there has no series.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter as Count
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any, TypeVar
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.utils import floatToGoString
+
+from trimtab import __version__
+from trimtab_controller.errors import Fault
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import EndpointState
+from trimtab_controller.model.sample import Signal, fresh_of, freshness
+from trimtab_controller.model.snapshot import SYSTEMS, known
+from trimtab_controller.model.tick import PolicyTick
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.recent_ticks import History, Service, kind
+
+TICK_RESULTS = ("ok", "held", "failed")
+ACTUATORS = ("publish", "output", "hpa", "restore", "limit")
+FRESHNESS = ("fresh", "stale", "absent", "invalid")
+KUBERNETES = "Kubernetes"
+MOST_ENDPOINTS = 200
+"""Of each policy, the heaviest: a larger fleet's weights are in Redis, and in the journal."""
+_number: Callable[[float], str] = floatToGoString
+
+M = TypeVar("M", bound=Counter | Gauge | Histogram)
+Family = GaugeMetricFamily | CounterMetricFamily
+Values = Mapping[tuple[str, ...], float | None]
+"""By the labels but `policy`; None has no series."""
+
+
+class Metrics:
+    """The registry of one process, and what may be recorded in it.
+
+    Args:
+        history: what is remembered of each policy.
+    """
+
+    def __init__(self, history: History | None = None) -> None:
+        self.history = history or History()
+        self.registry, self._of_process = CollectorRegistry(), CollectorRegistry()
+        gauge, counter = partial(self._add, Gauge), partial(self._add, Counter)
+        gauge("trimtab_build_info", "Always 1; the version is a label.", ["version"]).labels(__version__).set(1)
+        self.leader = gauge("trimtab_leader", "Share of the policies that this replica may act on.")
+        self.ticks = counter("trimtab_ticks", "Ticks by result.", ["result"])
+        self.missed = counter("trimtab_ticks_missed", "Ticks that did not start on time.")
+        self.turns_missed = counter(
+            "trimtab_limiter_turns_missed", "Runs of the limit's one-second loop that did not start on time."
+        )
+        self.duration = self._add(
+            Histogram,
+            "trimtab_tick_duration_seconds",
+            "Time for one tick.",
+            buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
+        )
+        self.last_tick = gauge("trimtab_last_tick_timestamp_seconds", "When the last tick ended.")
+        self.interval = gauge("trimtab_interval_seconds", "Time from one tick to the next.")
+        self.policies = gauge("trimtab_policies", "Policies in force.")
+        self.late = gauge("trimtab_policies_late", "Policies that were due in the last tick, and did not fit in.")
+        self.policy_load_success = gauge(
+            "trimtab_policy_load_success", "1 while the files in the folder are the policies in force."
+        )
+        self.policy_faults = gauge(
+            "trimtab_policy_faults",
+            "Faults of a policy's file; the policy is empty where the file does not name it.",
+            ["policy", "file"],
+        )
+        self.up = gauge("trimtab_dependency_up", "1 while the last call succeeded.", ["system"])
+        self.answered = gauge(
+            "trimtab_dependency_last_success_timestamp_seconds", "When a system last answered.", ["system"]
+        )
+        self.actions = counter("trimtab_actions", "Writes by actuator and result.", ["actuator", "result"])
+        self.journal = counter("trimtab_journal_records", "Decision records.", ["result"])
+        self._of_policies = [_OfPolicies(self.history, *metric) for metric in OF_POLICIES]
+        for metric in self._of_policies:
+            self.registry.register(metric)
+        for result in ("kept", "lost"):
+            self.journal.labels(result)
+        for result in TICK_RESULTS:
+            self.ticks.labels(result)
+        for actuator in ACTUATORS:
+            for outcome in Result:
+                self.actions.labels(actuator, outcome.value)
+        for system in SYSTEMS:
+            if system != KUBERNETES:  # not every policy needs it: its series comes with the first call
+                self.up.labels(system).set(0)
+
+    def render(self) -> bytes:
+        """The exposition text."""
+        return generate_latest(self._of_process) + b"".join(metric.render() for metric in self._of_policies)
+
+    def _add(self, made: Callable[..., M], *about: Any, **options: Any) -> M:
+        """A metric of the process itself."""
+        metric = made(*about, **options, registry=self.registry)
+        self._of_process.register(metric)
+        return metric
+
+    def dependencies(self, asked: Iterable[str], down: Iterable[str], at: float) -> None:
+        """Which of the systems that were asked answered, at `at`."""
+        failed = set(down)
+        for system in asked:
+            self.up.labels(system).set(0 if system in failed else 1)
+            if system not in failed:
+                self.answered.labels(system).set(at)
+
+    def loaded(self, policies: int, faults: Sequence[Fault]) -> None:
+        """How many policies are in force, and what is wrong with the files."""
+        self.policies.set(policies)
+        self.policy_load_success.set(0 if faults else 1)
+        self.policy_faults.clear()
+        for fault in faults:
+            self.policy_faults.labels(fault.policy, fault.file).inc()
+
+    def keep(self, policies: Sequence[LoadPolicy]) -> None:
+        """These policies are in force; what others have left is forgotten, and so is a system that may not be asked any more."""
+        self.history.keep(policies)
+        self.interval.set(min((policy.spec.interval for policy in policies), default=0.0))
+        with contextlib.suppress(KeyError):
+            self.up.remove(KUBERNETES)
+
+    def acted(self, outcomes: Iterable[Outcome]) -> None:
+        """Record what came of the effects."""
+        for outcome in outcomes:
+            self.actions.labels(outcome.actuator, outcome.result.value).inc()
+
+
+class _OfPolicies:
+    """One metric of all policies, as prometheus-client asks for it."""
+
+    def __init__(
+        self,
+        history: History,
+        name: str,
+        documentation: str,
+        labels: str,
+        read: Callable[[Service, PolicyTick], Values],
+    ) -> None:
+        self._history, self._read = history, read
+        self._labelnames = ("policy", *labels.split())
+        self._name, self._documentation = name, documentation
+
+    def describe(self) -> Iterable[Family]:
+        """Without asking for values."""
+        made = CounterMetricFamily if self._name.endswith("_total") else GaugeMetricFamily
+        return (made(self._name, self._documentation, labels=self._labelnames),)
+
+    def collect(self) -> Iterator[Family]:
+        """From each policy's last tick."""
+        (family,) = self.describe()
+        for policy, values, since in self._series():
+            for labels, value in values.items():
+                if value is not None and isinstance(family, CounterMetricFamily):
+                    family.add_metric((policy, *labels), value, created=since)
+                elif value is not None:
+                    family.add_metric((policy, *labels), value)
+        yield family
+
+    def render(self) -> bytes:
+        """What prometheus-client would write of `collect`, without an object and a check of the labels for each series."""
+        if not self._name.endswith("_total"):
+            return self._text(self._name, "gauge", self._series())
+        series = [*self._series()]
+        began = [(policy, dict.fromkeys(values, since), since) for policy, values, since in series if values]
+        created = self._text(self._name.replace("_total", "_created"), "gauge", began) if began else b""
+        return self._text(self._name, "counter", series) + created
+
+    def _series(self) -> Iterator[tuple[str, Values, float]]:
+        """Each policy, its values, and since when they are counted."""
+        for policy, service in tuple(self._history.services.items()):
+            if service.last is not None:
+                yield policy, self._read(service, service.last), service.since
+
+    def _text(self, name: str, of_type: str, series: Iterable[tuple[str, Values, float]]) -> bytes:
+        places = ",".join(f'{label}="{{{self._labelnames.index(label)}}}"' for label in sorted(self._labelnames))
+        lines = [f"# HELP {name} {self._documentation}\n# TYPE {name} {of_type}\n"]
+        for policy, values, _ in series:  # the key of a policy has nothing to escape
+            texts = "".join(chain.from_iterable(values))
+            labels = values if _escaped(texts) == texts else [tuple(map(_escaped, own)) for own in values]
+            lines += [
+                f"{name}{{{places.format(policy, *own)}}} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
+                for own, value in zip(labels, values.values(), strict=True)
+                if value is not None
+            ]
+        return "".join(lines).encode()
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
+
+
+def _samples(_: Service, tick: PolicyTick) -> Values:
+    counts = freshness(instance.signals for instance in tick.service.instances)
+    return {(state,): counts.get(state, 0) for state in FRESHNESS}
+
+
+def _responses(_: Service, tick: PolicyTick) -> Values:
+    """The mean where there is no quantile."""
+    seconds: dict[tuple[str, ...], float | None] = {}
+    quantile, mean = Signal.LATENCY_QUANTILE, Signal.LATENCY
+    for instance in tick.service.instances[:MOST_ENDPOINTS]:
+        value = fresh_of(instance.signals, quantile)
+        seconds[instance.name,] = fresh_of(instance.signals, mean) if value is None else value
+    return seconds
+
+
+def _queue(_: Service, tick: PolicyTick) -> Values:
+    queue = known(tick.service.queue)
+    if queue is None:
+        return {}
+    late = sum(step.requests for step in queue.due if step.at < tick.service.at)
+    due: Values = (
+        {("due",): sum(step.requests for step in queue.due), ("late",): late} if queue.due_starts or queue.due else {}
+    )
+    return {("waiting",): queue.depth, ("running",): queue.in_flight, **due}
+
+
+def _weights(_: Service, tick: PolicyTick) -> Values:
+    rows = (tick.applied and tick.plan.publish and tick.plan.publish.endpoints) or ()
+    return {(row.instance,): row.weight for row in rows[:MOST_ENDPOINTS]}
+
+
+def _states(_: Service, tick: PolicyTick) -> Values:
+    counts = Count(row.state for row in (tick.plan.publish and tick.plan.publish.endpoints) or ())
+    return {(state.value,): counts[state] for state in EndpointState if counts}
+
+
+def _replicas(_: Service, tick: PolicyTick) -> Values:
+    hpa = known(tick.service.hpa)
+    if hpa is None:
+        return {}
+    return {("min",): hpa.spec.min_replicas, ("max",): hpa.spec.max_replicas, ("current",): hpa.current_replicas}
+
+
+def _would_set(_: Service, tick: PolicyTick) -> Values:
+    if tick.applied:
+        return {}
+    publish, after = tick.plan.publish, None if tick.plan.hpa is None else tick.plan.hpa.after
+    bounds: Values = {} if after is None else {("min",): after.min_replicas, ("max",): after.max_replicas}
+    return {("limit",): None if publish is None else publish.limit, **bounds}
+
+
+def _panic(_: Service, tick: PolicyTick) -> Values:
+    return {(): int(tick.plan.publish.panic)} if tick.plan.publish and tick.plan.publish.endpoints else {}
+
+
+# fmt: off
+OF_POLICIES: tuple[tuple[str, str, str, Callable[[Service, PolicyTick], Values]], ...] = (
+    ("trimtab_changes_total", "Numbers changed.", "kind", lambda s, _: {(k,): n for k, n in dict(s.changed).items()}),
+    ("trimtab_samples", "Samples of the last tick.", "freshness", _samples),
+    ("trimtab_endpoint_weight_ratio", "Weight.", "instance", _weights),
+    ("trimtab_limit_requests", "Concurrency limit.", "", lambda s, _: {(): s.limit}),
+    ("trimtab_overloaded", "1 while more replicas are needed and none can be added.", "",
+        lambda _, tick: {(): int(tick.plan.overload is not None)}),
+    ("trimtab_hpa_replicas", "The HPA's bounds and replicas.", "of", _replicas),
+    ("trimtab_desired_replicas", "Replicas that the service needs now; no series while that is not known.", "",
+        lambda _, tick: {(): tick.plan.desired_replicas}),
+    ("trimtab_held", "1 while an actuator is held.", "actuator reason",
+        lambda _, tick: {(kind(hold.field), hold.reason.code.name): 1 for hold in tick.plan.holds}),
+    ("trimtab_would_set", "What would be written, were the policy enforced by this replica: limit, min, max.", "of", _would_set),
+    ("trimtab_ranking_expires_timestamp_seconds", "When the ranking in Redis expires, unless it is published again.", "",
+        lambda s, _: {(): s.expires}),
+    ("trimtab_panic", "1 while more than half of the instances fail and all weights are equal.", "", _panic),
+    ("trimtab_response_time_seconds", "Response time of an instance at the SLO's quantile, as it was read.", "instance", _responses),
+    ("trimtab_slo_seconds", "Response time that the policy asks for.", "",
+        lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.latency}),
+    ("trimtab_queue_requests", "Requests in the queue.", "state", _queue),
+    ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _states),
+)
+# fmt: on

@@ -1,0 +1,235 @@
+"""What is remembered of each policy to tell of it: its last tick, and the hour or so before. In memory, bounded, and dropped with it.
+
+Ticks write it and the HTTP server's thread reads it, without a lock: each value is replaced whole, and copied by one call.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from math import isnan, nan
+from typing import Any, TypeAlias
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.model.immutable import replace
+from trimtab_controller.model.plan import Change, Plan
+from trimtab_controller.model.reason import Code
+from trimtab_controller.model.sample import Signal, fresh_of
+from trimtab_controller.model.snapshot import ServiceSnapshot, known
+from trimtab_controller.model.tick import PolicyTick, TickReport
+from trimtab_controller.model.tick_record import figures, instances, notes, standing, weights
+from trimtab_controller.policy.schema import LoadPolicy
+
+MOST_TICKS = 240
+"""An hour at an interval of 15 s."""
+MOST_TICKS_OF_ALL = 120_000
+"""Of all policies together: more than 500 have a shorter past each."""
+MOST_MOVES = 50
+MOST_LINES = 40
+"""Instances with a line of their own: those that are in trouble, then those with the largest share."""
+AHEAD_SECONDS = 86_400.0
+FIGURES = tuple(figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ()))))
+KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
+"""Counted from 0 for each policy, so that an alert sees the first change as a rise. Others come as they occur."""
+_EJECTED = frozenset({Code.Failing, Code.Slow})
+_Past: TypeAlias = "tuple[float, tuple[str, ...], array[float]]"
+
+
+@dataclass(slots=True)
+class Service:
+    """One policy's.
+
+    Args:
+        past: a tick is one array: FIGURES, then share and response time of each instance that is named.
+        moves: when, whether it was written, and what.
+        standing: how the service stands against its SLO, and since when.
+        changed: numbers that were changed, by kind.
+        limit: the one that this replica has set last.
+        expires: when the ranking in Redis does.
+        told: what the log has said of it last, and of what kind that was.
+        kept_at: when the journal was last told.
+        reporting, dark: its instances that have reported, and those of them that were silent in the last tick.
+    """
+
+    policy: LoadPolicy | None = None
+    since: float = 0.0
+    last: PolicyTick | None = None
+    past: deque[_Past] = field(default_factory=lambda: deque(maxlen=MOST_TICKS))
+    moves: deque[tuple[float, bool, Change]] = field(default_factory=lambda: deque(maxlen=MOST_MOVES))
+    standing: tuple[str, float] = ("", 0.0)
+    changed: Counter[str] = field(default_factory=Counter)
+    limit: int | None = None
+    expires: float | None = None
+    told: tuple[object, object] = (((), ()), ())
+    kept_at: float = 0.0
+    overloaded: bool = False
+    reporting: set[str] = field(default_factory=set)
+    dark: set[str] = field(default_factory=set)
+
+    def add(self, tick: PolicyTick) -> None:
+        """One more tick."""
+        plan, before = tick.plan, known(tick.service.published)
+        self.last = replace(
+            tick, plan=replace(plan, breakdown=None)
+        )  # which is the journal's, and as large as the rest
+        now, _ = standing(tick)
+        if now != self.standing[0]:
+            self.standing = now, plan.at
+        self.past.append((plan.at, *self._lines(tick)))
+        # The chart shows how weights move.
+        self.moves.extend(
+            (plan.at, tick.applied, change)
+            for change in plan.changes
+            if change.reason.code in _EJECTED or not isinstance(change.before or change.after, float)
+        )
+        publish = plan.publish if tick.applied else None
+        self.limit = None if publish is None else publish.limit
+        if before is not None and before.published_at > 0.0 and plan.publish is not None:
+            self.expires = before.published_at + plan.publish.valid_for_seconds
+        elif publish is None:  # else Redis has lost it, and does not say when
+            self.expires = None
+        if tick.applied:
+            if not self.changed:
+                self.changed.update(dict.fromkeys(KINDS, 0))
+            self.changed.update([kind(change.field) for change in plan.changes])
+
+    def _lines(self, tick: PolicyTick) -> tuple[tuple[str, ...], array[float]]:
+        shares, service = weights(tick), tick.service
+        names = tuple([instance.name for instance in service.instances])
+        if len(names) > MOST_LINES or not service.instances_complete:
+            names = tuple(row["instance"] for row in instances(tick)[:MOST_LINES])
+        if self.past and self.past[-1][1] == names:
+            names = self.past[-1][1]  # one tuple for many ticks
+        seconds = {
+            instance.name: value
+            for instance in service.instances
+            if (value := fresh_of(instance.signals, Signal.LATENCY)) is not None
+        }
+        values = array("f", [nan if value is None else value for value in figures(tick).values()])
+        for name in names:
+            values.append(shares.get(name, nan))
+            values.append(seconds.get(name, nan))
+        return names, values
+
+    def latest(self) -> dict[str, Any]:
+        """The last tick, and the policy's rules."""
+        if self.policy is None:
+            return {}
+        slo, tick = self.policy.spec.slo, self.last
+        rules = {
+            "policy": self.policy.key,
+            "mode": self.policy.spec.mode.value,
+            "interval": self.policy.spec.interval,
+            "slo": {"latency": slo.latency, "quantile": slo.quantile},
+        }
+        if tick is None:
+            return rules
+        before, (now, text) = known(tick.service.published), standing(tick)
+        return {
+            "at": tick.plan.at,
+            "written": tick.applied,
+            "published_at": None if before is None else before.published_at or None,
+            **figures(tick),
+            "instances": instances(tick),
+            "notes": notes(tick),
+            "standing": {"is": now, "since": self.standing[1], "text": text},
+            **rules,
+        }
+
+
+class History:
+    """By policy."""
+
+    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.clock = clock
+        self.services: dict[str, Service] = {}
+        self.elsewhere: Mapping[str, str] = {}
+        """By policy, the replica that looks after it instead of this one."""
+
+    def keep(self, policies: Iterable[LoadPolicy]) -> None:
+        """These are the policies in force; what others have left is forgotten."""
+        in_force = {policy.key: policy for policy in policies}
+        most = min(MOST_TICKS, max(1, MOST_TICKS_OF_ALL // max(1, len(in_force))))
+        services = {key: self.services.get(key) or self._new_service() for key in in_force}
+        for key, service in services.items():
+            service.policy = in_force[key]
+            if service.past.maxlen != most:
+                service.past = deque(service.past, most)
+        self.services = services
+
+    def _new_service(self) -> Service:
+        return Service(since=self.clock.time())
+
+    def add(self, tick: TickReport) -> list[tuple[Service, PolicyTick]]:
+        """One finished tick; what is remembered of its policies."""
+        parts = [(self.services.setdefault(part.plan.policy, self._new_service()), part) for part in tick.parts()]
+        for service, part in parts:
+            service.add(part)
+        return parts
+
+    def overview(self) -> list[dict[str, Any]]:
+        """Each service in a few figures."""
+        return [_short(service) for service in tuple(self.services.values()) if service.policy is not None]
+
+    def service(self, policy: str, now: float) -> dict[str, Any] | None:
+        """All that is known of one service, or which replica knows it; None when no policy has that name."""
+        if policy in self.elsewhere:
+            return {"replica": self.elsewhere[policy]}
+        service = self.services.get(policy)
+        if service is None or service.policy is None:
+            return None
+        return {
+            **service.latest(),
+            "schedules": _schedules(service.policy, now),
+            "moves": [_move(*move) for move in reversed(tuple(service.moves))],
+            "past": _past(tuple(service.past)),
+        }
+
+
+def kind(what: str) -> str:
+    """The first word of a change's field: without it, instance names would become label values."""
+    return what.partition(" ")[0]
+
+
+def _short(service: Service) -> dict[str, Any]:
+    """The latest tick without its signals."""
+    latest, moves = service.latest(), tuple(service.moves)
+    rows = latest.get("instances")
+    if rows is not None:
+        columns = ("instance", "state", "weight", "latency", "age")
+        latest |= {"instances": [{key: row[key] for key in columns} for row in rows[:MOST_LINES]], "count": len(rows)}
+    return {**latest, "move": _move(*moves[-1]) if moves else None}
+
+
+def _move(at: float, written: bool, change: Change) -> dict[str, Any]:
+    why = {"why": str(change.reason), "code": change.reason.code.name}
+    return {"at": at, "written": written, "field": change.field, "before": change.before, "after": change.after, **why}
+
+
+def _schedules(policy: LoadPolicy, now: float) -> list[dict[str, Any]]:
+    """The openings of the next day."""
+    schedules = () if policy.spec.scaling is None else policy.spec.scaling.schedules
+    return [
+        {"name": s.name, "opens_at": w.opens_at, "closes_at": w.closes_at, "min_replicas": s.minReplicas}
+        for s in schedules
+        for w in s.windows(now, now + AHEAD_SECONDS)
+    ]
+
+
+def _past(ticks: tuple[_Past, ...]) -> dict[str, Any]:
+    """One list a line, None where nothing was known. An instance has a line when it was among the first at any time."""
+    at = [tick[0] for tick in ticks]
+    own = {name: [_number(values[place]) for _, _, values in ticks] for place, name in enumerate(FIGURES)}
+    lines: dict[str, dict[str, list[float | None]]] = {}
+    for place, (_, names, values) in enumerate(ticks):
+        for number, name in enumerate(names):
+            line = lines.setdefault(name, {"weight": [None] * len(at), "latency": [None] * len(at)})
+            line["weight"][place] = _number(values[len(FIGURES) + 2 * number])
+            line["latency"][place] = _number(values[len(FIGURES) + 2 * number + 1])
+    return {"at": at, **own, "instances": lines}
+
+
+def _number(value: float) -> float | None:
+    return None if isnan(value) else round(value, 4)

@@ -1,0 +1,166 @@
+"""Turns a finished tick into log lines, metrics, health and journal entries."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from structlog.typing import FilteringBoundLogger
+
+from trimtab_controller.model.outcome import Outcome, Result
+from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.reason import WAITING
+from trimtab_controller.model.sample import Invalid, Sample, any_fresh, describe
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.model.tick import PolicyTick, TickReport
+from trimtab_controller.model.tick_record import decision, detail
+from trimtab_controller.report.health import Health
+from trimtab_controller.report.metrics import Metrics
+from trimtab_controller.report.problem_log import ProblemLog, systems_down
+from trimtab_controller.report.recent_ticks import Service
+
+AGAIN_SECONDS = 300.0
+"""After which the journal is told again of a hold that lasts, with what was seen."""
+MANY = 10
+"""So many policies that fail for the same reason have one line together."""
+NOTABLE = frozenset({Result.REFUSED, Result.FAILED})
+MOST_NAMED = 3
+"""Instances in the line about those that report no more."""
+SYSTEM_OF = {"publish": "Redis", "hpa": "Kubernetes", "event": "Kubernetes"}
+
+
+@dataclass(slots=True)
+class Explainer:
+    """Tells what is news, and no more: a quiet policy has no line in the log, and one record in a while.
+
+    `keep` writes a record to the journal and returns what went wrong, or None.
+    """
+
+    log: FilteringBoundLogger
+    metrics: Metrics
+    health: Health
+    systems: tuple[str, ...]
+    keep: Callable[[float, dict[str, Any]], str | None] | None = None
+    problems: ProblemLog = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.problems = ProblemLog(self.log)
+
+    def explain(self, tick: TickReport) -> None:
+        """Log, count and keep what one tick saw, decided and did."""
+        parts = self.metrics.history.add(tick)
+        gaps = [line for service, part in parts if (line := gap(part.service, service))]
+        read = frozenset(tick.snapshot.asked) - systems_down(tick.snapshot.problems)
+        problems = [*tick.snapshot.problems, *gaps, *_failures(tick.outcomes, read)]
+        for service, part in parts:
+            self._decision(service, part, problems)
+            self._overload(service, part.plan)
+        for outcome in tick.outcomes:
+            if outcome.result is Result.REPLACED:
+                self.log.warning("replaced", policy=outcome.policy, message=outcome.detail)
+        for bug in tick.bugs:
+            self.log.error("bug", exc_info=bug, message="please report this; the policy is held")
+        self.problems.report(
+            problems, tick.at, self.metrics.history.services.keys() - {plan.policy for plan in tick.plans}
+        )
+        failed = systems_down(problems)
+        systems_asked = [system for system in self.systems if system in tick.snapshot.asked]
+        self.metrics.dependencies(systems_asked, failed, tick.at)
+        self.metrics.acted(tick.outcomes)
+        self.metrics.ticks.labels(tick.result).inc()
+        self.metrics.last_tick.set(tick.at)
+        self.health.tick_done(len(tick.plans), systems_asked, failed)
+
+    def _overload(self, service: Service, plan: Plan) -> None:
+        """One warning when a service can be helped no more, and one line when it can again."""
+        was, now = service.overloaded, plan.overload
+        service.overloaded = now is not None
+        if now is not None and not was:
+            self.log.warning(
+                "overloaded",
+                policy=plan.policy,
+                message=str(now.reason),
+                code=now.reason.code.name,
+                retry_after_seconds=now.retry_after_seconds,
+            )
+        elif now is None and was:
+            self.log.info("overload over", policy=plan.policy)
+
+    def _decision(self, service: Service, tick: PolicyTick, problems: list[Problem]) -> None:
+        # The same hold, tick after tick, is told once, and so is a change that a policy which only observes plans in each.
+        # That the next step is not due yet is no news at all.
+        plan = tick.plan
+        holds = tuple((h.field, h.reason.code) for h in plan.holds if h.reason.code not in WAITING)
+        news = (holds, tuple((o.actuator, o.result) for o in tick.outcomes if o.result in NOTABLE))
+        changes = tuple((c.field, c.before, c.after) for c in plan.changes)
+        told, service.told = service.told, (news, changes)
+        is_news = news != told[0] or (bool(changes) and changes != told[1])
+        if is_news:
+            self.log.info("decision", **decision(tick))
+        at, lasts = tick.service.at, bool(changes or plan.holds)
+        if self.keep and lasts and (is_news or (changes and tick.applied) or at - service.kept_at >= AGAIN_SECONDS):
+            service.kept_at = at
+            problem = self.keep(at, {**decision(tick), **detail(tick)})
+            self.metrics.journal.labels("lost" if problem else "kept").inc()
+            if problem:
+                problems.append(Problem("journal", problem))
+
+
+def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Problem]:
+    """One line for each policy that an effect failed for, or for the system when it failed for all; refusals are decisions, not failures.
+
+    Args:
+        read: the systems that answered questions in this tick. Kubernetes then refused single namespaces, and is not down.
+    """
+    failed: dict[str, dict[str, str]] = defaultdict(dict)
+    served = set[str]()
+    for outcome in outcomes:
+        system = outcome.system or SYSTEM_OF.get(outcome.actuator, outcome.actuator)
+        if outcome.result is Result.FAILED:
+            failed[system].setdefault(outcome.policy, outcome.detail)
+        else:
+            served.add(system)
+    problems = []
+    for system, policies in failed.items():
+        if system in served or (system == "Kubernetes" and system in read):
+            # What is written for all of them together has no policy.
+            same = Counter(detail for policy, detail in policies.items() if policy)
+            problems += [Problem(system, d, policy=p) for p, d in policies.items() if same[d] < MANY]
+            shared = {detail: policy for policy, detail in policies.items() if policy and same[detail] >= MANY}
+            problems += [
+                Problem(system, f"{same[d]} policies, such as {p}: {d}", partial=True) for d, p in shared.items()
+            ]
+        else:
+            problems.append(Problem(system, next(iter(policies.values()))))
+    return problems
+
+
+def gap(seen: ServiceSnapshot, service: Service) -> Problem | None:
+    """One line about instances that have reported and do not any more: an outage that Prometheus itself does not notice.
+
+    None when there are none, or it is not known. A new instance or an idle fleet is no outage. Nor is a single look without
+    samples: a scrape may have been missed, or Prometheus has just come back with old ones.
+    """
+    if seen.metrics_problem is not None:
+        return None
+    serving = {i.name: i for i in seen.instances if i.serving}
+    reporting = {name for name, instance in serving.items() if any_fresh(instance.signals)}
+    silent = service.reporting - reporting
+    if seen.instances_complete:
+        silent &= serving.keys()
+    dark = sorted(silent & service.dark)
+    service.reporting, service.dark = reporting | silent, silent
+    if not dark:
+        return None
+    named = ", ".join(dark[:MOST_NAMED]) + (f" and {len(dark) - MOST_NAMED} more" if len(dark) > MOST_NAMED else "")
+    why = _why(serving[dark[0]]) if dark[0] in serving else "no series answered"
+    return Problem("Prometheus", f"no fresh sample of {named}: {why}; nothing is lowered", policy=seen.policy)
+
+
+def _why(instance: Instance) -> str:
+    samples: list[Sample] = list(instance.signals.values())
+    worst = next((s for s in samples if isinstance(s, Invalid)), samples[0] if samples else None)
+    return "no signal is defined" if worst is None else describe(worst)

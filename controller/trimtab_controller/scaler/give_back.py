@@ -1,0 +1,116 @@
+"""Build the patches that return an HPA or ScaledObject to the values it was adopted with. Pure."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+from trimtab_controller.model.plan import HpaWrite
+from trimtab_controller.model.snapshot import HpaView, ResourceTarget
+from trimtab_controller.scaler.kinds import FIELDS
+from trimtab_controller.scaler.own_metric import reads_trimtab
+from trimtab_controller.scaler.parse import (
+    ASLEEP,
+    INSTALLATION,
+    MANAGED_BY,
+    MANAGER,
+    ORIGINAL,
+    PAUSED,
+    POLICY,
+    originals,
+    owns,
+    values,
+)
+from trimtab_controller.scaler.patch import merged_metrics, running_replicas, show
+from trimtab_controller.scaler.sleep_marks import SLEEP_RECORD
+from trimtab_controller.scaler.write_checks import parse_pause
+
+
+def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
+    """Why an HPA whose policy is gone must not be touched `at` this time (seconds since the epoch); None when it may be."""
+    pause = parse_pause(live.paused, at)
+    if live.foreign_owner is not None:
+        return f"it belongs to {live.foreign_owner} and is left alone"
+    if pause.lowering and pause.raising:
+        return pause.why
+    if reads_trimtab(live) and running_replicas(live) == 0:  # just woken; KEDA needs no running replica
+        return None
+    # At 0, a minReplicas above 0 would keep the HPA from ever waking its target.
+    return None if running_replicas(live) else "nothing runs, or it is not known what does"
+
+
+def original(live: HpaView) -> tuple[list[dict[str, Any]], str]:
+    """Return the JSON Patch that restores the values the HPA was adopted with, and a description of it.
+
+    The HPA applies a changed bound at once, without stabilisation. So maxReplicas is kept at the running replicas or above,
+    and the description warns of the replicas that a lower minReplicas can stop.
+    """
+    originally, now = originals(live), values(live.spec)
+    ours = [field for field in FIELDS if owns(live, field)]  # the rest has been taken back already
+    if live.created or not originally or not ours:
+        return [], f"it stays as it is, {show(live.spec)}"
+    back = {field: (originally if field in ours else now)[field] for field in FIELDS}
+    low, high = back["minReplicas"], back["maxReplicas"]
+    if "maxReplicas" in ours:
+        high = max(high, running_replicas(live) or 0, low)
+    targets = tuple(ResourceTarget(*target) for target in back["metrics"].items())
+    after = replace(live.spec, min_replicas=min(low, high), max_replicas=high, targets=targets)
+    put = {**values(after), "metrics": merged_metrics(HpaWrite("", "", live.spec, after, ""), live)}
+    names = live.scaler.names
+    operations = [{"op": "add", "path": f"/spec/{names[field]}", "value": put[field]} for field in ours]
+    words = f"back to {show(after)}"
+    if "maxReplicas" in ours and high > originally["maxReplicas"]:
+        words += (
+            f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
+        )
+    return [_version(live), *operations], words + _scale_down_warning(live, after.min_replicas)
+
+
+def keeping_bounds(live: HpaView) -> HpaView:
+    """Return the HPA as if it had been adopted with its current bounds, so that giving it back leaves them in place."""
+    if not originals(live):
+        return live
+    recorded = json.loads(live.annotations[ORIGINAL])
+    recorded |= {"minReplicas": live.spec.min_replicas, "maxReplicas": live.spec.max_replicas}
+    return replace(live, annotations={**live.annotations, ORIGINAL: json.dumps(recorded)})
+
+
+def _scale_down_warning(live: HpaView, minimum: int) -> str:
+    """Describe the replicas that lowering minReplicas to `minimum` can stop; empty if there are none."""
+    running, scaler = running_replicas(live) or 0, live.scaler
+    at_risk = running - max(minimum, 1)
+    if minimum >= live.spec.min_replicas or at_risk <= 0:
+        return ""
+    patch = json.dumps({"spec": {scaler.min: live.spec.min_replicas}}, separators=(",", ":"))
+    command = f"kubectl patch {scaler.word.lower()} {live.name} -n {live.namespace} --type=merge -p '{patch}'"
+    return (
+        f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, so the HPA stops up to {at_risk} of "
+        f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
+        "To avoid that, use `trimtab uninstall --keep-bounds`, or see docs/uninstall.md before removing a policy. "
+        f"To raise it again: {command}"
+    )
+
+
+def release(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
+    """JSON Patch that lets go of the HPA as it is: no value changes, and no manager is left to hold what was ours.
+
+    An apply that leaves fields out would reset them, so our entries are taken out of managedFields instead.
+    """
+    marks = (POLICY,) if renamed else (POLICY, ORIGINAL, INSTALLATION, PAUSED, ASLEEP, SLEEP_RECORD)
+    gone = [f"annotations/{name.replace('/', '~1')}" for name in marks if name in live.annotations]
+    if renamed:
+        return [_version(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]
+    if live.created:
+        gone.append(f"labels/{MANAGED_BY.replace('/', '~1')}")
+    ours = [n for n, hand in enumerate(live.hands) if hand.manager == MANAGER]
+    if len(ours) < len(live.hands):
+        gone += [f"managedFields/{n}" for n in reversed(ours)]
+    operations: list[dict[str, Any]] = [{"op": "remove", "path": f"/metadata/{path}"} for path in gone]
+    if len(ours) == len(live.hands):  # an empty list would leave it as it is
+        operations.append({"op": "replace", "path": "/metadata/managedFields", "value": [{}]})
+    return [_version(live), *operations]
+
+
+def _version(live: HpaView) -> dict[str, Any]:
+    return {"op": "test", "path": "/metadata/resourceVersion", "value": live.resource_version}

@@ -1,0 +1,42 @@
+"""Find the triggers of a ScaledObject that read Trimtab's own metrics, and so stop working without Trimtab. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.scaler.kinds import SCALED_OBJECT
+
+_SELECTOR = re.compile(r"\btrimtab_desired_replicas\b(?:\s*\{(?P<labels>[^}]*)\})?")
+_POLICY_LABEL = re.compile(r"""\bpolicy\s*=\s*["']([^"']*)["']""")
+_SERVICE_URL = re.compile(r"https?://trimtab\.([a-z0-9-]+)(?:[.:/]|$)")
+
+REPLACE_TRIGGER = (
+    "its trigger reads trimtab_desired_replicas, which is no longer published. Replace that trigger: "
+    "until then it cannot scale the workload, and KEDA scales to zero again if it reads the missing value as 0"
+)
+
+
+def reads_trimtab(scaler: HpaView) -> bool:
+    """Return whether any trigger reads `trimtab_desired_replicas`."""
+    return any(_SELECTOR.search(value) for value in _trigger_values(scaler))
+
+
+def policies_read(scaler: HpaView) -> set[str]:
+    """Return the keys of the policies that the triggers select by an exact `policy` label."""
+    selectors = (match for value in _trigger_values(scaler) for match in _SELECTOR.finditer(value))
+    return {key for match in selectors for key in _POLICY_LABEL.findall(match["labels"] or "")}
+
+
+def installations_read(scaler: HpaView) -> set[str]:
+    """Return the namespaces of the Trimtab Services that the triggers address directly."""
+    matches = (_SERVICE_URL.match(value) for value in _trigger_values(scaler))
+    return {match[1] for match in matches if match}
+
+
+def _trigger_values(scaler: HpaView) -> Iterator[str]:
+    if scaler.scaler != SCALED_OBJECT:
+        return
+    for trigger in scaler.metrics:
+        yield from map(str, (trigger.get("metadata") or {}).values())

@@ -1,0 +1,27 @@
+"""Which fields of an HPA or ScaledObject a policy moves, and which of them another manager has taken."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.scaler.kinds import BOUNDS, FIELDS
+from trimtab_controller.scaler.parse import MANAGER, holders, with_moved
+
+
+def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:
+    """Return the view with the fields that a policy moves: those named in its `scaling`, or all of an HPA that Trimtab created."""
+    if view.created:
+        return with_moved(view, FIELDS)
+    moved = [bound for bound in BOUNDS if bound in named]
+    if not view.has_scaling_modifiers and any(target.name in named for target in view.spec.targets):
+        moved.append("metrics")
+    return with_moved(view, tuple(moved))
+
+
+def taken_by(view: HpaView, field: str) -> str | None:
+    """Return the manager that set a field in Trimtab's place, or None if the value is Trimtab's own."""
+    managers = holders(view, field)
+    if MANAGER in managers or not view.hands:
+        return None
+    return managers[0] if managers else "another tool"  # a removed field has no manager

@@ -1,0 +1,46 @@
+"""Decide which bounds to restore after another manager has lowered them. Pure.
+
+The HPA controller enforces its bounds at its next sync, without any stabilization window. A manifest that is applied
+again with its original `minReplicas` therefore stops pods within seconds, unless the bound is restored first.
+"""
+
+from __future__ import annotations
+
+from trimtab_controller.model.immutable import replace
+from trimtab_controller.model.plan import BoundsGuard
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.snapshot import HpaSpec, HpaView
+from trimtab_controller.scaler.advice import annotate_command
+from trimtab_controller.scaler.ownership import taken_by
+from trimtab_controller.scaler.parse import PAUSED
+from trimtab_controller.scaler.write_checks import parse_pause
+
+INTERACTIVE_MANAGERS = ("kubectl-edit", "kubectl-patch")
+"""A `maxReplicas` from one of these is a cap that a person has just chosen, not a side effect of a deployment."""
+
+
+def restored_spec(guard: BoundsGuard, live: HpaView, now: float) -> HpaSpec:
+    """Return the spec with the guarded bounds restored. It equals the live spec if nothing needs restoring."""
+    if parse_pause(live.paused, now).raising:
+        return live.spec
+    maximum = live.spec.max_replicas
+    is_capped_by_hand = taken_by(live, "maxReplicas") in INTERACTIVE_MANAGERS
+    if maximum < guard.required_max and _may_restore(live, "maxReplicas") and not is_capped_by_hand:
+        maximum = max(maximum, guard.max_replicas)
+    minimum = live.spec.min_replicas
+    if minimum < guard.required_min and _may_restore(live, "minReplicas"):
+        minimum = max(minimum, min(guard.min_replicas, maximum))
+    return replace(live.spec, min_replicas=minimum, max_replicas=maximum)
+
+
+def restore_reason(live: HpaView, field: str) -> Reason:
+    """Return the reason for restoring `minReplicas` or `maxReplicas`."""
+    return Code.BoundRestored(
+        manager=taken_by(live, field) or "another tool",
+        lowered=live.spec.min_replicas if field == "minReplicas" else live.spec.max_replicas,
+        command=annotate_command(live.scaler, live.name, live.namespace, f"{PAUSED}=true"),
+    )
+
+
+def _may_restore(live: HpaView, field: str) -> bool:
+    return field in live.moved and taken_by(live, field) is not None

@@ -1,0 +1,206 @@
+"""Process settings: where the other systems are and how this process behaves. What to do is in the policies.
+
+Each setting is a flag and a TRIMTAB_* variable; the flag wins. Secrets are given as files, so that they rotate.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Any, Self
+from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
+
+from trimtab._redis_topology import Place
+from trimtab_controller.errors import ConfigError
+
+# Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
+_SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT)|_PORT(_|$)")
+
+
+class Url(str):
+    """A URL without its credentials: nothing that prints it can tell them. They stand beside it.
+
+    Raises:
+        ValueError: it is no URL, or a character of its password hides where the password ends. The message may hold some of it.
+    """
+
+    __slots__ = ("secrets",)
+    secrets: Mapping[str, str]
+    """`username`, `password` and options of that kind, as far as they are given; decoded."""
+
+    def __new__(cls, text: str) -> Self:
+        """The URL in `text`, which may carry credentials."""
+        if isinstance(text, cls):
+            return text
+        parts = urlsplit(text)
+        userinfo, _, host = parts.netloc.rpartition("@")
+        if parts.netloc and "@" in f"{parts.path}{parts.query}{parts.fragment}":
+            raise ValueError("an @ stands after the host")
+        username, _, password = userinfo.partition(":")
+        options = parse_qsl(parts.query, keep_blank_values=True)
+        secret = {name: value for name, value in options if name == "username" or "password" in name}
+        query = urlencode([(name, value) for name, value in options if name not in secret])
+        fragment = f"#{parts.fragment}" if parts.fragment else ""
+        clean = f"{parts.scheme}://{host}{parts.path}{'?' if query else ''}{query}{fragment}"
+        self = super().__new__(cls, clean if userinfo or secret else text)
+        given = {"username": unquote(username), "password": unquote(password)}
+        self.secrets = secret | {name: value for name, value in given.items() if value}
+        return self
+
+
+def bare(text: str) -> str:
+    """What may be shown of a text that should be a URL, whatever it is: no user, password or options."""
+    scheme, separator, rest = text.rpartition("://")
+    return f"{scheme.rpartition('@')[2]}{separator}{re.split('[?#]', rest.rpartition('@')[2])[0]}"
+
+
+def setting(default: Any, doc: str, choices: tuple[str, ...] = ()) -> Any:
+    """A field with its documentation, which ends up in `--help` and in docs/operate.md."""
+    allowed = f" One of {', '.join(choices)}." if choices else ""
+    return field(default=default, metadata={"doc": f"{doc}{allowed}", "choices": choices})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """Everything that one process needs to know besides its policies. Times in seconds."""
+
+    policies: str = setting("policies", "Folder with the policy files.")
+    prometheus_url: Url = setting("http://localhost:9090", "Prometheus, or a store of docs/signals.md.")  # noqa: RUF009
+    prometheus_token_file: str = setting("", "File with a bearer token; read anew each tick.")
+    prometheus_username: str = setting("", "User for basic authentication.")
+    prometheus_password_file: str = setting("", "File with the password for basic authentication; read anew each tick.")
+    prometheus_tenant: str = setting("", "Tenant of Mimir, sent as X-Scope-OrgID.")
+    prometheus_ca_file: str = setting("", "CA certificates to trust for Prometheus instead of the system's.")
+    prometheus_cert_file: str = setting("", "Client certificate for Prometheus.")
+    prometheus_key_file: str = setting("", "Key of the client certificate.")
+    prometheus_timeout_seconds: float = setting(3.0, "Limit for one query.")
+    redis_url: Url = setting("redis://localhost:6379/0", "Redis: a server, a cluster or Sentinels.")  # noqa: RUF009
+    redis_password_file: str = setting("", "File with the Redis password.")
+    redis_ca_file: str = setting("", "CA certificates to trust for Redis instead of the system's.")
+    redis_timeout_seconds: float = setting(1.0, "Limit for one Redis command.")
+    kubernetes: str = setting(
+        "auto", "Where the API server is found.", choices=("auto", "in-cluster", "kubeconfig", "off")
+    )
+    kubeconfig: str = setting("", "Kubeconfig file; default: the usual places.")
+    kubernetes_timeout_seconds: float = setting(3.0, "Limit for one Kubernetes call.")
+    leader_election: bool = setting(False, "Only the holder of the Lease acts; for more than one replica.")
+    shares: bool = setting(False, "Each replica acts on its share of the policies, by the same Lease.")
+    lease_namespace: str = setting("", "Namespace of the Lease; default: this pod's own.")
+    identity: str = setting("", "This replica's name in the Lease; default: the pod's or the host's name.")
+    listen: str = setting("0.0.0.0:8080", "Address of the page, /metrics, /healthz and /readyz.")
+    journal: str = setting("", "Folder for decision records; default: none are kept on disk.")
+    log_format: str = setting("auto", "How to log.", choices=("auto", "json", "console"))
+    log_level: str = setting("info", "Least severe record to log.", choices=("debug", "info", "warning", "error"))
+
+    @classmethod
+    def load(cls, flags: Mapping[str, Any], environ: Mapping[str, str] = os.environ) -> Settings:
+        """Settings from flags (None means not given) over TRIMTAB_* variables over defaults.
+
+        Raises:
+            ConfigError: a value has the wrong form; the message names the flag and the variable.
+        """
+        known = {f.name for f in fields(cls)} | {"policy"}  # TRIMTAB_POLICY is the client's
+        for name in environ:
+            ours = name.startswith("TRIMTAB_") and not _SERVICE_LINK.search(name)
+            if ours and name.removeprefix("TRIMTAB_").lower() not in known:
+                raise ConfigError(f"{name}: no such setting; `trimtab run --help` lists them")
+        values: dict[str, Any] = {}
+        for f in fields(cls):
+            given = flags.get(f.name)
+            raw = given if given is not None else environ.get(variable(f.name))
+            if raw is not None:
+                values[f.name] = _parse(f.name, raw, f.default, f.metadata["choices"])
+        return cls(**values)
+
+    def __post_init__(self) -> None:
+        for name in ("prometheus_url", "redis_url"):
+            object.__setattr__(self, name, _url(name, getattr(self, name)))
+
+    def listen_address(self) -> tuple[str, int]:
+        """Host and port to listen on."""
+        host, _, port = self.listen.rpartition(":")
+        return host.strip("[]"), int(port)
+
+
+def variable(name: str) -> str:
+    """The environment variable of a setting."""
+    return f"TRIMTAB_{name.upper()}"
+
+
+def flag(name: str) -> str:
+    """The command-line flag of a setting."""
+    return f"--{name.replace('_', '-')}"
+
+
+def read_secret(path: str, setting_name: str) -> str:
+    """The text of a secret file without its trailing newline.
+
+    Raises:
+        ConfigError: the file cannot be read, or holds more than one line.
+    """
+    try:
+        text = Path(path).read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        reason = getattr(error, "strerror", None) or "it is no UTF-8 text"
+        raise ConfigError(f"{flag(setting_name)} {path}: {reason}") from error
+    if not text.isprintable():  # a library would tell it whole, as no header that it can send
+        raise ConfigError(f"{flag(setting_name)} {path}: it holds more than one line of text")
+    return text
+
+
+def _parse(name: str, raw: Any, default: Any, choices: tuple[str, ...]) -> Any:
+    where = f"{flag(name)} ({variable(name)})"
+    if isinstance(default, bool):
+        return _parse_bool(where, raw)
+    if isinstance(default, float):
+        return _parse_seconds(where, raw)
+    text = str(raw)
+    if choices and text not in choices:
+        raise ConfigError(f"{where}: {text!r} is none of {', '.join(choices)}")
+    host, _, port = text.rpartition(":")
+    if name == "listen" and not (host and port.isdecimal() and int(port) <= 65535):
+        raise ConfigError(f"{where}: {text!r} is no HOST:PORT")
+    return text
+
+
+def _parse_bool(where: str, raw: Any) -> bool:
+    if isinstance(raw, bool):
+        return raw
+    words = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
+    value = words.get(str(raw).lower())
+    if value is None:
+        raise ConfigError(f"{where}: {raw!r} is neither true nor false")
+    return value
+
+
+def _parse_seconds(where: str, raw: Any) -> float:
+    try:
+        seconds = float(raw)
+    except ValueError:
+        raise ConfigError(f"{where}: {raw!r} is no number of seconds") from None
+    if not 0 < seconds < float("inf"):
+        raise ConfigError(f"{where}: {raw} is not above zero and finite")
+    return seconds
+
+
+def _url(name: str, text: str) -> Url:
+    """The URL of a setting, its credentials apart."""
+    schemes = ("redis", "rediss", "unix", "redis+sentinel") if name == "redis_url" else ("http", "https")
+    wrong = f"{flag(name)} ({variable(name)}): {bare(text)!r} is no {' or '.join(schemes)} URL"
+    try:
+        url = Url(text)
+        parts = urlsplit(url)
+        if name == "redis_url":
+            Place(url)
+            good = bool(parts.hostname or parts.path)
+        else:
+            good = parts.scheme in schemes and bool(parts.hostname) and (parts.port is None or parts.port > 0)
+    except ValueError:
+        hint = "; in a password, write @ as %40, / as %2F, ? as %3F and # as %23, or give it as a file"
+        raise ConfigError(wrong + (hint if "@" in text else "")) from None
+    if not good or (name == "prometheus_url" and (parts.query or parts.fragment)):
+        raise ConfigError(wrong)
+    return url

@@ -1,0 +1,111 @@
+"""What Prometheus knows of a service when its policy begins, so that the first hour is none of learning.
+
+Read in a thread beside the ticks, one policy after the other. Whatever goes wrong is told, and changes nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Collection
+from dataclasses import replace
+
+from structlog.typing import FilteringBoundLogger
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.errors import TimedOut, TrimtabError
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.range_queries import ask_about, read
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.settings import Settings
+from trimtab_controller.warm_start.seed import NEEDED, recalled
+
+DAY_SECONDS = 86400
+PATIENCE_SECONDS = 60.0
+"""For the past of one policy."""
+USEFUL_SECONDS = 600.0
+"""A policy that had to wait longer has begun to learn by itself."""
+
+
+class Recall:
+    """Finds what to begin with."""
+
+    def __init__(self, settings: Settings, log: FilteringBoundLogger, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._settings = settings
+        self._log = log
+        self._clock = clock
+        self._found: dict[str, ReplicasState] = {}
+        self._asked: dict[str, float] = {}
+        self._waiting: deque[LoadPolicy] = deque()
+        self._reading = False
+        self._lock = threading.Lock()
+
+    def begin(self, policy: LoadPolicy) -> None:
+        """Look for the past of a policy of which nothing is remembered: once."""
+        if policy.spec.scaling is None or policy.key in self._asked:
+            return
+        self._asked[policy.key] = self._clock.monotonic()
+        with self._lock:
+            self._waiting.append(policy)
+            if not self._reading:
+                self._reading = True
+                self._clock.start_thread(self._run, "recall")
+
+    def take(self, policy: str) -> ReplicasState | None:
+        """What was found since the last call."""
+        return self._found.pop(policy, None)
+
+    def forget(self, kept: Collection[str]) -> None:
+        """Drop what is known of other policies than these."""
+        for key in [*self._asked]:
+            if key not in kept:
+                self._asked.pop(key)
+                self._found.pop(key, None)
+
+    def _next_policy(self) -> LoadPolicy | None:
+        """Return the next policy to read; None tells the reading thread to end."""
+        with self._lock:
+            self._reading = bool(self._waiting)
+            return self._waiting.popleft() if self._waiting else None
+
+    def _run(self) -> None:
+        while policy := self._next_policy():
+            since = self._asked.get(policy.key)
+            if since is None:
+                continue
+            try:
+                found = self._recalled(policy, self._clock.monotonic() - since)
+            except Exception as error:  # noqa: BLE001 - the daemon goes on without it
+                why = str(error) if isinstance(error, TrimtabError) else repr(error)
+                if policy.key in self._asked:
+                    self._log.warning("no past", policy=policy.key, message=why, effect="it learns within an hour")
+                continue
+            if policy.key not in self._asked:  # it was forgotten meanwhile
+                continue
+            if found is None:
+                self._log.info("no past", policy=policy.key, message="it tells nothing of one replica under load")
+            else:
+                self._found[policy.key] = found
+                self._log.info("past read", policy=policy.key, seconds=round(self._clock.monotonic() - since, 1))
+
+    def _recalled(self, policy: LoadPolicy, waited: float) -> ReplicasState | None:
+        if waited > USEFUL_SECONDS:
+            raise TimedOut("Prometheus", f"the past of other policies took {waited:.0f} s")
+        server = PrometheusServer(
+            policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings, self._clock
+        )
+        try:
+            server.begin()
+            patience = Deadline.after(PATIENCE_SECONDS, self._clock)
+            until = int(self._clock.time()) // MINUTE * MINUTE
+            asked = ask_about(server, policy, until - DAY_SECONDS, until)
+            queries = {column: query for column, query in asked.queries.items() if column in NEEDED}
+            past = read(server, replace(asked, queries=queries, patience=patience), until - DAY_SECONDS, until)
+        finally:
+            server.close()
+        if patience.expired():
+            raise TimedOut("Prometheus", f"a day of history takes longer than {PATIENCE_SECONDS:.0f} s")
+        return recalled(policy, past)

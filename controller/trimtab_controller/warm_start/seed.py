@@ -1,0 +1,63 @@
+"""What the rule for replicas would have learned if the daemon had watched a service's past: it begins with that. Pure."""
+
+from __future__ import annotations
+
+from math import isnan
+
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
+from trimtab_controller.model.sample import Fresh, Signal
+from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
+from trimtab_controller.model.state import Memory
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.timeline import history_of
+
+HOUR = 60
+"""Minutes."""
+SHOWN = {
+    Signal.RATE: Column.RATE,
+    Signal.IN_FLIGHT: Column.IN_FLIGHT,
+    Signal.TOKENS: Column.ANSWER,
+}
+"""Sums over the instances."""
+SAME = {
+    Signal.TTFT: Column.TTFT,
+    Signal.ITL: Column.ITL,
+    Signal.ITL_MEAN: Column.ITL_MEAN,
+    Signal.LATENCY: Column.MEAN,
+    Signal.LATENCY_QUANTILE: Column.QUANTILE,
+}
+NEEDED = frozenset({Column.RUNNING, Column.SERVING, Column.WAITING, Column.FAILED, *SHOWN.values(), *SAME.values()})
+
+
+def recalled(policy: LoadPolicy, past: Past) -> ReplicasState | None:
+    """The state to begin with: what one replica may be given, and what came in the last hour. None when the past does not tell it."""
+    past = past.trimmed()
+    history = history_of(past, policy.spec.slo)
+    alone = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
+    policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=alone)})
+    sums = [(signal, past.column(column)) for signal, column in SHOWN.items()]
+    means = [(signal, past.column(column)) for signal, column in SAME.items()]
+    means.append((Signal.ERRORS, history.failed))
+    memory = Memory()
+    for minute, ready in enumerate(history.ready):
+        if not ready or not history.seen[minute]:
+            continue
+        found = {signal: values[minute] / ready for signal, values in sums}
+        found |= {signal: values[minute] for signal, values in means}
+        signals = {signal: Fresh(value, 0.0) for signal, value in found.items() if not isnan(value)}
+        # One replica stands for all, as they are told as a sum.
+        one = Instance("replica", "replica", signals, True, "replica")
+        at = float(past.begins + MINUTE * minute)
+        _, memory = decide(policy, ServiceSnapshot(policy.key, at, (one,)), memory)
+    learned = memory.replicas
+    if learned.target is None or memory.at is None:
+        return None
+    first = max(0, len(history) - HOUR)
+    came = tuple(
+        (float(history.begins + MINUTE * minute), load)
+        for minute, load in enumerate(history.load[first:], first)
+        if not isnan(load)
+    )
+    return ReplicasState(arrivals=ArrivalsState(memory.at, minutes=came), target=learned.target)

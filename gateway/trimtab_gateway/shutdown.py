@@ -1,0 +1,51 @@
+"""Graceful shutdown of the picker.
+
+Gateways that follow the Inference Extension stream response bodies through the picker, so closing such a call cuts
+the response. Those calls are drained. The bundled Envoy sends no bodies and fails open, so its calls are not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from trimtab_gateway.admission import Waiting
+from trimtab_gateway.grpc.connection import Connection, Peers
+
+POLL_SECONDS = 0.05
+GRACE_SECONDS = 3.0
+"""How long a connection with nothing to drain stays open, for calls that were sent before the GOAWAY arrived."""
+COLD_START_SECONDS = 20.0
+"""How long requests keep waiting for a cold start. Below Kubernetes' default grace period, so that they get a 503."""
+DRAIN_SECONDS = 3600.0
+"""Upper limit for stuck calls. In a pod, `terminationGracePeriodSeconds` normally ends the process much earlier."""
+
+log = logging.getLogger("gateway")
+
+
+async def drain(peers: Peers, waiting: Waiting, interrupt: asyncio.Event) -> None:
+    """Send GOAWAY, and return when all connections are closed. Setting `interrupt` closes them at once."""
+    loop = asyncio.get_running_loop()
+    started_at = loop.time()
+    busy_at: dict[Connection, float] = {}
+    if any(connection.needs_draining() for connection in peers.connections):
+        log.info("waiting for responses in progress to end; send the signal again to stop now")
+    while peers.connections and not interrupt.is_set():
+        now = loop.time()
+        if now - started_at >= DRAIN_SECONDS:
+            break
+        waiting.look()
+        if now - started_at >= COLD_START_SECONDS:
+            waiting.refuse_all()
+        for connection in list(peers.connections):
+            connection.leave()
+            if connection.needs_draining():
+                busy_at[connection] = now
+            elif now - busy_at.get(connection, started_at) >= GRACE_SECONDS - POLL_SECONDS / 2:
+                connection.abort()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLL_SECONDS):
+                await interrupt.wait()
+    for connection in list(peers.connections):
+        connection.abort()

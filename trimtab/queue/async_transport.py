@@ -1,0 +1,324 @@
+"""Carry scripts to Redis and bring replies back, for asyncio. The counterpart of link.py; see there for the reasons."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+from redis import exceptions as redis_errors
+from redis.asyncio import Redis, RedisCluster
+from redis.client import NEVER_DECODE
+
+from trimtab._event_loops import PerLoop, let_go
+from trimtab._redis_topology import Place, elsewhere, read_only, words
+from trimtab._subscription import Message, Watchdog, log_dead_connection
+from trimtab.queue.protocol import Script
+from trimtab.queue.transport import CALL_SECONDS, FAILED, command, evaluation, pause_after, routing_errors
+
+log = logging.getLogger("trimtab.queue")
+
+READ_SECONDS = 1.0
+"""Longest read of the result listener, and so how long it outlives the last waiter."""
+RECONNECT_SECONDS = 0.5
+"""Pause of the result listener after an error."""
+
+
+class _Client:
+    """One event loop's, with the connection that was used last: its pool takes as long as a call to give one.
+
+    A client of the caller's gets all connections back at once.
+    """
+
+    def __init__(self, client: Redis, *, owned: bool) -> None:
+        self.client = client
+        self.connection_pool: Any = client.connection_pool
+        self._owned = owned
+        self._idle: list[Any] = []
+
+    async def get(self) -> Any:
+        return self._idle.pop() if self._idle else await self.connection_pool.get_connection()
+
+    async def release(self, connection: Any) -> None:
+        if self._owned and not self._idle:
+            self._idle.append(connection)
+        else:
+            await self.connection_pool.release(connection)
+
+    async def drop(self, connection: Any) -> None:
+        if connection is not None:
+            await connection.disconnect(nowait=True)
+            await self.connection_pool.release(connection)
+
+    async def aclose(self) -> None:
+        await (self.client.aclose() if self._owned else let_go(self.client))
+
+
+class DirectLink:
+    """Over the connections of a plain `redis.asyncio.Redis`."""
+
+    def __init__(self, clients: PerLoop, keys: Sequence[bytes]) -> None:
+        self._clients = clients
+        self._keys = [b"%d" % len(keys), *keys]
+        self._heads: dict[tuple[bytes, int], bytes] = {}
+
+    @property
+    def client(self) -> Any:
+        """That of the running loop."""
+        return self._clients.get().client
+
+    async def _exchange(self, packed: bytes) -> Any:
+        client: _Client = self._clients.get()
+        task = asyncio.current_task()
+        cancels = task.cancelling() if task is not None else 0
+        connection = None
+        try:
+            # One timeout around all: redis-py's own, for a read, gives None and leaves the late reply to the next call.
+            async with asyncio.timeout(CALL_SECONDS):
+                connection = await client.get()
+                await connection.send_packed_command(packed, check_health=False)
+                if task is not None and task.cancelling() > cancels:
+                    raise asyncio.CancelledError  # noqa: TRY301 - swallowed by wait_for, before Python 3.12
+                read = getattr(connection, "read_reply", connection.read_response)
+                reply = await read(disable_decoding=True, timeout=math.inf)
+        except redis_errors.ResponseError as error:
+            if connection is not None and hasattr(connection, "leave") and elsewhere(error):
+                gone = await connection.leave(error)
+                await client.release(connection)
+                raise gone from error
+            if read_only(error):
+                await client.drop(connection)  # so that Sentinel is asked again
+            elif connection is not None:
+                await client.release(connection)
+            if isinstance(error, redis_errors.MovedError | redis_errors.AskError):
+                raise redis_errors.RedisError(words(error)) from error
+            raise
+        except BaseException as error:  # cancelled too: a reply may still come, so this connection is spent
+            await client.drop(connection)
+            if isinstance(error, TimeoutError):
+                raise redis_errors.TimeoutError(f"no answer within {CALL_SECONDS:g} s") from error
+            raise
+        await client.release(connection)
+        return reply
+
+    async def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
+        """Run a script with the queue's keys."""
+        try:
+            return await self._exchange(evaluation(self._heads, script, self._keys, arguments))
+        except redis_errors.NoScriptError:
+            return await self._exchange(command([b"EVAL", script.text, *self._keys, *arguments]))
+
+    async def close(self) -> None:
+        """Close the connections. A client of the caller's opens others when it is used."""
+        await self._clients.aclose()
+
+
+class ClusterLink:
+    """Over a `redis.asyncio.RedisCluster`."""
+
+    def __init__(self, client: RedisCluster, keys: Sequence[bytes]) -> None:
+        self.client: Any = client
+        self._keys = keys
+
+    async def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
+        """Run a script with the queue's keys."""
+        rest = (len(self._keys), *self._keys, *arguments)
+        with routing_errors(self.client):
+            try:
+                return await self.client.execute_command("EVALSHA", script.sha, *rest, **{NEVER_DECODE: True})
+            except redis_errors.NoScriptError:
+                return await self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
+
+    async def close(self) -> None:
+        """Nothing is held."""
+
+
+def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes]) -> DirectLink | ClusterLink:
+    """A link over an URL or a client of the caller's."""
+    if isinstance(redis, str):
+        place = Place(redis, socket_timeout=CALL_SECONDS, socket_connect_timeout=CALL_SECONDS, protocol=2)
+        # The link bounds each exchange as a whole.
+        return DirectLink(
+            PerLoop(lambda: _Client(place.asyncio_client(keys[0], socket_timeout=None), owned=True)), keys
+        )
+    if isinstance(redis, RedisCluster):
+        if not hasattr(redis, "pubsub"):
+            raise TypeError("redis.asyncio.RedisCluster cannot listen for results before redis-py 8: upgrade redis")
+        return ClusterLink(redis, keys)
+    if isinstance(redis, Redis):
+        return DirectLink(PerLoop(lambda: _Client(redis, owned=False)), keys)
+    raise TypeError(f"redis must be an URL or a client of redis.asyncio, not {type(redis).__name__}")
+
+
+async def persist(
+    call: Callable[[bool], Awaitable[Any]], timeout_seconds: float, clock: Callable[[], float] = time.monotonic
+) -> Any:
+    """Make a call until it is answered; see link.persist."""
+    end, tries = clock() + timeout_seconds, 0
+    while True:
+        try:
+            return await call(tries > 0)
+        except FAILED as error:
+            pause = pause_after(error, tries, end - clock())
+        tries += 1
+        await asyncio.sleep(pause)
+
+
+class Ears:
+    """One subscription connection for all who wait for results in one event loop."""
+
+    def __init__(self, link: DirectLink | ClusterLink, prefix: str, timeout_seconds: float) -> None:
+        self._ears = PerLoop(lambda: _Ears(link.client, prefix, timeout_seconds))
+
+    def on(self, request_id: str) -> AbstractAsyncContextManager[asyncio.Event]:
+        """Listen for the end of a request; the event is set when it is heard, or may have been missed.
+
+        Raises:
+            QueueUnavailable: subscribing failed for `timeout_seconds`.
+        """
+        heard: AbstractAsyncContextManager[asyncio.Event] = self._ears.get().on(request_id)
+        return heard
+
+    async def close(self) -> None:
+        """Stop listening."""
+        await self._ears.aclose()
+
+
+class _Ears:
+    def __init__(self, client: Any, prefix: str, timeout_seconds: float) -> None:
+        self._client = client
+        self._timeout_seconds = timeout_seconds
+        self._prefix = prefix
+        self._waiting: dict[str, list[asyncio.Event]] = {}
+        self._subscribed: dict[str, asyncio.Event] = {}
+        self._requested: set[str] = set()
+        """Channels for which SUBSCRIBE was sent."""
+        self._subscribing = asyncio.Lock()
+        """Without it, redis-py opens a connection for each concurrent first SUBSCRIBE, and reads only from the last."""
+        self._channel: Any = client.pubsub()
+        self._watchdog = Watchdog(asyncio.get_running_loop().time)
+        self._must_resubscribe = False
+        self._task: asyncio.Task[None] | None = None
+
+    @contextlib.asynccontextmanager
+    async def on(self, request_id: str) -> AsyncIterator[asyncio.Event]:
+        heard = asyncio.Event()
+        name = self._prefix + request_id
+        waiting = self._waiting.setdefault(name, [])
+        waiting.append(heard)
+        try:
+            confirmed = self._subscribed.setdefault(name, asyncio.Event())
+            await persist(lambda _: self._subscribe_waiter(name), self._timeout_seconds)
+            if not self._is_listening():
+                self._task = asyncio.create_task(self._listen())
+            with contextlib.suppress(TimeoutError):  # then looking again every few seconds has to do
+                async with asyncio.timeout(CALL_SECONDS):
+                    await confirmed.wait()
+            yield heard
+        finally:
+            waiting.remove(heard)
+            if not waiting:
+                self._waiting.pop(name, None)
+                self._subscribed.pop(name, None)
+                await self._unsubscribe(name)
+
+    def _is_listening(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    async def _subscribe_waiter(self, name: str) -> None:
+        try:
+            await self._subscribe([name])
+        except FAILED:
+            # A cluster client's subscription is tied to one node, which may be gone. A listener replaces it itself.
+            if not self._is_listening() and not self._requested and not self._subscribing.locked():
+                await self._replace_connection()
+            raise
+
+    async def _subscribe(self, names: Iterable[str], *, repeat: bool = False) -> None:
+        """Send SUBSCRIBE for the channels that still have a waiter; unless `repeat` is set, only for new ones."""
+        try:
+            async with asyncio.timeout(CALL_SECONDS), self._subscribing:
+                wanted = {name for name in names if name in self._waiting}
+                added = wanted - self._requested
+                to_send = wanted if repeat else added
+                if not to_send:
+                    return
+                self._requested |= added  # before sending, so that a waiter that leaves meanwhile unsubscribes
+                try:
+                    with routing_errors(self._client):
+                        await self._channel.subscribe(*to_send)
+                except BaseException:
+                    self._requested -= added
+                    raise
+                self._watchdog.expect_confirmation()
+        except TimeoutError as error:
+            raise redis_errors.TimeoutError(f"no answer within {CALL_SECONDS:g} s") from error
+
+    async def _unsubscribe(self, name: str) -> None:
+        if name not in self._requested:
+            return
+        self._requested.remove(name)
+        channel = self._channel
+        with contextlib.suppress(*FAILED, TimeoutError):
+            async with asyncio.timeout(CALL_SECONDS), self._subscribing:
+                if channel is self._channel:
+                    with routing_errors(self._client):
+                        await channel.unsubscribe(name)
+
+    async def _replace_connection(self) -> None:
+        """Close the connection. The next SUBSCRIBE opens another one."""
+        async with self._subscribing:
+            previous = self._channel
+            self._channel = self._client.pubsub()
+            self._watchdog = Watchdog(asyncio.get_running_loop().time)
+            self._requested.clear()
+            self._must_resubscribe = True
+            with contextlib.suppress(*FAILED, OSError):
+                await previous.aclose()
+
+    async def _listen(self) -> None:
+        while self._waiting:
+            try:
+                await self._listen_once()
+            except Exception as error:  # noqa: BLE001 - all waiters depend on this task
+                log.info("not listening for results, trying again: %s", error)
+                if isinstance(error, redis_errors.ResponseError):  # a refusal, so the connection works
+                    self._watchdog.record_reply(confirmation=True)
+                else:
+                    await self._replace_connection()
+                await asyncio.sleep(RECONNECT_SECONDS)
+
+    async def _listen_once(self) -> None:
+        if self._must_resubscribe:
+            await self._subscribe(self._waiting)
+            self._must_resubscribe = False
+            return
+        if self._watchdog.is_probe_due():
+            await self._subscribe([next(iter(self._waiting))], repeat=True)
+        message = await self._channel.get_message(timeout=self._watchdog.read_timeout(READ_SECONDS))
+        if not self._watchdog.record_read(message):
+            log_dead_connection(log, f"{self._prefix}*")
+            await self._replace_connection()
+        elif message is not None:
+            self._notify(message)
+
+    def _notify(self, message: Message) -> None:
+        name = message["channel"]
+        name = name.decode() if isinstance(name, bytes) else name
+        if message["type"] == "subscribe" and name in self._subscribed:
+            self._subscribed[name].set()
+        if message["type"] in ("message", "subscribe"):  # after a reconnect, a message may have been missed
+            for heard in self._waiting.get(name, ()):
+                heard.set()
+
+    async def aclose(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await self._task
+        await self._channel.aclose()

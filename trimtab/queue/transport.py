@@ -1,0 +1,255 @@
+"""Carry scripts to Redis and bring replies back, for threads.
+
+A plain client (a Sentinel's too) is used through its own connections, with the script's keys packed once: that halves the
+client's share of a call. A cluster client is used as it is. Either way a reply that was lost is asked for again, which every script is made for, until `timeout_seconds` have passed.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from redis import Redis, RedisCluster
+from redis import exceptions as redis_errors
+from redis.asyncio import RedisCluster as AsyncRedisCluster
+from redis.client import NEVER_DECODE
+
+from trimtab._redis_topology import Place, elsewhere, read_only, words
+from trimtab.errors import QueueUnavailable
+from trimtab.queue.protocol import Script
+
+TRANSIENT = (
+    redis_errors.ConnectionError,  # with BusyLoadingError and Sentinel's MasterNotFoundError
+    redis_errors.TimeoutError,
+    redis_errors.ReadOnlyError,  # a master that has just become a replica
+    redis_errors.ClusterError,  # with ClusterDownError, and too many redirections while a slot migrates
+    redis_errors.TryAgainError,
+    redis_errors.MasterDownError,
+    redis_errors.RedisClusterException,  # no node answers; no RedisError
+)
+FAILED = (redis_errors.RedisError, redis_errors.RedisClusterException)
+REFUSED = (redis_errors.AuthenticationError, redis_errors.AuthorizationError)
+FIRST_PAUSE_SECONDS = 0.01
+LONGEST_PAUSE_SECONDS = 0.5
+CALL_SECONDS = 2.0
+"""How long one exchange may take before the connection counts as dead."""
+STOP_SECONDS = 0.25
+"""How soon a wait sees that it should stop."""
+
+
+def pack(arguments: Sequence[bytes]) -> bytes:
+    """Arguments in Redis' wire form, without the leading count."""
+    return b"".join([b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments])
+
+
+def command(arguments: Sequence[bytes]) -> bytes:
+    """A whole command in that form."""
+    return b"*%d\r\n%b" % (len(arguments), pack(arguments))
+
+
+def evaluation(
+    heads: dict[tuple[bytes, int], bytes], script: Script, keys: Sequence[bytes], arguments: Sequence[bytes]
+) -> bytes:
+    """An EVALSHA. What is the same in each call is packed once, in `heads`."""
+    count = len(arguments)
+    head = heads.get((script.sha, count))
+    if head is None:
+        fixed = [b"EVALSHA", script.sha, *keys]
+        head = heads[script.sha, count] = b"*%d\r\n%b" % (len(fixed) + count, pack(fixed))
+    return head + pack(arguments)
+
+
+def longest_block(options: Mapping[str, Any]) -> float:
+    """How long a call may ask Redis to wait for something, so that a connection made with these options does not count as dead."""
+    socket_timeout = options.get("socket_timeout") or math.inf
+    return max(socket_timeout - 1.0, socket_timeout / 2)
+
+
+def explain(error: Exception) -> QueueUnavailable:
+    """One clear line; redis-py's messages name the address and never the password."""
+    return QueueUnavailable(f"Redis: {words(error)}")
+
+
+@contextmanager
+def routing_errors(client: object) -> Iterator[None]:
+    """Convert a cluster client's routing failures into `ConnectionError`, so that the call is retried.
+
+    redis-py leaks built-in exceptions while the topology changes, such as an `AttributeError` after a redirection to
+    a node that has no slot yet. The errors of other clients pass unchanged.
+    """
+    try:
+        yield
+    except Exception as error:
+        is_redirection = isinstance(error, redis_errors.MovedError | redis_errors.AskError)
+        is_routing_failure = is_redirection or not isinstance(error, FAILED)
+        if is_routing_failure and isinstance(client, RedisCluster | AsyncRedisCluster):
+            reason = f"{type(error).__name__}: {error}"
+            raise redis_errors.ConnectionError(f"the cluster client could not route the command ({reason})") from error
+        raise
+
+
+class DirectLink:
+    """Over the connections of a plain `redis.Redis`."""
+
+    def __init__(self, client: Redis, keys: Sequence[bytes], *, owned: bool = False) -> None:
+        self.client = client
+        self._owned = owned
+        self._pool: Any = client.connection_pool
+        self._guided = hasattr(self._pool.connection_class, "read_reply")
+        self._keys = [b"%d" % len(keys), *keys]
+        self._heads: dict[tuple[bytes, int], bytes] = {}
+        self._idle: list[Any] = []
+        self._process = os.getpid()
+        self._block_seconds = longest_block(self._pool.connection_kwargs)
+
+    def _exchange(self, packed: bytes, ready: Callable[[Any], None] | None = None) -> Any:
+        if self._process != os.getpid():  # forked: these sockets are the parent's
+            self._idle, self._process = [], os.getpid()
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            connection = self._pool.get_connection()
+        try:
+            connection.send_packed_command([packed], check_health=False)
+            if ready is not None:
+                ready(connection)
+            read = connection.read_reply if self._guided else connection.read_response
+            reply = read(disable_decoding=True)
+        except redis_errors.ResponseError as error:
+            if self._guided and elsewhere(error):
+                gone = connection.leave(error)
+                self._release(connection)
+                raise gone from error
+            if read_only(error):
+                self._drop(connection)  # so that Sentinel is asked again
+            else:
+                self._release(connection)
+            if isinstance(error, redis_errors.MovedError | redis_errors.AskError):
+                raise redis_errors.RedisError(words(error)) from error
+            raise
+        except BaseException:
+            self._drop(connection)
+            raise
+        self._release(connection)
+        return reply
+
+    def _release(self, connection: Any) -> None:
+        # The pool checks a connection before each use, which costs a fifth of the throughput. So one is kept here, and the
+        # pool gets the others: after a restart of Redis they are all dead. A caller's client gets all of them back.
+        if self._owned and not self._idle:
+            self._idle.append(connection)
+        else:
+            self._pool.release(connection)
+
+    def _drop(self, connection: Any) -> None:
+        connection.disconnect()
+        self._pool.release(connection)
+
+    def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
+        """Run a script with the queue's keys."""
+        try:
+            return self._exchange(evaluation(self._heads, script, self._keys, arguments))
+        except redis_errors.NoScriptError:
+            return self._exchange(command([b"EVAL", script.text, *self._keys, *arguments]))
+
+    def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:
+        """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came.
+
+        Raises:
+            ConnectionError: `stop` was set, or there is no answer.
+        """
+        seconds = min(seconds, self._block_seconds)
+        end = time.monotonic() + seconds + CALL_SECONDS
+
+        def ready(connection: Any) -> None:
+            while not connection.can_read(timeout=STOP_SECONDS):
+                if stop.is_set() or time.monotonic() > end:
+                    raise redis_errors.ConnectionError("stopped" if stop.is_set() else "no answer to BRPOP")
+
+        arguments = [b"BRPOP", *(key.encode() for key in keys), b"%.3f" % seconds]
+        return self._exchange(command(arguments), ready) is not None
+
+    def close(self) -> None:
+        """Close the connections. A client of the caller's stays as it is."""
+        if self._owned:
+            self.client.close()
+
+
+class ClusterLink:
+    """Over a `RedisCluster`, which finds the queue's one slot by its hash tag."""
+
+    def __init__(self, client: RedisCluster, keys: Sequence[bytes]) -> None:
+        self.client: Any = client
+        self._keys = keys
+
+    def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
+        """Run a script with the queue's keys."""
+        rest = (len(self._keys), *self._keys, *arguments)
+        with routing_errors(self.client):
+            try:
+                return self.client.execute_command("EVALSHA", script.sha, *rest, **{NEVER_DECODE: True})
+            except redis_errors.NoScriptError:
+                return self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
+
+    def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:  # noqa: ARG002 - redis-py's call cannot be stopped
+        """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came."""
+        longest = longest_block(self.client.nodes_manager.connection_kwargs)
+        with routing_errors(self.client):
+            return self.client.brpop(list(keys), timeout=min(seconds, longest)) is not None
+
+    def close(self) -> None:
+        """Nothing is held."""
+
+
+Link = DirectLink | ClusterLink
+
+
+def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes], socket_timeout: float = CALL_SECONDS) -> Link:
+    """A link over an URL or a client of the caller's."""
+    if isinstance(redis, str):
+        place = Place(redis, socket_timeout=socket_timeout, socket_connect_timeout=socket_timeout, protocol=2)
+        return DirectLink(place.client(keys[0]), keys, owned=True)
+    if isinstance(redis, RedisCluster):
+        return ClusterLink(redis, keys)
+    if isinstance(redis, Redis):
+        return DirectLink(redis, keys)
+    raise TypeError(f"redis must be an URL, a redis.Redis or a redis.RedisCluster, not {type(redis).__name__}")
+
+
+def pause_after(error: Exception, tries: int, seconds_left: float) -> float:
+    """Seconds until a call that was not answered is made again.
+
+    Raises:
+        QueueUnavailable: it is not: time is up, or Redis refused.
+    """
+    pause = min(FIRST_PAUSE_SECONDS * 2.0 ** min(tries, 9), LONGEST_PAUSE_SECONDS)
+    passing = (isinstance(error, TRANSIENT) and not isinstance(error, REFUSED)) or read_only(error)
+    if not passing or pause >= seconds_left:
+        raise explain(error) from error
+    return pause
+
+
+def persist(
+    call: Callable[[bool], Any],
+    timeout_seconds: float,
+    clock: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], object] = time.sleep,
+) -> Any:
+    """Make a call until it is answered. `call` is told whether an earlier try may have been carried out.
+
+    Raises:
+        QueueUnavailable: no answer within `timeout_seconds`, or Redis refused.
+    """
+    end, tries = clock() + timeout_seconds, 0
+    while True:
+        try:
+            return call(tries > 0)
+        except FAILED as error:
+            pause = pause_after(error, tries, end - clock())
+        tries += 1
+        sleep(pause)
