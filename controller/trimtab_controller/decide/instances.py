@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from operator import attrgetter
 from statistics import median_high, median_low
 from typing import NamedTuple
 
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.sample import Fresh, Sample, Signal, fresh_values
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import InstanceMemory, Memory

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.plan import Actuator, Change, Hold, Plan
 from trimtab_controller.model.reason import Code, Reason
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Move:
     """One integer that may move.
 
@@ -52,7 +52,7 @@ class Move:
         return self.after if self.asked is None else self.asked
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TargetMove(Move):
     """A metric target of an HPA that may move: a higher one, or one less, means fewer replicas."""
 

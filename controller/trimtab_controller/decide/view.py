@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, replace
 
 from trimtab_controller.decide.instances import Member, learn, members_of
 from trimtab_controller.decide.outliers import faults_of
 from trimtab_controller.decide.slo import measure
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
 from trimtab_controller.model.state import InstanceFault, Memory
@@ -17,7 +17,7 @@ UNWATCHED = 4.0
 """Intervals without a tick that make a gap."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ServiceView:
     """One service now.
 

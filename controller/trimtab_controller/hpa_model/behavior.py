@@ -7,12 +7,10 @@ rate, upwards: twice the replicas or four.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from math import ceil
 from typing import Literal
-
-from trimtab_controller.model.immutable import immutable, replace
 
 UP_FACTOR, UP_LEAST = 2, 4
 
@@ -25,7 +23,7 @@ class Select(StrEnum):
     DISABLED = "Disabled"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RatePolicy:
     """At most `value` pods, or percent of what ran, in `period_seconds`."""
 
@@ -34,7 +32,7 @@ class RatePolicy:
     period_seconds: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Direction:
     """One side of `behavior`. `window_seconds` None means the controller's own, which only exists downwards."""
 
@@ -48,7 +46,7 @@ DEFAULT_UP = Direction((RatePolicy("Pods", 4, 15.0), RatePolicy("Percent", 100, 
 DEFAULT_DOWN = Direction((RatePolicy("Percent", 100, 15.0),))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Behavior:
     """`spec.behavior`; a side that is not given is as the API server fills it in."""
 
@@ -56,7 +54,7 @@ class Behavior:
     down: Direction = DEFAULT_DOWN
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Event:
     """A number at an instant: a recommendation, or how many replicas were added or removed."""
 
@@ -64,7 +62,7 @@ class Event:
     replicas: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class History:
     """What the controller remembers of one HPA; lost when it restarts."""
 
@@ -84,7 +82,7 @@ class History:
         return replace(zero, removed=(*_young(self.removed, _longest(behavior.down), at), event))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Normal:
     """What became of a recommendation, with the reasons that the HPA's conditions would show."""
 

@@ -7,16 +7,15 @@ thousandths of the metric's unit (`_milli`: 250 is 0.25 cores), because the cont
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from math import ceil
 from typing import Literal
-
-from trimtab_controller.model.immutable import immutable
 
 MOST = 2**31 - 1
 """The controller counts replicas in 32 bits."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Tolerance:
     """How far usage ÷ target may be off 1 before anything is done, as ratios."""
 
@@ -28,7 +27,7 @@ class Tolerance:
         return 1.0 - self.down <= ratio <= 1.0 + self.up
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Timing:
     """The controller's own settings, seconds: flags of kube-controller-manager, at their defaults."""
 
@@ -38,7 +37,7 @@ class Timing:
     initial_readiness_delay: float = 30.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Pod:
     """A pod that the HPA's selector finds.
 
@@ -58,7 +57,7 @@ class Pod:
     request_milli: int = 1000
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PodMetric:
     """What one pod used, over which window before `at`."""
 
@@ -67,7 +66,7 @@ class PodMetric:
     window_seconds: float = 0.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Utilization:
     """A Resource metric with `averageUtilization`, percent of the request."""
 
@@ -75,7 +74,7 @@ class Utilization:
     resource: str = "cpu"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PodsAverage:
     """A Pods metric, or a Resource metric with `averageValue` (then `resource` is its name)."""
 
@@ -83,14 +82,14 @@ class PodsAverage:
     resource: str = ""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Value:
     """An Object or External metric with `value`; several external series are added up."""
 
     target_milli: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class AverageValue:
     """An Object or External metric with `averageValue`: the whole is shared by the replicas."""
 
@@ -100,7 +99,7 @@ class AverageValue:
 Metric = Utilization | PodsAverage | Value | AverageValue
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Failed:
     """The metric could not be read or reckoned, and why."""
 
@@ -111,7 +110,7 @@ Read = Mapping[str, PodMetric] | int | Failed
 """By pod name for Utilization and PodsAverage, else the one value in thousandths."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Replicas:
     """Of the scale target: what is asked for and what exists."""
 

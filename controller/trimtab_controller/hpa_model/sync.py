@@ -8,7 +8,7 @@ stabilisation and rate. That makes a write of the bounds an act of its own.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field, replace
 
 from trimtab_controller.hpa_model.behavior import Behavior, Event, History, normalise
 from trimtab_controller.hpa_model.replica_calculator import (
@@ -24,10 +24,9 @@ from trimtab_controller.hpa_model.replica_calculator import (
     combine,
     propose,
 )
-from trimtab_controller.model.immutable import immutable, replace
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Hpa:
     """The spec of an HPA."""
 
@@ -37,7 +36,7 @@ class Hpa:
     behavior: Behavior | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Controller:
     """The controller's flags and feature gates.
 
@@ -50,7 +49,7 @@ class Controller:
     scale_to_zero: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Seen:
     """What the controller finds at one sync: the scale target, its pods, and one reading for each metric."""
 
@@ -59,7 +58,7 @@ class Seen:
     reads: tuple[Read, ...]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Synced:
     """What one sync does.
 

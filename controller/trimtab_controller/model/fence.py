@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-
-from trimtab_controller.model.immutable import immutable
+from dataclasses import dataclass
 
 ANY_EPOCH = 0
 """The epoch of a replica without election: Redis goes on with the epoch that it has stored."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Fence:
     """The right to act, as it was when asked for.
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import StrEnum
 from math import nan
-
-from trimtab_controller.model.immutable import immutable
 
 MINUTE = 60
 
@@ -55,7 +53,7 @@ class Column(StrEnum):
     """Of all instances, as a ratio of what their pods request: what an HPA goes by."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Past:
     """One service's history.
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import StrEnum
-
-from trimtab_controller.model.immutable import immutable
 
 
 class Result(StrEnum):
@@ -19,7 +18,7 @@ class Result(StrEnum):
     """Besides DONE: what stood there was written by something that has no business there."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Outcome:
     """One effect of one policy: `actuator` is publish, output, hpa or event."""
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from dataclasses import field as field_
 from enum import StrEnum
 from typing import Any, Protocol
 
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.reason import Code, Reason, plain
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaSpec
@@ -31,7 +31,7 @@ class EndpointState(StrEnum):
     EJECTED = "ejected"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RankedEndpoint:
     """One row of the ranking. Seconds and ratios; None where nothing is known. Weights of one ranking sum to 1."""
 
@@ -47,7 +47,7 @@ class RankedEndpoint:
     why: Reason = _NO_REASON
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Overload:
     """Demand lasts and every actuator is at its end.
 
@@ -59,7 +59,7 @@ class Overload:
     retry_after_seconds: float | None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Publish:
     """One atomic publish to Redis: ranking, weights and limit change together or not at all.
 
@@ -85,7 +85,7 @@ class Publish:
     """How full the instances are on average; None when they do not tell."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class HpaWrite:
     """One write of an HPA: create when `before` is None, else from `before` to `after`.
 
@@ -101,7 +101,7 @@ class HpaWrite:
     overrides_holder: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class BoundsGuard:
     """The bounds to restore if another manager lowers them too far.
 
@@ -116,7 +116,7 @@ class BoundsGuard:
     required_max: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ScaleWrite:
     """One write of a workload's replicas: to sleep, or to wake. The mark on its HPA goes with it.
 
@@ -136,7 +136,7 @@ class ScaleWrite:
     is_undone: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Change:
     """One number that changes: `limit: 40 -> 28, p95 0.9 s is over the SLO 0.5 s`. Values are None when there is none."""
 
@@ -149,7 +149,7 @@ class Change:
     actuator: Actuator = field_(default=Actuator.PUBLISH, compare=False)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Hold:
     """One actuator that stays where it is though something asked it to move, and why."""
 
@@ -160,7 +160,7 @@ class Hold:
     actuator: Actuator = field_(default=Actuator.PUBLISH, compare=False)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ServiceLevel:
     """The fleet's service level at one instant.
 
@@ -187,7 +187,7 @@ class Measured(Protocol):
     in_flight: float | None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Breakdown:
     """The way from capacities to weights, by instance. Columns: a large fleet's tick makes no row that is not read.
 
@@ -238,7 +238,7 @@ class Breakdown:
         }
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Plan:
     """What one tick wants to do for one policy.
 

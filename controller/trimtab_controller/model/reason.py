@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field, fields, is_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import Enum, unique
 from typing import Any
-
-from trimtab_controller.model.immutable import immutable, replace
 
 
 @unique
@@ -156,7 +154,7 @@ AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilizat
 """A person's decision, or another controller's: told, but no warning. The alert TrimtabHeld leaves out both sets."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Reason:
     """A code, its numbers and names, and further reasons that it rests on or that limit it."""
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.snapshot import HpaView
 
 _KEPT_ANNOTATIONS = ("trimtab/", "autoscaling.keda.sh/paused")

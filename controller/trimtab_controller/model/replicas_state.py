@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import field
-
-from trimtab_controller.model.immutable import immutable, replace
+from dataclasses import dataclass, field, replace
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ArrivalsState:
     """What has arrived so far.
 
@@ -30,7 +28,7 @@ class ArrivalsState:
     due_starts: int | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TargetState:
     """What is known of one replica's work: tokens/s, or answers/s where a server does not tell tokens.
 
@@ -57,7 +55,7 @@ class TargetState:
     broken_at: float = 0.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class IdleState:
     """That nobody uses the service.
 
@@ -72,7 +70,7 @@ class IdleState:
     told: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SleepRecord:
     """A workload that Trimtab scaled to zero. It outlives the annotations of an HPA that is replaced or deleted.
 
@@ -94,7 +92,7 @@ class SleepRecord:
     wake_attempts: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NeededState:
     """(instant, requests/s) that arrived in the last minutes, the most first, and how many replicas are kept for them."""
 
@@ -102,7 +100,7 @@ class NeededState:
     kept: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class WarmedPod:
     """One pod that came, and how long it took from its creation to ready."""
 
@@ -111,7 +109,7 @@ class WarmedPod:
     seconds: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class CpuTargetState:
     """What is known of the HPA's CPU target, percent of the request. Losing it costs a day of watching.
 
@@ -132,7 +130,7 @@ class CpuTargetState:
     broken: float = 0.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ReplicasState:
     """Instants are seconds since the epoch.
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from enum import StrEnum
 from operator import attrgetter
 from typing import assert_never
-
-from trimtab_controller.model.immutable import immutable
 
 
 class Signal(StrEnum):
@@ -54,7 +53,7 @@ OF_DEMAND = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
 """What only `scaling.demand` has a use for."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Fresh:
     """A finite value, young enough to act on in either direction."""
 
@@ -62,7 +61,7 @@ class Fresh:
     age_seconds: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Stale:
     """A finite value that is too old to lower anything on."""
 
@@ -70,14 +69,14 @@ class Stale:
     age_seconds: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Absent:
     """No series answered. `reason` says whose fault that looks like."""
 
     reason: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Invalid:
     """An answer that measures nothing: NaN, ±Inf, 1e308, a negative rate."""
 

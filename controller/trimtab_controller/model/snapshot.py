@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Absent, Sample, Signal
 
@@ -16,21 +15,21 @@ T = TypeVar("T")
 SYSTEMS = ("Prometheus", "Redis", "Kubernetes")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Known(Generic[T]):
     """What a system answered. `Known(None)` is an answer too: "there is none"."""
 
     value: T
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Unknown:
     """The system did not answer, and why."""
 
     reason: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NotAsked:
     """The policy has no use for this reading."""
 
@@ -46,7 +45,7 @@ def known(reading: Reading[T]) -> T | None:
 _UNDEFINED = Absent("not defined by this policy")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Instance:
     """One model server.
 
@@ -83,7 +82,7 @@ class Instance:
         return self.ready is not False and not self.terminating
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Scaler:
     """A kind of object that bounds the replicas of a workload: an HPA, unless it says otherwise (`controller/trimtab_controller/scaler/kinds.py`).
 
@@ -122,7 +121,7 @@ class Scaler:
         return {"minReplicas": self.min, "maxReplicas": self.max, "metrics": self.metrics}
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ResourceTarget:
     """The target of one metric of an HPA: cpu or memory, percent of the request; or `requests`, the number that one replica should have inside."""
 
@@ -130,7 +129,7 @@ class ResourceTarget:
     percent: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class HpaSpec:
     """The part of an HPA that a policy may move."""
 
@@ -142,7 +141,7 @@ class HpaSpec:
     target_api: str = field(default="apps/v1", compare=False)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Condition:
     """One of an HPA's conditions: `ScalingActive` is `true` or not, for a `reason` in one word and a `message` in many."""
 
@@ -152,7 +151,7 @@ class Condition:
     message: str = ""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Hand:
     """A manager as an entry of `managedFields` has it: which fields it set, by an HPA's names, and whether by server-side apply."""
 
@@ -162,7 +161,7 @@ class Hand:
     fields: frozenset[str] = frozenset()
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Holder:
     """A manager that holds a field of the HPA which Trimtab would move (`controller/trimtab_controller/scaler/parse.py`).
 
@@ -178,7 +177,7 @@ class Holder:
     by_hand: bool
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class HpaView:
     """An HPA as the server holds it; or an object from which one is made, such as a ScaledObject, with the status of that HPA.
 
@@ -232,7 +231,7 @@ class HpaView:
         return ", ".join(self.scaler.names[name] for name in self.moved)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ScaleView:
     """The scale subresource of an HPA's target: what is asked for and what exists."""
 
@@ -244,7 +243,7 @@ class ScaleView:
     """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Published:
     """What this policy's keys in Redis hold now: Trimtab's own last word, or another replica's."""
 
@@ -260,7 +259,7 @@ class Published:
     """The mark of the HPA that was there when last seen (`controller/trimtab_controller/decide/replicas/preconditions.py`); empty when none was."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DueWork:
     """Requests that can wait until this instant, seconds since the epoch."""
 
@@ -268,7 +267,7 @@ class DueWork:
     requests: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class QueueView:
     """The request queue: waiting requests, live leases, and whether it has counters, as ours has once it was used.
 
@@ -287,7 +286,7 @@ class QueueView:
     takes: float = 0.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Callers:
     """What clients say of themselves in Redis: whether somebody waits for a server, and their requests in flight."""
 
@@ -295,7 +294,7 @@ class Callers:
     in_flight: float = 0.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ServiceSnapshot:
     """One policy's view at one instant.
 
@@ -326,7 +325,7 @@ class ServiceSnapshot:
     client_errors: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """What one tick observed, by policy key (`namespace/name`), and what each system said of itself."""
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Signal
 
@@ -29,7 +28,7 @@ def frozen(mapping: Mapping[K, V]) -> Mapping[K, V]:
     return MappingProxyType(dict(mapping))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class InstanceMemory:
     """What is remembered of one instance; dropped when its pod becomes another pod (`uid`).
 
@@ -56,7 +55,7 @@ class InstanceFault(StrEnum):
     SLOW = "slow"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Record:
     """An instance that is, or lately was, failing or slow for reasons of its own. Seconds since the epoch.
 
@@ -79,7 +78,7 @@ class Record:
     by_clients: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RoutingState:
     """By instance name.
 
@@ -92,7 +91,7 @@ class RoutingState:
     records: Mapping[str, Record] = field(default_factory=lambda: MappingProxyType({}))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ConcurrencyState:
     """What is remembered of a policy's limit. Losing it costs one period.
 
@@ -113,7 +112,7 @@ class ConcurrencyState:
     start: None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Memory:
     """What is remembered of one policy.
 

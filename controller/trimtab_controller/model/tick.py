@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Actuator, Hold, Plan
 from trimtab_controller.model.reason import Code
@@ -14,7 +14,7 @@ from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 _ACTUATORS = frozenset(Actuator)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PolicyTick:
     """One policy's part of a tick. Log, journal, metrics, page and `trimtab status` all take what they tell from here.
 
@@ -28,7 +28,7 @@ class PolicyTick:
     applied: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TickReport:
     """One finished tick.
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from trimtab_controller.model.codec import encode_snapshot
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint
 from trimtab_controller.model.reason import AS_WANTED, WAITING, Code, plain
 from trimtab_controller.model.redaction import SizeLimiter, redact

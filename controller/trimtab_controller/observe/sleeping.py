@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.sample import Signal, last_value
 from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.model.state import forget

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from math import isnan
 
 from trimtab_controller.decide.replicas.effective_spec import in_force
 from trimtab_controller.decide.replicas.warmup import DEFAULT_SECONDS
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.metric_history import Column, Past
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.base import Slo
@@ -32,7 +32,7 @@ LESS, MORE_MINUTES = 0.1, 10
 """A replica may serve so much less than was found. That is told where so many more minutes a day would break the SLO."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Trust:
     """What was said of minutes that were kept apart.
 
@@ -47,7 +47,7 @@ class Trust:
     missed: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Replayed:
     """The verdict.
 

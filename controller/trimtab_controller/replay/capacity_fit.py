@@ -10,11 +10,11 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from itertools import accumulate, groupby
 from math import ceil, exp, isnan, log, nan, sqrt
 from statistics import median
 
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.timeline import History
 
@@ -56,7 +56,7 @@ QUIET = -30.0
 """Seconds left over in a minute that is half idle: it keeps the SLO."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Capacity:
     """One replica's.
 

@@ -8,11 +8,11 @@ would have taken. Each decision starts from what stood then, so that one differe
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.codec import decode_snapshot
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import Memory, frozen
@@ -22,7 +22,7 @@ Record = Mapping[str, Any]
 BOUNDS = ("minReplicas", "maxReplicas")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Replayed:
     """One record, and what is decided on its inputs now."""
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.sample import Fresh, Sample, Signal
 from trimtab_controller.model.snapshot import (
     HpaSpec,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass
 from math import isnan
 from statistics import median
 
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.replay.capacity_fit import Capacity
 from trimtab_controller.replay.simulator import Seeing
 from trimtab_controller.replay.timeline import History
@@ -42,7 +42,7 @@ class Curve:
         return one + (other - one) * (load - low) / (high - low)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Look:
     """One of the ready replicas in the last minute; None is not known.
 

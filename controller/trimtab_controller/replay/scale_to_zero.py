@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import isnan
 
 from trimtab_controller.decide.replicas.schedule import floor
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.replay.simulator import Run
@@ -15,7 +15,7 @@ USUAL_SECONDS = 1800.0
 """For policies without `idleAfter`."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Slept:
     """What would have come of it.
 

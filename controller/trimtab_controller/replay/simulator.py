@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from math import isnan
 
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.capacity_fit import Backlog, Capacity, unexplained
 from trimtab_controller.replay.timeline import History
@@ -14,7 +14,7 @@ HALF = 0.5
 """So likely, a minute counts as broken."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Replica:
     """One that is asked for, and from when on it serves."""
 
@@ -23,7 +23,7 @@ class Replica:
     ready_at: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Seeing:
     """What can be known at an instant.
 
@@ -47,7 +47,7 @@ Scaler = Callable[[Seeing], int]
 """How many replicas to ask for from now on."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Run:
     """What ran in each minute, and what became of the SLO.
 

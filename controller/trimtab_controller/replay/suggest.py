@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from math import ceil, isnan
 
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.backtest import Replayed, rules_of
@@ -22,7 +22,7 @@ UNKNOWN = 0.02
 DAY = 1440
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Change:
     """One field of `spec.scaling`, from what to what, and what would have run with it."""
 

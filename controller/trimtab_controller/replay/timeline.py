@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import dataclass, fields, replace
 from itertools import pairwise
 from math import isnan, nan
 from statistics import median
 
 from trimtab_controller.decide.instances import PROOF
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.metric_history import MINUTE, Column, Past
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
@@ -25,7 +24,7 @@ LONGEST_GAP = 10
 NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class History:
     """One value a minute; NaN where it is not known.
 

@@ -8,12 +8,11 @@ from __future__ import annotations
 from array import array
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import isnan, nan
 from typing import Any, TypeAlias
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Signal, fresh_of

@@ -6,7 +6,8 @@ again with its original `minReplicas` therefore stops pods within seconds, unles
 
 from __future__ import annotations
 
-from trimtab_controller.model.immutable import replace
+from dataclasses import replace
+
 from trimtab_controller.model.plan import BoundsGuard
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView

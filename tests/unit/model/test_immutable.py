@@ -1,11 +1,11 @@
 """`replace` does what that of `dataclasses` does."""
 
 import dataclasses
+from dataclasses import replace
 
 import pytest
 
 from trimtab_controller.decide.proposal import TargetMove
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.sample import Absent
 
 

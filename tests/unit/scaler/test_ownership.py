@@ -1,10 +1,10 @@
 """Whose value of a bound or of the targets must stay."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.scaler import patch
 from trimtab_controller.scaler.ownership import restricted_to

@@ -6,8 +6,9 @@ that is raised by a tenth from below 80 % of the SLO stays inside it, and one th
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
+
 from trimtab_controller.decide.slo import exceeded
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.state import ConcurrencyState
 from trimtab_controller.policy.base import Slo
@@ -23,7 +24,7 @@ SLOW_PERIODS = 2
 """Periods in a row over the SLO after which the limit is lowered: one may be chance."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Period:
     """What is known of a time in which the limit stood still.
 
@@ -40,7 +41,7 @@ class Period:
     missing: str = ""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class LimitInputs:
     """What the queue's counters cannot tell.
 

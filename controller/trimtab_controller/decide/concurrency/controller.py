@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import fsum
 
 from trimtab_controller.decide.concurrency.algorithm import LimitInputs, Period, default, follow, half, next_limit
 from trimtab_controller.decide.proposal import Move, with_moves
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import Overload, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Known, Unknown

@@ -6,12 +6,12 @@ that is new has had nothing before, and one that is gone keeps what it had.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import ceil, fsum
 
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas.due_jobs import apart
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Signal, fresh_value
 

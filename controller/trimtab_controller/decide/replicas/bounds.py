@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
+
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.guards import MAX, MIN
 from trimtab_controller.decide.replicas.warmup import Coming
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.policy.schema import Bound, Scaling
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Needs:
     """What asks for replicas.
 

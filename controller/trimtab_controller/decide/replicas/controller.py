@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from trimtab_controller.decide.outliers import failing_from
 from trimtab_controller.decide.proposal import Move, TargetMove, with_moves
@@ -25,7 +26,6 @@ from trimtab_controller.decide.replicas.floor import highest_floor
 from trimtab_controller.decide.replicas.guards import MAX, MIN, OF_BOUNDS, OF_TARGETS, Limits, guarded, guarded_bounds
 from trimtab_controller.decide.replicas.saturation import overload, pressure, unhelpful
 from trimtab_controller.decide.view import UNWATCHED, ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, NeededState, ReplicasState

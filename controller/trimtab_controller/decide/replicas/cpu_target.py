@@ -6,9 +6,10 @@ minutes over the SLO lower it by a day's points, and bar the way up for a week.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.snapshot import HpaView

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import ceil, fsum, inf
 
 from trimtab_controller.decide.replicas import arrival_rate, due_jobs
@@ -14,7 +15,6 @@ from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.slo import named
 from trimtab_controller.decide.stats import highest_of_late
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, NeededState
 from trimtab_controller.model.sample import Signal, fresh_value
@@ -30,7 +30,7 @@ MOST = 1_000_000
 """Replicas are cut here; the policy's ceiling is far below."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Demanded:
     """What demand asks for.
 

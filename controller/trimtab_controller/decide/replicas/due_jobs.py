@@ -8,12 +8,12 @@ enough to do until the end.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import ceil
 from math import floor as whole
 
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.snapshot import DueWork

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.reason import Reason
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Floor:
     """At least so many replicas, and why."""
 

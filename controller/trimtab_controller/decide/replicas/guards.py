@@ -8,9 +8,9 @@ wherever it crosses what runs.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from trimtab_controller.decide.proposal import Move
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.policy.schema import Bound, Scaling
@@ -19,7 +19,7 @@ from trimtab_controller.scaler.write_checks import NOT_PAUSED, Pause
 MIN, MAX = "minReplicas", "maxReplicas"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Limits:
     """What the guards go by.
 

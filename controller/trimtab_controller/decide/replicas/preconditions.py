@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Absent, Signal
 from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, Unknown

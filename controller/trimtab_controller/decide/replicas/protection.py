@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.bounds import Needs
 from trimtab_controller.decide.replicas.guards import MAX, MIN, Limits
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import BoundsGuard
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import HpaView

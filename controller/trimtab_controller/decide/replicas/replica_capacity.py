@@ -8,6 +8,7 @@ by slow answers or by requests that a full server refuses; and where requests be
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import fsum, inf
 from statistics import median_low
 
@@ -15,7 +16,6 @@ from trimtab_controller.decide.outliers import SLOW_TIMES_USUAL
 from trimtab_controller.decide.replicas.arrival_rate import RATE_SECONDS
 from trimtab_controller.decide.stats import highest_of_late, rising, with_point
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.replicas_state import TargetState
 from trimtab_controller.model.sample import Signal, fresh_value
 

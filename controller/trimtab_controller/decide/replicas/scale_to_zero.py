@@ -7,6 +7,7 @@ request meets a server that ends. Only fresh data say that nobody uses a service
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from math import fsum
 
@@ -17,7 +18,6 @@ from trimtab_controller.decide.replicas.guards import MIN
 from trimtab_controller.decide.replicas.warmup import ENOUGH, warm_up_seconds
 from trimtab_controller.decide.slo import named
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState, SleepRecord

@@ -6,11 +6,11 @@ readiness may come and go.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import ceil
 from statistics import median
 
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import immutable
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import WarmedPod
 
@@ -28,7 +28,7 @@ SKEW_SECONDS = 30.0
 """A pod that is younger than this below zero is from before a clock went back."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Coming:
     """Replicas that are asked for and do not serve yet.
 

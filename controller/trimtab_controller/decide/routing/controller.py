@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from math import fsum, inf, isclose
 
 from trimtab_controller.decide.instances import UTILISATIONS, Facts, Member, estimate
 from trimtab_controller.decide.outliers import slow_from
 from trimtab_controller.decide.routing.ejection import Ejections, eject
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import replace
 from trimtab_controller.model.plan import Breakdown, Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Signal, last_value

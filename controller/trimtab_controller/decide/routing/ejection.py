@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from math import fsum
 
 from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.outliers import FULL, by_tokens, failing_from, response_time, slow_from
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.immutable import immutable, replace
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.state import InstanceFault, Record
 from trimtab_controller.policy.schema import Spec
@@ -26,7 +26,7 @@ CLIENT_LONGEST = 2
 """The same limit for failures that clients report. They avoid the instance themselves, so an early return costs little."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Ejections:
     """Which instances are ejected now.
 
