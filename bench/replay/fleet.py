@@ -22,7 +22,7 @@ from bench.scaling.service import SYNC_SECONDS, Replica, Scaler, Seeing
 from bench.scaling.traces import Trace
 from lab.prometheus import PrometheusServer
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
-from trimtab_controller.model.metric_history import Past
+from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.observe.prometheus import PrometheusServer as Client
 from trimtab_controller.observe.range_queries import ask_about, read
 from trimtab_controller.policy.schema import LoadPolicy
@@ -95,7 +95,7 @@ def prometheus_of(lines: Iterable[str]) -> Iterator[PrometheusServer]:
             yield lab
 
 
-def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> Past:
+def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
     """What it tells."""
     with prometheus_of(truth.text()) as lab:
         server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))

@@ -16,7 +16,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.sample import Absent, Sample, Signal, sample_of
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 
 DELIVERY_SECONDS = 0.1
@@ -50,7 +50,7 @@ class Published(Chooser):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.memory = Memory()
+        self.memory = PolicyState()
         self.plan: Plan | None = None
         self.redis_up = True
         self.utilisation: float | None = None

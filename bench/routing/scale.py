@@ -14,7 +14,7 @@ from trimtab_controller.decide.view import view_of
 from trimtab_controller.model.plan import Plan, Publish
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 TICKS = 5
 
@@ -22,7 +22,7 @@ TICKS = 5
 def routing_seconds(count: int) -> float:
     """The least of a few ticks: what the work itself costs, whatever else the machine does."""
     rng = Random(1)
-    rules, memory = policy(15.0, 60.0), Memory()
+    rules, memory = policy(15.0, 60.0), PolicyState()
     calm_collector()  # as the daemon does
     least = float("inf")
     for tick in range(TICKS):

@@ -17,7 +17,7 @@ from bench.scaling.__main__ import LOAD, OURS, outcome
 from bench.scaling.kinds import KINDS
 from trimtab_controller.decide.replicas import arrival_rate, demand, replica_capacity
 from trimtab_controller.decide.replicas.replica_capacity import learn
-from trimtab_controller.model.replicas_state import TargetState
+from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
 
@@ -53,7 +53,7 @@ class Figures(NamedTuple):
         return costs or self.percent >= other.percent + 1.0 or self.unused >= other.unused + 3
 
 
-def _without_cliff(*args: Any, **options: Any) -> TargetState | None:
+def _without_cliff(*args: Any, **options: Any) -> CapacityState | None:
     state = learn(*args, **options)
     return state and replace(state, cliff=None)
 

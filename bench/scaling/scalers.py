@@ -27,7 +27,7 @@ from trimtab_controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.scrape_defaults import paced
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
@@ -104,7 +104,7 @@ class Trimtab:
         self._hpa = HpaSpec("Deployment", "m", LEAST, MOST, (ResourceTarget("cpu", scaling["cpu"]["target"]),))
         self.change(scaling)
         self._policy = paced(LoadPolicy.model_validate(given), scrape_seconds)
-        self._kind, self._memory = kind, Memory()
+        self._kind, self._memory = kind, PolicyState()
         self.queue: Reading[QueueView] = NotAsked()
         self.reasons: list[str] = []
         """Why minReplicas moved."""

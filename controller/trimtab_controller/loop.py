@@ -15,9 +15,9 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.model.plan import Actuator, Hold, Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import begun_with
+from trimtab_controller.model.replicas_state import seeded_from_history
 from trimtab_controller.model.snapshot import Snapshot
-from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.model.tick import TickReport, carried_out
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.policy.schema import LoadPolicy, Mode
@@ -42,7 +42,7 @@ class Loop:
     on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
     """Called with what each tick sees, by what runs each second between two of them."""
     recall: Recall | None = None
-    memories: dict[str, Memory] = field(default_factory=dict)
+    memories: dict[str, PolicyState] = field(default_factory=dict)
     acted: set[str] = field(default_factory=set)
     """The policies that this replica has acted on since it leads."""
     epoch: int | None = None
@@ -77,7 +77,7 @@ class Loop:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self.memories)
+        retain_only(kept, self.memories)
         self.acted.intersection_update(kept)
 
     def _see_who_led(self) -> None:
@@ -105,7 +105,7 @@ class Loop:
     def _plan(self, policy: LoadPolicy, snapshot: Snapshot, *, acts: bool) -> Plan:
         """Goes on from this replica's own memory while it leads, else from what the leader has written."""
         key, service = policy.key, snapshot.services[policy.key]
-        own = self.memories.get(key, Memory())
+        own = self.memories.get(key, PolicyState())
         # The leader may have had a tick while a command read, and a laptop's clock may be behind.
         newest = snapshot.at if self.actor else self.now() + policy.spec.interval
         # What this replica wrote itself it need not read back: others may write there too.
@@ -124,11 +124,11 @@ class Loop:
         plan, self.memories[key] = decide(policy, service, self._with_past(policy, own) if acts else own)
         return plan
 
-    def _with_past(self, policy: LoadPolicy, memory: Memory) -> Memory:
+    def _with_past(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
         """With what is known of the service's past, as soon as it was found. It is looked for where nothing was learned."""
         past = None if self.recall is None else self.recall.take(policy.key)
         if past is not None:
-            return replace(memory, replicas=begun_with(past, memory.replicas))
+            return replace(memory, replicas=seeded_from_history(past, memory.replicas))
         if self.recall is not None and memory.replicas.target is None:
             self.recall.begin(policy)
         return memory

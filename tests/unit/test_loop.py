@@ -11,10 +11,10 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Change, Hold, Plan, Publish
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState, TargetState
+from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Snapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
@@ -109,7 +109,9 @@ def decides(monkeypatch):
     def decide(policy, service, _memory):
         if policy.key in broken:
             raise ZeroDivisionError("no weights")
-        return Plan(policy.key, service.at, Publish((), None, panic=False, valid_for_seconds=60)), Memory(at=service.at)
+        return Plan(policy.key, service.at, Publish((), None, panic=False, valid_for_seconds=60)), PolicyState(
+            at=service.at
+        )
 
     monkeypatch.setattr(loop_module, "decide", decide)
     return broken
@@ -305,7 +307,7 @@ class Recalls:
     def begin(self, policy):
         self.begun.append(policy.key)
         hour = tuple((AT - 60.0 * n, 5.0) for n in range(60, 0, -1))
-        self.found = ReplicasState(target=TargetState(AT, held=7.0), arrivals=ArrivalsState(AT, minutes=hour))
+        self.found = ReplicasState(target=CapacityState(AT, held=7.0), arrivals=ArrivalsState(AT, minutes=hour))
 
     def take(self, _policy):
         found, self.found = self.found, None

@@ -24,7 +24,7 @@ from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler.parse import POLICY
 from trimtab_controller.settings import Settings
@@ -58,7 +58,7 @@ class Actor:
         planned: Sequence[Task],
         fence: Fence,
         deadline: Deadline,
-        states: Sequence[tuple[LoadPolicy, Memory]] = (),
+        states: Sequence[tuple[LoadPolicy, PolicyState]] = (),
     ) -> tuple[Outcome, ...]:
         """Carry out what is planned.
 
@@ -113,7 +113,7 @@ class Actor:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._told)
+        retain_only(kept, self._told)
         self._publisher.forget(kept)
         self._outputs.close()
         if self._scaling is not None:
@@ -123,7 +123,9 @@ class Actor:
         """Close the connections to external queues. A write that hangs is not waited for."""
         self._outputs.close()
 
-    def _publish_all(self, planned: Sequence[Task], states: Sequence[tuple[LoadPolicy, Memory]], lane: Lane) -> None:
+    def _publish_all(
+        self, planned: Sequence[Task], states: Sequence[tuple[LoadPolicy, PolicyState]], lane: Lane
+    ) -> None:
         wanted = [(policy.key, plan) for policy, plan in planned if asks(PUBLISH, policy, plan)]
         for first in range(0, len(wanted), TOGETHER):
             part = wanted[first : first + TOGETHER]

@@ -21,7 +21,7 @@ from trimtab_controller.errors import DependencyError, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import BoundsGuard, HpaWrite
-from trimtab_controller.model.snapshot import HpaView, Scaler, known
+from trimtab_controller.model.snapshot import HpaView, ScalerKind, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.scaler.kinds import BOUNDS
@@ -84,11 +84,11 @@ class BoundsWatch:
         self._record = record
         self._log = log
         self._clock = clock
-        self._guarded: dict[tuple[Scaler, str, str], _Guarded] = {}
+        self._guarded: dict[tuple[ScalerKind, str, str], _Guarded] = {}
         """By kind, namespace and name. Only the tick's thread changes it."""
-        self._keys: dict[str, tuple[Scaler, str, str]] = {}
+        self._keys: dict[str, tuple[ScalerKind, str, str]] = {}
         """By policy."""
-        self._feeds: dict[tuple[Scaler, str], CollectionFeed] = {}
+        self._feeds: dict[tuple[ScalerKind, str], CollectionFeed] = {}
 
     def update(self, policies: Sequence[LoadPolicy], report: TickReport) -> None:
         """Take over the guards of a finished tick."""
@@ -151,7 +151,7 @@ class BoundsWatch:
         polling = sum(feed.is_polling for feed in tuple(self._feeds.values()))
         return max(POLL_SECONDS, polling / MOST_POLLS_PER_SECOND)
 
-    def _on_object(self, scaler: Scaler, raw: Mapping[str, Any]) -> None:
+    def _on_object(self, scaler: ScalerKind, raw: Mapping[str, Any]) -> None:
         try:
             live = read(raw)
         except Rejected:
@@ -183,7 +183,7 @@ class BoundsWatch:
         reason = str(restore_reason(live, restored[0]))
         return HpaWrite(live.namespace, live.name, live.spec, after, reason, overrides_holder=True)
 
-    def _restore_later(self, key: tuple[Scaler, str, str], guarded: _Guarded) -> None:
+    def _restore_later(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:
         def restore_if_still_guarded() -> None:
             with guarded.lock:
                 guarded.is_waiting = False
@@ -193,7 +193,7 @@ class BoundsWatch:
         guarded.is_waiting = True
         self._clock.call_later(THROTTLED_SECONDS, restore_if_still_guarded)
 
-    def _restore(self, key: tuple[Scaler, str, str], guarded: _Guarded) -> None:
+    def _restore(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:
         """Restore the bounds from a fresh read. A write that loses a race is retried on the event of the winning write."""
         fence = self._fence()
         if fence is None or not fence.covers(guarded.policy):

@@ -14,8 +14,8 @@ from trimtab_controller.errors import Conflict, NotFound, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.model.snapshot import HpaSpec, HpaView, Scaler
-from trimtab_controller.model.state import forget
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ScalerKind
+from trimtab_controller.model.state import retain_only
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler import give_back, patch
 from trimtab_controller.scaler.advice import annotate_command
@@ -55,7 +55,7 @@ class HpaWriter:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._fights)
+        retain_only(kept, self._fights)
 
     def write(
         self, write: HpaWrite, *, policy: str, scaling: Scaling, at: float, fence: Fence, deadline: Deadline
@@ -87,7 +87,7 @@ class HpaWriter:
         wanted: dict[str, Any],
         *,
         policy: str,
-        scaler: Scaler,
+        scaler: ScalerKind,
         deadline: Deadline,
     ) -> Written:
         name = f"{scaler.word} {write.name}"
@@ -135,7 +135,7 @@ class HpaWriter:
             return Written(Result.REFUSED, f"{name}: {error.message}", live)
         return Written(Result.DONE, f"{name}: policy {policy} is gone; {words}", live)
 
-    def read(self, scaler: Scaler, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
+    def read(self, scaler: ScalerKind, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
         """The object as it is now; None when there is none."""
         try:
             live = read(self._kube.get(path_of(scaler.api, scaler.plural, namespace, name), deadline=deadline))

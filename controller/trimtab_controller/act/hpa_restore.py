@@ -22,7 +22,7 @@ from trimtab_controller.errors import Denied, DependencyError
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler.kinds import KINDS
 from trimtab_controller.scaler.parse import INSTALLATION, POLICY, read_all
@@ -50,7 +50,7 @@ class Restorer:
     policies: Sequence[LoadPolicy]
     clock: Clock = SYSTEM_CLOCK
     settle_seconds: float = SETTLE_SECONDS
-    memories: Mapping[str, Memory] = field(default_factory=dict)
+    memories: Mapping[str, PolicyState] = field(default_factory=dict)
     _waker: Waker = field(init=False)
     _namespaces: set[str] = field(default_factory=set)
     _look_at: float | None = None

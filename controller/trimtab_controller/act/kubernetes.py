@@ -17,7 +17,7 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.reason import AS_WANTED, Code
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.model.state import forget
+from trimtab_controller.model.state import retain_only
 from trimtab_controller.policy.schema import LoadPolicy
 
 Told = list[tuple[str, Written]]
@@ -36,7 +36,7 @@ class ScalingWriter:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._failed)
+        retain_only(kept, self._failed)
         self._hpas.forget(kept)
 
     def write(self, planned: Sequence[Task], lane: Lane) -> None:

@@ -20,7 +20,7 @@ from trimtab_controller.clients.state_codec import as_text
 from trimtab_controller.errors import LostLease, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import Publish
-from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy
 
 ATTEMPTS = 5
@@ -124,14 +124,14 @@ class Publisher:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._seq, self._last, self._refused, self.foreign)
+        retain_only(kept, self._seq, self._last, self._refused, self.foreign)
 
     def remember_hpa(self, policy: str, mark: str) -> None:
         """Keep in mind that the policy's HPA was there: if it is gone later, a person has deleted it."""
         with redis_errors():
             self._client.hset(Keys(policy).fence, "hpa", mark)
 
-    def remember(self, states: Sequence[tuple[LoadPolicy, Memory]]) -> None:
+    def remember(self, states: Sequence[tuple[LoadPolicy, PolicyState]]) -> None:
         """Keep what is remembered of each policy as long as its ranking, in one round trip for many.
 
         Not fenced: of two documents readers take the newer, and the next tick replaces both.

@@ -16,7 +16,7 @@ from trimtab_controller.errors import Conflict, Denied, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler import own_metric, sleep_marks
 from trimtab_controller.scaler.kinds import HPA
@@ -38,7 +38,7 @@ class Waker:
         self._handled: set[tuple[str, str]] = set()
         """ScaledObjects that were woken once. KEDA may stop them again, and a second wake would start a loop."""
 
-    def remember_sleeps(self, memories: Mapping[str, Memory]) -> None:
+    def remember_sleeps(self, memories: Mapping[str, PolicyState]) -> None:
         """Take note of the workloads that the loop knows to be asleep."""
         for key, memory in memories.items():
             if memory.replicas.asleep is None:

@@ -12,7 +12,7 @@ from trimtab._clock import Clock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi, path_of
 from trimtab_controller.errors import Denied, DependencyError, Rejected
-from trimtab_controller.model.snapshot import Scaler
+from trimtab_controller.model.snapshot import ScalerKind
 
 RETRY_SECONDS = 5.0
 """How long to poll after a watch has failed, before watching again."""
@@ -31,7 +31,7 @@ class CollectionFeed:
     def __init__(
         self,
         kube: KubeApi,
-        scaler: Scaler,
+        scaler: ScalerKind,
         namespace: str,
         *,
         on_object: Callable[[Mapping[str, Any]], None],

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Literal
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_core import from_json
 
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 MAX_BYTES = 2 << 20
 """10,000 instances; what is larger is not written, and not read."""
@@ -28,7 +28,7 @@ class Document:
 
     v: Literal[1]
     policy: str
-    memory: Memory
+    memory: PolicyState
 
     __pydantic_config__: ClassVar[ConfigDict] = ConfigDict(strict=True, allow_inf_nan=False, extra="forbid")
 
@@ -36,7 +36,7 @@ class Document:
 _DOCUMENT = TypeAdapter(Document)
 
 
-def as_text(policy: str, memory: Memory) -> str:
+def as_text(policy: str, memory: PolicyState) -> str:
     """The document; empty when it would be too large, or holds what no document can: that is this policy's trouble alone."""
     # Read-only mappings are none of pydantic's own types: `fallback` takes them all, at four times the price.
     values = {field.name: getattr(memory, field.name) for field in fields(memory)}
@@ -48,7 +48,7 @@ def as_text(policy: str, memory: Memory) -> str:
     return text.decode() if len(text) <= MAX_BYTES else ""
 
 
-def from_text(text: str, policy: str, at: float) -> Memory | None:
+def from_text(text: str, policy: str, at: float) -> PolicyState | None:
     """What it says of this policy; None for a document of another version, policy or form, and for one from after `at`."""
     try:
         document = _DOCUMENT.validate_json(text)

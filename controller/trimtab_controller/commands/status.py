@@ -18,7 +18,7 @@ from trimtab_controller.commands.table import number, table
 from trimtab_controller.decide.slo import unmeasured
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import Holder, HpaView, Known, known
+from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, known
 from trimtab_controller.model.tick_record import reading
 from trimtab_controller.report.logs import configure
 from trimtab_controller.scaler.parse import ASLEEP
@@ -71,7 +71,7 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
             state["limit_reason"] = str(Code.NoneReady()) if confirmed else "until the next tick sees a ready server"
         state["hpa"] = reading(service.hpa, _hpa_now)
         match service.hpa:
-            case Known(value=HpaView(name=name, holder=Holder() as holder, foreign_owner=None) as hpa):
+            case Known(value=HpaView(name=name, holder=FieldOwner() as holder, foreign_owner=None) as hpa):
                 state["hpa"]["held"] = refusal(holder, hpa, name, policy.metadata.namespace)
         state["not_measured"] = unmeasured(policy.spec.slo, service)
         state["scale"] = reading(service.scale)

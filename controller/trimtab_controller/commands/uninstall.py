@@ -26,7 +26,7 @@ from trimtab_controller.election import lease
 from trimtab_controller.errors import ConfigError, Denied, DependencyError, NotFound
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.replicas_state import SleepRecord
-from trimtab_controller.model.snapshot import HpaView, Scaler
+from trimtab_controller.model.snapshot import HpaView, ScalerKind
 from trimtab_controller.policy.load import from_text
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.scaler import give_back, own_metric, sleep_marks
@@ -114,7 +114,7 @@ def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
                 )
 
 
-def _scalers(kube: KubeApi, scaler: Scaler, installation: str, deadline: Deadline) -> Iterator[HpaView]:
+def _scalers(kube: KubeApi, scaler: ScalerKind, installation: str, deadline: Deadline) -> Iterator[HpaView]:
     """List the objects of one kind in all namespaces, or in the installation's own if RBAC allows no more."""
     path, query = f"/apis/{scaler.api}/{scaler.plural}", {"limit": str(PAGE)}
     try:

@@ -16,7 +16,7 @@ from trimtab_controller.decide.view import ServiceView, view_of
 from trimtab_controller.model.plan import Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import ServiceSnapshot
-from trimtab_controller.model.state import Memory, frozen
+from trimtab_controller.model.state import PolicyState, read_only
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.scrape_defaults import paced
 
@@ -27,10 +27,10 @@ CONTROLLERS: Mapping[str, Controller] = {
     "routing": routing.decide,
     "replicas": scale_to_zero.decide,
 }
-"""By the name of its state in `Memory`."""
+"""By the name of its state in `PolicyState`."""
 
 
-def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: Memory) -> tuple[Plan, Memory]:
+def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> tuple[Plan, PolicyState]:
     """What to do now, and what to remember.
 
     What stands (weights, limit, bounds) is read from the snapshot where it answers, so that a plan that was not carried
@@ -39,11 +39,11 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: Memory) -> tupl
     Args:
         policy: the service's policy; a section that is omitted does nothing.
         service: everything known at `service.at`; no other clock is read.
-        memory: as returned by the last call, or `Memory()`.
+        memory: as returned by the last call, or `PolicyState()`.
     """
     if memory.at is not None and memory.at > service.at:
         # The clock went back: what it has stamped would lie in the future and hold up everything until then.
-        memory = Memory()
+        memory = PolicyState()
     policy = paced(policy, service.scraped_every)
     spec, view = policy.spec, view_of(policy, service, memory)
     publishes = spec.routing is not None or spec.concurrency is not None
@@ -60,4 +60,4 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: Memory) -> tupl
         plan, states[name] = controller(view, getattr(memory, name), plan)
     plan = concurrency.overload(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)
-    return plan, Memory(service.at, frozen({m.name: m.memory for m in view.fleet}), begun=begun, **states)
+    return plan, PolicyState(service.at, read_only({m.name: m.memory for m in view.fleet}), begun=begun, **states)

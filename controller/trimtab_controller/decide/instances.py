@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from trimtab_controller.model.sample import Fresh, Sample, Signal, fresh_values
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
-from trimtab_controller.model.state import InstanceMemory, Memory
+from trimtab_controller.model.state import InstanceState, PolicyState
 from trimtab_controller.policy.base import Slo
 
 # Looked up once: an enumeration's members take as long to find as the samples, and this runs for each of 20,000 instances.
@@ -168,7 +168,7 @@ class Member(NamedTuple):
 
     name: str
     seen: Instance | None
-    memory: InstanceMemory
+    memory: InstanceState
     facts: Facts = NOTHING
 
     @property
@@ -182,11 +182,15 @@ class Member(NamedTuple):
         return self.seen is not None and self.seen.terminating
 
 
-NEVER_SEEN = InstanceMemory()
+NEVER_SEEN = InstanceState()
 
 
 def members_of(
-    service: ServiceSnapshot, memory: Memory, ranking: Mapping[str, float], slots: int | None, slo: Slo | None = None
+    service: ServiceSnapshot,
+    memory: PolicyState,
+    ranking: Mapping[str, float],
+    slots: int | None,
+    slo: Slo | None = None,
 ) -> tuple[Member, ...]:
     """Every instance that exists or may still exist, by name.
 
@@ -214,7 +218,7 @@ def members_of(
     return tuple(members)
 
 
-def _update(instance: Instance, before: InstanceMemory) -> InstanceMemory:
+def _update(instance: Instance, before: InstanceState) -> InstanceState:
     routable = False if instance.terminating else before.routable if instance.ready is None else instance.ready
     is_unjudged = instance.ready is None and before.uid is None and not instance.terminating
     if routable is False and is_unjudged and Signal.AWAKE in instance.signals:
@@ -267,7 +271,7 @@ def learn(fleet: tuple[Member, ...], window: float, now: float, *, trusted: bool
             new = min(new, most) if most > 0.0 else new
             before = new if memory.capacity is None else memory.capacity
             capacity = before + SMOOTHING * (new - before)
-            memory = InstanceMemory(memory.uid, capacity, memory.endpoint, memory.routable, memory.serving_since, told)
+            memory = InstanceState(memory.uid, capacity, memory.endpoint, memory.routable, memory.serving_since, told)
         elif told != memory.known:
             memory = replace(memory, known=told)
         members.append(m if memory is m.memory else Member(m.name, m.seen, memory, m.facts))

@@ -10,7 +10,7 @@ from trimtab_controller.decide.outliers import faults_of
 from trimtab_controller.decide.slo import measure
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
-from trimtab_controller.model.state import InstanceFault, Memory
+from trimtab_controller.model.state import InstanceFault, PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 
 UNWATCHED = 4.0
@@ -84,7 +84,7 @@ class ServiceView:
         )
 
 
-def view_of(policy: LoadPolicy, service: ServiceSnapshot, memory: Memory) -> ServiceView:
+def view_of(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> ServiceView:
     """The view of this tick."""
     spec, published, trusted = policy.spec, known(service.published), service.metrics_problem is None
     ranking = {} if published is None else published.weights

@@ -24,7 +24,7 @@ from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Known, Reading, Snapshot, Unknown
-from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.problem_log import ProblemLog
@@ -64,11 +64,13 @@ class LimitLoop:
         for policy in policies:
             if may_be_set_each_second(policy):
                 with contextlib.suppress(Exception):  # the tick meets the same bug, and tells it; the others go on
-                    self.inputs[policy.key] = limit_inputs(view_of(policy, snapshot.services[policy.key], Memory()))
+                    self.inputs[policy.key] = limit_inputs(
+                        view_of(policy, snapshot.services[policy.key], PolicyState())
+                    )
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self.inputs)
+        retain_only(kept, self.inputs)
         if self.watch is not None:
             self.watch.forget(kept)
 

@@ -14,7 +14,7 @@ from trimtab.queue import Counters
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Snapshot, known
-from trimtab_controller.model.state import Memory, forget
+from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 
 
@@ -37,7 +37,7 @@ class ReadyWatch:
     ready: Callable[[Sequence[LoadPolicy], Deadline], Mapping[str, int | None]]
     hurry: Callable[[Collection[str]], None]
     waits: Callable[[Sequence[LoadPolicy]], Collection[str]] = lambda _: ()
-    memories: Mapping[str, Memory] = field(default_factory=dict)
+    memories: Mapping[str, PolicyState] = field(default_factory=dict)
     told: dict[str, tuple[bool, int | None]] = field(default_factory=dict)
     """By policy: whether requests waited, and how many servers were ready."""
     counts: dict[str, Counters] = field(default_factory=dict)
@@ -50,7 +50,7 @@ class ReadyWatch:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self.told, self.counts)
+        retain_only(kept, self.told, self.counts)
 
     def turn(self, policies: Sequence[LoadPolicy], views: Mapping[str, Reading[LimitView]], deadline: Deadline) -> None:
         """Where attempts fail and none succeeds, or requests wait at a queue that stands still: have the servers gone, or come back?"""

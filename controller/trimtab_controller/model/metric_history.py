@@ -54,7 +54,7 @@ class Column(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class MetricHistory:
     """One service's history.
 
     Args:
@@ -84,16 +84,16 @@ class Past:
         """Whether it has any figure."""
         return any(value == value for value in self.columns.get(column, ()))  # noqa: PLR0124 - NaN is not itself
 
-    def between(self, since: float, until: float) -> Past:
+    def between(self, since: float, until: float) -> MetricHistory:
         """The part of it whose minutes end in this time."""
         first = max(0, -int((self.begins - since) // MINUTE))
         last = max(first, int((until - self.begins) // MINUTE) + 1)
         columns = {column: values[first:last] for column, values in self.columns.items()}
-        return Past(self.policy, self.begins + MINUTE * first, columns)
+        return MetricHistory(self.policy, self.begins + MINUTE * first, columns)
 
-    def trimmed(self) -> Past:
+    def trimmed(self) -> MetricHistory:
         """Without the time before the first request figure, and after the last."""
         known = [n for n, value in enumerate(self.column(Column.RATE)) if value == value]  # noqa: PLR0124
         if not known:
-            return Past(self.policy, self.begins)
+            return MetricHistory(self.policy, self.begins)
         return self.between(self.begins + MINUTE * known[0], self.begins + MINUTE * known[-1])

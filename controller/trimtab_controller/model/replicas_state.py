@@ -29,7 +29,7 @@ class ArrivalsState:
 
 
 @dataclass(frozen=True, slots=True)
-class TargetState:
+class CapacityState:
     """What is known of one replica's work: tokens/s, or answers/s where a server does not tell tokens.
 
     Args:
@@ -93,7 +93,7 @@ class SleepRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class NeededState:
+class RecentDemandState:
     """(instant, requests/s) that arrived in the last minutes, the most first, and how many replicas are kept for them."""
 
     recent: tuple[tuple[float, float], ...] = ()
@@ -101,7 +101,7 @@ class NeededState:
 
 
 @dataclass(frozen=True, slots=True)
-class WarmedPod:
+class PodStartup:
     """One pod that came, and how long it took from its creation to ready."""
 
     uid: str
@@ -167,9 +167,9 @@ class ReplicasState:
     max_changed_at: float | None = None
     zero_since: float | None = None
     arrivals: ArrivalsState | None = None
-    target: TargetState | None = None
-    needed: NeededState = field(default_factory=NeededState)
-    warm_ups: tuple[WarmedPod, ...] = ()
+    target: CapacityState | None = None
+    needed: RecentDemandState = field(default_factory=RecentDemandState)
+    warm_ups: tuple[PodStartup, ...] = ()
     idle: IdleState | None = None
     asleep: SleepRecord | None = None
     cpu_target: CpuTargetState = field(default_factory=CpuTargetState)
@@ -180,7 +180,7 @@ class ReplicasState:
     own_max: int | None = None
 
 
-def begun_with(past: ReplicasState, now: ReplicasState) -> ReplicasState:
+def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasState:
     """What was learned in the first minutes, with what the service's past tells (`controller/trimtab_controller/warm_start/seed.py`)."""
     came = now.arrivals or past.arrivals
     if came is not None and past.arrivals is not None:

@@ -83,7 +83,7 @@ class Instance:
 
 
 @dataclass(frozen=True, slots=True)
-class Scaler:
+class ScalerKind:
     """A kind of object that bounds the replicas of a workload: an HPA, unless it says otherwise (`controller/trimtab_controller/scaler/kinds.py`).
 
     Args:
@@ -152,7 +152,7 @@ class Condition:
 
 
 @dataclass(frozen=True, slots=True)
-class Hand:
+class ManagedFieldsEntry:
     """A manager as an entry of `managedFields` has it: which fields it set, by an HPA's names, and whether by server-side apply."""
 
     manager: str
@@ -162,7 +162,7 @@ class Hand:
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class FieldOwner:
     """A manager that holds a field of the HPA which Trimtab would move (`controller/trimtab_controller/scaler/parse.py`).
 
     Args:
@@ -202,7 +202,7 @@ class HpaView:
     spec: HpaSpec
     name: str = ""
     namespace: str = ""
-    scaler: Scaler = Scaler()
+    scaler: ScalerKind = ScalerKind()
     metrics: tuple[Mapping[str, Any], ...] = ()
     behavior: Mapping[str, Any] | None = None
     current_replicas: int | None = None
@@ -217,9 +217,9 @@ class HpaView:
     limited_by_max: bool = False
     conditions: tuple[Condition, ...] = ()
     cpu_percent: int | None = None
-    holder: Holder | None = None
+    holder: FieldOwner | None = None
     least: int | None = None
-    hands: tuple[Hand, ...] = ()
+    hands: tuple[ManagedFieldsEntry, ...] = ()
     deleted: bool = False
     made: str = ""
     has_scaling_modifiers: bool = False

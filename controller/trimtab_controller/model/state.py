@@ -15,7 +15,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-def forget(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
+def retain_only(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
     """Drop what is remembered of other policies than these. A key is a policy's, or a tuple that has one in it."""
     for table in remembered:
         for key in tuple(table):
@@ -23,13 +23,13 @@ def forget(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
                 table.pop(key, None)
 
 
-def frozen(mapping: Mapping[K, V]) -> Mapping[K, V]:
+def read_only(mapping: Mapping[K, V]) -> Mapping[K, V]:
     """A read-only copy."""
     return MappingProxyType(dict(mapping))
 
 
 @dataclass(frozen=True, slots=True)
-class InstanceMemory:
+class InstanceState:
     """What is remembered of one instance; dropped when its pod becomes another pod (`uid`).
 
     Args:
@@ -56,7 +56,7 @@ class InstanceFault(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class OutlierRecord:
     """An instance that is, or lately was, failing or slow for reasons of its own. Seconds since the epoch.
 
     Args:
@@ -88,7 +88,7 @@ class RoutingState:
     """
 
     weights: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
-    records: Mapping[str, Record] = field(default_factory=lambda: MappingProxyType({}))
+    records: Mapping[str, OutlierRecord] = field(default_factory=lambda: MappingProxyType({}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class ConcurrencyState:
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class PolicyState:
     """What is remembered of one policy.
 
     Args:
@@ -124,7 +124,7 @@ class Memory:
     """
 
     at: float | None = None
-    instances: Mapping[str, InstanceMemory] = field(default_factory=lambda: MappingProxyType({}))
+    instances: Mapping[str, InstanceState] = field(default_factory=lambda: MappingProxyType({}))
     routing: RoutingState = field(default_factory=RoutingState)
     concurrency: ConcurrencyState = field(default_factory=ConcurrencyState)
     replicas: ReplicasState = field(default_factory=ReplicasState)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi, items_at, path_of
 from trimtab_controller.errors import DependencyError
-from trimtab_controller.model.snapshot import Scaler
+from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.observe.pods import unfinished_pods
 from trimtab_controller.scaler.kinds import KINDS
 from trimtab_controller.scaler.parse import read_all
@@ -40,7 +40,7 @@ BEHIND = {
 class Found(NamedTuple):
     """What scales a workload, its name and its bounds; the API of the workload; and who steers it already, in words."""
 
-    scaler: Scaler
+    scaler: ScalerKind
     name: str
     low: int
     high: int

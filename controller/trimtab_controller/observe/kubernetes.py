@@ -18,12 +18,12 @@ from trimtab_controller.model.snapshot import (
     Known,
     NotAsked,
     Reading,
-    Scaler,
+    ScalerKind,
     ScaleView,
     Unknown,
     known,
 )
-from trimtab_controller.model.state import forget
+from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.creation_failures import FailedCreate, latest_cause, read_failures
 from trimtab_controller.observe.pods import Pod, pods_at
 from trimtab_controller.observe.promql import template_labels
@@ -235,7 +235,7 @@ class _Calls:
         self.told: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
 
-    def scalers(self, scaler: Scaler, namespace: str) -> Known[list[HpaView | None]] | Unknown:
+    def scalers(self, scaler: ScalerKind, namespace: str) -> Known[list[HpaView | None]] | Unknown:
         """All of a namespace, with None in place of what cannot be read."""
         path = path_of(scaler.api, scaler.plural, namespace)
         return self._once((path, ""), lambda: read_all(items_at(self._kube, path, deadline=self._deadline), scaler))
@@ -343,4 +343,4 @@ class ReadyPods:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._workloads, self._asleep)
+        retain_only(kept, self._workloads, self._asleep)

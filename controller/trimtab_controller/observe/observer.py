@@ -20,7 +20,7 @@ from trimtab_controller.errors import DependencyError, unreadable
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Sample, Signal
 from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Reading, ServiceSnapshot, Snapshot, Unknown
-from trimtab_controller.model.state import frozen
+from trimtab_controller.model.state import read_only
 from trimtab_controller.observe.canary_pods import NOTHING, SERVICE, Pods, Workload, beside, host, others_of, scaled_by
 from trimtab_controller.observe.kubernetes import (
     OFF,
@@ -84,7 +84,7 @@ class Observer:
         """The snapshot at the instant `at`, seconds since the epoch. An outage is a value in it, not an exception."""
         policies = tuple(policies)
         if not policies:
-            return Snapshot(at, frozen({}))
+            return Snapshot(at, read_only({}))
         readers = Deadline(deadline.at - min(_JOIN_SECONDS, deadline.remaining_seconds() / 4), deadline.clock)
         kube = self._kube
         self._metrics_call.start(lambda: self._metrics.read(policies, at, readers))
@@ -106,8 +106,8 @@ class Observer:
             services[key] = self._service(policy, at, *answers, beside=others.get(key, ()), problems=left_out)
         problems = dict.fromkeys([*metrics.problems, *left_out, *kube_problems, *redis_problems])
         systems = (PROMETHEUS, REDIS, *((KUBERNETES,) if asks_kubernetes else ()))
-        states = frozen({key: view.state for key, view in published.items()})
-        return Snapshot(at, frozen(services), tuple(problems), systems, states)
+        states = read_only({key: view.state for key, view in published.items()})
+        return Snapshot(at, read_only(services), tuple(problems), systems, states)
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""

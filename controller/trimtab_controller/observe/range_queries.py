@@ -11,7 +11,7 @@ from math import inf, isnan, nan
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.errors import NotFound, Rejected, TimedOut
-from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.pod_cgroups import CONTAINERS, POD_CGROUP, find_unlabelled
 from trimtab_controller.observe.prometheus import PrometheusServer
@@ -184,7 +184,7 @@ def too_young(server: PrometheusServer, what: str, until: float, series: str = "
     return f"Prometheus has {has}; replay needs at least {needs}, and some days to be worth it. Try again then"
 
 
-def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> Past:
+def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> MetricHistory:
     """The history of the minutes that end from `since` to `until`.
 
     Raises:
@@ -198,7 +198,7 @@ def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> 
             for minute in range(max(edge - BRIDGED, 0), min(edge + BRIDGED + 1, len(rate))):
                 for column in (COUNTED | {Column.SERVING}) & columns.keys() if isnan(rate[minute]) else ():
                     columns[column][minute] = around[column][minute - edge + BRIDGED]
-    return Past(asked.policy.key, since, columns)
+    return MetricHistory(asked.policy.key, since, columns)
 
 
 def _columns(server: PrometheusServer, asked: Questions, since: int, until: int) -> dict[Column, array[float]]:

@@ -19,7 +19,7 @@ from trimtab_controller.clients.state_codec import MAX_BYTES
 from trimtab_controller.errors import DependencyError, Rejected, unreadable
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, NotAsked, Published, QueueView, Reading, Unknown
-from trimtab_controller.model.state import frozen
+from trimtab_controller.model.state import read_only
 from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
 from trimtab_controller.policy.schema import LoadPolicy
 
@@ -137,7 +137,7 @@ def _published(
             seq=_integer(policy, "the fence's seq", fence[1], problems) or 0,
             epoch=_integer(policy, "the fence's epoch", fence[0], problems) or 0,
             limit=_integer(policy, "the limit", limit, problems),
-            weights=frozen(weights),
+            weights=read_only(weights),
             published_at=published_at,
             limit_reason=fence[2] or "",
             hpa=fence[3] or "",

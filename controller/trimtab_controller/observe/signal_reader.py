@@ -15,7 +15,7 @@ from trimtab_controller.clients.deadline import Background, Deadline
 from trimtab_controller.errors import DependencyError, unreadable
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.state import forget
+from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.diagnose import cause, near_misses
 from trimtab_controller.observe.pod_cgroups import explain_missing, find_unlabelled, reads_kubelet
 from trimtab_controller.observe.prometheus import SYSTEM, PrometheusServer
@@ -110,7 +110,7 @@ class MetricsReader:
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
         for server in self._servers.values():
-            forget(kept, server.wants, server.fitting, server.causes, server.scraping, server.unlabelled)
+            retain_only(kept, server.wants, server.fitting, server.causes, server.scraping, server.unlabelled)
             server.ageless.intersection_update(kept)
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from trimtab_controller.model.sample import Signal, last_value
 from trimtab_controller.model.snapshot import Instance
-from trimtab_controller.model.state import forget
+from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.series_matching import PolicyMetrics
 
 
@@ -33,7 +33,7 @@ class SleepingServers:
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop what is remembered of other policies."""
-        forget(kept, self._uids)
+        retain_only(kept, self._uids)
 
 
 def _is_asleep(instance: Instance, previous: dict[str, str | None]) -> bool:

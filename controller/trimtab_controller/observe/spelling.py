@@ -8,7 +8,7 @@ from dataclasses import replace
 from enum import StrEnum
 from functools import cache, lru_cache
 
-from trimtab_controller.model.state import frozen
+from trimtab_controller.model.state import read_only
 from trimtab_controller.policy.presets import Preset, load_preset
 
 # Strings and ranges are matched only to skip them: they may contain colons too.
@@ -77,7 +77,7 @@ def respelled_preset(name: str, spelling: Spelling) -> Preset:
     preset = load_preset(name)
     return replace(
         preset,
-        queries=frozen({signal: respell(query, name, spelling) for signal, query in preset.queries.items()}),
+        queries=read_only({signal: respell(query, name, spelling) for signal, query in preset.queries.items()}),
         age=respell(preset.age, name, spelling),
         requires=tuple(respell(metric, name, spelling) for metric in preset.requires),
     )

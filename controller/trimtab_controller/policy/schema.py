@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from trimtab_controller.model.snapshot import Scaler
+from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, Positive, Section, Slo
 from trimtab_controller.policy.calendar import (
     CALENDAR_DATE,
@@ -214,7 +214,7 @@ class Scaling(Section):
     )
 
     @property
-    def scaler(self) -> Scaler:
+    def scaler(self) -> ScalerKind:
         """The kind of object whose bounds are moved."""
         return KINDS.get(self.scaleTargetRef.kind, HPA)
 

@@ -8,7 +8,7 @@ from math import isnan
 
 from trimtab_controller.decide.replicas.effective_spec import in_force
 from trimtab_controller.decide.replicas.warmup import DEFAULT_SECONDS
-from trimtab_controller.model.metric_history import Column, Past
+from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.base import Slo
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
@@ -79,7 +79,7 @@ class Replayed:
     means: bool = False
 
 
-def replayed(policy: LoadPolicy, past: Past, found: HpaView | None = None) -> Replayed:
+def replayed(policy: LoadPolicy, past: MetricHistory, found: HpaView | None = None) -> Replayed:
     """The verdict on a policy from a service's past.
 
     Args:
@@ -144,7 +144,7 @@ def replayed(policy: LoadPolicy, past: Past, found: HpaView | None = None) -> Re
     )  # fmt: skip
 
 
-def _by_means(slo: Slo, past: Past) -> bool:
+def _by_means(slo: Slo, past: MetricHistory) -> bool:
     return ("latency" in slo.model_fields_set or not slo.tokens) and not past.known(Column.QUANTILE)
 
 
@@ -167,7 +167,7 @@ def _doubt(history: History, capacity: Capacity, run: Run) -> Iterator[str]:
         yield f"what a replica serves is known to about {LESS:.0%}: if it is so much less, {then}"
 
 
-def _unjudged(slo: Slo, past: Past, history: History) -> Iterator[str]:
+def _unjudged(slo: Slo, past: MetricHistory, history: History) -> Iterator[str]:
     """What the minutes over the SLO leave out, and what they take in besides response times."""
     for name, (column, _) in promised(past, slo).items():
         if not past.known(column):

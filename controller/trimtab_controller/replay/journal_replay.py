@@ -15,7 +15,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.codec import decode_snapshot
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot
-from trimtab_controller.model.state import Memory, frozen
+from trimtab_controller.model.state import PolicyState, read_only
 from trimtab_controller.policy.schema import LoadPolicy
 
 Record = Mapping[str, Any]
@@ -47,7 +47,7 @@ class Replayed:
 
 def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[Replayed]:
     """Decide anew on each record that holds its whole inputs, oldest first."""
-    memory = Memory()
+    memory = PolicyState()
     for record in records:
         if not has_inputs(record):
             continue
@@ -73,7 +73,7 @@ def _infer_published(record: Record) -> Published | None:
     """Reconstruct the published state for records of earlier releases, which hold only its limit and weights."""
     limit = record["inputs"]["limit"]
     weights = {e["instance"]: e["before"] for e in record.get("endpoints") or () if e.get("before") is not None}
-    return Published(1, 1, limit, frozen(weights)) if weights or limit is not None else None
+    return Published(1, 1, limit, read_only(weights)) if weights or limit is not None else None
 
 
 def _differ(then: Any, now: Any) -> bool:

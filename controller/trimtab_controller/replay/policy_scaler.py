@@ -15,7 +15,7 @@ from trimtab_controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.replay.capacity_fit import NEARBY, Floor
 from trimtab_controller.replay.hpa_scaler import Autoscaler
@@ -55,7 +55,7 @@ class Steered:
         targets = () if rules.cpu is None else (ResourceTarget("cpu", rules.cpu.target),)
         spec = HpaSpec(rules.scaleTargetRef.kind, rules.scaleTargetRef.name, rules.min.floor, rules.max.floor, targets)
         self._hpa = HpaView(spec, name=rules.scaleTargetRef.name, created=True) if found is None else found
-        self._autoscaler, self._service, self._memory = Autoscaler(self._hpa, service), service, Memory()
+        self._autoscaler, self._service, self._memory = Autoscaler(self._hpa, service), service, PolicyState()
         self._recent: list[tuple[float, float]] = []
         self.moves: list[tuple[float, str]] = []
         """When a bound moved, and why."""

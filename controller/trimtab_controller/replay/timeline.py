@@ -9,7 +9,7 @@ from math import isnan, nan
 from statistics import median
 
 from trimtab_controller.decide.instances import PROOF
-from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
 
@@ -68,7 +68,7 @@ class History:
         return replace(self, begins=self.begins + MINUTE * first, **columns)
 
 
-def history_of(past: Past, slo: Slo) -> History:
+def history_of(past: MetricHistory, slo: Slo) -> History:
     """What these figures say of a service that promises this."""
     rate, running = past.column(Column.RATE), _running(past)
     serving = [
@@ -108,7 +108,7 @@ def history_of(past: Past, slo: Slo) -> History:
     )
 
 
-def _running(past: Past) -> list[float]:
+def _running(past: MetricHistory) -> list[float]:
     """Instances by minute. One that the last round of scrapes lacks has gone, unless it is there in the next minute."""
     lately = past.column(Column.RUNNING)
     each = zip(lately, past.column(Column.LAST_ROUND), [*lately[1:], nan], strict=True)
@@ -131,7 +131,7 @@ def warm_up_seconds(history: History) -> float | None:
     return median(took) if took else None
 
 
-def promised(past: Past, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
+def promised(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
     """By its name in `slo`, what tells it and its seconds. `pace`: what tells the time between two tokens."""
     found = {
         str(signal): (pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()
@@ -141,7 +141,7 @@ def promised(past: Past, slo: Slo, pace: Column = Column.PACE) -> dict[str, tupl
     return found
 
 
-def _over(past: Past, slo: Slo, pace: Column) -> list[float]:
+def _over(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     """An idle minute keeps what is promised. Where a part of it has had no figures for long, the others cannot tell that it was kept."""
     told = [
         (past.column(column), seconds) for column, seconds in promised(past, slo, pace).values() if past.known(column)
@@ -158,7 +158,7 @@ def _over(past: Past, slo: Slo, pace: Column) -> list[float]:
     return found
 
 
-def _load(past: Past, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
+def _load(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
     """Requests/s that came: those that ended, and by how many more waited. With the tokens of a usual one, where they are counted."""
     rate, waiting = past.column(Column.RATE), past.column(Column.WAITING)
     came, moved = list(rate), list[int]()

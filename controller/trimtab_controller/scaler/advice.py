@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import HpaView, Scaler
+from trimtab_controller.model.snapshot import HpaView, ScalerKind
 from trimtab_controller.scaler.parse import MANAGER
 
 USER_MANAGER = "trimtab-user"
@@ -12,7 +12,7 @@ CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")
 """Managers that apply a manifest again with each deployment, although they appear as plain updates."""
 
 
-def annotate_command(scaler: Scaler, name: str, namespace: str, annotation: str) -> str:
+def annotate_command(scaler: ScalerKind, name: str, namespace: str, annotation: str) -> str:
     """Return the kubectl command that sets an annotation, given as `key=value`."""
     target = f"{scaler.word.lower()} {name} -n {namespace}"
     return f"kubectl annotate {target} --overwrite {annotation} --field-manager={USER_MANAGER}"

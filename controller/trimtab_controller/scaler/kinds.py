@@ -1,19 +1,19 @@
 """The kinds of object that bound the replicas of a workload: a HorizontalPodAutoscaler, and others, from most of which one is made.
 
 All kinds are read and written by the same functions. They name the fields as an HPA does, and look up here how an object calls them.
-A new kind is a `Scaler` in this table, and its rights in `manifests/` and the chart.
+A new kind is a `ScalerKind` in this table, and its rights in `manifests/` and the chart.
 """
 
 from __future__ import annotations
 
-from trimtab_controller.model.snapshot import Scaler
+from trimtab_controller.model.snapshot import ScalerKind
 
 BOUNDS = ("minReplicas", "maxReplicas")
 FIELDS = (*BOUNDS, "metrics")
 """What Trimtab may move, as an HPA names it."""
 
-HPA = Scaler()
-SCALED_OBJECT = Scaler(
+HPA = ScalerKind()
+SCALED_OBJECT = ScalerKind(
     "KEDA",
     "ScaledObject",
     "keda.sh/v1alpha1",
@@ -26,7 +26,7 @@ SCALED_OBJECT = Scaler(
     least=0,
     most=100,
 )
-POD_AUTOSCALER = Scaler(
+POD_AUTOSCALER = ScalerKind(
     "AIBrix",
     "PodAutoscaler",
     "autoscaling.aibrix.ai/v1alpha1",

@@ -8,8 +8,16 @@ from dataclasses import replace
 from typing import Any
 
 from trimtab_controller.errors import Rejected
-from trimtab_controller.model.snapshot import Condition, Hand, Holder, HpaSpec, HpaView, ResourceTarget, Scaler
-from trimtab_controller.model.state import frozen
+from trimtab_controller.model.snapshot import (
+    Condition,
+    FieldOwner,
+    HpaSpec,
+    HpaView,
+    ManagedFieldsEntry,
+    ResourceTarget,
+    ScalerKind,
+)
+from trimtab_controller.model.state import read_only
 from trimtab_controller.scaler.api_types import SYSTEM, Metric, Raw, Said, Scaled, listed, parsed
 from trimtab_controller.scaler.kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT
 from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES, target_of
@@ -81,7 +89,7 @@ def read(raw: Raw) -> HpaView:
         created=(metadata.labels or {}).get(MANAGED_BY) == MANAGER,
         foreign_owner=_foreign_owner(live, raw["spec"].get(scaler.part)),
         paused=_paused(marks),
-        annotations=frozen(marks),
+        annotations=read_only(marks),
         uid=metadata.uid,
         resource_version=metadata.resourceVersion,
         conditions=conditions,
@@ -114,7 +122,7 @@ def _behavior(spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
     return behavior
 
 
-def read_all(raw: Raw, scaler: Scaler) -> list[HpaView | None]:
+def read_all(raw: Raw, scaler: ScalerKind) -> list[HpaView | None]:
     """All of a list, with None in place of what cannot be read.
 
     Raises:
@@ -203,7 +211,7 @@ def values(spec: HpaSpec) -> Mapping[str, Any]:
     return dict(zip(FIELDS, (spec.min_replicas, spec.max_replicas, targets), strict=True))
 
 
-def holder_of(view: HpaView, fields: Sequence[str]) -> Holder | None:
+def holder_of(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
     """The manager whose value of one of these `FIELDS` must stay; None when Trimtab may move them all.
 
     A person's tool gives way to the first adoption, and whenever it has only applied the manifest that the HPA was adopted with
@@ -221,17 +229,17 @@ def holder_of(view: HpaView, fields: Sequence[str]) -> Holder | None:
             is_rival = manager != MANAGER and not (view.scaler == SCALED_OBJECT and manager in _KEDA_MANAGERS)
             if is_rival and not (by_hand and (again or not view.adopted)):
                 since = max(hand.since for hand in view.hands if hand.manager == manager) or "some time"
-                return Holder(manager, view.scaler.names[field], since, by_hand=by_hand)
+                return FieldOwner(manager, view.scaler.names[field], since, by_hand=by_hand)
     return None
 
 
-def _hands(live: Scaled, scaler: Scaler) -> tuple[Hand, ...]:
+def _hands(live: Scaled, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
     names = {**scaler.names, TARGET_REF: TARGET_REF}
     hands = []
     for entry in live.metadata.managedFields or ():
         owned = (entry.fieldsV1 or {}).get("f:spec") or {}
         fields = frozenset(field for field, name in names.items() if f"f:{name}" in owned)
-        hands.append(Hand(entry.manager, entry.operation == "Apply", entry.time or "", fields))
+        hands.append(ManagedFieldsEntry(entry.manager, entry.operation == "Apply", entry.time or "", fields))
     return tuple(hands)
 
 
@@ -256,7 +264,7 @@ def stranger(kind: str, name: str) -> str:
     return f"{kind} {name}{_INSTEAD.get(kind, '')}"
 
 
-def instead(scaler: Scaler, name: str) -> str:
+def instead(scaler: ScalerKind, name: str) -> str:
     """The object whose bounds count, and what a policy has to name."""
     return (
         f"{scaler.by} {scaler.word} {name} (to steer that, write scaleTargetRef: {{kind: {scaler.kind}, name: {name}}})"

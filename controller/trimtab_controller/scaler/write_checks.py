@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.snapshot import Condition, Holder, HpaView
+from trimtab_controller.model.snapshot import Condition, FieldOwner, HpaView
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSED, POLICY
 
@@ -42,7 +42,7 @@ def objection(hpa: HpaView, now: float, *, name: str, namespace: str, target: st
     return None
 
 
-def refusal(holder: Holder, hpa: HpaView, name: str, namespace: str) -> str:
+def refusal(holder: FieldOwner, hpa: HpaView, name: str, namespace: str) -> str:
     """Return which manager holds the object of this name, and the command that hands it over."""
     if holder.by_hand:
         command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace}"

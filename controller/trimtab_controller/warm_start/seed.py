@@ -5,11 +5,11 @@ from __future__ import annotations
 from math import isnan
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.timeline import history_of
 
@@ -31,7 +31,7 @@ SAME = {
 NEEDED = frozenset({Column.RUNNING, Column.SERVING, Column.WAITING, Column.FAILED, *SHOWN.values(), *SAME.values()})
 
 
-def recalled(policy: LoadPolicy, past: Past) -> ReplicasState | None:
+def recalled(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     """The state to begin with: what one replica may be given, and what came in the last hour. None when the past does not tell it."""
     past = past.trimmed()
     history = history_of(past, policy.spec.slo)
@@ -40,7 +40,7 @@ def recalled(policy: LoadPolicy, past: Past) -> ReplicasState | None:
     sums = [(signal, past.column(column)) for signal, column in SHOWN.items()]
     means = [(signal, past.column(column)) for signal, column in SAME.items()]
     means.append((Signal.ERRORS, history.failed))
-    memory = Memory()
+    memory = PolicyState()
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:
             continue

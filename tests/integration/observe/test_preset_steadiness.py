@@ -10,7 +10,7 @@ from support.eventually import PATIENCE_SECONDS
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.settings import Settings
 
@@ -51,7 +51,7 @@ def test_equal_servers_keep_equal_weights(backfilled_prometheus, redis_client, p
     observer = Observer(
         Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS), kube=None, redis=redis_client
     )
-    memory, shares = Memory(), []
+    memory, shares = PolicyState(), []
     for scrape in range(10, SCRAPES):
         seen = observer.observe([made], began + 15 * scrape + 1, Deadline.after(PATIENCE_SECONDS))
         plan, memory = decide(made, seen.services[made.key], memory)

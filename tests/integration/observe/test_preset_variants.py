@@ -14,7 +14,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ServiceSnapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe import range_queries
 from trimtab_controller.observe.kubernetes import KubeView
 from trimtab_controller.observe.observer import instances_of
@@ -114,7 +114,7 @@ def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe
         store(url, "sleepy", pod, [*VLLM, ("vllm:engine_sleep_state", {"sleep_state": "awake"}, awake, 0)])
     store(url, "sleepy", "without-the-metric", VLLM)
     made, answer, metrics = observe("sleepy", "vllm", routing={})
-    sleeping, memory, reported = SleepingServers(), Memory(), metrics.values[Signal.AWAKE]
+    sleeping, memory, reported = SleepingServers(), PolicyState(), metrics.values[Signal.AWAKE]
     for tick, (awake, is_routed) in enumerate([(reported, False), ({}, False), ({**reported, "a": 1.0}, True)]):
         metrics.values[Signal.AWAKE] = awake
         instances = instances_of(made, answer.wants[made.key], metrics, KubeView(), NOW)

@@ -14,7 +14,7 @@ from support.eventually import PATIENCE_SECONDS
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, Known, Published, ScaleView, ServiceSnapshot, Snapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
@@ -44,7 +44,7 @@ def policy(name="web", **spec):
 
 def played(history, rules, latencies, ticks=8):
     """So many real ticks of a fleet in which each instance answers as fast as given."""
-    memory, weights = Memory(), {}
+    memory, weights = PolicyState(), {}
     for number in range(ticks):
         at = START + number * INTERVAL
         signals = {
@@ -132,7 +132,7 @@ def test_a_person_sees_which_instance_is_slow_and_what_it_gets(history, url, tmp
 
 def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen):
     """Ticks of a fleet in which all answer alike, with what else is seen."""
-    memory = Memory()
+    memory = PolicyState()
     instances = tuple(
         Instance(name, f"http://{name}:8000", {Signal.LATENCY_QUANTILE: Fresh(s, 1.0), Signal.RATE: Fresh(10.0, 1.0)})
         for name, s in zip(("web-a", "web-b"), seconds, strict=False)

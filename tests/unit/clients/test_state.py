@@ -8,14 +8,23 @@ import pytest
 from trimtab_controller.clients.state_codec import MAX_BYTES, as_text, from_text
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.state import InstanceFault, InstanceMemory, Memory, Record, RoutingState, frozen
+from trimtab_controller.model.state import (
+    InstanceFault,
+    InstanceState,
+    OutlierRecord,
+    PolicyState,
+    RoutingState,
+    read_only,
+)
 
 KEY, AT = "models/chat", 1_790_000_000.125
-ONE = InstanceMemory("uid-1", 12.3, "http://10.0.0.1:8000", routable=True, known=frozenset({Signal.CPU, Signal.RATE}))
-MEMORY = Memory(
+ONE = InstanceState("uid-1", 12.3, "http://10.0.0.1:8000", routable=True, known=frozenset({Signal.CPU, Signal.RATE}))
+MEMORY = PolicyState(
     at=AT,
-    instances=frozen({"pod-1": ONE}),
-    routing=RoutingState(frozen({"pod-1": 1 / 3}), frozen({"pod-1": Record(None, InstanceFault.SLOW, 2.5, AT - 1)})),
+    instances=read_only({"pod-1": ONE}),
+    routing=RoutingState(
+        read_only({"pod-1": 1 / 3}), read_only({"pod-1": OutlierRecord(None, InstanceFault.SLOW, 2.5, AT - 1)})
+    ),
 )
 TEXT = as_text(KEY, MEMORY)
 
@@ -69,5 +78,5 @@ def test_what_another_version_has_learned_of_replicas_begins_anew(learned):
 
 
 def test_one_that_is_too_large_is_not_written():
-    many = frozen({"x" * 200 + str(n): ONE for n in range(MAX_BYTES // 200)})
+    many = read_only({"x" * 200 + str(n): ONE for n in range(MAX_BYTES // 200)})
     assert as_text(KEY, replace(MEMORY, instances=many)) == ""

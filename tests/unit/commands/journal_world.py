@@ -17,7 +17,7 @@ from trimtab_controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.model.tick_record import decision, detail
 from trimtab_controller.policy.schema import LoadPolicy
@@ -72,7 +72,7 @@ def fill(tmp_path):
                      "concurrency": {}, "scaling": {"scaleTargetRef": {"name": "model-service"}}},
         }
     )  # fmt: skip
-    memory, said = Memory(), None
+    memory, said = PolicyState(), None
     for tick, fleet in enumerate(LOOKS):
         spec = HpaSpec("Deployment", "model-service", 2, 10, (ResourceTarget("cpu", 70), ResourceTarget("memory", 80)))
         service = ServiceSnapshot(

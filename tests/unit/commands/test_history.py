@@ -3,11 +3,11 @@
 from math import isnan, nan
 
 from trimtab_controller.commands.replay.history_file import Store, joined
-from trimtab_controller.model.metric_history import Column, Past
+from trimtab_controller.model.metric_history import Column, MetricHistory
 
 
 def rates(begins, *values):
-    return Past("models/llm", begins, {Column.RATE: list(values)})
+    return MetricHistory("models/llm", begins, {Column.RATE: list(values)})
 
 
 def test_a_minute_that_is_forgotten_later_stays_known():

@@ -16,7 +16,7 @@ from trimtab_controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from trimtab_controller.model.state import Memory, RoutingState
+from trimtab_controller.model.state import PolicyState, RoutingState
 from trimtab_controller.policy.schema import LoadPolicy
 
 KEY = "models/m"
@@ -113,13 +113,13 @@ def hold(plan, field):
 
 def view(instances, rules=None, at=1000.0, **fields):
     """What the controllers look at."""
-    return view_of(rules or policy(), snapshot(instances, at=at, **fields), Memory())
+    return view_of(rules or policy(), snapshot(instances, at=at, **fields), PolicyState())
 
 
 def remember(*, at=None, instances=None, weights=None, records=None, concurrency=None, **replicas):
     """A memory; what is not named is the replicas controller's."""
     given = {} if concurrency is None else {"concurrency": concurrency}
-    return Memory(
+    return PolicyState(
         at,
         instances or {},
         routing=RoutingState(weights or {}, records or {}),
@@ -128,4 +128,4 @@ def remember(*, at=None, instances=None, weights=None, records=None, concurrency
     )
 
 
-NOTHING = Memory()
+NOTHING = PolicyState()

@@ -22,7 +22,7 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
     Unknown,
 )
-from trimtab_controller.model.state import Memory, frozen
+from trimtab_controller.model.state import PolicyState, read_only
 from trimtab_controller.policy.presets import load_preset
 
 INSTANCES = 4
@@ -49,7 +49,7 @@ class World:
 
     policy: object
     at: float = 1_700_000_000.0
-    memory: Memory = field(default_factory=Memory)
+    memory: PolicyState = field(default_factory=PolicyState)
     said: Published | None = None
 
     def __post_init__(self):
@@ -72,7 +72,7 @@ class World:
             rows = plan.publish.endpoints
             weights = {row.instance: row.weight for row in rows} if rows else self.weights()
             seq = 1 if self.said is None else self.said.seq + 1
-            self.said = Published(seq, 1, plan.publish.limit, frozen(weights), snapshot.at)
+            self.said = Published(seq, 1, plan.publish.limit, read_only(weights), snapshot.at)
         self.at += self.policy.spec.interval
 
     def weights(self):
@@ -167,7 +167,7 @@ def _instance(policy, name):
         Signal.ITL_MEAN: 0.01,
     }
     signals = {signal: Fresh(well[signal], 1.0) for signal in _defined(policy)}
-    return Instance(name, f"http://{name}:8000", frozen(signals), ready=True, uid=name)
+    return Instance(name, f"http://{name}:8000", read_only(signals), ready=True, uid=name)
 
 
 def _spoilt(instance, sample):
@@ -176,7 +176,7 @@ def _spoilt(instance, sample):
             return Stale(before.value, sample.age_seconds)
         return sample
 
-    return replace(instance, signals=frozen({signal: said(before) for signal, before in instance.signals.items()}))
+    return replace(instance, signals=read_only({signal: said(before) for signal, before in instance.signals.items()}))
 
 
 def _all(service, sample):
@@ -197,7 +197,7 @@ def _one(service, sample):
 def _lacking(signal, *, all_of_them):
     def spoil(service):
         lacking = tuple(
-            replace(i, signals=frozen({**i.signals, signal: Absent("no series")})) if all_of_them or not n else i
+            replace(i, signals=read_only({**i.signals, signal: Absent("no series")})) if all_of_them or not n else i
             for n, i in enumerate(service.instances)
         )
         return replace(service, instances=lacking)

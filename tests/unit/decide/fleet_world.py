@@ -12,7 +12,7 @@ from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Repl
 from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
 from trimtab_controller.model.sample import Absent, Signal
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 TICK = 15.0
 WARM = 180.0
@@ -40,7 +40,7 @@ class Fleet:
     def __init__(self, capacity, running, seed=1, **spec):
         self.capacity, self.rng = capacity, random.Random(seed)
         self.rules = demand_policy(MOST, **spec)
-        self.memory, self.history, self.hpa = Memory(), History(), Controller()
+        self.memory, self.history, self.hpa = PolicyState(), History(), Controller()
         self.started = [-WARM] * running
         self.low, self.at = 2, 0.0
         self.steps = deque(maxlen=8)

@@ -4,7 +4,7 @@ import pytest
 from decide_world import hpa, instance, policy, queue, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 HOUR, TICK = 3600.0, 15.0
 RULES = policy(
@@ -23,7 +23,7 @@ class Overloaded:
     """A service with more requests than it can serve."""
 
     def __init__(self):
-        self.memory, self.low, self.high, self.raises = Memory(), 2, 10, []
+        self.memory, self.low, self.high, self.raises = PolicyState(), 2, 10, []
 
     def run(self, start, seconds):
         """Ticks from that instant on, on whatever clock."""

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Absent, Invalid, Signal, Stale
-from trimtab_controller.model.state import InstanceMemory
+from trimtab_controller.model.state import InstanceState
 
 ROUTED = policy(routing={"floor": "1%"})
 
@@ -110,7 +110,7 @@ def test_littles_law_does_not_stand_beside_real_capacities():
 @pytest.mark.parametrize("told_by", ["kubernetes", "memory"])
 def test_littles_law_does_not_stand_in_while_the_utilisation_is_still_to_come(cpu, since, known, told_by):
     ready_at = 1000.0 - since if told_by == "kubernetes" else None
-    remembered = InstanceMemory(uid="uid-a", endpoint="http://a:8000", routable=True)
+    remembered = InstanceState(uid="uid-a", endpoint="http://a:8000", routable=True)
     if told_by == "memory":
         remembered = replace(remembered, serving_since=1000.0 - since)
     fleet = [instance("a", cpu=cpu, extra={Signal.IN_FLIGHT: 2.0}, ready_at=ready_at)]
@@ -145,19 +145,19 @@ def test_the_demand_floor_of_a_fleet_that_has_just_begun_waits_for_the_utilisati
 
 
 def test_capacity_is_carried_through_a_gap():
-    memory = remember(instances={"a": InstanceMemory(uid="uid-a", capacity=40.0)})
+    memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
     assert why([instance("a", rate=Absent("gone")), instance("b")], memory)["a"].startswith("capacity 40/s")
 
 
 def test_another_pod_of_the_same_name_starts_anew():
-    memory = remember(instances={"a": InstanceMemory(uid="other", capacity=40.0)}, weights={"a": 0.9, "b": 0.1})
+    memory = remember(instances={"a": InstanceState(uid="other", capacity=40.0)}, weights={"a": 0.9, "b": 0.1})
     plan, after = decide(ROUTED, snapshot([instance("a", rate=Absent("new")), instance("b")]), memory)
     assert after.instances["a"].capacity is None
     assert row(plan, "a").weight <= 0.5
 
 
 def test_a_measurement_enters_by_a_part():
-    memory = remember(instances={"a": InstanceMemory(uid="uid-a", capacity=40.0)})
+    memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
     _, after = decide(ROUTED, snapshot([instance("a")]), memory)
     assert after.instances["a"].capacity == pytest.approx(34.0)
 
@@ -175,7 +175,7 @@ def test_a_new_instance_is_taken_for_the_usual_until_its_windows_are_full():
 
 
 def test_a_partial_answer_teaches_nothing():
-    memory = remember(instances={"a": InstanceMemory(uid="uid-a", capacity=40.0)})
+    memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
     service = snapshot([instance("a")], metrics_problem="partial")
     assert decide(ROUTED, service, memory)[1].instances["a"].capacity == 40.0
 
@@ -191,7 +191,7 @@ def test_stale_rate_is_not_measured_again():
 )
 def test_no_weight_moves_while_a_series_ends_whatever_its_windows_show(ends, every):
     rates, window = {"a": 10.0, "b": 20.0, "c": 30.0}, ROUTED.spec.signals.window
-    settled = {n: InstanceMemory(uid=f"uid-{n}", capacity=2 * r) for n, r in rates.items()}
+    settled = {n: InstanceState(uid=f"uid-{n}", capacity=2 * r) for n, r in rates.items()}
     memory = remember(instances=settled, weights={n: r / 60 for n, r in rates.items()})
     # There is no younger sample of `a`: its age grows with time, and with a window's age its rate is gone.
     for tick, (rate, cpu) in enumerate(ends, start=1):
@@ -204,7 +204,7 @@ def test_no_weight_moves_while_a_series_ends_whatever_its_windows_show(ends, eve
 
 @pytest.mark.parametrize(("before", "rate"), [(1e300, 1e-70), (1e-300, 1e9)], ids=["far below", "far above"])
 def test_a_measurement_that_is_out_of_all_proportion_is_taken_in_and_is_no_error(before, rate):
-    memory = remember(instances={n: InstanceMemory(uid=f"uid-{n}", capacity=before) for n in "ab"})
+    memory = remember(instances={n: InstanceState(uid=f"uid-{n}", capacity=before) for n in "ab"})
     plan, after = decide(ROUTED, snapshot([instance(n, rate=rate) for n in "ab"]), memory)
     assert weights(plan) == pytest.approx({"a": 0.5, "b": 0.5})
     assert min(before, rate) <= after.instances["a"].capacity <= max(before, 2 * rate)

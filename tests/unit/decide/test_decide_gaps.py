@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import OF_DEMAND, Absent, Fresh, Invalid, Signal, Stale
-from trimtab_controller.model.state import InstanceMemory
+from trimtab_controller.model.state import InstanceState
 
 ROUTED = policy(routing={})
 KINDS = {"stale": Stale(0.0, 90.0), "absent": Absent("no series answered"), "invalid": Invalid("NaN")}
@@ -122,7 +122,7 @@ def test_a_fleet_that_tells_no_errors_is_measured_without_them():
 
 
 def test_a_policy_without_an_error_signal_has_no_gap():
-    known = {n: InstanceMemory(uid=f"uid-{n}", capacity=10.0, known=frozenset(Signal)) for n in "abc"}
+    known = {n: InstanceState(uid=f"uid-{n}", capacity=10.0, known=frozenset(Signal)) for n in "abc"}
     seen = [instance("a", rate=20.0, errors=None), *(instance(n, errors=None) for n in "bc")]
     plan, memory = decide(whole_policy(), snapshot(seen), remember(instances=known))
     assert memory.instances["a"].capacity > 10.0
@@ -176,7 +176,7 @@ def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
         assert any(p.hpa is not None and p.hpa.after.min_replicas < 6 for p in plans) is lowered
     # A wish to lower it that is already there is held with the reason.
     memory = remember(
-        instances={n: InstanceMemory(uid=f"uid-{n}", known=frozenset(seen[0].signals)) for n in "abcd"},
+        instances={n: InstanceState(uid=f"uid-{n}", known=frozenset(seen[0].signals)) for n in "abcd"},
         at=985.0, calm_since=0.0, hpa_min=6, hpa_max=12, hpa_seen_at=0.0,
     )  # fmt: skip
     plan, after = decide(whole_policy(), snapshot(dark, **fields), memory)

@@ -9,7 +9,7 @@ from decide_world import TARGETS, policy, published, queue, snapshot
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Absent, Fresh, Signal
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Instance, Known, ScaleView
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 SLOTS = 4
 EVERY = 15.0
@@ -22,7 +22,7 @@ class Fleet:
     rules: object
     demand: float
     speeds: dict[str, float]
-    memory: Memory = field(default_factory=Memory)
+    memory: PolicyState = field(default_factory=PolicyState)
     shares: dict[str, float] = field(default_factory=dict)
     limit: int | None = None
     spec: HpaSpec = field(default_factory=lambda: HpaSpec("Deployment", "m", 2, 10, TARGETS))
@@ -143,7 +143,7 @@ def test_a_restart_never_lowers_a_bound_earlier(at):
         fleet.demand = 76.0
     for tick in range(40):
         if tick == at:
-            again.memory = Memory()
+            again.memory = PolicyState()
         if tick == 20:
             on.demand = again.demand = 30.0
         on.tick()

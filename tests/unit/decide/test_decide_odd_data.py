@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Signal, sample_of
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 ROUTED = policy(routing={})
 NAMES = "abcde"
@@ -39,7 +39,7 @@ def service(at, rows):
 
 @given(ticks)
 def test_weights_are_shares_after_any_scrapes_at_any_times(story):
-    memory = Memory()
+    memory = PolicyState()
     for jump, rows in story:
         # The clock of the daemon itself may go back, too.
         plan, memory = decide(ROUTED, service(10_000.0 + jump, rows), memory)
@@ -52,7 +52,7 @@ def test_weights_are_shares_after_any_scrapes_at_any_times(story):
 @given(ticks)
 def test_the_same_story_is_told_in_the_same_bytes(story):
     def told():
-        memory, plans = Memory(), []
+        memory, plans = PolicyState(), []
         for jump, rows in story:
             plan, memory = decide(ROUTED, service(10_000.0 + jump, rows), memory)
             plans.append(plan.publish)
@@ -64,7 +64,7 @@ def test_the_same_story_is_told_in_the_same_bytes(story):
 @given(odd, st.floats(0.0, 25.0))
 def test_one_odd_scrape_never_makes_an_instance_the_best(value, age):
     usual = dict.fromkeys((Signal.RATE, Signal.LATENCY), (0.5, 1.0)) | {Signal.CPU: (0.5, 1.0)}
-    memory = Memory()
+    memory = PolicyState()
     for tick in range(3):
         _, memory = decide(ROUTED, service(10_000.0 + 15 * tick, [usual] * 3), memory)
     strange = dict.fromkeys(usual, (value, age))

@@ -25,7 +25,7 @@ from trimtab_controller.model.snapshot import (
     ServiceSnapshot,
     Unknown,
 )
-from trimtab_controller.model.state import ConcurrencyState, InstanceFault, InstanceMemory, Memory, Record
+from trimtab_controller.model.state import ConcurrencyState, InstanceFault, InstanceState, OutlierRecord, PolicyState
 
 NAMES = "abcdefg"
 NOW = 1000.0
@@ -121,7 +121,7 @@ def snapshots(draw):
 @st.composite
 def memories(draw):
     remembered = st.builds(
-        InstanceMemory,
+        InstanceState,
         uid=st.sampled_from(["1", "2", None]),
         capacity=st.none() | finite,
         endpoint=st.none() | st.just("http://x"),
@@ -242,7 +242,7 @@ def test_nothing_is_lowered_on_doubtful_data(world, fault):
     if isinstance(service.published, Known) and service.published.value and service.published.value.limit is not None:
         before = service.published.value.limit
     if before is not None and plan.publish.limit is not None:
-        limits, ready = rules.spec.concurrency, view_of(rules, service, Memory()).ready
+        limits, ready = rules.spec.concurrency, view_of(rules, service, PolicyState()).ready
         # What the policy grants so many instances is a person's word, whatever stood before.
         granted = before if ready is None else max(limits.perInstance * ready, limits.min)
         assert plan.publish.limit >= min(before, limits.max, granted)
@@ -254,7 +254,7 @@ def test_nothing_is_lowered_on_doubtful_data(world, fault):
 @many
 @given(policies(), snapshots())
 def test_a_fresh_memory_never_lowers_a_bound(rules, service):
-    write = decide(rules, service, Memory())[0].hpa
+    write = decide(rules, service, PolicyState())[0].hpa
     if write is not None and write.before is not None:
         assert write.after.min_replicas >= write.before.min_replicas
         assert write.after.max_replicas >= write.before.max_replicas
@@ -280,8 +280,8 @@ def fleet(rows, **fields):
 @many
 @given(fleets)
 def test_renaming_permutes_the_weights(rows):
-    forth = weights(decide(ROUTED, snapshot(fleet(rows)), Memory())[0])
-    back = weights(decide(ROUTED, snapshot(fleet(rows[::-1])), Memory())[0])
+    forth = weights(decide(ROUTED, snapshot(fleet(rows)), PolicyState())[0])
+    back = weights(decide(ROUTED, snapshot(fleet(rows[::-1])), PolicyState())[0])
     assert [forth[n] for n in NAMES[: len(rows)]] == pytest.approx([back[n] for n in NAMES[: len(rows)]][::-1])
 
 
@@ -289,15 +289,17 @@ def test_renaming_permutes_the_weights(rows):
 @given(fleets, st.floats(1e4, 1e7))
 def test_the_scale_of_the_rates_does_not_matter_where_samples_are_plenty(rows, scale):
     many, more = ([(r * s, c, e) for r, c, e in rows] for s in (1e4, scale))
-    one = weights(decide(ROUTED, snapshot(fleet(many)), Memory())[0])
-    assert weights(decide(ROUTED, snapshot(fleet(more)), Memory())[0]) == pytest.approx(one, abs=0.01)
+    one = weights(decide(ROUTED, snapshot(fleet(many)), PolicyState())[0])
+    assert weights(decide(ROUTED, snapshot(fleet(more)), PolicyState())[0]) == pytest.approx(one, abs=0.01)
 
 
 @many
 @given(fleets, st.floats(1e-3, 1e3))
 def test_the_scale_of_response_times_does_not_matter_below_the_threshold(rows, scale):
     one, other = (
-        weights(decide(policy(routing={}, slo={"latency": "1000s"}), snapshot(fleet(rows, latency=t)), Memory())[0])
+        weights(
+            decide(policy(routing={}, slo={"latency": "1000s"}), snapshot(fleet(rows, latency=t)), PolicyState())[0]
+        )
         for t in (0.1, 0.1 * scale)
     )
     assert one == other
@@ -308,8 +310,8 @@ def test_the_scale_of_response_times_does_not_matter_below_the_threshold(rows, s
 def test_more_errors_never_raise_a_weight(rows, worse, lasting):
     worse = max(worse, rows[0][2])
     names = NAMES[: len(rows)]
-    failing = {"a": Record("uid-a", InstanceFault.FAILING, 1.0, since=NOW - 15.0)} if lasting else {}
-    remembered = {n: InstanceMemory(uid=f"uid-{n}") for n in names}
+    failing = {"a": OutlierRecord("uid-a", InstanceFault.FAILING, 1.0, since=NOW - 15.0)} if lasting else {}
+    remembered = {n: InstanceState(uid=f"uid-{n}") for n in names}
     memory = remember(instances=remembered, weights=dict.fromkeys(names, 1 / len(rows)), records=failing)
     before = decide(ROUTED, snapshot(fleet(rows)), memory)[0]
     bad = [(rows[0][0], rows[0][1], worse), *rows[1:]]
@@ -323,7 +325,7 @@ def test_more_errors_never_raise_a_weight(rows, worse, lasting):
 @given(fleets)
 def test_no_data_is_neither_best_nor_nothing(rows):
     new = instance("new", rate=Absent("x"), cpu=None, latency=None, errors=None)
-    plan, _ = decide(policy(routing={"floor": 0}), snapshot([*fleet(rows), new]), Memory())
+    plan, _ = decide(policy(routing={"floor": 0}), snapshot([*fleet(rows), new]), PolicyState())
     shares = weights(plan)
     mine = shares.pop("new")
     assert 0.0 < mine <= max(shares.values()) + 1e-9
@@ -335,14 +337,14 @@ def test_no_exporter_draws_more_than_the_largest_share(rows, wrong, factor):
     seen = fleet(rows)
     liar = wrong % len(rows)
     seen[liar] = instance(NAMES[liar], rate=10 * rows[liar][0] * factor, cpu=rows[liar][1], errors=rows[liar][2])
-    plan, _ = decide(ROUTED, snapshot(seen), Memory())
+    plan, _ = decide(ROUTED, snapshot(seen), PolicyState())
     able = sum(e.weight > 0.0 for e in plan.publish.endpoints)
     assert max(weights(plan).values()) <= 3 / (able + 2) + 1e-9
 
 
 def test_a_steady_world_changes_nothing_for_a_hundred_ticks():
     rules = policy(routing={}, concurrency={}, scaling={"scaleTargetRef": {"name": "m"}})
-    memory, plans = Memory(), []
+    memory, plans = PolicyState(), []
     for tick in range(120):
         seen = [instance(n, rate=10 + i, age=tick % 7) for i, n in enumerate("abcd")]
         last = plans[-1].publish if plans else None

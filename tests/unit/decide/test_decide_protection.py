@@ -5,7 +5,7 @@ from decide_world import hpa, instance, policy, remember, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import Hand, Holder
+from trimtab_controller.model.snapshot import FieldOwner, ManagedFieldsEntry
 
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 9}, "maxReplicas": {"from": 5, "to": 14}}
 QUIET = [instance(name, cpu=0.1) for name in "abcdefg"]
@@ -17,8 +17,11 @@ PRESSED = {**RECENT_PEAK, "pressure_since": 900.0, "min_changed_at": 0.0}
 
 def set_by(manager, minimum, maximum=10, **fields):
     """Return an HPA whose bounds another manager owns."""
-    hands = (Hand("trimtab", applies=True), Hand(manager, fields=frozenset({"minReplicas", "maxReplicas"})))
-    return hpa(minimum, maximum, hands=hands, holder=Holder(manager, "minReplicas", "", by_hand=False), **fields)
+    hands = (
+        ManagedFieldsEntry("trimtab", applies=True),
+        ManagedFieldsEntry(manager, fields=frozenset({"minReplicas", "maxReplicas"})),
+    )
+    return hpa(minimum, maximum, hands=hands, holder=FieldOwner(manager, "minReplicas", "", by_hand=False), **fields)
 
 
 def plan_for(live, memory, instances=QUIET, replicas=7):

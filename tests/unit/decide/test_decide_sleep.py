@@ -8,7 +8,7 @@ from decide_world import hold, hpa, instance, policy, published, queue, scale, s
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Absent, Signal
 from trimtab_controller.model.snapshot import Callers, Known, QueueView, Unknown
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 INTERVAL, IDLE_AFTER = 15.0, 600.0
@@ -34,7 +34,7 @@ def asleep(**fields):
 
 def play(seen, seconds, of=None, memory=None, start=0.0):
     """Ticks for so long; `seen` gives the snapshot of an instant. The plans, and what is remembered."""
-    memory, plans = memory or Memory(), []
+    memory, plans = memory or PolicyState(), []
     for tick in range(int(seconds / INTERVAL) + 1):
         at = 1000.0 + start + tick * INTERVAL
         plan, memory = decide(of or rules(), replace(seen(at - 1000.0), at=at), memory)
@@ -196,7 +196,7 @@ def test_a_new_leader_goes_on_where_the_old_one_was():
     _, memory = play(lambda _: quiet(), 300.0)
     plans, _ = play(lambda _: quiet(), 600.0, memory=memory, start=345.0)
     assert stopped(plans)[0] * INTERVAL + 345.0 <= IDLE_AFTER + 2 * INTERVAL
-    plans, _ = play(lambda _: quiet(), 300.0, memory=Memory(), start=345.0)
+    plans, _ = play(lambda _: quiet(), 300.0, memory=PolicyState(), start=345.0)
     assert not stopped(plans), "one without a memory begins anew"
 
 

@@ -6,7 +6,7 @@ from decide_world import demand_policy, hpa, instance, policy, queue, scale, sna
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Absent, Invalid, Signal
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 RULES = demand_policy(40)
@@ -23,7 +23,7 @@ class Fleet:
     def __init__(self, replicas, signals):
         self.replicas = replicas
         self.signals = signals
-        self.memory = Memory()
+        self.memory = PolicyState()
         self.plans = []
         self._min_replicas = replicas
         self._at = 0.0
@@ -82,7 +82,7 @@ def scaled_object_without_minimum():
 
 
 def desired_replicas(rules, instances, ticks=2, **fields):
-    memory = Memory()
+    memory = PolicyState()
     for tick in range(ticks):
         service = snapshot(instances, 1000.0 + tick * TICK_SECONDS, hpa=scaled_object_without_minimum(), **fields)
         plan, memory = decide(rules, service, memory)

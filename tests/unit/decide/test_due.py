@@ -11,7 +11,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import count, rate
 from trimtab_controller.decide.replicas.due_jobs import floor
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 HOUR, TICK = 3600.0, 15.0
 RULES = policy(concurrency={"perInstance": 10})
@@ -83,7 +83,7 @@ def test_what_is_started_of_it_is_no_demand():
 
 def test_the_hpa_gets_them_and_what_will_be_late_is_told():
     rules = policy(concurrency={}, scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 4})
-    memory, plans = Memory(), []
+    memory, plans = PolicyState(), []
     for tick in range(40):
         at = 1000.0 + TICK * tick
         fields = {"hpa": hpa(1, 4), "scale": scale(1), "queue": line((HOUR, 10**6), at=at)}
@@ -104,6 +104,6 @@ def test_a_service_that_sleeps_goes_on_until_the_last_safe_moment(hours, replica
         "ready_pods": 0,
     }
     plan, _ = decide(
-        policy(routing={}, concurrency={"perInstance": 10}, scaling=rules), snapshot([], **fields), Memory()
+        policy(routing={}, concurrency={"perInstance": 10}, scaling=rules), snapshot([], **fields), PolicyState()
     )
     assert (plan.scale and plan.scale.after) == replicas

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.arrival_rate import count
 from trimtab_controller.decide.replicas.demand import demand
-from trimtab_controller.model.replicas_state import NeededState
+from trimtab_controller.model.replicas_state import RecentDemandState
 from trimtab_controller.model.sample import Signal, Stale
 from trimtab_controller.model.snapshot import Unknown
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 FLEET = [instance(n, rate=10.0, cpu=0.5) for n in "abcd"]
 TICK = 15.0
@@ -24,7 +24,7 @@ def fleet(rate, *, size=4, **fields):
 
 def run(ticks, *, before=None, start=1000.0, answers=16.0):
     """What is asked for tick by tick, from (instances, fields of the snapshot)."""
-    found, came, needed = [], *(before or (None, NeededState()))
+    found, came, needed = [], *(before or (None, RecentDemandState()))
     for number, (instances, fields) in enumerate(ticks):
         seen = view(instances, at=start + TICK * number, **fields)
         came = count(seen, came)
@@ -158,14 +158,14 @@ def tick(memory, instances, at, low, **fields):
 
 
 def test_demand_raises_min_by_steps_though_pods_are_coming():
-    plan, _ = tick(Memory(), fleet(78.0), 1000.0, 2, scale=scale(12))
+    plan, _ = tick(PolicyState(), fleet(78.0), 1000.0, 2, scale=scale(12))
     assert plan.hpa.after.min_replicas == 6
     assert "arrive" in change(plan, "minReplicas").reason
     assert "needed" in change(plan, "minReplicas").reason
 
 
 def test_a_burst_that_is_over_raises_min_no_more():
-    memory, lows = Memory(), [2]
+    memory, lows = PolicyState(), [2]
     for number, rate in enumerate([30.0] * 40 + [200.0] * 2 + [30.0] * 18):
         plan, memory = tick(memory, fleet(rate), 1000.0 + TICK * number, lows[-1])
         lows.append(lows[-1] if plan.hpa is None else plan.hpa.after.min_replicas)
@@ -173,13 +173,13 @@ def test_a_burst_that_is_over_raises_min_no_more():
 
 
 def test_demand_beyond_the_ceiling_says_so():
-    plan, _ = tick(Memory(), fleet(400.0, size=20), 1000.0, 12)
+    plan, _ = tick(PolicyState(), fleet(400.0, size=20), 1000.0, 12)
     assert plan.hpa is None
     assert hold(plan, "minReplicas").reason.startswith("already at 12, the most that the policy allows; ")
 
 
 def test_min_follows_its_floor_down_to_the_last_replica():
-    memory, low = Memory(), 8
+    memory, low = PolicyState(), 8
     for number in range(300):
         plan, memory = tick(memory, fleet(40.0), 1000.0 + TICK * number, low)
         low = low if plan.hpa is None else plan.hpa.after.min_replicas
@@ -197,5 +197,5 @@ def test_min_follows_its_floor_down_to_the_last_replica():
     ],
 )
 def test_keda_hears_of_who_waits_for_a_workload_at_0(fields, expected):
-    plan, _ = decide(rules(), snapshot([], hpa=hpa(2, 20), scale=scale(0), ready_pods=0, **fields), Memory())
+    plan, _ = decide(rules(), snapshot([], hpa=hpa(2, 20), scale=scale(0), ready_pods=0, **fields), PolicyState())
     assert plan.desired_replicas == expected

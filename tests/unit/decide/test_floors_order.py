@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Signal, Stale
-from trimtab_controller.model.state import Memory, frozen
+from trimtab_controller.model.state import PolicyState, read_only
 
 RULES = policy(
     routing={},
@@ -44,12 +44,12 @@ def runs(draw):
 
 
 def backwards(memory):
-    return replace(memory, instances=frozen(dict(reversed(memory.instances.items()))))
+    return replace(memory, instances=read_only(dict(reversed(memory.instances.items()))))
 
 
 @given(runs(), st.integers(0, 50))
 def test_floors_do_not_depend_on_the_order_of_the_instances(ticks, waiting):
-    listed, shuffled, low = Memory(), Memory(), 1
+    listed, shuffled, low = PolicyState(), PolicyState(), 1
     for number, (one, other) in enumerate(ticks):
         rest = {"hpa": hpa(low, 500), "scale": scale(len(one)), "queue": queue(waiting)}
         at = 400.0 + EVERY * number

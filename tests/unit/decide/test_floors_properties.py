@@ -13,7 +13,7 @@ from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Repl
 from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
 from trimtab_controller.model.sample import Signal, Stale
 from trimtab_controller.model.snapshot import Unknown
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 START = 1_774_000_000.0  # 2026-03-20, nine days before Berlin's clocks go forward
 times = st.integers(0, 24 * 4 - 1).map(lambda quarter: f"{quarter // 4:02}:{quarter % 4 * 15:02}")
@@ -63,7 +63,7 @@ def broken(service, fault):
 
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
 def test_a_run_under_schedules_demand_and_faults(rules, at, loads, running):
-    scaling, memory, history = rules.spec.scaling, Memory(), History()
+    scaling, memory, history = rules.spec.scaling, PolicyState(), History()
     low, high = scaling.min.floor, scaling.max.floor
     for load, fault in loads:
         full = load / 5.0 / running

@@ -8,7 +8,7 @@ from decide_world import change, hpa, instance, policy, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.schedule import floor
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 BERLIN = {"name": "office", "days": ["mon", "tue", "wed", "thu", "fri"], "from": "08:00", "to": "20:00",
           "timezone": "Europe/Berlin", "minReplicas": 8}  # fmt: skip
@@ -84,7 +84,7 @@ def test_the_reason_tells_the_schedule_and_the_time_left():
 
 def day(rules, since, until, *, load=0.2):
     """(minutes, minReplicas) at each change, with an HPA that does what it is told and a fleet that shares the load."""
-    memory, low, high, at, moves = Memory(), 2, 12, utc(since), []
+    memory, low, high, at, moves = PolicyState(), 2, 12, utc(since), []
     start = at
     while at < utc(until):
         full = min(load / low, 1.0)

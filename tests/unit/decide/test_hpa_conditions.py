@@ -5,7 +5,7 @@ from decide_world import hpa, instance, remember, scale, snapshot, whole_policy
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.snapshot import Condition
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 
 def rules():
@@ -22,7 +22,7 @@ def service(*instances, **fields):
 
 
 def planned(policy, **view):
-    plan, _ = decide(policy, service(instance("a"), instance("b"), hpa=hpa(**view)), Memory())
+    plan, _ = decide(policy, service(instance("a"), instance("b"), hpa=hpa(**view)), PolicyState())
     return plan
 
 

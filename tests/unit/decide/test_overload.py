@@ -6,7 +6,7 @@ from decide_world import hpa, instance, policy, published, queue, remember, scal
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Absent, Signal
 from trimtab_controller.model.snapshot import Known, QueueView, Unknown
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 AT = 1000.0
 WHOLE = whole_policy()
@@ -77,7 +77,7 @@ def test_the_retry_after_is_the_truth_or_nothing(instances, waiting, expected):
 
 def test_overload_is_planned_and_published_only_once_demand_has_lasted():
     world = {**FULL, "queue": queue(200, 20), "published": published(20)}
-    plan, memory = decide(WHOLE, snapshot(SLOW, at=AT, **world), Memory())
+    plan, memory = decide(WHOLE, snapshot(SLOW, at=AT, **world), PolicyState())
     assert plan.overload is None
     plan, memory = decide(WHOLE, snapshot(SLOW, at=AT + 15, **world), memory)
     assert plan.overload == plan.publish.overload
@@ -100,7 +100,7 @@ def test_overload_is_planned_and_published_only_once_demand_has_lasted():
     ],
 )
 def test_the_limit_that_counts_when_nothing_sets_one(rules, fields, ready, expected):
-    plan, _ = decide(rules, snapshot(FOUR[:ready], **fields), Memory())
+    plan, _ = decide(rules, snapshot(FOUR[:ready], **fields), PolicyState())
     assert plan.publish.default_limit == expected
 
 

@@ -6,7 +6,7 @@ from decide_world import hpa, instance, policy, scale, snapshot
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Unknown
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 RULES = policy(scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 4, "warmUp": "20s"})
 TICK_SECONDS = 15.0
@@ -22,7 +22,7 @@ TWO_PODS_MISSING = scale(spec=4, status=2)
     ],
 )
 def test_missing_pods_are_reported_unless_they_were_seen_to_arrive(second_tick, is_reported):
-    memory = Memory()
+    memory = PolicyState()
     for tick, reading in enumerate([TWO_PODS_MISSING, second_tick, TWO_PODS_MISSING, TWO_PODS_MISSING]):
         service = snapshot([instance("a"), instance("b")], 1000.0 + tick * TICK_SECONDS, hpa=hpa(4), scale=reading)
         plan, memory = decide(RULES, service, memory)

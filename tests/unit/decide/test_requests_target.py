@@ -6,8 +6,8 @@ from decide_world import hpa, instance, policy, remember, scale, snapshot
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.snapshot import Hand, ResourceTarget
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.snapshot import ManagedFieldsEntry, ResourceTarget
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
 RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 8, "steps": {"every": "30s", "lowerEvery": "5m"}}  # fmt: skip
@@ -56,7 +56,7 @@ def why(plan):
         pytest.param(10, [4, 64], {"has_scaling_modifiers": True}, None, {Code.ScalingModifiers}, id="KEDA would ignore it"),
         pytest.param(10, [4, 64], {"paused": "in"}, None, {Code.Paused}, id="a person wants no fewer replicas"),
         pytest.param(
-            10, [4, 64], {"scaler": SCALED_OBJECT, "hands": (Hand("argocd-controller", fields=frozenset({"metrics"})),)},
+            10, [4, 64], {"scaler": SCALED_OBJECT, "hands": (ManagedFieldsEntry("argocd-controller", fields=frozenset({"metrics"})),)},
             None, {Code.Refused}, id="the triggers are another program's",
         ),
     ],
@@ -69,7 +69,7 @@ def test_the_target_moves_towards_what_one_replica_should_have_inside(stands, be
 def test_it_is_left_as_it_is_for_a_while_at_first():
     names = "ab"
     world = snapshot([instance(n, extra={Signal.IN_FLIGHT: 30.0}) for n in names], at=AT, scale=scale(2), hpa=hpa(2, 8, targets=(ResourceTarget("requests", 10),)))  # fmt: skip
-    _, memory = decide(policy(scaling={**RULES, "requests": {"between": [4, 64]}}), world, Memory())
+    _, memory = decide(policy(scaling={**RULES, "requests": {"between": [4, 64]}}), world, PolicyState())
     assert (memory.replicas.requests_target, memory.replicas.requests_moved_at) == (10, AT)
 
 
@@ -79,7 +79,7 @@ def test_it_finds_how_many_keep_the_slo_wherever_it_begins(start):
     rules = policy(
         slo={"latency": "8s"}, scaling={**RULES, "maxReplicas": 100, "requests": {"between": [4, 200]}, "warmUp": "60s"}
     )
-    target, memory, found = start, Memory(), []
+    target, memory, found = start, PolicyState(), []
     for at in range(10_000, 40_000, 60):
         seconds = 0.02 * (1 + target / 40)
         rate = target / (200 * seconds)

@@ -9,7 +9,7 @@ from support.batching import Server, serve
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 WINDOW = 4
 """Scrapes of 15 s."""
@@ -17,7 +17,7 @@ WINDOW = 4
 
 def run(rate, speeds, shares, slots=None, **spec):
     """The share of `a` at each of the ticks of 15 minutes. With `slots`, so many requests at once use all of a server's CPU."""
-    rules, rng, memory, scraped, found = policy(routing={}, **spec), random.Random(1), Memory(), [], []
+    rules, rng, memory, scraped, found = policy(routing={}, **spec), random.Random(1), PolicyState(), [], []
     servers = {name: Server(speed) for name, speed in speeds.items()}
     for tick in range(60):
         serve(servers, rate, shares, 15.0, rng)

@@ -7,7 +7,7 @@ from support.objects import scaled_object
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Known
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.scaler.parse import read
 
 SCHEDULES = {"schedules": [{"name": "office", "from": "08:00", "to": "20:00", "timezone": "UTC", "minReplicas": 4}]}
@@ -31,5 +31,5 @@ def test_a_hold_names_the_field_that_overrides_the_policy(scaling, spec, expecte
     manifest["metadata"]["resourceVersion"] = "1"
     live = read(manifest)
     rules = policy(scaling={"scaleTargetRef": {"kind": "ScaledObject", "name": "m"}, "minReplicas": 2, **scaling})
-    plan, _ = decide(rules, snapshot([instance("a"), instance("b")], hpa=Known(live), scale=scale(2)), Memory())
+    plan, _ = decide(rules, snapshot([instance("a"), instance("b")], hpa=Known(live), scale=scale(2)), PolicyState())
     assert {hold.reason.code for hold in plan.holds} & {Code.IdleReplicaCount, Code.ScalingModifiers} == expected

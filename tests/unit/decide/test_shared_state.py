@@ -14,7 +14,7 @@ from trimtab_controller.loop import Loop
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, Snapshot
-from trimtab_controller.model.state import InstanceMemory
+from trimtab_controller.model.state import InstanceState
 
 TICK, TICKS = 15.0, 120
 RULES = whole_policy(slo={"latency": "500ms"}, concurrency={"adaptive": True})
@@ -156,7 +156,7 @@ def test_a_leader_goes_by_what_it_remembers_itself():
     daemon = loop(world)
     plan(daemon)
     world.turn()
-    other = replace(daemon.memories[KEY], at=world.at, instances={"evil": InstanceMemory()})
+    other = replace(daemon.memories[KEY], at=world.at, instances={"evil": InstanceState()})
     world.state = as_text(KEY, other)
     plan(daemon)
     assert "evil" not in world.state

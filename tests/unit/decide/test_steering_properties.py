@@ -13,9 +13,9 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
 from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
-from trimtab_controller.model.replicas_state import ArrivalsState, CpuTargetState, TargetState, WarmedPod
+from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, CpuTargetState, PodStartup
 from trimtab_controller.model.snapshot import Known, ResourceTarget
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 
 NOW = 1000.0
 times = st.floats(0.0, NOW)
@@ -48,13 +48,13 @@ def policies(draw):
 def whole_memories(draw):
     tuned = st.builds(CpuTargetState, st.none() | st.integers(1, 99), times, st.floats(-1e6, NOW), maybe, maybe,
                       st.floats(0.0, 1e5), st.floats(0.0, 1e4))  # fmt: skip
-    pods = st.lists(st.builds(WarmedPod, st.sampled_from("1234"), times, st.floats(0.0, 9e3)), max_size=4)
+    pods = st.lists(st.builds(PodStartup, st.sampled_from("1234"), times, st.floats(0.0, 9e3)), max_size=4)
     amount = st.floats(0.0, 1e6)
     points = st.lists(st.tuples(times, amount), max_size=4).map(lambda found: tuple(sorted(found)))
     counted = st.dictionaries(st.sampled_from("abc"), amount)
     came = st.builds(ArrivalsState, times, counted, amount, points, points, st.floats(0.0, 2.0 * NOW))
     work = st.builds(
-        TargetState, times, st.tuples(*[amount] * 5), st.floats(1.0, 1e3), amount, amount, st.none() | amount, points
+        CapacityState, times, st.tuples(*[amount] * 5), st.floats(1.0, 1e3), amount, amount, st.none() | amount, points
     )
     memory = draw(memories())
     replicas = replace(
@@ -121,7 +121,7 @@ def test_no_input_that_is_not_fresh_lets_anything_down(world, fault):
 def test_a_restart_at_any_tick_lowers_nothing(world):
     """An empty memory makes the very next decision as safe as the one with everything in it, or safer."""
     rules, service, _ = world
-    plan, _ = decide(rules, service, Memory())
+    plan, _ = decide(rules, service, PolicyState())
     if plan.hpa is None or plan.hpa.before is None:
         return
     assert plan.hpa.after.min_replicas >= plan.hpa.before.min_replicas
@@ -139,12 +139,12 @@ ticks = st.lists(
 
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
 def test_a_run_with_faults_and_restarts_against_the_model_of_the_hpa(rules, at, steps, running):
-    scaling, memory, history = rules.spec.scaling, Memory(), History()
+    scaling, memory, history = rules.spec.scaling, PolicyState(), History()
     low, high, cpu, step = scaling.min.floor, scaling.max.floor, 70, scaling.steps.replicas
     restarted_at = -1e9
     for load, fault, restart in steps:
         if restart:
-            memory, restarted_at = Memory(), at
+            memory, restarted_at = PolicyState(), at
         full = load / 5.0 / running
         seen = [
             instance(f"i{n}", rate=load / running, cpu=min(full, 1.0), latency=0.1 if full < 0.85 else 2.0, created_at=at - 999.0, ready_at=at - 900.0)

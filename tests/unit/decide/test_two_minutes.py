@@ -5,7 +5,7 @@ import pytest
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Absent, Invalid, Signal, sample_of
 from trimtab_controller.model.snapshot import Instance, Known, Published, ServiceSnapshot
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 
 AT, INTERVAL, DEAD_SECONDS, WINDOW_SECONDS = 1_790_000_000.0, 15, 120, 60
@@ -44,7 +44,7 @@ def observed(at, died_at, stands, gone=None, ready=None):
     "gone", [Absent("no series answered"), Invalid("not a finite number: nan")], ids=["absent", "nan"]
 )
 def test_nothing_drops_in_two_minutes_of_silence(gone, ready):
-    memory, stands, history = Memory(), None, []
+    memory, stands, history = PolicyState(), None, []
     for at in range(0, 60 + DEAD_SECONDS + 1, INTERVAL):
         plan, memory = decide(POLICY, observed(AT + at, AT + 60, stands, gone, ready), memory)
         weights = {row.instance: row.weight for row in plan.publish.endpoints}

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.replicas.warmup import KEPT, Coming, coming, learn, warm_up_seconds
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.replicas_state import WarmedPod
+from trimtab_controller.model.replicas_state import PodStartup
 
 
 def pod(name, created, ready_at=None, **fields):
@@ -55,7 +55,7 @@ def test_only_the_newest_pods_are_kept_and_none_comes_back():
 
 
 def warmed(*seconds):
-    return tuple(WarmedPod(f"{n}", float(n), s) for n, s in enumerate(seconds))
+    return tuple(PodStartup(f"{n}", float(n), s) for n, s in enumerate(seconds))
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from trimtab_controller.model.snapshot import (
     ScaleView,
     ServiceSnapshot,
 )
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.model.tick_record import decision, detail
 from trimtab_controller.policy.schema import LoadPolicy
@@ -111,12 +111,12 @@ def vllm_snapshot(tick=0, *, min_replicas=2, published=None, pods=2, **hpa_field
 
 
 def record_of(snapshot, plan=None):
-    tick = PolicyTick(plan or decide(POLICY, snapshot, Memory())[0], snapshot, (), applied=True)
+    tick = PolicyTick(plan or decide(POLICY, snapshot, PolicyState())[0], snapshot, (), applied=True)
     return json.loads(json.dumps({"at": snapshot.at, **decision(tick), **detail(tick)}))
 
 
 def test_an_unchanged_vllm_policy_replays_without_differences():
-    memory = Memory()
+    memory = PolicyState()
     records = []
     min_replicas = 2
     published = None

@@ -9,7 +9,7 @@ from trimtab_controller.limiter.decision import LimitView
 from trimtab_controller.limiter.ready_watch import ReadyWatch, may_stand_still
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState
 from trimtab_controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
-from trimtab_controller.model.state import Memory
+from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 
 
@@ -85,7 +85,7 @@ def test_who_wakes_a_service_that_sleeps(last, told_to_wait, waits, ready, hurri
         lambda ps, _: {p.key: ready for p in ps},
         hurried.append,
         lambda ps: {p.key for p in ps if waits},
-        {policy.key: Memory(replicas=ReplicasState(idle=idle))},
+        {policy.key: PolicyState(replicas=ReplicasState(idle=idle))},
     )
     watch.wake([policy], Deadline.after(5.0, VirtualClock()))
     assert hurried == [], "no tick has told anything yet"

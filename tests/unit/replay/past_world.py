@@ -3,7 +3,7 @@
 import random
 from math import nan, pi, sin
 
-from trimtab_controller.model.metric_history import Column, Past
+from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.policy.schema import LoadPolicy
 
 BEGINS = 1_700_000_040 // 60 * 60
@@ -34,4 +34,4 @@ def past(*, days=2.0, ran=6, serves=3.5, peak=24.0, gap=range(0), tokens=lambda 
         }  # fmt: skip
         for column, values in columns.items():
             values.append(nan if minute in gap else shown.get(column, nan))
-    return Past("models/llm", BEGINS, columns)
+    return MetricHistory("models/llm", BEGINS, columns)

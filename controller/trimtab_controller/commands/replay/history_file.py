@@ -15,7 +15,7 @@ from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.commands.replay.workers import Recalled
 from trimtab_controller.errors import ConfigError, NotFound
-from trimtab_controller.model.metric_history import MINUTE, Column, Past
+from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, known
 from trimtab_controller.observe.kubernetes import read_kubernetes
 from trimtab_controller.observe.prometheus import PrometheusServer
@@ -38,7 +38,7 @@ class Kept:
     """A piece of history in a file. `mark` changes with the questions: other answers do not fit."""
 
     mark: str
-    past: Past
+    past: MetricHistory
 
 
 class Store:
@@ -65,18 +65,18 @@ class Store:
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'it is no history of trimtab'}") from error
 
-    def find(self, policy: str, mark: str, since: int, until: int) -> Past | None:
+    def find(self, policy: str, mark: str, since: int, until: int) -> MetricHistory | None:
         """What is kept of all these minutes."""
         for kept in reversed(self._kept.get(policy, ())):
             if kept.mark == mark and kept.past.begins <= since and kept.past.ends >= until:
                 return kept.past.between(since, until)
         return None
 
-    def pieces(self, policy: str, mark: str) -> list[Past]:
+    def pieces(self, policy: str, mark: str) -> list[MetricHistory]:
         """All that is kept of answers to these questions, the oldest first."""
         return [one.past for one in self._kept.get(policy, ()) if one.mark == mark]
 
-    def left_out(self, past: Past, since: int) -> list[str]:
+    def left_out(self, past: MetricHistory, since: int) -> list[str]:
         """In words, the days from `since` on that are kept and are not in this past, as they answer other questions."""
         kept = (one.past.trimmed() for one in self._kept.get(past.policy, ()))
         first = max(min((one.begins for one in kept if one.minutes), default=inf), since)
@@ -110,7 +110,7 @@ class Store:
         }
         self._write({"scaler_of": policy, "spec": spec, "created": found.created, **told})
 
-    def add(self, mark: str, past: Past) -> None:
+    def add(self, mark: str, past: MetricHistory) -> None:
         """Keep a piece."""
         columns = {c.value: [None if isnan(v) else v for v in values] for c, values in past.columns.items()}
         self._write({"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns})
@@ -156,15 +156,15 @@ class Store:
             Column(name): array("d", [nan if value is None else float(value) for value in values])
             for name, values in line["columns"].items()
         }
-        past = Past(str(line["of"]), int(line["begins"]), columns)
+        past = MetricHistory(str(line["of"]), int(line["begins"]), columns)
         self._kept.setdefault(past.policy, []).append(Kept(str(line["mark"]), past))
 
 
-def joined(policy: str, parts: Sequence[Past]) -> Past:
+def joined(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
     """The pieces as one history; where two speak of a minute, the later one counts, unless Prometheus had forgotten it by then."""
     parts = [part for part in parts if part.minutes]
     if not parts:
-        return Past(policy, 0)
+        return MetricHistory(policy, 0)
     begins, ends = min(part.begins for part in parts), max(part.ends for part in parts)
     columns = {c: array("d", [nan]) * ((ends - begins) // MINUTE + 1) for part in parts for c in part.columns}
     for part in parts:
@@ -174,7 +174,7 @@ def joined(policy: str, parts: Sequence[Past]) -> Past:
             for minute, value in enumerate(values, first):
                 if not isnan(value):
                     whole[minute] = value
-    return Past(policy, begins, columns)
+    return MetricHistory(policy, begins, columns)
 
 
 def from_prometheus(
@@ -203,10 +203,13 @@ def from_prometheus(
                 asked = ask_about(servers[url], policy, since, until, by_cpu=_by_cpu(scalers.get(policy.key)))
             except NotFound as error:  # another service may well have a past
                 yield Recalled(
-                    policy, Past(policy.key, since), None, [_young(servers[url], policy, until) or error.message]
+                    policy,
+                    MetricHistory(policy.key, since),
+                    None,
+                    [_young(servers[url], policy, until) or error.message],
                 )
                 continue
-            days, parts = [*_days(since, until)], list[Past]()
+            days, parts = [*_days(since, until)], list[MetricHistory]()
             for number, (first, last) in enumerate(days):
                 _progress(policy.key, number, len(days))
                 past = store.find(policy.key, asked.mark, first, last)
@@ -217,7 +220,7 @@ def from_prometheus(
             _progress(policy.key, len(days), len(days))
             past = joined(policy.key, [*store.pieces(policy.key, asked.mark), *parts]).between(since, until)
             if not past.known(Column.RATE) and (young := _young(servers[url], policy, until)):
-                past, asked.problems = Past(policy.key, since), [young]
+                past, asked.problems = MetricHistory(policy.key, since), [young]
             asked.problems += store.left_out(past, since)
             yield Recalled(policy, past, scalers.get(policy.key), asked.problems)
     finally:

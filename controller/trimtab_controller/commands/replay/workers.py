@@ -15,7 +15,7 @@ from trimtab_controller.commands.replay.policy_edit import suggested, suggestion
 from trimtab_controller.commands.replay.report import as_json, as_text
 from trimtab_controller.commands.replay.report_html import service
 from trimtab_controller.errors import TrimtabError
-from trimtab_controller.model.metric_history import Past
+from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.backtest import replayed
@@ -30,7 +30,7 @@ class Recalled:
     """One service: its policy, what scales it now, what is known of its past, and in words what is not."""
 
     policy: LoadPolicy
-    past: Past
+    past: MetricHistory
     scaler: HpaView | None = None
     problems: list[str] = field(default_factory=list)
 

@@ -28,7 +28,7 @@ from trimtab_controller.decide.replicas.saturation import overload, pressure, un
 from trimtab_controller.decide.view import UNWATCHED, ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ArrivalsState, NeededState, ReplicasState
+from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.advice import manifest_warning
@@ -80,7 +80,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         if why is None or why.code is not Code.AtZero or view.hpa is None or not rests:
             return plan, state
         plan = _at_zero(plan, view, rules, view.hpa, least=0 if scheduled is None else scheduled.replicas)
-        return plan, replace(state, needed=NeededState())
+        return plan, replace(state, needed=RecentDemandState())
     if view.hpa is None:
         return _created(plan, view, rules, view.scale), state
     if rules.demand is not None and asked.floor is None:

@@ -16,7 +16,7 @@ from trimtab_controller.decide.slo import named
 from trimtab_controller.decide.stats import highest_of_late
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import ArrivalsState, NeededState
+from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState
 from trimtab_controller.model.sample import Signal, fresh_value
 from trimtab_controller.model.snapshot import Unknown
 
@@ -45,7 +45,7 @@ class Demanded:
 
     floor: Floor | None
     missing: str
-    needed: NeededState
+    needed: RecentDemandState
     fits: int = 0
     recent: Reason | None = None
     inside: float | None = None
@@ -58,7 +58,7 @@ class Demanded:
 
 
 def demand(
-    view: ServiceView, came: ArrivalsState, before: NeededState, answers: float | None, warm_up: float
+    view: ServiceView, came: ArrivalsState, before: RecentDemandState, answers: float | None, warm_up: float
 ) -> Demanded:
     """The floor now.
 
@@ -92,7 +92,7 @@ def demand(
     needed = max(needed, 0 if can_wait is None else can_wait.replicas)
     least = max(least, 0 if can_wait is None else can_wait.replicas)
     moves = least > before.kept or (not missing and _falls(before.kept, least))
-    after = NeededState(lately, least if moves else before.kept)
+    after = RecentDemandState(lately, least if moves else before.kept)
     why = Code.Demand(rate=now, expected=expected, waiting=waiting, serves=answers or 0.0, needed=needed)
     why = why if can_wait is None else why.and_(can_wait.reason)
     recent = Code.RecentDemand(replicas=after.kept, minutes=STABILISATION_SECONDS / 60.0)

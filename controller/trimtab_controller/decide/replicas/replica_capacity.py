@@ -16,7 +16,7 @@ from trimtab_controller.decide.outliers import SLOW_TIMES_USUAL
 from trimtab_controller.decide.replicas.arrival_rate import RATE_SECONDS
 from trimtab_controller.decide.stats import highest_of_late, rising, with_point
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.replicas_state import TargetState
+from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal, fresh_value
 
 SLOWER, MOST_SLOWER = 1.5, 3.0
@@ -38,7 +38,7 @@ LEAST_PART = 0.5
 """Of the usual work. A fleet that is slow with less does not answer to its load."""
 
 
-def learn(view: ServiceView, before: TargetState | None, full_at: float, *, helps: bool) -> TargetState | None:
+def learn(view: ServiceView, before: CapacityState | None, full_at: float, *, helps: bool) -> CapacityState | None:
     """With this tick in it.
 
     Args:
@@ -54,7 +54,7 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     if before is None:
         # Of a fleet that is over its SLO from the first, less than it is given is taken to hold.
         held = work if over <= 1.0 else BROKE * work if helps else 0.0
-        return TargetState(at, length=length, held=held, usual=work)
+        return CapacityState(at, length=length, held=held, usual=work)
     if before.length == 1.0 != length:  # it was learned where only answers were counted, as in Prometheus' history
         before = _in_tokens(before, length)
     elapsed = min(at - before.at, window)
@@ -66,7 +66,7 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
         line = with_point(line, company, seconds, weight=elapsed, kept=0.5 ** (elapsed / LINE_SECONDS))
     # At least as long as arrivals are a mean: a load that ends shows in the work first.
     lately, more_errors = max(2.0 * window, window + RATE_SECONDS), (view.level.errors or 0.0) - before.errors
-    after = TargetState(
+    after = CapacityState(
         at,
         line,
         length=before.length + soon * (length - before.length),
@@ -91,17 +91,17 @@ def learn(view: ServiceView, before: TargetState | None, full_at: float, *, help
     return after
 
 
-def _recovered(state: TargetState, seconds: float) -> bool:
+def _recovered(state: CapacityState, seconds: float) -> bool:
     """Whether the SLO has held for so long: what a replica does to clear a backlog is more than it serves in time."""
     return state.at - state.broken_at >= seconds
 
 
-def _broken(state: TargetState, most: float) -> TargetState:
+def _broken(state: CapacityState, most: float) -> CapacityState:
     """The state after the SLO broke: a replica gets at most this work."""
     return replace(state, held=min(state.held or inf, most), cliff=min(state.cliff or inf, most))
 
 
-def _tried(state: TargetState, over: float, share: float) -> TargetState:
+def _tried(state: CapacityState, over: float, share: float) -> CapacityState:
     """The state that tries more than was served lately. It moves by this share of the way."""
     served, more = state.recent[0][1], TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))
     held = state.held + share * max(more * served - state.held, 0.0)
@@ -123,7 +123,7 @@ def _some_wait(view: ServiceView) -> bool:
     return sum(value > long for value in seconds) >= SOME * len(seconds)
 
 
-def _in_tokens(state: TargetState, length: float) -> TargetState:
+def _in_tokens(state: CapacityState, length: float) -> CapacityState:
     """What is known of answers/s, as tokens/s; a line of answers says nothing of tokens."""
     cliff, recent = state.cliff and state.cliff * length, tuple((at, work * length) for at, work in state.recent)
     held, usual = state.held * length, state.usual * length
@@ -132,7 +132,7 @@ def _in_tokens(state: TargetState, length: float) -> TargetState:
     )
 
 
-def answers(state: TargetState | None, view: ServiceView) -> float | None:
+def answers(state: CapacityState | None, view: ServiceView) -> float | None:
     """Requests/s that one replica answers at its target; None when nothing is known."""
     if told := _fullness(view):
         start = FULL * fsum(rate for rate, _ in told) / fsum(full for _, full in told)
@@ -157,7 +157,7 @@ def _fullness(view: ServiceView) -> list[tuple[float, float]]:
     ]
 
 
-def _work(view: ServiceView, before: TargetState | None) -> tuple[float, float, float] | None:
+def _work(view: ServiceView, before: CapacityState | None) -> tuple[float, float, float] | None:
     """Return the mean batch size, throughput and work per request of the replicas whose rate window is full.
 
     Work is counted in output tokens. Where there are none, as with embeddings, reranking or one-token answers, it is

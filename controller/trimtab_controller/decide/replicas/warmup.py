@@ -12,7 +12,7 @@ from statistics import median
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.replicas_state import WarmedPod
+from trimtab_controller.model.replicas_state import PodStartup
 
 DEFAULT_SECONDS = 180.0
 """Until enough pods were seen."""
@@ -41,7 +41,7 @@ class Coming:
     stuck: Reason | None = None
 
 
-def warm_up_seconds(given: float | None, pods: tuple[WarmedPod, ...]) -> float:
+def warm_up_seconds(given: float | None, pods: tuple[PodStartup, ...]) -> float:
     """The policy's time, else the 90 % quantile of the pods seen, else the default."""
     if given is not None:
         return given
@@ -50,7 +50,7 @@ def warm_up_seconds(given: float | None, pods: tuple[WarmedPod, ...]) -> float:
     return times[ceil(QUANTILE * len(times)) - 1] if len(times) >= ENOUGH else DEFAULT_SECONDS
 
 
-def learn(view: ServiceView, before: tuple[WarmedPod, ...]) -> tuple[WarmedPod, ...]:
+def learn(view: ServiceView, before: tuple[PodStartup, ...]) -> tuple[PodStartup, ...]:
     """The newest pods that came, oldest first."""
     found = {pod.uid: pod for pod in before}
     for m in view.serving:
@@ -59,7 +59,7 @@ def learn(view: ServiceView, before: tuple[WarmedPod, ...]) -> tuple[WarmedPod, 
             continue
         seconds = i.ready_at - i.created_at
         if 0.0 <= seconds <= LONGEST_SECONDS:  # both are whole seconds, so a quick pod seems to take none
-            found[i.uid] = WarmedPod(i.uid, i.created_at, max(seconds, 1.0))
+            found[i.uid] = PodStartup(i.uid, i.created_at, max(seconds, 1.0))
     return tuple(sorted(found.values(), key=lambda pod: (pod.created_at, pod.uid))[-KEPT:])
 
 

@@ -11,7 +11,7 @@ from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.outliers import FULL, by_tokens, failing_from, response_time, slow_from
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
-from trimtab_controller.model.state import InstanceFault, Record
+from trimtab_controller.model.state import InstanceFault, OutlierRecord
 from trimtab_controller.policy.schema import Spec
 
 MOSTLY_FAILING = 0.5
@@ -40,10 +40,10 @@ class Ejections:
     ejected: Mapping[str, Reason]
     back_at: Mapping[str, float]
     panic: bool
-    records: Mapping[str, Record]
+    records: Mapping[str, OutlierRecord]
 
 
-def eject(view: ServiceView, before: Mapping[str, Record]) -> Ejections:
+def eject(view: ServiceView, before: Mapping[str, OutlierRecord]) -> Ejections:
     """One tick. Without trusted metrics nothing changes."""
     spec, now, fleet = view.policy.spec, view.now, [m for m in view.fleet if m.routable]
     suspects = [m for m in fleet if m.name in view.faults or m.name in before]
@@ -75,7 +75,9 @@ def eject(view: ServiceView, before: Mapping[str, Record]) -> Ejections:
     )
 
 
-def _ejected_by_clients(view: ServiceView, fleet: list[Member], records: Mapping[str, Record]) -> dict[str, Record]:
+def _ejected_by_clients(
+    view: ServiceView, fleet: list[Member], records: Mapping[str, OutlierRecord]
+) -> dict[str, OutlierRecord]:
     """Return new ejections of the instances that clients see fail. A failure that most instances share is an overload."""
     reported = view.service.client_errors
     if not reported:
@@ -94,7 +96,9 @@ def _ejected_by_clients(view: ServiceView, fleet: list[Member], records: Mapping
             continue
         times = min(records[m.name].ejections + 1, CLIENT_LONGEST) if m.name in records else 1
         until = view.now + times * FAILURE_REPORT_SECONDS  # by then, the reports that caused it have expired
-        ejected[m.name] = Record(m.memory.uid, InstanceFault.FAILING, ratio, view.now, until, times, by_clients=True)
+        ejected[m.name] = OutlierRecord(
+            m.memory.uid, InstanceFault.FAILING, ratio, view.now, until, times, by_clients=True
+        )
     return ejected
 
 
@@ -107,11 +111,11 @@ def _ejection_seconds(spec: Spec) -> float:
     return max(_first_seconds(spec), spec.signals.window + spec.interval)
 
 
-def _is_out(record: Record, now: float) -> bool:
+def _is_out(record: OutlierRecord, now: float) -> bool:
     return record.until is not None and now < record.until
 
 
-def _record(m: Member, view: ServiceView, before: Record | None) -> Record | None:
+def _record(m: Member, view: ServiceView, before: OutlierRecord | None) -> OutlierRecord | None:
     spec, f, now = view.policy.spec, m.facts, view.now
     if before is not None and before.uid != m.memory.uid:
         before = None
@@ -135,7 +139,7 @@ def _record(m: Member, view: ServiceView, before: Record | None) -> Record | Non
         fault = fault or before.fault  # what is not known while requests flow is as it was
     value = f.errors if fault is InstanceFault.FAILING else seconds
     if before is None:
-        return None if fault is None else Record(m.memory.uid, fault, value or 0.0, now)
+        return None if fault is None else OutlierRecord(m.memory.uid, fault, value or 0.0, now)
     if fault is None and (before.until is None or now - before.until > LONGEST * _ejection_seconds(spec)):
         return None
     # An ejection is over: what is wrong now begins now.
@@ -149,7 +153,7 @@ def _spare(fleet: list[Member], out: int, *, unknown: bool) -> bool:
     return unknown if len(loads) < len(fleet) else fsum(loads) <= FULL * (len(fleet) - out)
 
 
-def _why(record: Record, spec: Spec, now: float) -> Reason:
+def _why(record: OutlierRecord, spec: Spec, now: float) -> Reason:
     seconds = (record.until or now) - now
     if record.by_clients:
         return Code.ClientFailures(errors=record.value, seconds=seconds)

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.state import frozen
+from trimtab_controller.model.state import read_only
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ def load_preset(name: str) -> Preset:
     return Preset(
         name=name,
         summary=raw["summary"],
-        queries=frozen({signal: query for signal in Signal if (query := queries.get(signal))}),
+        queries=read_only({signal: query for signal in Signal if (query := queries.get(signal))}),
         age=raw["age"].strip(),
         requires=tuple(raw["requires"]),
         source=raw["source"],
