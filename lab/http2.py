@@ -11,22 +11,22 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.admission import Waiting
+from trimtab_gateway.admission import HoldQueue
 from trimtab_gateway.envoy import eds, ext_proc, health
-from trimtab_gateway.grpc.connection import Peers
+from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.frames import (
-    FRAME_BYTES,
-    HEAD,
-    MOST,
+    DEFAULT_WINDOW_BYTES,
+    FRAME_HEADER,
+    MAX_FRAME_BYTES,
+    MAX_INT31,
     PREFACE,
     SETTING,
-    WINDOW_BYTES,
     Flag,
-    Kind,
+    FrameKind,
     Setting,
     frame,
 )
-from trimtab_gateway.grpc.stream import Call, Followers
+from trimtab_gateway.grpc.stream import GrpcStream, WatchRegistry
 from trimtab_gateway.server import services
 
 PATHS = (ext_proc.PATH, eds.PATH, health.CHECK, health.WATCH, b"/nothing")
@@ -47,12 +47,12 @@ def whole(message: bytes) -> bytes:
 def _each(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
     """Call `act` with each whole frame; the rest."""
     at = 0
-    while len(data) - at >= HEAD.size:
-        head, flags, number = HEAD.unpack_from(data, at)
-        begin = at + HEAD.size
+    while len(data) - at >= FRAME_HEADER.size:
+        head, flags, number = FRAME_HEADER.unpack_from(data, at)
+        begin = at + FRAME_HEADER.size
         if (end := begin + (head >> 8)) > len(data):
             break
-        act(head & 0xFF, flags, number & MOST, data[begin:end])
+        act(head & 0xFF, flags, number & MAX_INT31, data[begin:end])
         at = end
     return data[at:]
 
@@ -73,23 +73,23 @@ class Peer:
     def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.balancer = AsyncBalancer("models/fuzz", fallback=["http://10.0.0.1:8000", "http://10.0.0.2:8000"])
         self.balancer._core.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
-        self.followers = Followers()
-        self.waiting = Waiting(self.balancer, self.followers, clock=clock)
+        self.followers = WatchRegistry()
+        self.waiting = HoldQueue(self.balancer, self.followers, clock=clock)
         made = services(self.balancer, self.followers, self.waiting)
-        self.peers = Peers({path: partial(self._count, make) for path, make in made.items()})
+        self.peers = GrpcServer({path: partial(self._count, make) for path, make in made.items()})
         self.calls = 0
         self.answers: dict[int, Answer] = {}
         self.closed = False
-        self._window = self._call_window = WINDOW_BYTES
+        self._window = self._call_window = DEFAULT_WINDOW_BYTES
         self._decoder = Decoder()
         self._settings: list[bytes] = []  # that the server has not agreed to
         self._sent = b""  # of a frame that is not complete
-        self._connection = self.peers.connect()
+        self._connection = self.peers.create_connection()
         self._connection.connection_made(self)  # type: ignore[arg-type]  # it has the methods that are called
         self._connection.data_received(PREFACE)
-        self.sends(frame(Kind.SETTINGS, 0, 0) + frame(Kind.SETTINGS, Flag.ACK, 0))
+        self.sends(frame(FrameKind.SETTINGS, 0, 0) + frame(FrameKind.SETTINGS, Flag.ACK, 0))
 
-    def _count(self, make: Callable[[], Call]) -> Call:
+    def _count(self, make: Callable[[], GrpcStream]) -> GrpcStream:
         self.calls += 1
         return make()
 
@@ -101,19 +101,19 @@ class Peer:
     def asks(self, number: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
         """A call with these messages."""
         body = b"".join(map(whole, messages))
-        pieces = [body[at : at + FRAME_BYTES] for at in range(0, len(body), FRAME_BYTES)]
-        self.sends(frame(Kind.HEADERS, Flag.END_HEADERS, number, headers(path)))
-        self.sends(b"".join(frame(Kind.DATA, 0, number, piece) for piece in pieces))
+        pieces = [body[at : at + MAX_FRAME_BYTES] for at in range(0, len(body), MAX_FRAME_BYTES)]
+        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, headers(path)))
+        self.sends(b"".join(frame(FrameKind.DATA, 0, number, piece) for piece in pieces))
         if ends:
-            self.sends(frame(Kind.DATA, Flag.END_STREAM, number))
+            self.sends(frame(FrameKind.DATA, Flag.END_STREAM, number))
 
     def takes(self, more: int, number: int = 0) -> None:
         """So many bytes more: in all, or in one call."""
-        self.sends(frame(Kind.WINDOW_UPDATE, 0, number, more.to_bytes(4, "big")))
+        self.sends(frame(FrameKind.WINDOW_UPDATE, 0, number, more.to_bytes(4, "big")))
 
     def takes_of_each(self, size: int) -> None:
         """The window of each call."""
-        self.sends(frame(Kind.SETTINGS, 0, 0, SETTING.pack(Setting.INITIAL_WINDOW_SIZE, size)))
+        self.sends(frame(FrameKind.SETTINGS, 0, 0, SETTING.pack(Setting.INITIAL_WINDOW_SIZE, size)))
 
     def leaves(self) -> None:
         """The connection is gone."""
@@ -123,7 +123,7 @@ class Peer:
         """All that is still held for peers; empty when there is nothing."""
         found = {
             "in flight": self.balancer.status().in_flight,
-            "bytes": self.peers.held,
+            "bytes": self.peers.buffered_bytes,
             "followers": set(self.followers),
             "waiting": len(self.waiting),
             "connections": self.peers.connections,
@@ -139,13 +139,13 @@ class Peer:
 
     def _allow(self, kind: int, flags: int, number: int, body: bytes) -> None:
         """What the server may send from now on."""
-        if kind == Kind.WINDOW_UPDATE and len(body) == 4:
-            more = int.from_bytes(body, "big") & MOST
+        if kind == FrameKind.WINDOW_UPDATE and len(body) == 4:
+            more = int.from_bytes(body, "big") & MAX_INT31
             if number:
                 self.answers.setdefault(number, Answer(self._call_window)).window += more
             else:
                 self._window += more
-        elif kind == Kind.SETTINGS and not flags & Flag.ACK:
+        elif kind == FrameKind.SETTINGS and not flags & Flag.ACK:
             self._settings.append(body)
 
     def _agreed(self, settings: bytes) -> None:
@@ -157,20 +157,20 @@ class Peer:
                 self._call_window = size
 
     def _got(self, kind: int, flags: int, number: int, body: bytes) -> None:
-        if kind == Kind.SETTINGS and flags & Flag.ACK:
+        if kind == FrameKind.SETTINGS and flags & Flag.ACK:
             self._agreed(self._settings.pop(0))
-        if kind not in (Kind.HEADERS, Kind.DATA):
+        if kind not in (FrameKind.HEADERS, FrameKind.DATA):
             return
         answer = self.answers.setdefault(number, Answer(self._call_window))
         if answer.ended:
             raise AssertionError("an answer goes on after its end")
-        if kind == Kind.HEADERS:
+        if kind == FrameKind.HEADERS:
             answer.headers.update((str(name), str(value)) for name, value in self._decoder.decode(body))
         else:
             answer.body += body
             answer.window -= len(body)
             self._window -= len(body)
-            if len(body) > FRAME_BYTES or answer.window < 0 or self._window < 0:
+            if len(body) > MAX_FRAME_BYTES or answer.window < 0 or self._window < 0:
                 raise AssertionError("more than the peer takes")
         answer.ended = bool(flags & Flag.END_STREAM)
 

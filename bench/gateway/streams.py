@@ -19,7 +19,7 @@ import trimtab_gateway
 from bench.report import Report
 from lab.http2 import PATHS, Peer, headers, whole
 from trimtab_gateway.envoy.protos import HealthCheckRequest, ProcessingRequest
-from trimtab_gateway.grpc.frames import FRAME_BYTES, SETTING, Flag, Kind, Setting, frame
+from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, SETTING, Flag, FrameKind, Setting, frame
 
 STREAMS = int(os.environ.get("BENCH_STREAMS", "1000000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
@@ -33,7 +33,10 @@ MESSAGES += [HealthCheckRequest(service=name).SerializeToString() for name in ("
 MESSAGES += [ProcessingRequest(request_body={"body": bytes(40_000)}).SerializeToString(), b"\xff"]
 Piece = tuple[int, int, int | None, bytes]
 """A frame: kind, flags, for which call (0 is the newest, 1 the one before; None is the connection), and what it carries."""
-USUAL: list[Piece] = [(Kind.HEADERS, Flag.END_HEADERS, 0, headers(PATHS[0])), (Kind.DATA, 0, 0, whole(MESSAGES[0]))]
+USUAL: list[Piece] = [
+    (FrameKind.HEADERS, Flag.END_HEADERS, 0, headers(PATHS[0])),
+    (FrameKind.DATA, 0, 0, whole(MESSAGES[0])),
+]
 
 
 def pieces(rng: random.Random) -> list[Piece]:
@@ -43,12 +46,12 @@ def pieces(rng: random.Random) -> list[Piece]:
     setting = SETTING.pack(Setting.INITIAL_WINDOW_SIZE, rng.choice((0, 10, 65535, 1 << 31)))
     (made,) = rng.choices(
         [
-            [(Kind.HEADERS, rng.choice((4, 4, 4, 5, 0)), 0, headers(rng.choice(PATHS)))],
-            [(Kind.DATA, 0, call, message[at : at + 9000]) for at in range(0, len(message), 9000)],
-            [(Kind.DATA, Flag.END_STREAM, call, rng.choice((b"", message[:FRAME_BYTES])))],
-            [(Kind.WINDOW_UPDATE, 0, rng.choice((call, None)), more)],
-            [(Kind.RST_STREAM, 0, call, bytes(4))],
-            [(Kind.SETTINGS, 0, None, setting)],
+            [(FrameKind.HEADERS, rng.choice((4, 4, 4, 5, 0)), 0, headers(rng.choice(PATHS)))],
+            [(FrameKind.DATA, 0, call, message[at : at + 9000]) for at in range(0, len(message), 9000)],
+            [(FrameKind.DATA, Flag.END_STREAM, call, rng.choice((b"", message[:MAX_FRAME_BYTES])))],
+            [(FrameKind.WINDOW_UPDATE, 0, rng.choice((call, None)), more)],
+            [(FrameKind.RST_STREAM, 0, call, bytes(4))],
+            [(FrameKind.SETTINGS, 0, None, setting)],
             [(rng.randrange(11), rng.randrange(256), rng.choice((call, None)), rng.randbytes(rng.randrange(20)))],
         ],
         weights=(40, 40, 20, 10, 5, 2, 1),
@@ -77,7 +80,7 @@ def written(sent: list[Piece]) -> bytes:
     """As bytes; each HEADERS for the newest call begins the next one."""
     calls, out = 0, []
     for kind, flags, call, body in sent:
-        calls += kind == Kind.HEADERS and call == 0
+        calls += kind == FrameKind.HEADERS and call == 0
         out.append(frame(kind, flags, 0 if call is None else max(0, 2 * (calls - call) - 1), body))
     return b"".join(out)
 
@@ -89,7 +92,7 @@ def play(sent: list[Piece], rng: random.Random) -> int:
         size = rng.choice((len(data), len(data), 1, 9, 1000))
         peer.sends(data[:size])
         data = data[size:]
-        peer.followers.look()
+        peer.followers.push_updates()
     peer.leaves()
     if left := peer.left():
         raise AssertionError(f"left: {left}")

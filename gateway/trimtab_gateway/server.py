@@ -11,27 +11,29 @@ from functools import partial
 
 from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.admission import WAIT_REQUESTS, WAIT_SECONDS, Waiting
+from trimtab_gateway.admission import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.envoy import access_log, eds, ext_proc, health
-from trimtab_gateway.grpc.connection import Peers
-from trimtab_gateway.grpc.listener import Door
-from trimtab_gateway.grpc.stream import Call, Followers
+from trimtab_gateway.grpc.connection import GrpcServer
+from trimtab_gateway.grpc.listener import Listener
+from trimtab_gateway.grpc.stream import GrpcStream, WatchRegistry
 from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.shutdown import drain
 
-LOOK_SECONDS = 0.2
-LOOKS_A_SECOND = 5
+POLL_SECONDS = 0.2
+POLLS_PER_SECOND = 5
 
 
-def services(balancer: AsyncBalancer, followers: Followers, waiting: Waiting) -> dict[bytes, Callable[[], Call]]:
+def services(
+    balancer: AsyncBalancer, watches: WatchRegistry, hold_queue: HoldQueue
+) -> dict[bytes, Callable[[], GrpcStream]]:
     """All calls that can be made here, by path."""
-    requests: dict[str, ext_proc.Request] = {}
+    requests: dict[str, ext_proc.ExtProcStream] = {}
     return {
-        ext_proc.PATH: partial(ext_proc.Request, balancer, waiting, requests),
-        access_log.PATH: partial(access_log.FailedStreams, followers, balancer, requests),
-        eds.PATH: partial(eds.Endpoints, followers, balancer, waiting),
-        health.CHECK: partial(health.Check, balancer),
-        health.WATCH: partial(health.Watch, followers, balancer),
+        ext_proc.PATH: partial(ext_proc.ExtProcStream, balancer, hold_queue, requests),
+        access_log.PATH: partial(access_log.AccessLogStream, watches, balancer, requests),
+        eds.PATH: partial(eds.EdsStream, watches, balancer, hold_queue),
+        health.CHECK: partial(health.HealthCheckStream, balancer),
+        health.WATCH: partial(health.HealthWatchStream, watches, balancer),
     }
 
 
@@ -57,42 +59,42 @@ async def serve(
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    followers = Followers()
-    waiting = Waiting(balancer, followers, wait_seconds, wait_requests, clock=clock)
-    peers = Peers(services(balancer, followers, waiting))
+    watches = WatchRegistry()
+    hold_queue = HoldQueue(balancer, watches, wait_seconds, wait_requests, clock=clock)
+    server = GrpcServer(services(balancer, watches, hold_queue))
     async with balancer:
         try:
-            door = Door(listen, peers.connect, certificate)
+            listener = Listener(listen, server.create_connection, certificate)
         except OSError as error:
             raise RuntimeError(f"cannot listen there: {error.strerror or error}") from error
-        async with door:
-            seen, looks = "", 0
+        async with listener:
+            last_line, polls = "", 0
             while not stop.is_set():
-                followers.look()
-                waiting.look()
-                if looks % LOOKS_A_SECOND == 0:
-                    seen = _log(balancer, seen)
-                    peers.check()
-                looks += 1
+                watches.push_updates()
+                hold_queue.poll()
+                if polls % POLLS_PER_SECOND == 0:
+                    last_line = _log_status_change(balancer, last_line)
+                    server.check_timeouts()
+                polls += 1
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_SECONDS):
+                    async with asyncio.timeout(POLL_SECONDS):
                         await stop.wait()
             stop.clear()  # a second signal interrupts the drain
-        followers.leave()
-        await drain(peers, waiting, interrupt=stop)
+        watches.close_all()
+        await drain(server, hold_queue, interrupt=stop)
 
 
-def _log(balancer: AsyncBalancer, seen: str) -> str:
+def _log_status_change(balancer: AsyncBalancer, last_line: str) -> str:
     """One line when something else is known than the last one said; that line."""
     status = balancer.status()
-    faults = [status.fault] if status.fault else []
-    faults += [
-        f"{name} is left out: it is not http://IP:PORT" for name in status.endpoints if not ext_proc.address(name)
+    problems = [status.fault] if status.fault else []
+    problems += [
+        f"{name} is left out: it is not http://IP:PORT" for name in status.endpoints if not ext_proc.envoy_address(name)
     ]
-    where = (
+    routing = (
         "the service sleeps, and requests wait" if status.asleep else f"requests go to {len(status.serving)} servers"
     )
-    now = "; ".join([f"ranking {status.state}, {where}", *faults])
-    if now != seen:
-        logging.getLogger("gateway").log(logging.WARNING if faults else logging.INFO, "%s: %s", balancer.policy, now)
-    return now
+    line = "; ".join([f"ranking {status.state}, {routing}", *problems])
+    if line != last_line:
+        logging.getLogger("gateway").log(logging.WARNING if problems else logging.INFO, "%s: %s", balancer.policy, line)
+    return line

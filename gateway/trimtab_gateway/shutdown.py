@@ -10,8 +10,8 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from trimtab_gateway.admission import Waiting
-from trimtab_gateway.grpc.connection import Connection, Peers
+from trimtab_gateway.admission import HoldQueue
+from trimtab_gateway.grpc.connection import Connection, GrpcServer
 
 POLL_SECONDS = 0.05
 GRACE_SECONDS = 3.0
@@ -24,22 +24,22 @@ DRAIN_SECONDS = 3600.0
 log = logging.getLogger("gateway")
 
 
-async def drain(peers: Peers, waiting: Waiting, interrupt: asyncio.Event) -> None:
+async def drain(server: GrpcServer, hold_queue: HoldQueue, interrupt: asyncio.Event) -> None:
     """Send GOAWAY, and return when all connections are closed. Setting `interrupt` closes them at once."""
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     busy_at: dict[Connection, float] = {}
-    if any(connection.needs_draining() for connection in peers.connections):
+    if any(connection.needs_draining() for connection in server.connections):
         log.info("waiting for responses in progress to end; send the signal again to stop now")
-    while peers.connections and not interrupt.is_set():
+    while server.connections and not interrupt.is_set():
         now = loop.time()
         if now - started_at >= DRAIN_SECONDS:
             break
-        waiting.look()
+        hold_queue.poll()
         if now - started_at >= COLD_START_SECONDS:
-            waiting.refuse_all()
-        for connection in list(peers.connections):
-            connection.leave()
+            hold_queue.refuse_all()
+        for connection in list(server.connections):
+            connection.start_draining()
             if connection.needs_draining():
                 busy_at[connection] = now
             elif now - busy_at.get(connection, started_at) >= GRACE_SECONDS - POLL_SECONDS / 2:
@@ -47,5 +47,5 @@ async def drain(peers: Peers, waiting: Waiting, interrupt: asyncio.Event) -> Non
         with suppress(TimeoutError):
             async with asyncio.timeout(POLL_SECONDS):
                 await interrupt.wait()
-    for connection in list(peers.connections):
+    for connection in list(server.connections):
         connection.abort()

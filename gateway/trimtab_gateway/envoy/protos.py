@@ -12,7 +12,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
-from trimtab_gateway.grpc.stream import INTERNAL, Refused
+from trimtab_gateway.grpc.stream import INTERNAL, GrpcError
 
 MESSAGES = {
     # External processing: one request, message by message.
@@ -101,9 +101,9 @@ def namespace_of(metadata: Any, namespace: str) -> dict[str, Any]:
     return {}
 
 
-def read(kind: Any, data: bytes) -> Any:
-    """A message of this class. Raises `Refused` if it is none."""
+def parse_message(message_class: Any, data: bytes) -> Any:
+    """A message of this class. Raises `GrpcError` if it is none."""
     try:
-        return kind.FromString(data)
+        return message_class.FromString(data)
     except DecodeError as error:
-        raise Refused(INTERNAL, f"no {kind.DESCRIPTOR.name}") from error
+        raise GrpcError(INTERNAL, f"no {message_class.DESCRIPTOR.name}") from error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trimtab_gateway.grpc.stream import Call
+    from trimtab_gateway.grpc.stream import GrpcStream
 
 BUDGET_BYTES = 16 << 20
 """Total size of the large messages that are received at once. More adds concurrency and costs memory."""
@@ -16,37 +16,37 @@ class ReceiveBudget:
 
     def __init__(self) -> None:
         self.reserved_bytes = 0
-        self._reservations: dict[Call, int] = {}
-        self._queue: dict[Call, int] = {}
+        self._reservations: dict[GrpcStream, int] = {}
+        self._queue: dict[GrpcStream, int] = {}
 
-    def reserve(self, call: Call, size: int) -> bool:
+    def reserve(self, stream: GrpcStream, size_bytes: int) -> bool:
         """Return whether the call may receive its current message. If not, queue it until `release` admits it."""
-        if call in self._reservations:
+        if stream in self._reservations:
             return True
-        if self._queue or not self._fits(size):
-            self._queue[call] = size
+        if self._queue or not self._fits(size_bytes):
+            self._queue[stream] = size_bytes
             return False
-        self._admit(call, size)
+        self._admit(stream, size_bytes)
         return True
 
-    def release(self, call: Call) -> list[Call]:
+    def release(self, stream: GrpcStream) -> list[GrpcStream]:
         """Drop a call's reservation or place in the queue, and return the calls that are admitted as a result."""
-        self.reserved_bytes -= self._reservations.pop(call, 0)
-        self._queue.pop(call, None)
+        self.reserved_bytes -= self._reservations.pop(stream, 0)
+        self._queue.pop(stream, None)
         admitted = []
         while self._queue:
-            first, size = next(iter(self._queue.items()))
-            if not self._fits(size):
+            first, size_bytes = next(iter(self._queue.items()))
+            if not self._fits(size_bytes):
                 break
             del self._queue[first]
-            self._admit(first, size)
+            self._admit(first, size_bytes)
             admitted.append(first)
         return admitted
 
-    def _fits(self, size: int) -> bool:
+    def _fits(self, size_bytes: int) -> bool:
         # A message that exceeds the whole budget is received alone.
-        return not self._reservations or self.reserved_bytes + size <= BUDGET_BYTES
+        return not self._reservations or self.reserved_bytes + size_bytes <= BUDGET_BYTES
 
-    def _admit(self, call: Call, size: int) -> None:
-        self._reservations[call] = size
-        self.reserved_bytes += size
+    def _admit(self, stream: GrpcStream, size_bytes: int) -> None:
+        self._reservations[stream] = size_bytes
+        self.reserved_bytes += size_bytes

@@ -9,48 +9,50 @@ from contextlib import ExitStack, suppress
 from logging import getLogger
 from typing import Any, Self
 
-from trimtab_gateway.grpc.connection import GREETING_SECONDS
+from trimtab_gateway.grpc.connection import HANDSHAKE_TIMEOUT_SECONDS
 from trimtab_gateway.grpc.tls import Certificate
 
-HANDSHAKE = b"\x16"
+TLS_HANDSHAKE_BYTE = b"\x16"
 BACKLOG = 1024
-GONE = ((socket.TCP_KEEPCNT, 3), (socket.TCP_KEEPINTVL, 10), (getattr(socket, "TCP_KEEPIDLE", 0x10), 30))
+KEEPALIVE_OPTIONS = ((socket.TCP_KEEPCNT, 3), (socket.TCP_KEEPINTVL, 10), (getattr(socket, "TCP_KEEPIDLE", 0x10), 30))
 """A peer whose node has vanished is noticed within a minute, and its requests are counted no more."""
 
 
-class Door:
+class Listener:
     """An open port, HOST:PORT. Use it in `async with`.
 
     Raises:
         OSError: it cannot listen there.
     """
 
-    def __init__(self, listen: str, connect: Callable[[], asyncio.Protocol], certificate: Certificate | None) -> None:
+    def __init__(
+        self, listen: str, protocol_factory: Callable[[], asyncio.Protocol], certificate: Certificate | None
+    ) -> None:
         host, _, port = listen.rpartition(":")
-        self._sockets = _sockets(host.strip("[]"), int(port))
-        self._connect = connect
+        self._sockets = _bind_sockets(host.strip("[]"), int(port))
+        self._protocol_factory = protocol_factory
         self._certificate = certificate
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
-        for each in self._sockets:
-            each.setblocking(False)
-            self._start(self._accept(each))
+        for sock in self._sockets:
+            sock.setblocking(False)
+            self._start_task(self._accept_forever(sock))
         return self
 
     async def __aexit__(self, *_: object) -> None:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for each in self._sockets:
-            each.close()
+        for sock in self._sockets:
+            sock.close()
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _accept(self, listening: socket.socket) -> None:
+    async def _accept_forever(self, listening: socket.socket) -> None:
         while True:
             try:
                 peer, _ = await asyncio.get_running_loop().sock_accept(listening)
@@ -58,26 +60,28 @@ class Door:
                 getLogger("gateway").warning("no connection can be accepted: %s", error)
                 await asyncio.sleep(1.0)
             else:
-                self._start(self._enter(peer))
+                self._start_task(self._set_up_connection(peer))
 
-    async def _enter(self, peer: socket.socket) -> None:
+    async def _set_up_connection(self, peer: socket.socket) -> None:
         loop, context = asyncio.get_running_loop(), None
         with ExitStack() as stack, suppress(OSError, TimeoutError):  # it has gone, or says nothing
             stack.callback(peer.close)
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in GONE:
+            for name, value in KEEPALIVE_OPTIONS:
                 peer.setsockopt(socket.IPPROTO_TCP, name, value)
             if self._certificate:
-                async with asyncio.timeout(GREETING_SECONDS):
-                    if await _first_byte(peer) == HANDSHAKE:
+                async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+                    if await _peek_first_byte(peer) == TLS_HANDSHAKE_BYTE:
                         context = self._certificate.context()
             stack.pop_all()  # from here on the loop closes it
-            patience = GREETING_SECONDS if context else None
-            await loop.connect_accepted_socket(self._connect, peer, ssl=context, ssl_handshake_timeout=patience)
+            handshake_timeout = HANDSHAKE_TIMEOUT_SECONDS if context else None
+            await loop.connect_accepted_socket(
+                self._protocol_factory, peer, ssl=context, ssl_handshake_timeout=handshake_timeout
+            )
 
 
-async def _first_byte(peer: socket.socket) -> bytes:
+async def _peek_first_byte(peer: socket.socket) -> bytes:
     """It stays there to be read."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
@@ -89,17 +93,17 @@ async def _first_byte(peer: socket.socket) -> bytes:
         loop.remove_reader(peer)
 
 
-def _sockets(host: str, port: int) -> list[socket.socket]:
+def _bind_sockets(host: str, port: int) -> list[socket.socket]:
     """Listening on all addresses of a host. `0.0.0.0` is every address of this one, also those of IPv6."""
     if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():  # noqa: S104 - what the user wants
         with suppress(OSError):
             return [socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)]
-    made, fault = [], OSError(f"{host} has no address")
+    sockets, last_error = [], OSError(f"{host} has no address")
     for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         try:
-            made.append(socket.create_server((str(address[0]), port), family=family, backlog=BACKLOG))
+            sockets.append(socket.create_server((str(address[0]), port), family=family, backlog=BACKLOG))
         except OSError as error:  # a machine may know ::1, and have no IPv6
-            fault = error
-    if not made:
-        raise fault
-    return made
+            last_error = error
+    if not sockets:
+        raise last_error
+    return sockets

@@ -11,41 +11,41 @@ if TYPE_CHECKING:
 OK, NOT_FOUND, RESOURCE_EXHAUSTED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE = 0, 5, 8, 12, 13, 14
 
 
-class Refused(Exception):
+class GrpcError(Exception):
     """Ends a call with a gRPC status and a sentence."""
 
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(text)
+    def __init__(self, status: int, details: str) -> None:
+        super().__init__(details)
         self.status = status
 
 
-class Call:
-    """One call of a peer. What its messages mean is a subclass's to say; raising `Refused` ends it."""
+class GrpcStream:
+    """One call of a peer. What its messages mean is a subclass's to say; raising `GrpcError` ends it."""
 
     connection: Connection
-    number: int
-    window: int  # what the peer takes now
+    stream_id: int
+    send_window: int  # what the peer takes now
 
     def __init__(self) -> None:
-        self.begun = False  # the answer's headers are sent
-        self.asked = False  # the peer has sent all
-        self.taken = 0  # bytes since the peer was last told to go on
-        self.partial = bytearray()  # of a message
-        self.waiting = bytearray()  # for the peer to take more
-        self.last: bytes | None = None  # headers that end the answer
+        self.headers_sent = False  # the answer's headers are sent
+        self.half_closed = False  # the peer has sent all
+        self.consumed_bytes = 0  # bytes since the peer was last told to go on
+        self.receive_buffer = bytearray()  # of a message
+        self.send_buffer = bytearray()  # for the peer to take more
+        self.trailers: bytes | None = None  # headers that end the answer
         self.paused = False  # what the peer sends is kept until `resume`
         self.was_paused = False
-        self.wide = False  # its receive window has grown from FIRST_WINDOW to CALL_WINDOW
+        self.has_large_window = False  # its receive window has grown from FIRST_WINDOW to CALL_WINDOW
 
-    def received(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         """One whole message."""
         raise NotImplementedError
 
-    def all_received(self) -> None:
+    def on_half_close(self) -> None:
         """There will be no more messages."""
         self.finish()
 
-    def ended(self) -> None:
+    def on_stream_closed(self) -> None:
         """It is over, for whatever reason."""
 
     def needs_draining(self) -> bool:
@@ -60,58 +60,58 @@ class Call:
         """Answer with one message."""
         self.connection.send(self, message)
 
-    def resume(self, act: Callable[[], None]) -> None:
+    def resume(self, action: Callable[[], None]) -> None:
         """End a pause with this, and go on with what has come meanwhile."""
-        self.connection.resume(self, act)
+        self.connection.resume(self, action)
 
-    def finish(self, status: int = OK, text: str = "") -> None:
+    def finish(self, status: int = OK, details: str = "") -> None:
         """End the answer."""
-        self.connection.finish(self, status, text)
+        self.connection.finish(self, status, details)
 
 
-class Followers(set["Following"]):
+class WatchRegistry(set["WatchStream"]):
     """Calls that last, and are answered anew whenever something has changed."""
 
-    def look(self) -> None:
+    def push_updates(self) -> None:
         """To be called often: answers those that something has changed for."""
-        for call in list(self):
-            call.look()
+        for stream in list(self):
+            stream.push_updates()
 
-    def know(self) -> bool:
+    def all_acknowledged(self) -> bool:
         """Whether all have said that they know the newest."""
-        return all(call.knows() for call in self)
+        return all(stream.is_acknowledged() for stream in self)
 
-    def leave(self) -> None:
+    def close_all(self) -> None:
         """End them all."""
-        for call in list(self):
-            call.finish(UNAVAILABLE, "the picker ends")
+        for stream in list(self):
+            stream.finish(UNAVAILABLE, "the picker ends")
 
 
-class Following(Call):
+class WatchStream(GrpcStream):
     """One of them."""
 
-    def __init__(self, followers: Followers) -> None:
+    def __init__(self, watches: WatchRegistry) -> None:
         super().__init__()
-        self._followers = followers
+        self._watches = watches
 
-    def received(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         """Its question, or the next one. From now on it is answered."""
-        self.ask(message)
-        self._followers.add(self)
-        self.look()
+        self.on_request(message)
+        self._watches.add(self)
+        self.push_updates()
 
-    def ended(self) -> None:
+    def on_stream_closed(self) -> None:
         """Nobody listens any more."""
-        self._followers.discard(self)
+        self._watches.discard(self)
 
-    def ask(self, message: bytes) -> None:
+    def on_request(self, message: bytes) -> None:
         """Keep what is asked for."""
         raise NotImplementedError
 
-    def look(self) -> None:
+    def push_updates(self) -> None:
         """Answer if there is something new."""
         raise NotImplementedError
 
-    def knows(self) -> bool:
+    def is_acknowledged(self) -> bool:
         """Whether the peer has said that it knows what is newest; one that says nothing is taken to."""
         return True

@@ -10,21 +10,23 @@ from logging import getLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 
-LIFE = timedelta(days=3650)
+SELF_SIGNED_VALIDITY = timedelta(days=3650)
 
 
-def certificate(wanted: bool, file: str, key: str) -> Certificate | None:
+def certificate(enabled: bool, cert_file: str, key_file: str) -> Certificate | None:
     """What the flags `--tls`, `--tls-cert` and `--tls-key` ask for.
 
     Raises:
         ValueError: the files are of no use.
     """
-    if key and not file:
+    if key_file and not cert_file:
         raise ValueError("--tls-key needs --tls-cert, the certificate of that key")
     try:
-        return Certificate(file, key) if wanted or file else None
+        return Certificate(cert_file, key_file) if enabled or cert_file else None
     except OSError as error:  # also what OpenSSL has to say
-        files = f"--tls-cert {file}, --tls-key {key}" if key else f"--tls-cert {file} without --tls-key"
+        files = (
+            f"--tls-cert {cert_file}, --tls-key {key_file}" if key_file else f"--tls-cert {cert_file} without --tls-key"
+        )
         raise ValueError(f"{files}: {error}") from error
 
 
@@ -33,27 +35,27 @@ class Certificate:
 
     def __init__(self, file: str = "", key: str = "", *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._files = file, key
-        self._context = _context(file, key) if file else _made(clock.now())
+        self._context = _load_context(file, key) if file else _self_signed_context(clock.now())
 
     def context(self) -> ssl.SSLContext:
         """For one more connection."""
         if self._files[0]:
             try:
-                self._context = _context(*self._files)
+                self._context = _load_context(*self._files)
             except OSError as error:
                 getLogger("gateway").warning("the last certificate stays in use, for %s: %s", self._files[0], error)
         return self._context
 
 
-def _context(file: str, key: str) -> ssl.SSLContext:
+def _load_context(cert_file: str, key_file: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["h2"])
-    context.load_cert_chain(file, key or None, password="")
+    context.load_cert_chain(cert_file, key_file or None, password="")
     return context
 
 
-def _made(now: datetime) -> ssl.SSLContext:
+def _self_signed_context(now: datetime) -> ssl.SSLContext:
     """One that is signed by itself. Nothing is written to disk, which may be read-only."""
     from cryptography import x509  # noqa: PLC0415 - a large package, for those who want this
     from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
@@ -62,16 +64,16 @@ def _made(now: datetime) -> ssl.SSLContext:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "trimtab-gateway")])
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-    builder = builder.not_valid_before(now - timedelta(days=1)).not_valid_after(now + LIFE)
+    builder = builder.not_valid_before(now - timedelta(days=1)).not_valid_after(now + SELF_SIGNED_VALIDITY)
     names = x509.SubjectAlternativeName([x509.DNSName("trimtab-gateway")])
-    made = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+    signed = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
     pem, no_password = serialization.Encoding.PEM, serialization.NoEncryption()
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, no_password)
     with ExitStack() as stack:
-        return _context(_piped(stack, made.public_bytes(pem)), _piped(stack, secret))
+        return _load_context(_pipe_path(stack, signed.public_bytes(pem)), _pipe_path(stack, secret))
 
 
-def _piped(stack: ExitStack, text: bytes) -> str:
+def _pipe_path(stack: ExitStack, text: bytes) -> str:
     """A path where this can be read once: OpenSSL takes nothing but files."""
     reading, writing = os.pipe()
     stack.callback(os.close, reading)

@@ -11,210 +11,221 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from trimtab_gateway.grpc.frames import (
-    FRAME_BYTES,
-    MOST,
-    WINDOW_BYTES,
-    Error,
-    Fault,
+    DEFAULT_WINDOW_BYTES,
+    MAX_FRAME_BYTES,
+    MAX_INT31,
+    ErrorCode,
     Flag,
-    Kind,
-    fields,
+    FrameKind,
+    Http2Error,
+    encode_headers,
     frame,
-    reset,
-    wider,
+    rst_stream,
+    window_update,
 )
-from trimtab_gateway.grpc.stream import INTERNAL, OK, Call, Refused
+from trimtab_gateway.grpc.stream import INTERNAL, OK, GrpcError, GrpcStream
 
 if TYPE_CHECKING:
-    from trimtab_gateway.grpc.connection import Peers
+    from trimtab_gateway.grpc.connection import GrpcServer
 
-FIRST_WINDOW = 1 << 14
+INITIAL_STREAM_WINDOW_BYTES = 1 << 14
 """A new call's receive window, and so what a request that waits for a cold start buffers here. Larger bodies need one more round trip."""
-CALL_WINDOW = 1 << 20
+LARGE_STREAM_WINDOW_BYTES = 1 << 20
 """The receive window of a call that has its server, while memory is plentiful."""
 WIDEN_BELOW_BYTES = 8 << 20
 """Windows grow only while less than this is buffered or reserved, because a window cannot be taken back."""
-HELD_BYTES = 64 << 20
+MAX_BUFFERED_BYTES = 64 << 20
 """Of all calls: messages that are not complete, and answers that a peer does not take yet."""
-PREFIX = Struct(">BI")
+MESSAGE_PREFIX = Struct(">BI")
 """Of a message: whether it is compressed, and its length."""
 
-_BEGIN = ((":status", "200"), ("content-type", "application/grpc"))
-_BEGUN, _DONE = fields(*_BEGIN), fields(("grpc-status", "0"))
+_RESPONSE_HEADERS = ((":status", "200"), ("content-type", "application/grpc"))
+_ENCODED_RESPONSE_HEADERS, _ENCODED_OK_TRAILERS = (
+    encode_headers(*_RESPONSE_HEADERS),
+    encode_headers(("grpc-status", "0")),
+)
 
 
-def _pending_message_bytes(call: Call) -> int:
+def _pending_message_bytes(stream: GrpcStream) -> int:
     """Return the full size of the message that a call is receiving, or 0 if that is not known yet."""
-    if len(call.partial) < PREFIX.size:
+    if len(stream.receive_buffer) < MESSAGE_PREFIX.size:
         return 0
-    size: int = PREFIX.unpack_from(call.partial)[1]
-    return PREFIX.size + size
+    size: int = MESSAGE_PREFIX.unpack_from(stream.receive_buffer)[1]
+    return MESSAGE_PREFIX.size + size
 
 
-class Answers(asyncio.Protocol):
+class ConnectionWriter(asyncio.Protocol):
     """The calls of one peer, and what it gets. A subclass knows what the peer sends."""
 
     _transport: asyncio.Transport
 
-    def __init__(self, peers: Peers) -> None:
-        self._peers = peers
-        self._calls: dict[int, Call] = {}
-        self._waiting: dict[Call, None] = {}  # for the peer to take more; in order
-        self._out: list[bytes] = []
-        self._window = self._call_window = WINDOW_BYTES  # what the peer takes now: in all, and of a new call
-        self._reading = self._leaving = self._closed = False
+    def __init__(self, server: GrpcServer) -> None:
+        self._server = server
+        self._streams: dict[int, GrpcStream] = {}
+        self._blocked_streams: dict[GrpcStream, None] = {}  # for the peer to take more; in order
+        self._pending_frames: list[bytes] = []
+        self._send_window = self._initial_send_window = (
+            DEFAULT_WINDOW_BYTES  # what the peer takes now: in all, and of a new call
+        )
+        self._reading = self._is_draining = self._closed = False
 
-    def send(self, call: Call, message: bytes) -> None:
+    def send(self, stream: GrpcStream, message: bytes) -> None:
         """One message of a call."""
-        if call.last is not None or call.number not in self._calls:
+        if stream.trailers is not None or stream.stream_id not in self._streams:
             return
-        if not call.begun:
-            call.begun = True
-            self._out.append(frame(Kind.HEADERS, Flag.END_HEADERS, call.number, _BEGUN))
-        body = PREFIX.pack(0, len(message)) + message
+        if not stream.headers_sent:
+            stream.headers_sent = True
+            self._pending_frames.append(
+                frame(FrameKind.HEADERS, Flag.END_HEADERS, stream.stream_id, _ENCODED_RESPONSE_HEADERS)
+            )
+        body = MESSAGE_PREFIX.pack(0, len(message)) + message
         size = len(body)
-        if call.waiting or size > call.window or size > self._window or size > FRAME_BYTES:
-            call.waiting += body
-            self._peers.held += size
-            self._waiting[call] = None
-            self._pump(call)
-            self._check_held(call)
+        if stream.send_buffer or size > stream.send_window or size > self._send_window or size > MAX_FRAME_BYTES:
+            stream.send_buffer += body
+            self._server.buffered_bytes += size
+            self._blocked_streams[stream] = None
+            self._send_buffered(stream)
+            self._shed_if_over_limit(stream)
         else:
-            call.window -= size
-            self._window -= size
-            self._out.append(frame(Kind.DATA, 0, call.number, body))
+            stream.send_window -= size
+            self._send_window -= size
+            self._pending_frames.append(frame(FrameKind.DATA, 0, stream.stream_id, body))
         self._flush()
 
-    def finish(self, call: Call, status: int, text: str) -> None:
+    def finish(self, stream: GrpcStream, status: int, details: str) -> None:
         """The end of a call's answer, after all that waits; a failure does not wait."""
-        if call.last is not None or call.number not in self._calls:
+        if stream.trailers is not None or stream.stream_id not in self._streams:
             return
-        if status == OK and call.begun:
-            call.last = _DONE
+        if status == OK and stream.headers_sent:
+            stream.trailers = _ENCODED_OK_TRAILERS
         else:
-            begin = () if call.begun else _BEGIN
-            call.last = fields(*begin, ("grpc-status", str(status)), ("grpc-message", quote(text, safe=" ,:/'")))
+            headers = () if stream.headers_sent else _RESPONSE_HEADERS
+            stream.trailers = encode_headers(
+                *headers, ("grpc-status", str(status)), ("grpc-message", quote(details, safe=" ,:/'"))
+            )
         if status != OK:
-            self._forget(call)
-        if not call.waiting:
-            self._last(call)
+            self._discard_buffers(stream)
+        if not stream.send_buffer:
+            self._send_trailers(stream)
         self._flush()
 
-    def _widen(self, more: int) -> None:
+    def _grow_connection_window(self, increment_bytes: int) -> None:
         """The peer takes so many bytes more, of all calls together."""
-        self._window += more
-        if self._window > MOST:
-            raise Fault(Error.FLOW_CONTROL_ERROR)
-        for call in list(self._waiting):
-            self._pump(call)
+        self._send_window += increment_bytes
+        if self._send_window > MAX_INT31:
+            raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR)
+        for stream in list(self._blocked_streams):
+            self._send_buffered(stream)
 
-    def _widen_call(self, call: Call, more: int) -> None:
+    def _grow_stream_window(self, stream: GrpcStream, increment_bytes: int) -> None:
         """The same, of one call."""
-        call.window += more
-        if call.window > MOST:
-            raise Fault(Error.FLOW_CONTROL_ERROR)
-        self._pump(call)
+        stream.send_window += increment_bytes
+        if stream.send_window > MAX_INT31:
+            raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR)
+        self._send_buffered(stream)
 
-    def _pump(self, call: Call) -> None:
+    def _send_buffered(self, stream: GrpcStream) -> None:
         """Send what waits, as far as the peer takes it."""
-        if call not in self._waiting:
+        if stream not in self._blocked_streams:
             return
-        while call.waiting:
-            size = min(len(call.waiting), call.window, self._window, FRAME_BYTES)
+        while stream.send_buffer:
+            size = min(len(stream.send_buffer), stream.send_window, self._send_window, MAX_FRAME_BYTES)
             if size <= 0:
                 return
-            self._out.append(frame(Kind.DATA, 0, call.number, bytes(call.waiting[:size])))
-            del call.waiting[:size]
-            call.window -= size
-            self._window -= size
-            self._peers.held -= size
-        del self._waiting[call]
-        if call.last is not None:
-            self._last(call)
+            self._pending_frames.append(frame(FrameKind.DATA, 0, stream.stream_id, bytes(stream.send_buffer[:size])))
+            del stream.send_buffer[:size]
+            stream.send_window -= size
+            self._send_window -= size
+            self._server.buffered_bytes -= size
+        del self._blocked_streams[stream]
+        if stream.trailers is not None:
+            self._send_trailers(stream)
         else:
-            self._go_on(call)
+            self._replenish_window(stream)
 
-    def _go_on(self, call: Call) -> None:
+    def _replenish_window(self, stream: GrpcStream) -> None:
         """Replenish a call's receive window, unless it is paused or the peer is not reading its responses."""
-        window = CALL_WINDOW if call.wide else FIRST_WINDOW
-        if call.taken < window // 2 or call.waiting or call.last is not None or call.paused:
+        window = LARGE_STREAM_WINDOW_BYTES if stream.has_large_window else INITIAL_STREAM_WINDOW_BYTES
+        if stream.consumed_bytes < window // 2 or stream.send_buffer or stream.trailers is not None or stream.paused:
             return
         extra_bytes = 0
-        if not call.wide:
-            message_bytes = _pending_message_bytes(call)
-            if self._may_widen(call):
-                call.wide = True
-                self._grant(call, CALL_WINDOW - FIRST_WINDOW)
-            elif message_bytes > FIRST_WINDOW:
-                if not self._peers.budget.reserve(call, message_bytes):
+        if not stream.has_large_window:
+            message_bytes = _pending_message_bytes(stream)
+            if self._may_widen(stream):
+                stream.has_large_window = True
+                self._send_window_update(stream, LARGE_STREAM_WINDOW_BYTES - INITIAL_STREAM_WINDOW_BYTES)
+            elif message_bytes > INITIAL_STREAM_WINDOW_BYTES:
+                if not self._server.budget.reserve(stream, message_bytes):
                     return
-                extra_bytes = message_bytes - len(call.partial)
-        self._grant(call, call.taken + extra_bytes)
-        call.taken = -extra_bytes
+                extra_bytes = message_bytes - len(stream.receive_buffer)
+        self._send_window_update(stream, stream.consumed_bytes + extra_bytes)
+        stream.consumed_bytes = -extra_bytes
 
-    def _grant(self, call: Call, size: int) -> None:
-        self._out.append(wider(call.number, size))
+    def _send_window_update(self, stream: GrpcStream, size: int) -> None:
+        self._pending_frames.append(window_update(stream.stream_id, size))
 
-    def _may_widen(self, call: Call) -> bool:
+    def _may_widen(self, stream: GrpcStream) -> bool:
         # Paused calls all resume together after a cold start, so they go through the budget message by message.
-        committed_bytes = self._peers.held + self._peers.budget.reserved_bytes
-        return call.begun and not call.was_paused and committed_bytes < WIDEN_BELOW_BYTES
+        committed_bytes = self._server.buffered_bytes + self._server.budget.reserved_bytes
+        return stream.headers_sent and not stream.was_paused and committed_bytes < WIDEN_BELOW_BYTES
 
-    def _release_budget(self, call: Call) -> None:
-        for admitted in self._peers.budget.release(call):
+    def _release_budget(self, stream: GrpcStream) -> None:
+        for admitted in self._server.budget.release(stream):
             admitted.connection.replenish(admitted)
 
-    def replenish(self, call: Call) -> None:
+    def replenish(self, stream: GrpcStream) -> None:
         """Let the peer send the message that the budget has just admitted."""
-        self._go_on(call)
+        self._replenish_window(stream)
         self._flush()
 
-    def _tell(self, call: Call, what: Callable[..., None], *message: bytes) -> None:
+    def _run_handler(self, stream: GrpcStream, callback: Callable[..., None], *message: bytes) -> None:
         """Nothing that goes wrong in one call may touch another."""
         try:
-            what(*message)
-        except Refused as refused:
-            call.finish(refused.status, str(refused))
+            callback(*message)
+        except GrpcError as error:
+            stream.finish(error.status, str(error))
         except Exception:
             logging.getLogger("gateway").exception("a call failed")
-            call.finish(INTERNAL, "the picker's log says more")
+            stream.finish(INTERNAL, "the picker's log says more")
 
-    def _last(self, call: Call) -> None:
-        self._out.append(frame(Kind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, call.number, call.last or b""))
-        if not call.asked:  # the peer need not send the rest
-            self._out.append(reset(call.number, Error.NO_ERROR))
-        self._end(call)
+    def _send_trailers(self, stream: GrpcStream) -> None:
+        self._pending_frames.append(
+            frame(FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, stream.stream_id, stream.trailers or b"")
+        )
+        if not stream.half_closed:  # the peer need not send the rest
+            self._pending_frames.append(rst_stream(stream.stream_id, ErrorCode.NO_ERROR))
+        self._close_stream(stream)
 
-    def _check_held(self, call: Call) -> None:
-        if self._peers.held > HELD_BYTES:
-            self._peers.held -= len(call.partial)
-            call.partial.clear()
-            self._tell(call, partial(call.shed, f"messages hold more than {HELD_BYTES >> 20} MiB"))
+    def _shed_if_over_limit(self, stream: GrpcStream) -> None:
+        if self._server.buffered_bytes > MAX_BUFFERED_BYTES:
+            self._server.buffered_bytes -= len(stream.receive_buffer)
+            stream.receive_buffer.clear()
+            self._run_handler(stream, partial(stream.shed, f"messages hold more than {MAX_BUFFERED_BYTES >> 20} MiB"))
 
-    def _end(self, call: Call) -> None:
-        if self._calls.pop(call.number, None) is not None:
-            self._forget(call)
-            self._tell(call, call.ended)
+    def _close_stream(self, stream: GrpcStream) -> None:
+        if self._streams.pop(stream.stream_id, None) is not None:
+            self._discard_buffers(stream)
+            self._run_handler(stream, stream.on_stream_closed)
 
-    def _end_all(self) -> None:
-        for call in list(self._calls.values()):
-            self._end(call)
+    def _close_all_streams(self) -> None:
+        for stream in list(self._streams.values()):
+            self._close_stream(stream)
 
-    def _forget(self, call: Call) -> None:
+    def _discard_buffers(self, stream: GrpcStream) -> None:
         """What is held of its messages and answers."""
-        self._peers.held -= len(call.partial) + len(call.waiting)
-        call.partial.clear()
-        call.waiting.clear()
-        self._waiting.pop(call, None)
-        self._release_budget(call)
+        self._server.buffered_bytes -= len(stream.receive_buffer) + len(stream.send_buffer)
+        stream.receive_buffer.clear()
+        stream.send_buffer.clear()
+        self._blocked_streams.pop(stream, None)
+        self._release_budget(stream)
 
     def _flush(self) -> None:
         """One write for all that one read has brought."""
         if self._reading or self._closed:
             return
-        if self._out:
-            self._transport.write(b"".join(self._out))
-            self._out.clear()
-        if self._leaving and not self._calls:
+        if self._pending_frames:
+            self._transport.write(b"".join(self._pending_frames))
+            self._pending_frames.clear()
+        if self._is_draining and not self._streams:
             self._closed = True
             self._transport.close()

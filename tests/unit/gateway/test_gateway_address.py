@@ -1,6 +1,6 @@
 import pytest
 
-from trimtab_gateway.envoy.ext_proc import address
+from trimtab_gateway.envoy.ext_proc import envoy_address
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from trimtab_gateway.envoy.ext_proc import address
     ],
 )
 def test_an_endpoint_as_envoy_names_it(endpoint, known_as):
-    assert address(endpoint) == known_as
+    assert envoy_address(endpoint) == known_as

@@ -12,7 +12,7 @@ from lab.clock import VirtualClock
 from lab.http2 import Peer, whole
 from trimtab_gateway.envoy.ext_proc import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
 from trimtab_gateway.envoy.protos import _CLASSES, ProcessingRequest
-from trimtab_gateway.grpc.frames import Flag, Kind, frame
+from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
 
 BROKEN = "10.0.0.1:8000"
 REAL = {
@@ -43,7 +43,7 @@ class Gateway:
         if served:
             fields = [entry(SERVED, {"string_value": served})]
             said.metadata_context.filter_metadata.add(key="envoy.lb", value={"fields": fields})
-        self.peer.sends(frame(Kind.DATA, Flag.END_STREAM, self._number, whole(said.SerializeToString())))
+        self.peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, self._number, whole(said.SerializeToString())))
         self.peer.takes(1000)
         return chosen
 
@@ -95,9 +95,11 @@ def test_the_servers_are_told_as_envoy_reads_them():
     found = MessageToDict(servers)["endpoints"][0]["lbEndpoints"]
     assert [each["endpoint"]["address"]["socketAddress"]["address"] for each in found] == ["10.0.0.1", "10.0.0.2"]
     peer.sends(
-        frame(Kind.DATA, 0, 1, whole(discovery_pb2.DiscoveryRequest(response_nonce=answer.nonce).SerializeToString()))
+        frame(
+            FrameKind.DATA, 0, 1, whole(discovery_pb2.DiscoveryRequest(response_nonce=answer.nonce).SerializeToString())
+        )
     )
-    peer.followers.look()
+    peer.followers.push_updates()
     assert len(peer.answers[1].body) == 5 + answer.ByteSize(), "told again only when they change"
 
 
@@ -121,6 +123,6 @@ def test_failed_streams_are_recognized_where_bodies_pass_through_the_picker(chun
             ProcessingRequest(response_headers={"headers": {"headers": headers}}),
             ProcessingRequest(response_body=body),
         ]
-        peer.sends(frame(Kind.DATA, Flag.END_STREAM, number, b"".join(whole(m.SerializeToString()) for m in rest)))
+        peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, number, b"".join(whole(m.SerializeToString()) for m in rest)))
         peer.takes(1000)
     assert chosen.count(BROKEN) < 30

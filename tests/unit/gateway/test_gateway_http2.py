@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from lab.http2 import PATHS, Peer, headers, whole
 from trimtab_gateway.envoy.protos import HealthCheckRequest, ProcessingRequest, ProcessingResponse
 from trimtab_gateway.grpc import connection, frames, writer
-from trimtab_gateway.grpc.frames import Error, Flag, Kind, frame
+from trimtab_gateway.grpc.frames import ErrorCode, Flag, FrameKind, frame
 
 REQUEST = ProcessingRequest(request_headers={}).SerializeToString()
 BODY = ProcessingRequest(request_body={"body": b"x" * 50_000}).SerializeToString()
@@ -29,17 +29,17 @@ numbers = st.integers(0, 12)
 kinds, flags = st.integers(0, 11), st.integers(0, 255)
 pieces = st.one_of(
     st.tuples(numbers, st.sampled_from(PATHS), st.sampled_from([4, 5])).map(
-        lambda c: frame(Kind.HEADERS, c[2], c[0], headers(c[1]))
+        lambda c: frame(FrameKind.HEADERS, c[2], c[0], headers(c[1]))
     ),
     st.tuples(numbers, st.sampled_from(MESSAGES), st.sampled_from([0, 1])).map(
         lambda m: b"".join(
-            frame(Kind.DATA, m[2], m[0], whole(m[1])[at : at + 9000]) for at in range(0, len(m[1]) + 5, 9000)
+            frame(FrameKind.DATA, m[2], m[0], whole(m[1])[at : at + 9000]) for at in range(0, len(m[1]) + 5, 9000)
         )
     ),
-    st.tuples(numbers, st.integers(0, 2**31)).map(lambda w: frames.wider(*w)),
-    st.tuples(numbers, st.integers(0, 13)).map(lambda r: frames.reset(*r)),
+    st.tuples(numbers, st.integers(0, 2**31)).map(lambda w: frames.window_update(*w)),
+    st.tuples(numbers, st.integers(0, 13)).map(lambda r: frames.rst_stream(*r)),
     st.tuples(st.integers(0, 8), st.integers(0, 2**32 - 1)).map(
-        lambda s: frame(Kind.SETTINGS, 0, 0, frames.SETTING.pack(*s))
+        lambda s: frame(FrameKind.SETTINGS, 0, 0, frames.SETTING.pack(*s))
     ),
     st.tuples(kinds, flags, numbers, st.binary(max_size=40)).map(lambda f: frame(*f)),
     st.binary(max_size=20),
@@ -55,7 +55,7 @@ def test_whatever_a_peer_sends_nothing_is_left_of_it(sent, cuts):
     ):  # an exception is logged, and ends one call
         for begin, end in pairwise([0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]):
             peer.sends(data[begin:end])
-            peer.followers.look()
+            peer.followers.push_updates()
         peer.leaves()
     assert (peer.left(), failed) == ({}, [])
 
@@ -86,74 +86,80 @@ def test_each_body_comes_back_whole_however_slowly_a_peer_takes_it(sizes, window
 
 def continuation(*blocks):
     """Headers in pieces, of which the last one is marked so."""
-    kinds = [Kind.HEADERS] + [Kind.CONTINUATION] * len(blocks)
+    kinds = [FrameKind.HEADERS] + [FrameKind.CONTINUATION] * len(blocks)
     ends = [0] * (len(blocks) - 1) + [Flag.END_HEADERS]
     return b"".join(frame(kind, end, 1, block) for kind, end, block in zip(kinds, ends, blocks, strict=False))
 
 
 def test_headers_may_come_in_pieces():
     peer, block = Peer(), headers(PATHS[0])
-    peer.sends(continuation(block[:9], block[9:20], block[20:]) + frame(Kind.DATA, Flag.END_STREAM, 1, whole(REQUEST)))
+    peer.sends(
+        continuation(block[:9], block[9:20], block[20:]) + frame(FrameKind.DATA, Flag.END_STREAM, 1, whole(REQUEST))
+    )
     assert peer.answers[1].headers["grpc-status"] == "0"
 
 
 def test_padding_is_no_part_of_a_message():
     peer = Peer()
-    peer.sends(frame(Kind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + headers(PATHS[0]) + bytes(3)))
-    peer.sends(frame(Kind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + whole(REQUEST) + bytes(7)))
+    peer.sends(frame(FrameKind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + headers(PATHS[0]) + bytes(3)))
+    peer.sends(frame(FrameKind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + whole(REQUEST) + bytes(7)))
     assert peer.answers[1].headers["grpc-status"] == "0"
 
 
 @pytest.mark.parametrize(
     ("sent", "error"),
     [
-        pytest.param(frame(Kind.DATA, 0, 1, bytes(16385)), Error.FRAME_SIZE_ERROR, id="a frame too large"),
-        pytest.param(continuation(*[bytes(9000)] * 3), Error.ENHANCE_YOUR_CALM, id="headers without end"),
-        pytest.param(continuation(b"", *[b""] * 3), Error.ENHANCE_YOUR_CALM, id="empty headers without end"),
-        pytest.param(frame(Kind.HEADERS, 4, 1, b"\xff" * 40), Error.COMPRESSION_ERROR, id="headers that are none"),
-        pytest.param(frame(Kind.HEADERS, 4, 2, headers(b"/")), Error.PROTOCOL_ERROR, id="a number of the server's"),
-        pytest.param(frame(Kind.DATA, 0, 1), Error.PROTOCOL_ERROR, id="data before headers"),
-        pytest.param(frames.wider(0, frames.MOST), Error.FLOW_CONTROL_ERROR, id="a window too large"),
-        pytest.param(frame(Kind.PING, 0, 0, b"1"), Error.FRAME_SIZE_ERROR, id="a short ping"),
+        pytest.param(frame(FrameKind.DATA, 0, 1, bytes(16385)), ErrorCode.FRAME_SIZE_ERROR, id="a frame too large"),
+        pytest.param(continuation(*[bytes(9000)] * 3), ErrorCode.ENHANCE_YOUR_CALM, id="headers without end"),
+        pytest.param(continuation(b"", *[b""] * 3), ErrorCode.ENHANCE_YOUR_CALM, id="empty headers without end"),
+        pytest.param(
+            frame(FrameKind.HEADERS, 4, 1, b"\xff" * 40), ErrorCode.COMPRESSION_ERROR, id="headers that are none"
+        ),
+        pytest.param(
+            frame(FrameKind.HEADERS, 4, 2, headers(b"/")), ErrorCode.PROTOCOL_ERROR, id="a number of the server's"
+        ),
+        pytest.param(frame(FrameKind.DATA, 0, 1), ErrorCode.PROTOCOL_ERROR, id="data before headers"),
+        pytest.param(frames.window_update(0, frames.MAX_INT31), ErrorCode.FLOW_CONTROL_ERROR, id="a window too large"),
+        pytest.param(frame(FrameKind.PING, 0, 0, b"1"), ErrorCode.FRAME_SIZE_ERROR, id="a short ping"),
     ],
 )
 def test_a_peer_that_breaks_the_rules_is_told_why_and_left(sent, error):
     peer, told = Peer(), []
     peer._got = lambda kind, _flags, _number, body: told.append((kind, body[4:]))
     peer.sends(sent)
-    assert (told[-1], peer.closed) == ((Kind.GOAWAY, frames.word(error)), True)
+    assert (told[-1], peer.closed) == ((FrameKind.GOAWAY, frames.uint32(error)), True)
 
 
 def test_calls_past_the_limit_are_refused(monkeypatch):
-    monkeypatch.setattr(connection, "CALLS", 2)
+    monkeypatch.setattr(connection, "MAX_CONCURRENT_STREAMS", 2)
     peer, told = Peer(), []
     peer._got = lambda kind, _flags, number, body: told.append((kind, number, body))
     for number in (1, 3, 5):
         peer.asks(number, PATHS[0], ends=False)
-    assert told == [(Kind.RST_STREAM, 5, frames.word(Error.REFUSED_STREAM))]
+    assert told == [(FrameKind.RST_STREAM, 5, frames.uint32(ErrorCode.REFUSED_STREAM))]
 
 
 def test_what_peers_make_the_picker_hold_has_a_limit(monkeypatch):
-    monkeypatch.setattr(writer, "HELD_BYTES", 100_000)
+    monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", 100_000)
     peer = Peer()
     peer.asks(1, PATHS[0], b"x" * 90_000, ends=False)
     for number in (3, 5):
-        peer.sends(frame(Kind.HEADERS, 4, number, headers(PATHS[0])))
+        peer.sends(frame(FrameKind.HEADERS, 4, number, headers(PATHS[0])))
         for _ in range(5):
-            peer.sends(frame(Kind.DATA, 0, number, whole(b"x" * 90_000)[:14_000].ljust(14_000)))
+            peer.sends(frame(FrameKind.DATA, 0, number, whole(b"x" * 90_000)[:14_000].ljust(14_000)))
     assert peer.answers[5].headers["grpc-status"] == "8"
-    assert peer.peers.held <= 100_000
+    assert peer.peers.buffered_bytes <= 100_000
 
 
 def test_a_connection_of_no_use_is_closed():
     peers = {"silent": Peer(), "not reading": Peer(), "idle": Peer(), "busy": Peer()}
-    peers["silent"]._connection._greeted = False
+    peers["silent"]._connection._got_preface = False
     peers["not reading"]._connection.pause_writing()
     peers["busy"].asks(1, PATHS[0], REQUEST, ends=False)
     closed_at_second = {}
     for second in range(1, 1000):
         for name, peer in peers.items():
-            peer.peers.check()
+            peer.peers.check_timeouts()
             if peer.closed:
                 closed_at_second.setdefault(name, second)
     assert closed_at_second == {"silent": 11, "not reading": 61, "idle": 611}
@@ -162,9 +168,9 @@ def test_a_connection_of_no_use_is_closed():
 def test_a_peer_that_is_asked_to_leave_may_end_what_it_has_begun():
     peer = Peer()
     peer.asks(1, PATHS[0], REQUEST, ends=False)
-    peer._connection.leave()
+    peer._connection.start_draining()
     peer.asks(3, PATHS[0], REQUEST)  # on its way when it was asked
-    peer.sends(frame(Kind.PING, Flag.ACK, 0, b"leaving!"))
+    peer.sends(frame(FrameKind.PING, Flag.ACK, 0, b"leaving!"))
     assert (peer.answers[3].ended, peer.closed) == (True, False)
-    peer.sends(frame(Kind.DATA, Flag.END_STREAM, 1))
+    peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, 1))
     assert (peer.answers[1].headers["grpc-status"], peer.closed) == ("0", True)

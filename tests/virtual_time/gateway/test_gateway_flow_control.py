@@ -9,7 +9,7 @@ from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse
 from trimtab_gateway.grpc import budget, writer
-from trimtab_gateway.grpc.frames import FRAME_BYTES, Flag, Kind, frame
+from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, Flag, FrameKind, frame
 
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
 SERVER = "http://10.0.0.1:8000"
@@ -19,7 +19,7 @@ class Proxy(Peer):
     """Interleaves the frames of all its requests, as far as the picker's windows allow."""
 
     def __init__(self, clock):
-        self.credit = defaultdict(lambda: writer.FIRST_WINDOW)
+        self.credit = defaultdict(lambda: writer.INITIAL_STREAM_WINDOW_BYTES)
         self.unsent = {}
         self.peak_bytes = 0
         self.clock = clock
@@ -29,7 +29,7 @@ class Proxy(Peer):
         self.publish(1, [], asleep=True)
 
     def _got(self, kind, flags, number, body):
-        if kind == Kind.WINDOW_UPDATE:
+        if kind == FrameKind.WINDOW_UPDATE:
             self.credit[number] += int.from_bytes(body, "big")
         super()._got(kind, flags, number, body)
 
@@ -39,24 +39,24 @@ class Proxy(Peer):
         assert self.balancer._feed.offer(
             ranking_document(seq=seq, published_at=now, endpoints=endpoints, **fields), now
         )
-        self.waiting.look()
+        self.waiting.poll()
 
     def wake(self):
         self.publish(2, [Endpoint(SERVER, "pod", 1, 1.0, "serving")])
 
     def start(self, number, chunks, first_message=HEADERS):
         bodies = [ProcessingRequest(request_body={"body": chunk}).SerializeToString() for chunk in chunks]
-        self.sends(frame(Kind.HEADERS, Flag.END_HEADERS, number, headers(PATH)))
+        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, headers(PATH)))
         self.unsent[number] = b"".join(map(whole, [first_message, *bodies]))
 
     def upload(self):
         while ready := [number for number, data in self.unsent.items() if data and self.credit[number] > 0]:
             for number in ready:
-                data = self.unsent[number][: min(FRAME_BYTES, self.credit[number])]
+                data = self.unsent[number][: min(MAX_FRAME_BYTES, self.credit[number])]
                 self.unsent[number] = self.unsent[number][len(data) :]
                 self.credit[number] -= len(data)
-                self.sends(frame(Kind.DATA, 0, number, data))
-                self.peak_bytes = max(self.peak_bytes, self.peers.held)
+                self.sends(frame(FrameKind.DATA, 0, number, data))
+                self.peak_bytes = max(self.peak_bytes, self.peers.buffered_bytes)
 
     def replies(self, number):
         data = self.answers[number].body
@@ -73,7 +73,7 @@ class Proxy(Peer):
 
 @pytest.fixture
 def proxy(clock, monkeypatch):
-    monkeypatch.setattr(writer, "HELD_BYTES", 1 << 20)
+    monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", 1 << 20)
     monkeypatch.setattr(budget, "BUDGET_BYTES", 1 << 18)
     proxy = Proxy(clock)
     yield proxy
@@ -89,7 +89,7 @@ def test_bodies_that_exceed_the_memory_limit_together_are_all_served_after_a_col
     for number in numbers:
         proxy.start(number, chunks)
     proxy.upload()
-    assert proxy.peak_bytes <= len(numbers) * writer.FIRST_WINDOW
+    assert proxy.peak_bytes <= len(numbers) * writer.INITIAL_STREAM_WINDOW_BYTES
     proxy.wake()
     proxy.upload()
     assert [len(proxy.echoed(number)) for number in numbers] == [sum(chunk_sizes)] * len(numbers)
@@ -100,14 +100,14 @@ def test_request_headers_may_be_larger_than_the_first_window(proxy):
     proxy.start(1, [b"x" * 100_000], large_headers.SerializeToString())
     proxy.upload()
     assert len(proxy.waiting) == 1
-    assert proxy.peers.held <= writer.FIRST_WINDOW
+    assert proxy.peers.buffered_bytes <= writer.INITIAL_STREAM_WINDOW_BYTES
 
 
 def test_a_request_that_did_not_wait_gets_the_full_window(proxy):
     proxy.wake()
     proxy.start(1, [b"x" * 20_000])
     proxy.upload()
-    assert proxy.credit[1] > writer.CALL_WINDOW // 2
+    assert proxy.credit[1] > writer.LARGE_STREAM_WINDOW_BYTES // 2
 
 
 def test_waiting_requests_beyond_the_memory_limit_get_503_with_retry_after(proxy):

@@ -20,7 +20,7 @@ from trimtab.contract import ranking_document
 from trimtab_gateway.envoy.ext_proc import FULL_DUPLEX_STREAMED, PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc import listener
-from trimtab_gateway.grpc.frames import HEAD, PREFACE, Flag, Kind, frame
+from trimtab_gateway.grpc.frames import FRAME_HEADER, PREFACE, Flag, FrameKind, frame
 from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.server import serve
 
@@ -38,15 +38,17 @@ class Client:
 
     async def greet(self):
         """Exchange the HTTP/2 preface and settings."""
-        self.socket.sendall(PREFACE + frame(Kind.SETTINGS, 0, 0))
-        await self.receive(Kind.SETTINGS)
+        self.socket.sendall(PREFACE + frame(FrameKind.SETTINGS, 0, 0))
+        await self.receive(FrameKind.SETTINGS)
         await self.drain()
 
     async def start_request(self, **fields):
         """Send the headers of a request, and return the first reply."""
         message = whole(ProcessingRequest(request_headers={}, **fields).SerializeToString())
-        self.socket.sendall(frame(Kind.HEADERS, Flag.END_HEADERS, 1, headers(PATH)) + frame(Kind.DATA, 0, 1, message))
-        return await self.receive(Kind.DATA)
+        self.socket.sendall(
+            frame(FrameKind.HEADERS, Flag.END_HEADERS, 1, headers(PATH)) + frame(FrameKind.DATA, 0, 1, message)
+        )
+        return await self.receive(FrameKind.DATA)
 
     async def receive(self, kind):
         """Return the payload of the next frame of this kind."""
@@ -57,16 +59,16 @@ class Client:
 
     async def drain(self):
         """Return the data that the gateway has sent so far, using a ping as the end marker."""
-        self.socket.sendall(frame(Kind.PING, 0, 0, b"drained?"))
+        self.socket.sendall(frame(FrameKind.PING, 0, 0, b"drained?"))
         data = b""
-        while (received := await self._read_frame()) != (Kind.PING, b"drained?"):
+        while (received := await self._read_frame()) != (FrameKind.PING, b"drained?"):
             kind, payload = received
-            if kind == Kind.DATA:
+            if kind == FrameKind.DATA:
                 data += payload
         return data
 
     async def _read_frame(self):
-        head, _, _ = HEAD.unpack(await self._read(HEAD.size))
+        head, _, _ = FRAME_HEADER.unpack(await self._read(FRAME_HEADER.size))
         return head & 0xFF, await self._read(head >> 8)
 
     async def _read(self, size):
@@ -139,14 +141,14 @@ def gateway(clock, monkeypatch):
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock, auto_advance=False)))
         gateway = Gateway(clock, runner, stack)
-        enter = listener.Door._enter
+        enter = listener.Listener._set_up_connection
 
         def record_and_enter(self, peer):
             gateway.accepted[peer.getpeername()] = peer
             return enter(self, peer)
 
-        monkeypatch.setattr(listener, "_sockets", lambda *_: [gateway.listener])
-        monkeypatch.setattr(listener.Door, "_enter", record_and_enter)
+        monkeypatch.setattr(listener, "_bind_sockets", lambda *_: [gateway.listener])
+        monkeypatch.setattr(listener.Listener, "_set_up_connection", record_and_enter)
         yield gateway
         gateway.stop()
 
@@ -187,7 +189,7 @@ def test_a_stalled_tls_handshake_is_aborted_after_ten_seconds(gateway, monkeypat
     gateway.start(certificate=certificate)
     client = gateway.connect()
     gateway.advance_to(3)
-    client.socket.sendall(listener.HANDSHAKE)
+    client.socket.sendall(listener.TLS_HANDSHAKE_BYTE)
     gateway.run_until(lambda: handshakes)
     assert_closed_at(gateway, client, 13)
 
@@ -197,7 +199,7 @@ def test_an_idle_connection_is_sent_goaway_and_closed_after_611_seconds(gateway)
     client = gateway.connect()
     gateway.run(client.greet())
     assert_closed_at(gateway, client, 611)
-    gateway.run(client.receive(Kind.GOAWAY))
+    gateway.run(client.receive(FrameKind.GOAWAY))
 
 
 def open_request(gateway, protocol_config):
@@ -209,7 +211,7 @@ def open_request(gateway, protocol_config):
 
 def terminate(gateway, client):
     signal.raise_signal(signal.SIGTERM)
-    gateway.run(client.receive(Kind.GOAWAY))
+    gateway.run(client.receive(FrameKind.GOAWAY))
 
 
 def test_sigterm_gives_requests_of_a_proxy_that_sends_no_bodies_three_seconds(gateway):
@@ -225,11 +227,11 @@ def test_sigterm_waits_for_a_response_that_streams_through_the_picker(gateway):
     gateway.start(fallback=["http://10.0.0.1:8000"])
     client = open_request(gateway, STREAMED_BODIES)
     terminate(gateway, client)
-    client.socket.sendall(frame(Kind.PING, Flag.ACK, 0, b"leaving!"))
+    client.socket.sendall(frame(FrameKind.PING, Flag.ACK, 0, b"leaving!"))
     gateway.advance_to(300)
     chunk = whole(ProcessingRequest(response_body={"body": b"last token"}).SerializeToString())
-    client.socket.sendall(frame(Kind.DATA, Flag.END_STREAM, 1, chunk))
-    assert b"last token" in gateway.run(client.receive(Kind.DATA))
+    client.socket.sendall(frame(FrameKind.DATA, Flag.END_STREAM, 1, chunk))
+    assert b"last token" in gateway.run(client.receive(FrameKind.DATA))
     gateway.advance_to(300.1)
     assert gateway.task.done()
 
@@ -257,8 +259,8 @@ def test_a_busy_connection_is_sent_goaway_after_a_minute_and_stays_open(gateway)
     gateway.start()
     client = open_request(gateway, STREAMED_BODIES)
     gateway.advance_to(60.1)
-    gateway.run(client.receive(Kind.GOAWAY))
-    client.socket.sendall(frame(Kind.PING, Flag.ACK, 0, b"leaving!"))
+    gateway.run(client.receive(FrameKind.GOAWAY))
+    client.socket.sendall(frame(FrameKind.PING, Flag.ACK, 0, b"leaving!"))
     gateway.advance_to(120)
     assert not gateway.has_closed(client)
 

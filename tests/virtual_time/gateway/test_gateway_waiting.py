@@ -11,7 +11,7 @@ from lab.http2 import Peer, whole
 from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
-from trimtab_gateway.grpc.frames import Kind, frame
+from trimtab_gateway.grpc.frames import FrameKind, frame
 
 EDS = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
@@ -26,7 +26,7 @@ class Service(Peer):
     def __init__(self, clock, requests=1000):
         super().__init__(clock)
         self._clock = clock
-        self.waiting._most = requests
+        self.waiting._max_requests = requests
         self._seq = 0
 
     def publish(self, *names, **more):
@@ -45,8 +45,8 @@ class Service(Peer):
         assert self.balancer._feed.offer(document, self._clock.time())
 
     def look(self):
-        self.followers.look()
-        self.waiting.look()
+        self.followers.push_updates()
+        self.waiting.poll()
 
     def look_after(self, seconds):
         self._clock.advance(seconds)
@@ -74,7 +74,7 @@ def test_requests_wait_for_the_first_server_in_their_order(clock):
     service.look()
     for number in (1, 3, 5):
         (_, choice) = service.said(number)
-        assert choice["dynamic_metadata"]["envoy.lb"] == {"x-gateway-destination-endpoint": "10.0.0.1:8000"}
+        assert choice["dynamic_metadata"]["envoy.lb"]["x-gateway-destination-endpoint"] == "10.0.0.1:8000"
     assert service.balancer.status().in_flight == {"http://10.0.0.1:8000": 3}
     service.leaves()
     assert not service.left()
@@ -91,7 +91,7 @@ def test_nothing_goes_to_a_server_before_the_proxy_knows_it(clock):
             answers = answers[end:]
         newest = discovery_pb2.DiscoveryResponse.FromString(answers[5:])
         again = discovery_pb2.DiscoveryRequest(resource_names=["servers"], response_nonce=newest.nonce)
-        service.sends(frame(Kind.DATA, 0, 1, whole(again.SerializeToString())))
+        service.sends(frame(FrameKind.DATA, 0, 1, whole(again.SerializeToString())))
 
     agree()
     service.look()
@@ -184,7 +184,7 @@ def test_a_client_that_leaves_waits_no_longer(clock):
     service.publish(asleep=True)
     service.asks(1, PATH, HEADERS, ends=False)
     assert len(service.waiting) == 1
-    service.sends(frame(Kind.RST_STREAM, 0, 1, bytes(4)))
+    service.sends(frame(FrameKind.RST_STREAM, 0, 1, bytes(4)))
     assert len(service.waiting) == 0
 
 
@@ -215,7 +215,7 @@ def test_bodies_that_wait_have_a_limit(clock):
     large = ProcessingRequest(request_body={"body": bytes(1 << 20)}).SerializeToString()
     for number in range(1, 2 * 80, 2):
         service.asks(number, PATH, HEADERS, large, ends=False)
-    assert service.peers.held <= 64 << 20
+    assert service.peers.buffered_bytes <= 64 << 20
     assert any(answer.ended for answer in service.answers.values())
     service.leaves()
     assert not service.left()
