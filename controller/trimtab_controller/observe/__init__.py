@@ -1,1 +1,1 @@
-"""Reads the world: Prometheus, Kubernetes and Redis become one Snapshot. Changes nothing."""
+"""Read-only collection of Prometheus, Kubernetes and Redis state into one Snapshot per tick."""

@@ -1,4 +1,4 @@
-"""Pods of other workloads behind the same Service, such as a canary's: instances like any, and no replicas of what is scaled."""
+"""Discovery of canary pods: pods behind the policy's Service that receive traffic but are not scaled by it."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from trimtab_controller.observe.series_matching import PolicyMetrics
 from trimtab_controller.policy.schema import LoadPolicy
 
 SERVICE = "service"
-"""The label that Prometheus' operator gives to the series of a Service. Others, such as `job`, may hold any pods."""
+"""The label that the Prometheus Operator adds to a Service's series. Labels such as `job` may span any pods."""
 Pods = tuple[Pod, ...]
 Workload = tuple[str, str]
-"""Namespace, and kind and name as of a `Pod`."""
+"""A namespace and a `Kind/name` pair, in the format of `Pod.workload`."""
 NOTHING: frozenset[Workload] = frozenset()
 
 
 def others_of(policy: LoadPolicy, metrics: PolicyMetrics, view: KubeView) -> set[str]:
-    """Instances with series that are no pods of the scaled workload; empty where nobody is sent to them."""
+    """Return the instances that have metrics but are not pods of the scaled workload.
+
+    The result is empty if the policy publishes neither weights nor a limit, or if the workload's pods are unknown.
+    """
     spec = policy.spec
     publishes = spec.routing is not None or spec.concurrency is not None
     if not publishes or not view.selected or not isinstance(view.pods, Known):
@@ -32,7 +35,10 @@ def others_of(policy: LoadPolicy, metrics: PolicyMetrics, view: KubeView) -> set
 
 
 def scaled_by(policy: LoadPolicy, view: KubeView, before: frozenset[Workload] = NOTHING) -> frozenset[Workload]:
-    """What the policy scales: what it names, and what made its pods; these as `before` while they are not known."""
+    """Return the workloads that a policy scales: its scale target and the owners of the target's pods.
+
+    While the pods are unknown, the owners are taken from `previous`.
+    """
     if policy.spec.scaling is None:
         return NOTHING
     namespace, target = policy.metadata.namespace, policy.spec.scaling.scaleTargetRef
@@ -42,12 +48,12 @@ def scaled_by(policy: LoadPolicy, view: KubeView, before: frozenset[Workload] = 
 
 
 def host(name: str) -> str:
-    """`10.0.0.1` of `10.0.0.1:8000`, `fd00::2` of `[fd00::2]:8000`; a name of another form stays as it is."""
+    """Return the host of a `host:port` or `[ipv6]:port` address; return any other string unchanged."""
     return re.sub(r"^\[?([^\[\]]*?)\]?:\d{1,5}$", r"\1", name)
 
 
 def _place(policy: LoadPolicy, pod: Pod) -> str | None:
-    """What tells the pod among the instances: its name, or under another key its address."""
+    """Return the value that identifies a pod among the policy's instances: its name or its IP address."""
     return pod.name if names_pods(policy) else pod.ip
 
 
@@ -58,11 +64,13 @@ def beside(
     scaled: Collection[Workload],
     read: Callable[[Collection[str]], Mapping[str, Reading[Pods]]],
 ) -> dict[str, Pods | None]:
-    """By policy, those pods; None when Kubernetes does not say which there are. Who has none is left out.
+    """Return, by policy key, the pods that serve the same model behind the policy's Service but that no policy scales.
+
+    The value is None if the pods could not be listed. Policies without such pods are omitted.
 
     Args:
-        scaled: the workloads of all policies, also of those that are not asked about.
-        read: all pods of these namespaces.
+        scaled: the workloads of all policies, including those not in `policies`.
+        read: lists all pods of the given namespaces.
     """
     others = {policy.key: others_of(policy, metrics[policy.key], views[policy.key]) for policy in policies}
     behind = [policy for policy in policies if others[policy.key] and SERVICE in policy.spec.instances.selector]

@@ -13,12 +13,13 @@ from typing import Any
 SAMPLED_CLIENTS = 32
 """Rows read for each policy and tick. More would make the ratio only slightly steadier."""
 ROW_MAX_BYTES = 256 << 10
+"""Larger heartbeat rows are ignored, which bounds the parsing time."""
 LEAST_FAILURES = 2.5
-"""Three recent failures reach this, as each one fades a little with the next request."""
+"""Decayed failure count needed to report an endpoint. Three recent failures reach it; fewer could be chance."""
 LEAST_ERROR_RATIO = 0.25
 """A client's counts cover about ten requests, so a lower ratio can be chance."""
 MOST_COUNT = 10.0
-"""No client's word weighs more than those ten requests."""
+"""Cap on one client's counts, so that a single client cannot outweigh the others."""
 
 
 def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
@@ -46,6 +47,7 @@ def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
 
 
 def _row_texts(fields: Sequence[Any]) -> Iterator[str]:
+    """Yield each client's heartbeat row from an HRANDFIELD reply, skipping the total and oversized rows."""
     is_resp3 = bool(fields) and isinstance(fields[0], list | tuple)
     for client, text in fields if is_resp3 else zip(fields[::2], fields[1::2], strict=False):
         if client != "total" and isinstance(text, str) and len(text) <= ROW_MAX_BYTES:
@@ -53,6 +55,7 @@ def _row_texts(fields: Sequence[Any]) -> Iterator[str]:
 
 
 def _parsed(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
+    """Yield the JSON object in each heartbeat row, skipping malformed rows."""
     for text in texts:
         try:
             row = json.loads(text.partition(" ")[2])
@@ -63,6 +66,7 @@ def _parsed(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
 
 
 def _pairs(values: object) -> Iterator[tuple[str, tuple[float, float]]]:
+    """Yield each endpoint with its pair of non-negative numbers from a JSON object, skipping malformed entries."""
     for endpoint, pair in values.items() if isinstance(values, dict) else ():
         match pair:
             case [int() | float() as first, int() | float() as second] if first >= 0 and second >= 0:

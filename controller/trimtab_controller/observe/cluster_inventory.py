@@ -1,4 +1,4 @@
-"""What Kubernetes knows of the model servers that Prometheus scrapes: what runs them, scales them and leads to them. Reads only."""
+"""Read-only inventory of a cluster's Services, workloads and autoscalers, from which `trimtab init` drafts policies."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ Workload = tuple[str, str]
 PROMETHEUS = re.compile(r"(.*-)?prometheus(-operated|-server|-k8s)?")
 NO_REDIS = re.compile(r"headless|replica|slave|sentinel|metrics|exporter")
 NO_REQUESTS = re.compile(r"metric|prom|monitor|admin|status|health|grpc")
-"""In the names of ports that do not answer a client's HTTP requests."""
+"""Matches the names of ports that do not serve clients' HTTP requests."""
 LABELLED = {
     "leaderworkerset.sigs.k8s.io/name": "LeaderWorkerSet",
     "ray.io/cluster": "RayCluster",
     "serving.kserve.io/inferenceservice": "InferenceService",
 }
-"""Labels that name what a pod belongs to, above its direct owner."""
+"""Pod labels that name an object above the pod's direct owner, and that object's kind."""
 
 
 BEHIND = {
     ("llm-d.ai/role", "prefill"): "its requests come from llm-d's decode pods, which choose a prefill pod themselves"
 }
-"""Labels of pods that clients do not send requests to, and why."""
+"""Labels of pods that receive no client traffic, each with the reason."""
 
 
 class Found(NamedTuple):
-    """What scales a workload, its name and its bounds; the API of the workload; and who steers it already, in words."""
+    """An autoscaler's kind, name and replica bounds, its target's API version, and any controller that owns it."""
 
     scaler: ScalerKind
     name: str
@@ -57,7 +57,7 @@ class Port(NamedTuple):
 
 
 class Doors(NamedTuple):
-    """Ports of a pod: those that a Service leads to, those that its containers declare, and those whose name says that they answer no requests."""
+    """A pod's ports: those that a Service targets, those declared for serving, and those named as non-serving."""
 
     targets: tuple[int, ...] = ()
     declared: tuple[int, ...] = ()
@@ -66,39 +66,40 @@ class Doors(NamedTuple):
 
 @dataclass(slots=True)
 class Cluster:
-    """What Kubernetes says; empty without it. `refused` is what it did not tell, in words."""
+    """The Services, workloads and autoscalers found in a cluster. `refused` holds the errors of failed API calls."""
 
     ports: list[Port] = field(default_factory=list)
     workloads: dict[tuple[str, str], Workload] = field(default_factory=dict)
     """By namespace and pod."""
     above: dict[tuple[str, str], tuple[Workload, ...]] = field(default_factory=dict)
-    """What such a workload may belong to itself, by namespace and pod."""
+    """The possible parents of each pod's workload, such as a LeaderWorkerSet, by namespace and pod."""
     doors: dict[tuple[str, str], Doors] = field(default_factory=dict)
     """By namespace and pod."""
     behind: dict[tuple[str, str], str] = field(default_factory=dict)
-    """By namespace and pod: why clients do not send requests there."""
+    """Why a pod receives no client traffic, by namespace and pod; empty if it does."""
     scalers: dict[tuple[str, Workload], Found] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
 
     def prometheus(self) -> list[Port]:
-        """Services that look like Prometheus."""
+        """Return the Service ports whose name and number suggest a Prometheus server."""
         return sorted(p for p in self.ports if PROMETHEUS.fullmatch(p.service) and p.port in (80, 9090))
 
     def redis(self) -> list[Port]:
-        """Services that look like a Redis that can be written."""
+        """Return the Service ports whose name and number suggest a writable Redis primary."""
         return sorted(p for p in self.ports if p.port == 6379 and not NO_REDIS.search(p.service))
 
     def scaled(self, place: tuple[str, str]) -> Workload | None:
-        """The workload of this pod, or what that one belongs to, if something scales it."""
+        """Return the pod's workload, or a parent of it, that has an autoscaler; None if there is none."""
         own = [self.workloads[place]] if place in self.workloads else []
         return next((w for w in (*own, *self.above.get(place, ())) if (place[0], w) in self.scalers), None)
 
 
 def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -> Cluster:
-    """All Services, and what runs and scales in these namespaces."""
+    """List all Services in the cluster, and the pods, workloads and autoscalers in the given namespaces."""
     cluster = Cluster()
 
     def items(path: str) -> dict[str, Any]:
+        """List the objects at an API path; on failure, record the error and return an empty list."""
         try:
             return {"items": items_at(kube, path, deadline=deadline)["items"]}
         except DependencyError as error:
@@ -131,6 +132,7 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
 
 
 def _pods(kube: KubeApi, namespace: str, deadline: Deadline, refused: list[str]) -> list[Raw]:
+    """List the metadata and spec of a namespace's unfinished pods; on failure, append the error to `errors`."""
     try:
         pods = unfinished_pods(kube, path_of("v1", "pods", namespace), {}, deadline)
         return [{"metadata": pod["metadata"], "spec": pod.get("spec")} for pod in pods]
@@ -140,9 +142,9 @@ def _pods(kube: KubeApi, namespace: str, deadline: Deadline, refused: list[str])
 
 
 def _workloads(pod: Raw) -> tuple[Workload, tuple[Workload, ...]]:
-    """What a pod belongs to by its metadata, and what that may belong to. A ReplicaSet has its owner's name and a hash."""
+    """Derive a pod's workload, and that workload's possible parents, from the pod's metadata."""
     owners: list[Raw] = [owner for owner in pod.get("ownerReferences") or () if owner.get("controller")]
-    owner, labels = owners[0] if owners else {}, pod.get("labels") or {}
+    owner, labels = (owners[0] if owners else {}), pod.get("labels") or {}
     workload = owner.get("kind", "Pod"), owner.get("name", pod["name"])
     for label, kind in (("pod-template-hash", "Deployment"), ("rollouts-pod-template-hash", "Rollout")):
         if workload[0] == "ReplicaSet" and label in labels:
@@ -151,6 +153,7 @@ def _workloads(pod: Raw) -> tuple[Workload, tuple[Workload, ...]]:
 
 
 def _doors(pod: Raw, services: Sequence[Raw]) -> Doors:
+    """Classify a pod's ports as Service targets, declared serving ports, and non-serving ports such as metrics."""
     spec, labels = pod.get("spec") or {}, pod["metadata"].get("labels") or {}
     sidecars = [one for one in spec.get("initContainers") or () if one.get("restartPolicy") == "Always"]
     ports = [port for one in (*spec.get("containers", ()), *sidecars) for port in one.get("ports") or ()]

@@ -21,11 +21,15 @@ _PREAMBLE = re.compile(r'.*?(?:Error creating|failed error): (?:pods "[^"]*" is 
 
 
 class _Regarding(BaseModel):
+    """The object that an Event is about."""
+
     kind: Text = ""
     name: Text = ""
 
 
 class _Series(BaseModel):
+    """The repetition data of a recurring Event."""
+
     lastObservedTime: datetime
 
 

@@ -1,6 +1,6 @@
-"""Why a policy has no request figures: its targets, its window, or its selector. Asked only when there are none.
+"""Diagnosis of a policy that has no request metrics: its targets are down, or its window or selector is wrong.
 
-No answer of Prometheus is a `DependencyError`.
+The functions raise `DependencyError` if Prometheus does not respond.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ Ask = Callable[[str], Answer[Labels]]
 
 
 def cause(policy: LoadPolicy, ask: Ask, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
-    """What is wrong with the targets or the window, in words; empty when it is neither.
+    """Explain missing metrics if all scrape targets are down or the rate window is too short; else return "".
 
     Args:
-        ask: puts a query to Prometheus.
-        targets: what Prometheus says of its targets.
+        ask: runs an instant query.
+        targets: fetches Prometheus' scrape targets.
     """
     signals, selector = policy.spec.signals, matchers([policy.spec.instances.selector])
     up = ask(f"up{{{selector}}}").series
@@ -41,12 +41,12 @@ def cause(policy: LoadPolicy, ask: Ask, targets: Callable[[], tuple[ScrapeTarget
 
 
 def near_misses(policy: LoadPolicy, ask: Ask) -> str:
-    """Which series a selector that finds nothing just misses, in words; empty when there are none."""
+    """Describe series that almost match a selector that matches nothing; return an empty string if there are none."""
     return next(filter(None, (_near(policy, ask, label) for label in policy.spec.instances.selector)), "")
 
 
 def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
-    """The values of one label for which there would be series."""
+    """Suggest similar values of one selector label for which series exist; return an empty string if none do."""
     preset = policy.spec.signals.preset
     metric = next(iter(load_preset(preset).requires if preset else ()), "up")
     selector = policy.spec.instances.selector
@@ -64,7 +64,7 @@ def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
 
 
 def _said(policy: LoadPolicy, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
-    """What the last scrape ended with: 401, a refused connection. Servers such as Thanos do not know it."""
+    """Return the last scrape error of the policy's targets as a message suffix, or a hint on where to find it."""
     try:
         scrape_targets = targets()
     except DependencyError:

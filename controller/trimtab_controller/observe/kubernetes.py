@@ -1,4 +1,4 @@
-"""Kubernetes, for all policies of a tick: what scales their workloads, those workloads' scale, and pods, in few calls."""
+"""Batched reads of each policy's autoscaler, scale subresource and pods from the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ _SERVER_WIDE = (Unreachable, TimedOut, Throttled)
 _BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
 """API groups that the API server serves without webhooks or extension servers, so that their failures are its own."""
 OUTAGE_FAILURES = 2
-"""So many 5xx responses for built-in resources, before any success in the tick, mean that the API server is down."""
+"""The number of 5xx responses for built-in resources, before any success in the tick, that indicates an outage."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class KubeView:
-    """What Kubernetes said of one policy.
+    """The autoscaler, scale subresource and pods that Kubernetes reported for one policy.
 
     Args:
-        pods: the pods; `Known` is complete.
-        selected: whether those are the pods of the policy's target, not all of its namespace.
+        pods: the pods; a `Known` list is complete.
+        selected: whether `pods` holds only the scale target's pods, rather than the whole namespace.
     """
 
     hpa: Reading[HpaView | None] = field(default_factory=NotAsked)
@@ -60,12 +60,12 @@ class KubeView:
 
 
 def needs_kubernetes(policy: LoadPolicy) -> bool:
-    """Whether anything of a policy is only known to Kubernetes."""
+    """Return whether a policy needs the Kubernetes API, for scaling or to resolve pod IP addresses."""
     return policy.spec.scaling is not None or "pod_ip" in template_labels(policy.spec.instances.endpoint)
 
 
 def unknown_view(policy: LoadPolicy, reason: str) -> KubeView:
-    """The view when nothing answered."""
+    """Build a view in which everything that the policy needs from Kubernetes is unknown for the given reason."""
     unknown = Unknown(reason)
     if policy.spec.scaling is not None:
         return KubeView(unknown, unknown, unknown, selected=True)
@@ -75,12 +75,12 @@ def unknown_view(policy: LoadPolicy, reason: str) -> KubeView:
 def read_kubernetes(
     kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline, *, hpas: bool = True
 ) -> tuple[dict[str, KubeView], list[Problem]]:
-    """Views by policy key, and one line for each thing that failed. Never raises a DependencyError.
+    """Read each policy's autoscaler, scale and pods; return the views by policy key, and the problems.
 
-    Without `hpas`, none is read that is not needed to find the pods.
+    API failures are returned as problems, not raised. With `hpas=False`, only what is needed to find the pods is read.
     """
     calls = _Calls(kube, deadline)
-    # In random order: when the time is too short for all policies, other ones wait in the next tick.
+    # Shuffled, so that a short deadline does not starve the same policies in every tick.
     views = {policy.key: _view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
     if hpas:  # last, so that this optional read takes no time from the others
         views |= {policy.key: _with_creation_failure(calls, policy, views[policy.key]) for policy in policies}
@@ -89,25 +89,26 @@ def read_kubernetes(
 
 
 def read_pods(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -> dict[str, Reading[tuple[Pod, ...]]]:
-    """All pods of these namespaces that are not finished."""
+    """List the unfinished pods of each namespace."""
     calls = _Calls(kube, deadline)
     return {namespace: calls.pods(namespace, all_teams=True) for namespace in namespaces}
 
 
 def _view(calls: _Calls, policy: LoadPolicy, *, hpas: bool) -> KubeView:
+    """Read one policy's autoscaler, scale subresource and pods from Kubernetes."""
     namespace, scaling = policy.metadata.namespace, policy.spec.scaling
     if scaling is None:
         return KubeView(pods=calls.pods(namespace)) if needs_kubernetes(policy) else KubeView()
     hpa = _scaler(calls, policy, scaling) if hpas or scaling.scaler != HPA else Unknown("not asked")
     api, kind, name = scaling.scaleTargetRef.api, scaling.scaleTargetRef.kind, scaling.scaleTargetRef.name
-    if scaling.scaler != HPA:  # it says what it scales
+    if scaling.scaler != HPA:  # the autoscaler object names the workload
         if isinstance(hpa, Unknown):
             return KubeView(hpa, hpa, hpa, selected=True)
         if hpa.value is not None:
             spec = hpa.value.spec
             api, kind, name = spec.target_api, spec.target_kind, spec.target_name
     scale = _scale(calls, api, kind, namespace, name)
-    if isinstance(scale, Unknown):  # endpoint weights need none of that, and the HPA says how many run
+    if isinstance(scale, Unknown):  # routing does not need the scale, and the HPA's status has the replica count
         live = known(hpa) if kind not in PLURALS else None
         runs: Reading[ScaleView | None] = scale
         if live is not None and live.current_replicas is not None:
@@ -133,7 +134,7 @@ def _with_creation_failure(calls: _Calls, policy: LoadPolicy, view: KubeView) ->
 
 
 def _scaler(calls: _Calls, policy: LoadPolicy, scaling: Scaling) -> Known[HpaView | None] | Unknown:
-    """What scales the policy's workload, with the status of the HPA if another object is its source."""
+    """Find the autoscaler of the policy's workload. If it generates an HPA, as KEDA does, add that HPA's status."""
     listed, target = calls.scalers(scaling.scaler, policy.metadata.namespace), scaling.scaleTargetRef
     if isinstance(listed, Unknown):
         return listed
@@ -159,7 +160,7 @@ def _scaler(calls: _Calls, policy: LoadPolicy, scaling: Scaling) -> Known[HpaVie
 
 
 def _other_scaler(calls: _Calls, namespace: str, target: tuple[str, str]) -> Known[HpaView | None] | Unknown:
-    """What scales a workload without an HPA, or has not made it yet: with a new one beside it, two would."""
+    """Find a non-HPA autoscaler that already targets the workload, and would conflict with a new HPA."""
     for scaler in KINDS.values():
         others = calls.scalers(scaler, namespace)
         if isinstance(others, Unknown):
@@ -173,7 +174,10 @@ def _other_scaler(calls: _Calls, namespace: str, target: tuple[str, str]) -> Kno
 def _none_beside_kserve(
     hpa: Known[HpaView | None] | Unknown, pods: Known[tuple[Pod, ...]] | Unknown, kind: str, name: str
 ) -> Known[HpaView | None] | Unknown:
-    """KServe overwrites an HPA that has the name of its Deployment, as a new one would: with one replica at most, by default."""
+    """Substitute a foreign-owned placeholder for a missing HPA if KServe manages the pods, so that none is created.
+
+    KServe overwrites any HPA named after its Deployment, by default with a maximum of one replica.
+    """
     service = next((pod.kserve for pod in known(pods) or () if pod.kserve), "")
     if hpa != Known(None) or not service:
         return hpa
@@ -181,7 +185,7 @@ def _none_beside_kserve(
 
 
 def _not_passed_on(live: HpaView, made: HpaView | None) -> str:
-    """What to say when its controller, such as KEDA in trouble with a trigger, leaves the HPA with other bounds; empty when all is well."""
+    """Return a warning if an unready autoscaler has not copied its bounds to the HPA that it generates; else ""."""
     trouble = next((c.message for c in live.conditions if c.type == "Ready" and not c.true), None)
     if made is None or not trouble:
         return ""
@@ -198,16 +202,18 @@ def _not_passed_on(live: HpaView, made: HpaView | None) -> str:
 def _scale(
     calls: _Calls, api: str, kind: str, namespace: str, name: str
 ) -> Known[tuple[ScaleView | None, str]] | Unknown:
-    """The scale subresource of a workload, and the label selector of its pods."""
+    """Read a workload's scale subresource and the label selector of its pods."""
     nothing: tuple[ScaleView | None, str] = (None, "")
-    if kind in KINDS:  # there is none that would say what it scales
+    if kind in KINDS:  # the autoscaler that would name the workload does not exist
         return Known(nothing)
 
     def scale(raw: Mapping[str, Any]) -> tuple[ScaleView | None, str]:
+        """Parse a scale subresource into its replica counts and pod selector."""
         live = parsed(Scale, raw)
         return ScaleView(live.spec.replicas, live.status.replicas, live.metadata.uid), live.status.selector
 
     def served(raw: Mapping[str, Any]) -> str:
+        """Return the plural resource name of the kind if it has a scale subresource, else an empty string."""
         names = {resource.name: resource.kind for resource in parsed(ApiResources, raw).resources}
         return next((name for name, of in names.items() if of == kind and f"{name}/scale" in names), "")
 
@@ -220,7 +226,7 @@ def _scale(
 
 
 class _Calls:
-    """The calls of one tick: each distinct one is made and read once, and none after the server failed as a whole."""
+    """A per-tick cache of Kubernetes API reads that stops calling the server once it appears to be down."""
 
     def __init__(self, kube: KubeApi, deadline: Deadline) -> None:
         self._kube = kube
@@ -236,12 +242,12 @@ class _Calls:
         """What is wrong with one policy's objects, by its key."""
 
     def scalers(self, scaler: ScalerKind, namespace: str) -> Known[list[HpaView | None]] | Unknown:
-        """All of a namespace, with None in place of what cannot be read."""
+        """List a namespace's autoscalers of one kind, with None in place of each that cannot be parsed."""
         path = path_of(scaler.api, scaler.plural, namespace)
         return self._once((path, ""), lambda: read_all(items_at(self._kube, path, deadline=self._deadline), scaler))
 
     def pods(self, namespace: str, selector: str = "", *, all_teams: bool = False) -> Known[tuple[Pod, ...]] | Unknown:
-        """Those of a namespace, or the selected ones."""
+        """List a namespace's unfinished pods, optionally filtered by a label selector."""
         path, query = path_of("v1", "pods", namespace), {"labelSelector": selector} if selector else {}
         return self._once(
             (path, selector), lambda: pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
@@ -254,19 +260,20 @@ class _Calls:
         return self._failures.get(namespace, [])
 
     def read(self, path: str, parse: Callable[[Mapping[str, Any]], T], missing: T | None = None) -> Known[T] | Unknown:
-        """The parsed answer; `missing` stands for a 404 when it is given."""
+        """GET and parse an API path, at most once per tick. If `missing` is given, return it for a 404."""
         return self._once((path, ""), lambda: parse(self._kube.get(path, deadline=self._deadline)), missing)
 
     def answered(self) -> bool:
-        """Whether at least one call had an answer."""
+        """Return whether at least one API call has succeeded in this tick."""
         return any(not isinstance(answer, DependencyError) for answer in self._answers.values())
 
     def unknown(self, why: str) -> Unknown:
-        """That something is not known, which is told."""
+        """Record a problem and return an `Unknown` reading with the same reason."""
         self.problems[why] = None
         return Unknown(f"{SYSTEM}: {why}")
 
     def _once(self, key: tuple[str, str], ask: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
+        """Return the cached result for `key` as a reading, calling `fetch` on first use unless the server is down."""
         if key not in self._answers:
             group = _api_group(key[0])
             self._answers[key] = self._down or self._down_groups.get(group) or self._asked(ask, group)
@@ -276,6 +283,7 @@ class _Calls:
         return self.unknown(answer.message) if isinstance(answer, DependencyError) else Known(cast("T", answer))
 
     def _asked(self, ask: Callable[[], T], group: str) -> T | DependencyError:
+        """Call `fetch` if the deadline has not passed, and return its result or the error."""
         if self._deadline.expired():
             self._down = TimedOut(SYSTEM, "no time left in the tick")
             return self._down
@@ -284,7 +292,7 @@ class _Calls:
         except _SERVER_WIDE as error:
             self._record_failure(error, group)
             return error
-        except Exception as error:  # noqa: BLE001 - missing data for who asked for this, and for no other one
+        except Exception as error:  # noqa: BLE001 - only the policies that need this object lose data
             return unreadable(SYSTEM, error)
 
     def _record_failure(self, error: DependencyError, group: str) -> None:
@@ -306,7 +314,11 @@ def _api_group(path: str) -> str:
 
 
 class ReadyPods:
-    """Remembers whose pods a policy without `scaling` has: its series name them, and are gone with the last one."""
+    """A counter of each policy's ready pods.
+
+    For a policy without `scaling` it remembers which workloads the pods belong to, because the series that identify
+    them disappear with the last pod.
+    """
 
     def __init__(self) -> None:
         self._workloads: dict[str, frozenset[str]] = {}
@@ -314,7 +326,7 @@ class ReadyPods:
         """By policy, the pods that Kubernetes reports as ready although all their servers are asleep."""
 
     def learn(self, policy: str, view: KubeView, instances: Collection[Instance]) -> int | None:
-        """The number as of this tick."""
+        """Record the policy's workloads and sleeping pods from this tick, and return its number of ready pods."""
         if isinstance(view.pods, Known):
             awake = {instance.pod for instance in instances if instance.ready is not False}
             not_serving = {instance.pod for instance in instances} - awake
@@ -326,7 +338,7 @@ class ReadyPods:
         return self.count(policy, view)
 
     def count(self, policy: str, view: KubeView) -> int | None:
-        """The pods that can take a request; None when Kubernetes does not say, or it is not known which are the policy's."""
+        """Count the policy's pods that can serve requests; return None if its pods are unknown."""
         workloads = self._workloads.get(policy)
         if not isinstance(view.pods, Known) or not (view.selected or workloads):
             return None
@@ -337,10 +349,10 @@ class ReadyPods:
         return sum(pod.ready and not pod.terminating and pod.name not in asleep for pod in pods)
 
     def read(self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline) -> dict[str, int | None]:
-        """The number now, by policy."""
+        """Query Kubernetes for the current number of ready pods, by policy key."""
         views, _ = read_kubernetes(kube, policies, deadline, hpas=False)
         return {key: self.count(key, view) for key, view in views.items()}
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the cached state of every policy whose key is not in `kept`."""
         retain_only(kept, self._workloads, self._asleep)

@@ -1,4 +1,4 @@
-"""One tick's view of the world: the three readers side by side, each failing or hanging alone."""
+"""The per-tick snapshot, read from Prometheus, Kubernetes and Redis in parallel so that each can fail alone."""
 
 from __future__ import annotations
 
@@ -45,17 +45,18 @@ from trimtab_controller.settings import Settings
 
 T = TypeVar("T")
 Views = tuple[dict[str, T], list[Problem]]
-"""By policy key, and one line for each thing that is wrong."""
+"""Results by policy key, and the problems encountered."""
 
-_JOIN_SECONDS = 0.25  # the readers keep the deadline themselves; the join waits a little longer, to hear what they say
+_JOIN_SECONDS = 0.25
+"""Readers stop this long before the deadline, which leaves time to collect their partial results."""
 _HOST_OR_PORT = re.compile(r"([A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?")
 _URL = re.compile(rf"https?://{_HOST_OR_PORT.pattern}(/[A-Za-z0-9_./-]{{0,200}})?")
 LINK_LOCAL = "169.254.0.0/16"
-"""Where clouds tell a machine its credentials; no model server is there."""
+"""The range of cloud metadata services, to which clients must never be routed."""
 
 
 class Observer:
-    """Reads Prometheus, Kubernetes and Redis.
+    """The reader that combines Prometheus, Kubernetes and Redis into a snapshot.
 
     Args:
         settings: where Prometheus is, its credentials and limits.
@@ -72,7 +73,7 @@ class Observer:
         self.ready = ReadyPods()
         self._sleeping = SleepingServers()
         self._scaled: dict[str, frozenset[Workload]] = {}
-        """What each policy scales: not every tick has all of them."""
+        """The workloads that each policy scales, kept because a tick may cover only some policies."""
         self.own: Collection[str] = ()
         """The policies whose state need not be read, as this replica has written it."""
         self._metrics_call: Background[MetricsAnswer] = Background(PROMETHEUS, clock)
@@ -81,7 +82,7 @@ class Observer:
         self._redis_call: Background[Views[RedisView]] = Background(REDIS, clock)
 
     def observe(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> Snapshot:
-        """The snapshot at the instant `at`, seconds since the epoch. An outage is a value in it, not an exception."""
+        """Read a snapshot of the policies at Unix time `at`. Outages are recorded in the snapshot, not raised."""
         policies = tuple(policies)
         if not policies:
             return Snapshot(at, read_only({}))
@@ -110,20 +111,23 @@ class Observer:
         return Snapshot(at, read_only(services), tuple(problems), systems, states)
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the cached state of every policy whose key is not in `kept`."""
         self._metrics.forget(kept)
         self.ready.forget(kept)
         self._sleeping.forget(kept)
         self._scaled = {policy: workloads for policy, workloads in self._scaled.items() if policy in kept}
 
     def close(self) -> None:
-        """Close what this observer opened; the clients it was given are their owner's."""
+        """Close the Prometheus connections. The Kubernetes and Redis clients belong to the caller."""
         self._metrics.close()
 
     def _beside(
         self, policies: Sequence[LoadPolicy], metrics: MetricsAnswer, views: Mapping[str, KubeView], deadline: Deadline
     ) -> dict[str, Pods | None]:
+        """Return, by policy key, the pods that share the policy's Service but belong to no scaled workload."""
+
         def read(namespaces: Collection[str]) -> Mapping[str, Reading[Pods]]:
+            """List the pods of the namespaces in a background thread, within the deadline."""
             kube = self._kube
             if kube is None:
                 return dict.fromkeys(namespaces, NotAsked())
@@ -147,7 +151,8 @@ class Observer:
         beside: Pods | None,
         problems: list[Problem],
     ) -> ServiceSnapshot:
-        # Not needed any more: a large fleet's are as large as all that is made of them.
+        """Combine one policy's Prometheus, Kubernetes and Redis readings, appending any warnings to `problems`."""
+        # Popped to free memory: a large fleet's raw metrics are as big as the snapshot built from them.
         metrics = answer.policies.pop(policy.key)
         pods = Known((*kube.pods.value, *beside)) if beside and isinstance(kube.pods, Known) else kube.pods
         try:
@@ -160,7 +165,7 @@ class Observer:
                 several(policy, metrics),
             )
             problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in remarks if text]
-        except Exception as error:  # noqa: BLE001 - missing data for this policy, and for no other one
+        except Exception as error:  # noqa: BLE001 - only this policy loses data
             instances, complete_list, problem = (), False, unreadable(PROMETHEUS, error).message
         canaries = {pod.name for pod in beside or ()}
         return ServiceSnapshot(
@@ -182,30 +187,31 @@ class Observer:
 
 
 def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:
-    """Instances come from the series alone, and there is no HPA to steer."""
+    """Build the views used when Kubernetes is disabled: no pods, and an unknown autoscaler and scale."""
     off = ((policy.key, unknown_view(policy, OFF)) for policy in policies)
     return {key: KubeView(view.hpa, view.scale) for key, view in off}
 
 
 def _heard(call: Background[T], deadline: Deadline, otherwise: Callable[[DependencyError], T]) -> T:
-    """What one reader says. Whatever stops it, the others are heard."""
+    """Wait for a background call and return its result, or `fallback(error)` if it fails or times out."""
     try:
         return call.result(deadline)
-    except Exception as error:  # noqa: BLE001 - it may be any answer that cannot be read
+    except Exception as error:  # noqa: BLE001 - a malformed response can raise anything
         return otherwise(unreadable(call.system, error))
 
 
 def _unknown(policies: Sequence[LoadPolicy], view: Callable[[LoadPolicy, str], T], why: DependencyError) -> Views[T]:
+    """Build an "unknown" view for every policy, and one problem, after a reader has failed."""
     return {policy.key: view(policy, str(why)) for policy in policies}, [Problem(why.system, why.message)]
 
 
 def instances_of(
     policy: LoadPolicy, wants: tuple[Want, ...], metrics: PolicyMetrics, kube: KubeView, at: float
 ) -> tuple[Instance, ...]:
-    """Every instance that either system knows, by name.
+    """Build a policy's instances, sorted by name, by joining its metric series with its pods.
 
-    When the key names pods and Kubernetes answered, a series whose pod is gone is no instance, and a pod without a
-    series is one. Under any other key, pods are matched by address, and who has none of them is no instance either.
+    If instances are keyed by pod name and the pods are known, series of deleted pods are dropped and pods without
+    series are included. Otherwise pods are matched by IP address. Series with a disallowed address are dropped.
     """
     pods = kube.pods.value if isinstance(kube.pods, Known) else ()
     named = names_pods(policy)
@@ -230,7 +236,7 @@ def instances_of(
 
 
 def strangers(policy: LoadPolicy, metrics: PolicyMetrics, instances: Iterable[Instance]) -> str | None:
-    """What to say of series whose address clients must not be sent to; None when there are none."""
+    """Return a warning about instances that were dropped because their address is not allowed, or None."""
     left = sorted(metrics.names() - {instance.name for instance in instances})
     if not left or (names_pods(policy) and not policy.spec.instances.allow):  # else they are pods that are gone
         return None
@@ -239,7 +245,7 @@ def strangers(policy: LoadPolicy, metrics: PolicyMetrics, instances: Iterable[In
 
 
 def several(policy: LoadPolicy, metrics: PolicyMetrics) -> str | None:
-    """What to say of instances that are scraped at several addresses, of which clients learn one; None when there are none."""
+    """Return a warning about instances that are scraped at several addresses but routed to only one, or None."""
     name, places = next(iter(metrics.addresses.items()), ("", ()))
     if not places:
         return None
@@ -251,7 +257,7 @@ def several(policy: LoadPolicy, metrics: PolicyMetrics) -> str | None:
 
 
 def unserved(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: float) -> str | None:
-    """What to say of pods that answer and may be another service's; None when there are none."""
+    """Return a warning about pods that match the selector but get no traffic, being of another workload, or None."""
     scaling = policy.spec.scaling
     if scaling is None or SERVICE in policy.spec.instances.selector:
         return None
@@ -268,10 +274,9 @@ def unserved(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: flo
 
 
 def complete(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView) -> bool:
-    """Whether an instance that is not listed may be taken for gone.
+    """Return whether the instance list is authoritative, so that an unlisted instance can be treated as removed.
 
-    Without Kubernetes an empty list proves nothing: a Prometheus that has just started, or has lost its targets, knows
-    no instance either.
+    Without Kubernetes an empty list proves nothing: Prometheus may have just started or lost its targets.
     """
     if isinstance(kube.pods, Known) and kube.selected and names_pods(policy):
         return True
@@ -279,9 +284,10 @@ def complete(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView) -> bool
 
 
 def endpoint_of(template: str, labels: Mapping[str, str], pod_ip: str | None) -> str | None:
-    """The template with its braces filled in; None when a part is not known, empty when one is no host or port.
+    """Fill an endpoint template's `{label}` placeholders from the labels and the pod's IP address.
 
-    A label that is the whole endpoint may also be a URL, as LiteLLM's `api_base` is.
+    Return None if a value is missing, and an empty string if one is not a valid host or port. A label that is the whole
+    endpoint may also be a URL, as LiteLLM's `api_base` is.
     """
     endpoint = template
     for name in template_labels(template):
@@ -295,11 +301,11 @@ def endpoint_of(template: str, labels: Mapping[str, str], pod_ip: str | None) ->
         if not _HOST_OR_PORT.fullmatch(value) and not (template == f"{{{name}}}" and _URL.fullmatch(value)):
             return ""
         endpoint = endpoint.replace(f"{{{name}}}", value)
-    return intern(endpoint)  # it stays, and comes again in each tick
+    return intern(endpoint)  # the same string recurs in every tick
 
 
 def _may_receive(policy: LoadPolicy, endpoint: str, labels: Mapping[str, str], pod: Pod | None, kube: KubeView) -> bool:
-    """Whether clients may be sent there. Anybody whose series reach Prometheus can write labels."""
+    """Return whether clients may be routed to an endpoint. Metric labels are untrusted, so the address is checked."""
     if not endpoint:
         return False
     rules = policy.spec.instances
@@ -317,10 +323,12 @@ def _may_receive(policy: LoadPolicy, endpoint: str, labels: Mapping[str, str], p
 
 
 def _host_of(endpoint: str) -> str:
+    """Return the host name of an endpoint given as a URL or as `host:port`."""
     return urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
 
 
 def _instance(name: str, endpoint: str | None, pod: Pod | None, signals: Mapping[Signal, Sample]) -> Instance:
+    """Build an `Instance` from its samples, adding the pod's status if the pod is known."""
     if pod is None:
         return Instance(name, endpoint, signals)
     return Instance(

@@ -1,4 +1,4 @@
-"""Pods, as Kubernetes tells them: a page at a time, and of each only what is needed."""
+"""Paginated listing of pods, reduced to the fields that the controller needs."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from trimtab_controller.scaler.api_types import Said, listed, parsed
 UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
 PAGE = 500
-"""Pods a call: an answer has a size limit, and a pod with its spec may take 30 KB of it."""
+"""Pods per API call. Larger pages save calls, but responses have a size limit and one pod can take 30 KB."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """One pod that is not finished. Instants in seconds since the epoch; `created_at` and `ready_at` as of an `Instance`.
+    """An unfinished pod. Times are Unix timestamps.
 
-    `workload`: kind and name of what made it and will make the next one, such as `Deployment/chat`; its own name when nothing did.
-    `kserve`: the InferenceService that it serves; empty when there is none.
+    Args:
+        workload: the owning workload, such as `Deployment/chat`; the pod's own name if it has no owner.
+        kserve: the KServe InferenceService that the pod serves, if any.
     """
 
     name: str
@@ -38,10 +39,10 @@ class Pod:
 
 
 def unfinished_pods(kube: KubeApi, path: str, query: Mapping[str, str], deadline: Deadline) -> Iterator[dict[str, Any]]:
-    """The raw pods at `path`, page by page: a namespace may have thousands.
+    """Yield the raw JSON of the unfinished pods at an API path, fetching one page at a time.
 
     Raises:
-        DependencyError: one of its leaves.
+        DependencyError: an API call failed.
     """
     page: dict[str, Any] = {}
     query = {**query, "fieldSelector": UNFINISHED, "limit": str(PAGE)}
@@ -54,13 +55,13 @@ def unfinished_pods(kube: KubeApi, path: str, query: Mapping[str, str], deadline
 def pods_at(
     kube: KubeApi, path: str, query: Mapping[str, str], deadline: Deadline, *, all_teams: bool = False
 ) -> tuple[Pod, ...]:
-    """The pods at `path`, by name.
+    """List and parse the unfinished pods at an API path, sorted by name.
 
     Args:
-        all_teams: what cannot be read may be another team's, and is left out.
+        all_teams: skip pods that cannot be parsed, since they may belong to other teams.
 
     Raises:
-        DependencyError: one of its leaves; also when a pod lacks what each has.
+        DependencyError: an API call failed, or a pod lacks a required field.
     """
     pods = []
     for raw in unfinished_pods(kube, path, query, deadline):
@@ -73,12 +74,13 @@ def pods_at(
 
 
 def _pod(raw: RawPod) -> Pod | None:
+    """Convert a pod from the API to a `Pod`; return None if it has finished."""
     metadata, status = raw.metadata, raw.status
     if status.phase in {"Succeeded", "Failed"}:
         return None
     ready: Said | None = next((c for c in status.conditions or () if c.type == "Ready"), None)
     serves = ready is not None and ready.status == "True"
-    # A container that has been started again: the pod's readiness is then another start than its first.
+    # After a container restart, the Ready transition no longer measures the pod's startup time.
     restarted = any(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
     return Pod(
         name=metadata.name,
@@ -94,6 +96,7 @@ def _pod(raw: RawPod) -> Pod | None:
 
 
 def _workload(raw: RawPod) -> str:
+    """Return the pod's controlling workload as `Kind/name`, or the pod's name if it has no owner."""
     owner = next((o for o in raw.metadata.ownerReferences or () if o.controller), None)
     if owner is None:
         return raw.metadata.name
@@ -103,4 +106,5 @@ def _workload(raw: RawPod) -> str:
 
 
 def _instant(text: str | None) -> float | None:
+    """Convert an RFC 3339 timestamp to Unix time; return None if it is empty."""
     return datetime.fromisoformat(text).timestamp() if text else None

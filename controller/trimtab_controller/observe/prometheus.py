@@ -1,4 +1,4 @@
-"""One Prometheus server behind prometheus-api-client: short timeouts, bounded answers, one error tree."""
+"""A Prometheus client on top of prometheus-api-client, with timeouts, response size limits and uniform errors."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from trimtab_controller.terminal import printable
 
 SYSTEM = "Prometheus"
 BODY_MAX_BYTES = 4 << 20
-"""20,000 series. Read, it takes up to thirty times as much of the manifest's 256 MiB."""
+"""Response size limit, about 20,000 series. Parsing can take 30 times as much of the manifest's 256 MiB."""
 NOCACHE_RETRY_SECONDS = 3600.0
 """How long `nocache` is omitted after a store rejected it. Each new attempt costs such a store one rejected call."""
 _READING = threading.Lock()
-"""One answer is read at a time: however many servers there are, only one may need that much."""
+"""Serializes response parsing across servers, which bounds peak memory."""
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 A = TypeVar("A")
 R = TypeVar("R")
@@ -42,7 +42,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class ScrapeTarget:
-    """What Prometheus scrapes. `error` is how the last scrape failed; empty when it did not."""
+    """A Prometheus scrape target. `error` is the last scrape's error, or empty."""
 
     labels: Mapping[str, str]
     error: str
@@ -61,9 +61,11 @@ class _Response(requests.Response):
 
     @cached_property
     def _document(self) -> Any:
+        """The parsed JSON body."""
         return parsed(self.content)
 
     def json(self, **_options: Any) -> Any:
+        """Return the cached JSON body."""
         return self._document
 
 
@@ -71,15 +73,18 @@ class _Adapter(HTTPAdapter):
     """A transport adapter that enforces the active `Limits`, with or without a proxy."""
 
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
+        """Create the connection pool, and track its connections so that a timeout can interrupt them."""
         super().init_poolmanager(*args, **options)
         track_connections(self.poolmanager)
 
     def proxy_manager_for(self, *args: Any, **options: Any) -> Any:
+        """Return the pool for a proxy, and track its connections so that a timeout can interrupt them."""
         manager = super().proxy_manager_for(*args, **options)
         track_connections(manager)
         return manager
 
     def build_response(self, req: requests.PreparedRequest, resp: Any) -> requests.Response:
+        """Read the whole body within the active time and size limits, and wrap it in a response."""
         response = _Response()
         response.raw = BytesIO(Limits.active().read(resp))
         response.status_code = resp.status
@@ -89,17 +94,18 @@ class _Adapter(HTTPAdapter):
         return response
 
     def close(self) -> None:
+        """Close all direct and proxied connections."""
         for manager in (self.poolmanager, *self.proxy_manager.values()):
             close_connections(manager)
 
 
 class _Session(requests.Session):
-    """Remembers the last answer: the library gives its result alone, and neither its status nor what the server warns of."""
+    """A session that keeps the last response, whose status and warnings prometheus-api-client discards."""
 
     answer: requests.Response | None = None
 
     def prepare_request(self, request: requests.Request) -> requests.PreparedRequest:
-        # The library would go through a long query twice more, letter by letter.
+        """Prepare a request, encoding its query string through a cache because PromQL queries are long and repeat."""
         params, request.params = request.params, {}
         prepared = super().prepare_request(request)
         if params:
@@ -109,9 +115,10 @@ class _Session(requests.Session):
         return prepared
 
     def request(self, *args: Any, **options: Any) -> requests.Response:
+        """Send a request without following redirects, and keep the response. The parse lock is released meanwhile."""
         self.answer = None
         with _others_read():
-            # Following a redirect would hand credentials on, and a login page is no metric.
+            # Following a redirect could leak credentials, and usually leads to a login page.
             self.answer = super().request(*args, **options | {"allow_redirects": False})
         return self.answer
 
@@ -121,7 +128,7 @@ _quoted = lru_cache(maxsize=1024)(quote_plus)
 
 @contextmanager
 def _others_read() -> Iterator[None]:
-    """Lets others read their answers while this one is on its way."""
+    """Release the parse lock for the duration of the block, so that other threads can parse during network I/O."""
     _READING.release()
     try:
         yield
@@ -130,12 +137,14 @@ def _others_read() -> Iterator[None]:
 
 
 class PrometheusServer:
-    """One server, asked by one thread at a time. Each question raises a `DependencyError`, whose message names no credential.
+    """A client for one Prometheus server, for one thread at a time.
+
+    Failed calls raise `DependencyError`, whose message never contains credentials.
 
     Args:
-        url: its base URL.
-        settings: timeouts and credentials. Credentials go to `settings.prometheus_url` and nowhere else; CA
-            certificates are no secret and hold for every server.
+        url: the base URL.
+        settings: timeouts and credentials. Credentials are sent only to `settings.prometheus_url`; CA certificates
+            apply to every server.
     """
 
     def __init__(self, url: str, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
@@ -163,7 +172,7 @@ class PrometheusServer:
             session.mount(scheme, _Adapter())
 
     def begin(self) -> None:
-        """Read the credentials anew, once a tick.
+        """Reload the bearer token or password from its file. Called once per tick, so that rotation takes effect.
 
         Raises:
             Denied: a file with a credential cannot be read.
@@ -182,11 +191,11 @@ class PrometheusServer:
             raise Denied(SYSTEM, str(error)) from error
 
     def ask(self, query: str, at: float, deadline: Deadline) -> Answer[Labels]:
-        """The instant vector of `query` at the instant `at`, seconds since the epoch. A scalar has no labels."""
+        """Run an instant query at Unix time `at`. A scalar result is returned as one series without labels."""
         return self.read(query, at, deadline, LabelSets(lambda labels: labels))
 
     def read(self, query: str, at: float, deadline: Deadline, labels: LabelSets[R]) -> Answer[R]:
-        """The same, with what is made of each label set."""
+        """Run an instant query at Unix time `at`, converting each series' labels through the `labels` cache."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
 
         def query_once(options: Mapping[str, str], timeout: float) -> Answer[R]:
@@ -198,9 +207,9 @@ class PrometheusServer:
     def range(
         self, query: str, since: float, until: float, step: float, deadline: Deadline
     ) -> tuple[tuple[float, float], ...]:
-        """What a query of one series was from `since` to `until`: (instant, value), each `step` seconds; gaps are left out.
+        """Run a range query that yields a single series, and return its (Unix time, value) points.
 
-        `Rejected` also when it asks for more than the server allows.
+        `step` is in seconds, and gaps are omitted. Raises `Rejected` if the query exceeds the server's limits.
         """
         seconds = deadline.remaining_seconds()
         begin, end = (datetime.fromtimestamp(at, UTC) for at in (since, until))
@@ -212,13 +221,13 @@ class PrometheusServer:
         return self._evaluate(query_once, seconds)
 
     def labels(self, series: str, at: float, deadline: Deadline) -> tuple[str, ...]:
-        """The names of the labels that the series of a selector have had in the last five minutes."""
+        """Return the label names of the series that matched a selector in the five minutes before `at`."""
         params = {"match[]": series, "start": f"{at - 300:.3f}", "end": f"{at:.3f}"}
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
         return self._asked(lambda: _names(self._connect.get_label_names(params)), seconds)
 
     def targets(self, deadline: Deadline) -> tuple[ScrapeTarget, ...]:
-        """All that this server scrapes; `NotFound` where it scrapes nothing itself."""
+        """Return the active scrape targets. Raises `NotFound` if the server does not scrape, as with Thanos."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
         return self._asked(lambda: _targets(self._connect.get_targets("active")), seconds)
 
@@ -255,12 +264,12 @@ class PrometheusServer:
         return result
 
     def _asked(self, call: Callable[[], A], seconds: float) -> A:
-        """The call, within the limits of time and size, and with our own errors."""
+        """Run a client call under the time and size limits, translating any failure into a `DependencyError`."""
         with _READING, Limits(seconds, BODY_MAX_BYTES, self.clock) as limits:
             try:
                 return call()
-            except Exception as error:  # whatever it is, it is this server's answer that made it
-                # An error that is kept keeps its frames, and these the answer.
+            except Exception as error:  # a malformed response can raise anything
+                # A stored exception would keep its frames alive, and with them the response body.
                 clear_frames(error.__traceback__)
                 if isinstance(error, TrimtabError):
                     raise
@@ -269,8 +278,9 @@ class PrometheusServer:
                 self._session.answer = None
 
     def _answer(self, labels: LabelSets[R], result: Any, said: Mapping[str, Any]) -> Answer[R]:
+        """Convert a scalar or vector result, with the server's partial-data warnings, into a query result."""
         kind = said["data"]["resultType"]
-        # Also remarks on the query stand there, such as that a counter's name has no `_total`.
+        # Ignore PromQL annotations, such as a counter name without `_total`: they do not mean missing data.
         every = (str(warning) for warning in said.get("warnings") or ())
         warnings = tuple(printable(text) for text in every if not text.startswith(("PromQL info:", "PromQL warning:")))
         if said.get("isPartial") is True:
@@ -283,7 +293,7 @@ class PrometheusServer:
         return Answer(*vector(result, self._session.answer.content, labels), warnings)
 
     def _document(self) -> dict[str, Any]:
-        """The JSON of the last answer, for what it says beside its result; empty when it is none."""
+        """Return the JSON body of the last response, or an empty dict if it is not a JSON object."""
         try:
             document = None if self._session.answer is None else self._session.answer.json()
         except ValueError:
@@ -291,6 +301,7 @@ class PrometheusServer:
         return document if isinstance(document, dict) else {}
 
     def _explained(self, error: Exception, limits: Limits) -> DependencyError:
+        """Translate an exception from the HTTP client into a `DependencyError` with a readable message."""
         if self._session.answer is not None:
             return self._refused(self._session.answer, f"the answer is not Prometheus' ({type(error).__name__})")
         if isinstance(error, requests.exceptions.InvalidURL | requests.exceptions.MissingSchema):
@@ -298,6 +309,7 @@ class PrometheusServer:
         return failure(SYSTEM, self.url, error, limits)
 
     def _refused(self, answer: requests.Response, otherwise: str) -> DependencyError:
+        """Build the `DependencyError` for a redirect, an HTTP error status, or a body that is not a valid result."""
         if answer.is_redirect:
             where = bare(answer.headers["location"])
             return self._error(Rejected, f"redirects to {where}; give the address it redirects to")
@@ -319,15 +331,17 @@ class PrometheusServer:
         return self._error(Rejected, otherwise if document["status"] == "success" else reason or "the query failed")
 
     def _error(self, leaf: type[DependencyError], message: str) -> DependencyError:
+        """Build an error of the given type, prefixing the message with the server's URL."""
         return leaf(SYSTEM, f"{self.url}: {message}")
 
 
 def _a_little_less(seconds: float) -> str:
-    """When the server gives up itself, so that it can say so."""
+    """Format 90% of the client's timeout as a query timeout, so that the server gives up first and says why."""
     return f"{max(1, round(seconds * 900))}ms"
 
 
 def _points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, float], ...]:
+    """Extract the (time, value) points of a single-series range result; reject partial or multi-series results."""
     if warnings := [text for text in document.get("warnings") or () if not text.startswith("PromQL")]:
         raise Rejected(SYSTEM, f"partial answer: {printable('; '.join(map(str, warnings)))}")
     if len(series) > 1:
@@ -336,11 +350,12 @@ def _points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, floa
 
 
 def _names(names: Any) -> tuple[str, ...]:
-    # They come to stand in queries.
+    """Keep only valid label names, since they are later interpolated into queries."""
     return tuple(name for name in names if isinstance(name, str) and _LABEL.fullmatch(name))
 
 
 def _targets(targets: Any) -> tuple[ScrapeTarget, ...]:
+    """Parse the active targets of a `/api/v1/targets` response."""
     return tuple(
         ScrapeTarget(dict(t["labels"]), printable(str(t.get("lastError", "")))[:300]) for t in targets["activeTargets"]
     )

@@ -1,6 +1,6 @@
-"""What Prometheus answers to an instant query.
+"""Fast parsing of Prometheus instant-query responses.
 
-A fleet's answers name the same label sets, question after question and tick after tick: each is read once, then only the numbers beside it.
+The same label sets recur in every query and tick, so each is parsed once and cached by its JSON text.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class Series(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Answer(Generic[R]):
-    """What one query returned.
+    """The result of an instant query, as parallel sequences.
 
     Args:
-        labels: of each series its labels, or what was made of them.
-        numbers: of each series its value; may be NaN or infinite.
-        warnings: not empty: the server itself says that parts may be missing.
+        labels: each series' labels, or the value that they were converted to.
+        numbers: each series' value; may be NaN or infinite.
+        warnings: the server's warnings that the result may be partial.
     """
 
     labels: Sequence[R]
@@ -43,28 +43,29 @@ class Answer(Generic[R]):
 
     @property
     def series(self) -> tuple[Series[R], ...]:
-        """One by one."""
+        """The result as one `Series` per element."""
         return tuple(map(Series, self.labels, self.numbers))
 
 
 class LabelSets(dict[str, R]):
-    """What `read` makes of a label set, by the text that stands before its number."""
+    """A cache of converted label sets, keyed by the raw JSON text that precedes each sample value."""
 
     def __init__(self, read: Callable[[Labels], R]) -> None:
         super().__init__()
         self._read = read
 
     def __missing__(self, text: str) -> R:
+        """Parse, convert and cache the label set in a raw JSON fragment."""
         if not (text.startswith(_BEFORE) and text.endswith(_AFTER)):
             raise ValueError(text)
         made = self[text] = self.of(from_json(text[len(_BEFORE) : -len(_AFTER)]))
         return made
 
     def of(self, labels: Any) -> R:
-        """Of labels that were parsed.
+        """Validate a parsed label set and return its converted form, without caching it.
 
         Raises:
-            TypeError: they are none.
+            TypeError: it is not a mapping of strings.
         """
         if not isinstance(labels, dict) or not {str}.issuperset(map(type, labels.values())):
             raise TypeError("labels are texts by name")
@@ -72,19 +73,19 @@ class LabelSets(dict[str, R]):
 
 
 class Parts(NamedTuple):
-    """A vector that is not read yet: what stands before each number, and the numbers."""
+    """An unparsed instant vector: the JSON fragment before each sample value, and the values as text."""
 
     texts: Sequence[str]
     numbers: Sequence[str]
 
 
 def parsed(body: bytes) -> Any:
-    """The JSON document of an answer; the result of an instant query as `Parts`, if it is written as Prometheus does.
+    """Parse a JSON response body, leaving an instant vector in Prometheus' compact format as a `RawVector`.
 
-    No label can look like a number's place: inside a text, JSON writes no quote without a backslash.
+    A label value cannot be mistaken for a sample, because JSON escapes every quote inside a string.
 
     Raises:
-        ValueError: it is no JSON.
+        ValueError: the body is not JSON.
     """
     try:
         first, *rest = _NUMBER.split(body.decode())
@@ -102,10 +103,10 @@ def parsed(body: bytes) -> Any:
 
 
 def vector(result: Any, body: bytes, labels: LabelSets[R]) -> tuple[Sequence[R], Sequence[float]]:
-    """Label sets and numbers of a `parsed` result."""
+    """Return the converted label sets and the sample values of a raw or fully parsed instant vector."""
     if isinstance(result, Parts):
         try:
             return list(map(labels.__getitem__, result.texts)), list(map(float, result.numbers))
-        except ValueError:  # another program's JSON
+        except ValueError:  # another store formats its JSON differently
             result = from_json(body)["data"]["result"]
     return [labels.of(element["metric"]) for element in result], [float(element["value"][1]) for element in result]

@@ -1,4 +1,4 @@
-"""PromQL text: escaping, placeholders, and the one query that stands for many policies' worth of the same question. Pure."""
+"""PromQL construction: escaping, template placeholders, and batching of many policies' queries into one. No I/O."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from trimtab_controller.policy.presets import Preset
 from trimtab_controller.policy.schema import LoadPolicy
 
 UP_AGE = "max by ($by) (timestamp(up{$selector}) and (up{$selector} == 1))"
-"""When the target of an instance was last scraped with success: the age of samples that no preset describes."""
+"""Query for the time of each instance's last successful scrape; gives the sample age if there is no preset."""
 
 TARGETS = "max by ($by) (up{$selector})"
-"""Every instance that Prometheus is told to scrape, whether it answers or not; a removed target has no `up` at once."""
+"""Query for all scrape targets, up or down. A removed target disappears from it immediately."""
 
 LOOKBACK_SECONDS = 300.0
-"""How far back an instant query finds a sample: no answered sample of a plain selector is older."""
+"""Prometheus' default lookback: an instant query returns no sample older than this."""
 
 MATCHERS_MAX_CHARS = 4000
-"""Longest matchers of one query, so that its URL passes the proxies on the way; longer ones are split."""
+"""Batched queries longer than this are split. A higher limit means fewer queries, but proxies reject long URLs."""
 
 MODEL = "model_name"
 """The label that names the model in the metrics of LLM servers."""
@@ -35,7 +35,7 @@ _REGEX_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
 class Age(StrEnum):
-    """What a query answers that is not a signal."""
+    """Per-instance scrape metadata that is queried alongside the signals."""
 
     NEWEST = "age"
     """When the newest raw sample of an instance was taken, seconds since the epoch."""
@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 
 class Join(StrEnum):
-    """How the series of an answer find their policy."""
+    """How the series of a query result are matched to policies."""
 
     SELECTOR = "selector"
     """By the exact values of the selector's labels."""
@@ -60,7 +60,7 @@ class Join(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """One number that one policy wants of each of its instances, and the PromQL template that tells it."""
+    """One per-instance measurement that a policy needs, and the PromQL template that provides it."""
 
     policy: LoadPolicy
     what: What
@@ -70,11 +70,11 @@ class Want:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """One query, and the policies that wait for its answer.
+    """One PromQL query that serves the signal queries of one or more policies.
 
     Args:
-        labels: by whose values a series finds its policy.
-        places: these values, of each want.
+        labels: the labels whose values match a series to its policy.
+        places: the values of those labels for each signal query.
     """
 
     query: str
@@ -86,18 +86,18 @@ class Question:
 
 
 def quoted(value: str) -> str:
-    """A label value as a PromQL string with its quotes."""
+    """Quote and escape a label value as a PromQL string literal."""
     escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("\ufffd", "\\ufffd")
     return f'"{escaped}"'
 
 
 def regex_escaped(value: str) -> str:
-    """A regular expression (RE2) that matches this text and nothing else."""
+    """Escape a string so that it matches literally in an RE2 regular expression."""
     return _REGEX_SPECIAL.sub(lambda match: "\\" + match.group(), value)
 
 
 def matcher(label: str, values: Iterable[str]) -> str:
-    """`label="a"` for one value, `label=~"a|b"` for several: equality with any of them."""
+    """Build a label matcher for any of the values: `label="a"` for one, `label=~"a|b"` for several."""
     distinct = sorted(set(values))
     if len(distinct) == 1:
         return f"{label}={quoted(distinct[0])}"
@@ -105,21 +105,21 @@ def matcher(label: str, values: Iterable[str]) -> str:
 
 
 def matchers(selectors: Iterable[Mapping[str, str]]) -> str:
-    """Matchers that every one of the selectors, all of the same label names, passes."""
+    """Build comma-separated label matchers that cover all the selectors, which must share their label names."""
     every = list(selectors)
     return ",".join(matcher(label, (selector[label] for selector in every)) for label in sorted(every[0]))
 
 
 def duration(seconds: float) -> str:
-    """Seconds as a PromQL duration."""
+    """Format seconds as a PromQL duration, such as `30s` or `1500ms`."""
     milliseconds = max(1, round(seconds * 1000))
     return f"{milliseconds // 1000}s" if milliseconds % 1000 == 0 else f"{milliseconds}ms"
 
 
 def pod_selector(policy: LoadPolicy) -> dict[str, str]:
-    """The selector for series that know pods and namespaces only, as cAdvisor's and kube-state-metrics' do.
+    """Return the policy's selector for series that carry only pod labels, such as cAdvisor's and kube-state-metrics'.
 
-    Where one Prometheus has several clusters, as with Thanos or Mimir, they have the label `cluster`, too.
+    It selects the namespace, and also `cluster` if the policy does, as is usual with Thanos or Mimir.
     """
     selector = policy.spec.instances.selector
     cluster = {"cluster": selector["cluster"]} if "cluster" in selector else {}
@@ -127,24 +127,24 @@ def pod_selector(policy: LoadPolicy) -> dict[str, str]:
 
 
 def metric_of(template: str) -> str:
-    """The metric that a query reads first, a histogram by its own name."""
+    """Return the first metric name in a PromQL template, without a `_bucket` suffix; empty if there is none."""
     match = re.search(r"([a-zA-Z_:][\w:]*)\{", template)
     return match.group(1).removesuffix("_bucket") if match else ""
 
 
 def names_pods(policy: LoadPolicy) -> bool:
-    """Whether the key label holds pod names: `pod`, `kubernetes_pod_name`, `exported_pod`."""
+    """Return whether the policy identifies instances by a pod-name label, such as `pod` or `exported_pod`."""
     return "pod" in policy.spec.instances.key.lower()
 
 
 @lru_cache(maxsize=1024)
 def template_labels(endpoint: str) -> tuple[str, ...]:
-    """The names in braces of an endpoint template, sorted: `http://{pod_ip}:{port}` -> pod_ip, port."""
+    """Return the sorted placeholder names of an endpoint template: `http://{pod_ip}:{port}` gives pod_ip and port."""
     return tuple(sorted(set(re.findall(r"\{([a-zA-Z_][a-zA-Z0-9_]*)\}", endpoint))))
 
 
 def wants_of(policy: LoadPolicy, preset: Preset | None) -> tuple[Want, ...]:
-    """Everything to ask for one policy: its preset's signals, its own in their place, and their age."""
+    """Return the queries that a policy needs: its preset's signals, its own overrides, and the scrape metadata."""
     signals = policy.spec.signals
     wanted = {signal: (query, signals.preset) for signal, query in (preset.queries if preset else {}).items()}
     wanted |= {signal: (query, None) for signal, query in signals.custom().items()}
@@ -161,10 +161,10 @@ def wants_of(policy: LoadPolicy, preset: Preset | None) -> tuple[Want, ...]:
 
 
 def last_seen(want: Want) -> Want:
-    """The same question about the recent past, for instances whose target no longer answers.
+    """Extend a sample-timestamp query into the recent past, to date instances whose target is now down.
 
-    A scrape that fails ends a series at once, while a rate over it goes on for a window: such a rate is old, and this
-    tells how old. Without a preset, a target that is down and was not seen up counts as seen at the epoch.
+    A failed scrape ends a series at once, but a rate over it persists for a whole window and is stale. Without a
+    preset, a target that was never up counts as last seen at the epoch.
     """
     seconds = max(LOOKBACK_SECONDS, 2 * want.policy.spec.signals.window)
     template = f"max_over_time(({want.template})[{duration(seconds)}:15s])"
@@ -174,10 +174,10 @@ def last_seen(want: Want) -> Want:
 
 
 def questions(wants: Iterable[Want]) -> tuple[Question, ...]:
-    """The fewest queries that answer all wants of one Prometheus server.
+    """Merge signal queries for one Prometheus server into as few PromQL queries as possible.
 
-    Wants share a query when template, selector label names, key and the placeholders they use are the same. A template
-    without `$by` says itself how to group, so only wants whose finished text is identical share it.
+    Queries are merged if they have the same template, selector label names, instance key and placeholder values.
+    Templates without `$by` do their own grouping, so they are merged only if their rendered text is identical.
     """
     groups: dict[tuple[object, ...], list[Want]] = {}
     for want in wants:
@@ -187,7 +187,7 @@ def questions(wants: Iterable[Want]) -> tuple[Question, ...]:
 
 
 def short(group: list[T], text: Callable[[list[T]], str]) -> list[list[T]]:
-    """Parts whose text is short enough for the address of a question; one part almost always."""
+    """Split a group into parts whose rendered query is short enough to fit in a URL."""
     parts = ceil(len(text(group)) / MATCHERS_MAX_CHARS) if len(group) > 1 else 1
     if parts <= 1:
         return [group]
@@ -196,6 +196,7 @@ def short(group: list[T], text: Callable[[list[T]], str]) -> list[list[T]]:
 
 
 def _question(wants: list[Want]) -> Question:
+    """Render a group of compatible signal queries as one batched query."""
     join = _join(wants[0])
     selectors = [pod_selector(w.policy) if join is Join.PODS else w.policy.spec.instances.selector for w in wants]
     labels = () if join is Join.ASKED else tuple(sorted(selectors[0]))
@@ -204,9 +205,9 @@ def _question(wants: list[Want]) -> Question:
 
 
 def requirements(wants: Iterable[Want], required: Mapping[str, tuple[str, ...]]) -> tuple[Question, ...]:
-    """One query for each preset that tells which of these metrics have series, by policy and their name in the label `metric`.
+    """Build queries that report which of each preset's required metrics exist, naming each in the label `metric`.
 
-    A matcher on the name itself would be shorter, and Google's managed Prometheus refuses it.
+    A matcher on `__name__` would be shorter, but Google's managed Prometheus rejects it.
     """
     counts_wanted = []
     for want in wants:
@@ -220,10 +221,12 @@ def requirements(wants: Iterable[Want], required: Mapping[str, tuple[str, ...]])
 
 @lru_cache(maxsize=4096)
 def _placeholders(template: str) -> frozenset[str]:
+    """Return the names of the `$` placeholders that a PromQL template uses."""
     return frozenset(_PLACEHOLDER.findall(template))
 
 
 def _join(want: Want) -> Join:
+    """Choose how a query's series are matched to policies, from the placeholders in its template."""
     used = _placeholders(want.template)
     # A query that uses both joins pods to the service itself, so its series carry the service's labels.
     if "pods" in used and "selector" not in used:
@@ -232,6 +235,7 @@ def _join(want: Want) -> Join:
 
 
 def _group(want: Want) -> tuple[object, ...]:
+    """Return a key that is equal for signal queries that can be merged into one PromQL query."""
     join = _join(want)
     if join is Join.ASKED:
         return (join, want.policy.spec.instances.key, _render([want]))
@@ -250,6 +254,7 @@ def _group(want: Want) -> tuple[object, ...]:
 
 
 def _by(want: Want) -> tuple[str, ...]:
+    """Return the sorted label names that replace `$by` in a query's template."""
     instances = want.policy.spec.instances
     if _join(want) is Join.PODS:
         return tuple(sorted({"namespace", instances.key}))
@@ -265,13 +270,14 @@ def _by(want: Want) -> tuple[str, ...]:
 
 
 def _pods(group: list[Want]) -> str:
-    """Empty when the selector has no namespace and the query joins pods by itself: then pods of any may be the service's."""
+    """Return the label matchers that replace `$pods`; empty if the service's pods may be in any namespace."""
     if _join(group[0]) is not Join.PODS and "namespace" not in group[0].policy.spec.instances.selector:
         return ""
     return matchers(pod_selector(want.policy) for want in group)
 
 
 def _render(group: list[Want]) -> str:
+    """Fill in a group's shared PromQL template, with matchers that cover all of its policies."""
     first = group[0]
     values = {
         # Policies that share a query of pods may have selectors of different labels; it uses none of them.

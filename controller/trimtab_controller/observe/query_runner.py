@@ -1,4 +1,4 @@
-"""One Prometheus server in one tick: each question once, and what fails costs only the policies that asked for it."""
+"""Execution of one tick's queries against one Prometheus server, isolating failures to the affected policies."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from trimtab_controller.observe.series_matching import PolicyMetrics, Row, alike
 
 A = TypeVar("A")
 PATIENCE = 2
-"""After so many failures in a row no more is asked in this tick: then it is not one query that is too slow."""
+"""Failures in a row after which the server counts as down for the tick. With 1, one slow query would block all."""
 
 REMEMBERED_SECONDS = 3600.0
+"""How long failed queries and parsed label sets are remembered. Longer saves parsing but holds more memory."""
 
 
 @dataclass(slots=True)
 class Habits:
-    """What is remembered of one server from tick to tick.
+    """The state kept for one Prometheus server between ticks.
 
     Args:
-        failed: when each query last failed. Such queries are asked last, so that they take no time from the others.
-        silent: whether it answered nothing in the last tick. Then it counts as down after one failure.
-        rows: the label sets of its answers, read once. They are dropped each hour, as pods come and go.
-        read_at: when they were dropped last.
-        most: the most series of one tick since then.
+        failed: when each query last failed. These run last, so that they cannot starve the others.
+        silent: whether no query succeeded in the last tick. If so, one failure marks the server as down.
+        rows: caches of parsed label sets, cleared hourly because pods come and go.
+        read_at: when the caches were last cleared.
+        most: the largest number of series in one tick since then.
     """
 
     failed: dict[str, float] = field(default_factory=dict)
@@ -43,11 +44,11 @@ class Habits:
 
 @dataclass(slots=True)
 class Asking:
-    """One server's part of one tick.
+    """The runner of one tick's queries against one Prometheus server.
 
     Args:
-        down: why nothing more is asked of the server.
-        answered: whether it has answered anything.
+        down: the error that stopped all further queries in this tick, if any.
+        answered: whether any query has succeeded.
     """
 
     server: PrometheusServer
@@ -63,7 +64,7 @@ class Asking:
     _unanswered: list[tuple[Question, DependencyError]] = field(default_factory=list)
 
     def ask(self, every: Iterable[Question]) -> None:
-        """Ask these, and hand the answers to their policies; what failed last is asked last, as is what else its policies ask."""
+        """Run batched queries and store the results in each policy's metrics. Recently failed queries run last."""
         left = sorted(every, key=lambda question: self.habits.failed.get(question.query, 0.0))
         while left:
             question = left.pop(0)
@@ -73,22 +74,22 @@ class Asking:
         self.settle()
 
     def quietly(self, query: str) -> Answer[Labels]:
-        """The answer to a query of Trimtab's own. If it fails, no policy lacks anything."""
+        """Run a diagnostic instant query, whose failure is raised but not recorded against any policy."""
         return self._heard(lambda: self.server.ask(query, self.at, self.deadline))
 
     def labels(self, series: str) -> tuple[str, ...]:
-        """The names of the labels that these series have had lately."""
+        """Return the label names of the recent series that match a selector."""
         return self._heard(lambda: self.server.labels(series, self.at, self.deadline))
 
     def rows(self, question: Question) -> Answer[Row]:
-        """The answer to a question of policies."""
+        """Run a batched query and return its series with parsed labels; raise `DependencyError` on failure."""
         label_sets = self.habits.rows.setdefault(alike(question), rows(question))
         answer = self._heard(lambda: self.server.read(question.query, self.at, self.deadline, label_sets))
         self._series += len(answer.numbers)
         return answer
 
     def answer(self, question: Question) -> Answer[Row] | None:
-        """The answer; None when there is none, which `settle` tells each policy that waits for it."""
+        """Run a batched query; on failure, queue the error for `report_failures` and return None."""
         try:
             return self._answer(question)
         except DependencyError as error:
@@ -96,14 +97,14 @@ class Asking:
             return None
 
     def settle(self) -> None:
-        """Tell the policies what has no answer: all of them if the server is down, else each its own query."""
+        """Record each queued query failure against the policies that needed the result."""
         for question, error in self._unanswered:
             for want in question.wants:
                 self._fail(want, error)
         self._unanswered.clear()
 
     def finish(self) -> list[Problem]:
-        """Everything that is wrong, each thing once."""
+        """End the tick: report pending failures, expire the caches, and return the distinct problems."""
         self.settle()
         self.habits.silent = not self.answered
         self.habits.failed = {
@@ -115,19 +116,22 @@ class Asking:
         return list(dict.fromkeys(self.problems))
 
     def _forget_rows(self) -> None:
-        """Drop the label sets after an hour, or when there are far more than one tick needs: a server may invent new ones each time."""
+        """Clear the label caches hourly, or when label churn has made them much larger than one tick needs."""
         habits = self.habits
         habits.most = max(habits.most, self._series)
         if self.at - habits.read_at >= REMEMBERED_SECONDS or sum(map(len, habits.rows.values())) > 2 * habits.most:
             habits.rows, habits.read_at, habits.most = {}, self.at, 0
 
     def _ask(self, question: Question) -> bool:
-        """Whether the next questions may go on as planned: there was an answer, or an error that says nothing of them."""
+        """Run a batched query and distribute its series to the policies, bisecting the batch if it is rejected.
+
+        Return False if it failed in a way, such as a timeout, that the same policies' other queries may share.
+        """
         try:
             answer = self._answer(question)
         except DependencyError as error:
             if isinstance(error, Rejected) and len(question.wants) > 1 and "HTTP 400" not in error.message:
-                # The series of one policy may be why, or there are too many in one answer.
+                # One policy's series may be the cause, or the response may be too large.
                 middle = len(question.wants) // 2
                 for part in (*questions(question.wants[:middle]), *questions(question.wants[middle:])):
                     self._ask(part)
@@ -141,6 +145,7 @@ class Asking:
         return True
 
     def _answer(self, question: Question) -> Answer[Row]:
+        """Run a batched query, and remember a timeout or connection failure so that it runs last in later ticks."""
         asked = self.down is None
         try:
             answer = self.rows(question)
@@ -152,7 +157,9 @@ class Asking:
         return answer
 
     def _heard(self, call: Callable[[], A]) -> A:
-        """What the call returns, unless nothing more is asked of the server."""
+        """Call the server unless it is marked down or the deadline has passed, and mark it down on repeated
+        failures.
+        """
         if self.down is not None:
             raise self.down
         if self.deadline.expired():
@@ -173,11 +180,12 @@ class Asking:
         return answer
 
     def _fail(self, want: Want, error: DependencyError) -> None:
+        """Record a failed query in its policy's metrics, and as a problem unless the whole server is down."""
         reason = error.message
         if self.answered or self.down is None:
             reason = f"signal {want.what.value}{f' of preset {want.preset}' if want.preset else ''}: {error.message}"
             self.problems.append(Problem(SYSTEM, reason, policy=want.policy.key))
-            if isinstance(want.what, Signal):  # the others are whole, and may be decided on
+            if isinstance(want.what, Signal):  # the policy's other signals are still usable
                 self.metrics[want.policy.key].failed[want.what] = reason
                 return
         self.metrics[want.policy.key].fail(want.what, reason)

@@ -1,4 +1,4 @@
-"""A service's history from Prometheus, read by range queries that stay far below the server's limits. Reads only."""
+"""Reading of a service's per-minute history from Prometheus, in range queries well below the server's limits."""
 
 from __future__ import annotations
 
@@ -26,34 +26,36 @@ from trimtab_controller.policy.scrape_defaults import SCRAPES
 from trimtab_controller.scaler.kinds import HPA
 
 DAY = 1440
-"""Minutes of one query at the most: an answer of 40 kB, and an eighth of the points that Prometheus allows."""
+"""The longest range of one query: a 40 kB response, and an eighth of the points that Prometheus allows."""
 LEAST = 15
-"""Minutes of the smallest query that is tried."""
+"""The shortest range that is tried before giving up. Shorter ranges would need too many queries."""
 QUICK_SECONDS = 2.0
-"""A query that needs longer is asked for half of the time."""
+"""A query that takes longer is retried with half the range, which keeps the load on Prometheus low."""
 PATIENCE_SECONDS = 30.0
-"""For the smallest ones."""
-JUST, PRESENT = 1.1, 1.5
-"""Scrapes for which an instance that is no longer scraped still counts: not for the five minutes of an instant query."""
+"""The timeout of queries that cannot be split further."""
+JUST = 1.1
+"""A rate counts only if the last scrape is at most this many intervals old; older windows understate it."""
+PRESENT = 1.5
+"""Scrape intervals for which an instance still counts after its last scrape, instead of the 5-minute lookback."""
 WHOLE_SECONDS = 300.0
-"""A service that has been scraped for so long has figures of a minute, also with a scrape a minute."""
+"""The shortest history that yields per-minute values even at one scrape per minute."""
 NEEDED = frozenset({Column.RATE, Column.SERVING, Column.RUNNING})
-"""Without these there is no history; without another one there is less in it."""
+"""Columns without which there is no usable history."""
 REFINING = frozenset({Column.LAST_ROUND})
 """Columns that only make others more exact. Saved days that lack them are still used."""
 BRIDGED = 10
-"""Minutes of the longest gap of which counters tell what came."""
+"""The longest scrape gap that is filled in from counters. Longer gaps would average away too much."""
 SELDOM = {Column.ITL: 5}
-"""Minutes between two answers: what a policy was told only makes a curve."""
+"""Columns that are sampled less often than each minute, because they are only used to fit a curve."""
 OF_REQUESTS = (Column.TTFT, Column.ITL, Column.ITL_MEAN, Column.QUANTILE, Column.MEAN)
 HISTOGRAMS = frozenset({Column.TTFT, Column.PACE, Column.QUANTILE})
-"""They have many series: no minute is read twice."""
+"""Columns with many underlying series, which are read in non-overlapping windows to save work."""
 COUNTED = frozenset({Column.RATE, Column.FAILED, Column.PROMPT, Column.ANSWER, Column.PACE, *OF_REQUESTS})
-"""What counters tell."""
+"""Columns derived from counters."""
 OF_CURVES = frozenset({Column.ITL, Column.ITL_MEAN})
-"""No single minute of these counts."""
+"""Columns used only for curve fitting, whose gaps need not be filled."""
 OF_SERVERS = COUNTED | {Column.WAITING, Column.IN_FLIGHT}
-"""What the servers tell themselves."""
+"""Columns that come from the model servers' own metrics."""
 HOUR = 60 * MINUTE
 TOKEN_TIMES = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
 TOKENS = {Column.PROMPT: "prompt_tokens_total", Column.ANSWER: "generation_tokens_total"}
@@ -63,17 +65,17 @@ OF_LLM = "e2e_request_latency_seconds_count"
 
 @dataclass(slots=True)
 class Questions:
-    """What is asked about one service.
+    """The range queries for one service's history, and the state of reading them.
 
     Args:
-        queries: PromQL with one series as its answer.
-        over: the same about so many seconds.
-        window: minutes that one answer covers.
-        twice: PromQL that is 0 for an hour in which no server was scraped twice; empty when that cannot be told.
-        plain: the queries for such a time. Prometheus answers them in a third of the time.
-        problems: what could not be read, in words.
-        spans: minutes that one query may cover, as far as the server was slow or refused.
-        patience: when it has run out, nothing more is asked.
+        queries: a single-series PromQL query for each column.
+        over: builds the same queries for a window of the given number of seconds.
+        window: the minutes that one sample covers.
+        twice: PromQL that is 0 for an hour without duplicate scrapes; empty if that cannot be determined.
+        plain: queries without deduplication, three times faster, for periods without duplicate scrapes.
+        problems: messages about columns that could not be read.
+        spans: each column's chunk size in minutes, if reduced after a slow or rejected query.
+        patience: the overall deadline, after which no more queries are sent.
     """
 
     policy: LoadPolicy
@@ -88,7 +90,7 @@ class Questions:
 
     @property
     def mark(self) -> str:
-        """Changes with what is asked: answers to other questions are another history."""
+        """A fingerprint of the queries. Saved history with another fingerprint cannot be reused."""
         asked = (f"{name} {query}" for name, query in self.queries.items() if name not in REFINING)
         return sha256("\n".join(asked).encode()).hexdigest()[:16]
 
@@ -96,13 +98,13 @@ class Questions:
 def ask_about(
     server: PrometheusServer, policy: LoadPolicy, since: int, until: int, *, by_cpu: bool = False
 ) -> Questions:
-    """The questions that fit how the service was scraped.
+    """Detect how a service was scraped between two Unix times, and build the matching range queries.
 
     Args:
-        by_cpu: whether its autoscaler goes by CPU. That of the whole namespace has to be read for it.
+        by_cpu: also query CPU usage, which is costly because it reads the whole namespace.
 
     Raises:
-        TrimtabError: Prometheus does not answer, or has nothing of the service in this time.
+        TrimtabError: Prometheus is unavailable, or has no series of the service in this period.
     """
     preset = None if policy.spec.signals.preset is None else load_preset(policy.spec.signals.preset)
     selector = matchers([policy.spec.instances.selector])
@@ -136,6 +138,7 @@ def ask_about(
     required = _first_required(preset, spellings) if preset else []
 
     def about(seconds: float, scraped: Scraping = scraped) -> dict[Column, str]:
+        """Build each column's query for a rate window of the given length."""
         signals = policy.spec.signals.model_copy(update={"window": seconds})
         asks = policy.model_copy(update={"spec": policy.spec.model_copy(update={"signals": signals})})
         queries = _Writer(asks, preset, scraped, seen).queries()
@@ -161,18 +164,18 @@ def _first_required(preset: Preset, spellings: Sequence[Spelling]) -> list[str]:
 
 
 def _twice(metric: str, selector: str, labels: tuple[str, ...]) -> str:
-    """How many series of the servers, and of their targets, differ from another one in these labels alone."""
+    """Build PromQL that counts series which differ from another only in `labels`, that is, duplicate scrapes."""
     lately = (f"last_over_time({name}{{{selector}}}[{duration(2 * HOUR)}])" for name in (metric, "up"))
     own, targets = (f"count({series}) - count(group without ({', '.join(labels)}) ({series}))" for series in lately)
     return f"{own} + ({targets} or vector(0))"
 
 
 def too_young(server: PrometheusServer, what: str, until: float, series: str = "up") -> str | None:
-    """That Prometheus has known these series for too short a time by then, in words; None when it is not so.
+    """Return a message if the series began too recently to be replayed, or None otherwise.
 
     Args:
-        what: how a person calls them.
-        until: the end of the last whole minute; what has come since counts too.
+        what: how to describe the series in the message.
+        until: the end of the last whole minute; newer samples count too.
     """
     ends, step = min(server.clock.time(), until + MINUTE), 5.0
     there = server.range(
@@ -185,10 +188,10 @@ def too_young(server: PrometheusServer, what: str, until: float, series: str = "
 
 
 def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> MetricHistory:
-    """The history of the minutes that end from `since` to `until`.
+    """Read a service's per-minute history between two Unix times, filling short scrape gaps from counters.
 
     Raises:
-        TrimtabError: Prometheus does not answer, or refuses even small questions.
+        TrimtabError: Prometheus is unavailable, or rejects even the smallest queries.
     """
     columns = _columns(server, asked, since, until)
     rate, running, margin = columns[Column.RATE], columns[Column.RUNNING], MINUTE * BRIDGED
@@ -202,6 +205,7 @@ def read(server: PrometheusServer, asked: Questions, since: int, until: int) -> 
 
 
 def _columns(server: PrometheusServer, asked: Questions, since: int, until: int) -> dict[Column, array[float]]:
+    """Read every column's per-minute values for a period. An optional column that fails is left as NaN."""
     columns, plain = {}, asked.plain if _scraped_once(server, asked, since, until) else {}
     for column, query in asked.queries.items():
         values = array("d", [nan]) * ((until - since) // MINUTE + 1)
@@ -218,7 +222,7 @@ def _columns(server: PrometheusServer, asked: Questions, since: int, until: int)
 
 
 def _scraped_once(server: PrometheusServer, asked: Questions, since: int, until: int) -> bool:
-    """Whether it is sure that no server was scraped twice in this time."""
+    """Return True only if Prometheus confirms that no server was scraped by two targets during the period."""
     if not asked.twice or asked.patience.expired():
         return False
     try:
@@ -231,7 +235,10 @@ def _scraped_once(server: PrometheusServer, asked: Questions, since: int, until:
 
 
 def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Mapping[Column, array[float]]) -> None:
-    """Servers that are too busy often do not answer Prometheus either. Their counters go on: the next scrape tells what was in between."""
+    """Fill short gaps in the columns in place, from the counters' increase across each gap.
+
+    Overloaded servers often miss scrapes, but their counters keep running.
+    """
     rate, running, known = columns[Column.RATE], columns[Column.RUNNING], -1
     told = {column for column in (COUNTED - OF_CURVES) & columns.keys() if not all(map(isnan, columns[column]))}
     for minute, value in enumerate(rate):
@@ -258,7 +265,7 @@ def _bridge(server: PrometheusServer, asked: Questions, since: int, columns: Map
 def _fill(
     server: PrometheusServer, asked: Questions, column: Column, since: int, values: array[float], *, query: str
 ) -> None:
-    """Ask in pieces, smaller ones where the server is slow or refuses."""
+    """Fill `values` with a query's per-minute results, halving the chunk size when the server is slow or refuses."""
     every = MINUTE * (asked.window if column in HISTOGRAMS else SELDOM.get(column, 1))
     done = len(values) - 1 if column is Column.GPUS else 0  # the last one counts
     while done < len(values) and not asked.patience.expired():
@@ -286,22 +293,24 @@ def _fill(
 
 
 def _scraping(server: PrometheusServer, policy: LoadPolicy, at: float) -> Scraping:
-    """How the service was scraped at that instant."""
+    """Detect how the policy's instances were scraped at Unix time `at`."""
     return scrapings(_asking(server, at), [policy])[policy.key]
 
 
 def _asking(server: PrometheusServer, at: float) -> Asking:
+    """Create a query runner with empty caches, for instant queries at Unix time `at`."""
     return Asking(server, at, Deadline.after(PATIENCE_SECONDS, server.clock), {}, Habits())
 
 
 def _native(
     server: PrometheusServer, policy: LoadPolicy, selector: str, at: float, spellings: Sequence[Spelling]
 ) -> bool:
-    """Whether its histograms are one series each."""
+    """Return whether the preset's histograms were stored as native histograms at Unix time `at`."""
     preset = policy.spec.signals.preset or ""
     names = histograms(preset) if preset else ()
 
     def there(ending: str) -> bool:
+        """Return whether any of the preset's histograms has series with this name suffix."""
         query = " or ".join(f"count({name}{ending}{{{selector}}})" for name in sorted(names))
         query = in_spellings(query, preset, spellings)
         return bool(server.ask(query, at, Deadline.after(PATIENCE_SECONDS, server.clock)).series)
@@ -311,7 +320,7 @@ def _native(
 
 @dataclass(frozen=True, slots=True)
 class _Writer:
-    """Writes the queries about one service. `seen`: the series that tell when an instance was scraped."""
+    """A builder of one service's history queries. `seen` selects the series that show when instances were scraped."""
 
     policy: LoadPolicy
     preset: Preset | None
@@ -319,7 +328,7 @@ class _Writer:
     seen: str
 
     def queries(self) -> dict[Column, str]:
-        """By column."""
+        """Build the PromQL query for each history column."""
         every, key = self.scraping.every or MINUTE / SCRAPES, self.policy.spec.instances.key
         lately = f"last_over_time({self.seen}[{duration(PRESENT * every)}])"
         answered = " > 0" if self.seen.startswith("up{") else ""
@@ -341,13 +350,18 @@ class _Writer:
         )
 
     def _scaled(self) -> LoadPolicy:
-        """With rules for replicas, as more is asked for these."""
+        """Return the policy with a default `scaling` section if it has none, so that demand signals are queried too."""
         spec = self.policy.spec
         rules = spec.scaling or Scaling(scaleTargetRef=ScaleTarget(name=self.policy.metadata.name))
         return self.policy.model_copy(update={"spec": spec.model_copy(update={"scaling": rules})})
 
     def _signals(self, ours: str, whole: str) -> dict[Column, str]:
-        """`whole`: at the end of a query, that its window is full of scrapes. Else a rate is too low."""
+        """Build the fleet-wide queries for request rate, queue length, errors, CPU and latency.
+
+        Args:
+            ours: a PromQL suffix that keeps only this service's instances.
+            whole: a PromQL suffix that keeps only fully scraped windows; others understate the rate.
+        """
         wants = {want.what: want for want in as_scraped(wants_of(self._scaled(), self.preset), self.scraping)}
         # By instance. Series of the kubelet are those of a whole namespace.
         each = {
@@ -379,7 +393,9 @@ class _Writer:
         return found
 
     def _paces(self, itl: Want) -> Iterator[str]:
-        """The time between two tokens by request. vLLM has a histogram of it; else the mean is nearest, as requests share a server's pace."""
+        """Yield queries for the per-request time per output token: vLLM's histogram first, then the mean as a
+        fallback.
+        """
         for name in dict.fromkeys(re.findall(r"([a-zA-Z_:][\w:]*)_bucket", itl.template)):
             own = re.sub(r"[a-z_]+$", "request_time_per_output_token_seconds", name)
             quantile = f"histogram_quantile($quantile, sum by ($by, le) (rate({own}_bucket{{$selector}}[$window])))"
@@ -389,7 +405,7 @@ class _Writer:
                 yield self._of_all(replace(itl, template=spelled), "", "")
 
     def _of_all(self, want: Want, each: str, rate: str) -> str:
-        """Of all requests together where the query can tell that, else the mean of the instances, by their requests."""
+        """Aggregate a per-instance latency query over the fleet: exactly if possible, else as a rate-weighted mean."""
         key = self.policy.spec.instances.key
         if "sum by ($by" in want.template and "max by ($by" not in want.template:
             names = ", ".join(sorted(self.policy.spec.instances.selector))
@@ -399,6 +415,7 @@ class _Writer:
         return f"sum(({each} >= 0) * on ({key}) {rate}) / sum({rate} and on ({key}) ({each} >= 0))"
 
     def _tokens(self) -> dict[Column, str]:
+        """Build the queries for input and output tokens per second, if the preset is for an LLM server."""
         found: dict[Column, str] = {}
         if self.preset is None:
             return found
@@ -410,7 +427,7 @@ class _Writer:
         return found
 
     def _workload(self, ours: str) -> dict[Column, str]:
-        """What kube-state-metrics has. Its series name pods by `pod`."""
+        """Build the queries for GPUs per replica, CPU utilization and replica count, from Kubernetes' own metrics."""
         rules, lately, found = self.policy.spec.scaling, duration(2 * MINUTE), dict[Column, str]()
         if self.policy.spec.instances.key == "pod":
             where = f'resource="nvidia_com_gpu",{matchers([pod_selector(self.policy)])}'

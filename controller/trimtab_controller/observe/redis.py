@@ -1,4 +1,4 @@
-"""Redis, for all policies of a tick: what is published, and the request queues' sizes, in one round trip."""
+"""Pipelined reads of each policy's published weights, limit, stored state and queue sizes from Redis."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from trimtab_controller.policy.schema import LoadPolicy
 
 RANKING_MAX_BYTES, TEXT_MAX_BYTES = 2 << 20, 1000
 LARGEST = 1 << 53
-"""Of whole numbers: beyond it, Redis' scripts cannot count."""
+"""The largest integer that Redis' Lua scripts represent exactly."""
 
 
 @dataclass(frozen=True, slots=True)
 class RedisView:
-    """What Redis holds of one policy."""
+    """The data that Redis holds for one policy."""
 
     published: Reading[Published | None]
     queue: Reading[QueueView] = field(default_factory=NotAsked)
     callers: Reading[Callers] = field(default_factory=NotAsked)
     state: str = ""
-    """As text, not checked yet; empty when there is none."""
+    """The stored state document, not yet validated; empty if there is none."""
     client_errors: Mapping[str, float] = field(default_factory=dict)
 
 
 def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
-    """The view when nothing answered."""
+    """Build a view in which everything that the policy needs from Redis is unknown for the given reason."""
     unknown = Unknown(reason)
     queue = unknown if policy.spec.concurrency is not None else NotAsked()
     return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked())
@@ -50,10 +50,12 @@ def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
 def read_redis(
     client: redis.Redis, policies: Sequence[LoadPolicy], own: Collection[str] = ()
 ) -> tuple[dict[str, RedisView], list[Problem]]:
-    """Views by policy key, and one line for each thing that is wrong. Never raises for an outage.
+    """Read all policies' data in one pipeline; return the views by policy key, and the problems.
+
+    An outage is returned as a problem, not raised.
 
     Args:
-        own: policies whose state this replica has written itself, and need not read.
+        own: policies whose stored state is skipped, because this replica wrote it.
     """
     # No transaction: policies live in different hash slots, and a cluster client refuses to join those.
     pipeline = client.pipeline(transaction=False)
@@ -83,7 +85,7 @@ def read_redis(
             views[policy.key] = RedisView(
                 view, waiting, callers, state if isinstance(state, str) else "", client_errors
             )
-        except Exception as error:  # noqa: BLE001 - missing data for this policy, and for no other one
+        except Exception as error:  # noqa: BLE001 - only this policy loses data
             reason = Problem(SYSTEM, unreadable(SYSTEM, error).message, policy=policy.key)
             problems.append(reason)
             views[policy.key] = unknown_redis(policy, reason)
@@ -96,7 +98,7 @@ def read_redis(
 def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
     """Add one policy's commands to the pipeline, in the order in which `read_redis` takes their replies."""
     keys = Keys(policy.key)
-    # Parts of texts, as others may have written what never ends.
+    # GETRANGE bounds the reply size, since other writers could store arbitrarily large values.
     pipeline.getrange(keys.ranking, 0, RANKING_MAX_BYTES)
     pipeline.getrange(keys.limit, 0, TEXT_MAX_BYTES)
     pipeline.hmget(keys.fence, "epoch", "seq", "limit_reason", "hpa")
@@ -117,6 +119,7 @@ def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
 
 
 def _client_errors(policy: str, rows: Any, problems: list[Problem]) -> Mapping[str, float]:
+    """Convert sampled heartbeat rows into error ratios by endpoint; record a problem if Redis returned an error."""
     if isinstance(rows, Exception):
         _refused(policy, "inflight", rows, problems)
         return {}
@@ -126,6 +129,7 @@ def _client_errors(policy: str, rows: Any, problems: list[Problem]) -> Mapping[s
 def _published(
     policy: str, ranking: Any, limit: Any, fence: Any, *, problems: list[Problem]
 ) -> Reading[Published | None]:
+    """Parse the ranking, limit and fence replies into what was last published; `Known(None)` if nothing was."""
     for key, reply in (("ranking", ranking), ("limit", limit), ("fence", fence)):
         if isinstance(reply, Exception):
             return _refused(policy, key, reply, problems)
@@ -146,10 +150,10 @@ def _published(
 
 
 def integer(text: str | bytes | None) -> int | None:
-    """A number that Redis holds; None when there is none.
+    """Parse an integer stored in Redis; return None if the value is missing or empty.
 
     Raises:
-        ValueError: it is something else, or larger than any that Trimtab writes.
+        ValueError: it is not an integer, or is larger than any that Trimtab writes.
     """
     number = int(text) if text else None
     if number is not None and abs(number) > LARGEST:
@@ -158,7 +162,7 @@ def integer(text: str | bytes | None) -> int | None:
 
 
 def _integer(policy: str, what: str, text: str | None, problems: list[Problem]) -> int | None:
-    """The number; None when there is none, or something else that the next publish replaces."""
+    """Parse an integer stored in Redis; return None if it is missing, or record a problem if it is invalid."""
     try:
         return integer(text)
     except ValueError:
@@ -167,7 +171,7 @@ def _integer(policy: str, what: str, text: str | None, problems: list[Problem]) 
 
 
 def _ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, dict[str, float]]:
-    """When it was published, and the weights by instance. What cannot be read counts as none: the next publish replaces it."""
+    """Parse a ranking document into its publication time and weights; treat an invalid one as empty and report it."""
     if not text:
         return 0.0, {}
     try:
@@ -177,7 +181,7 @@ def _ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, di
         sane = "".join(weights).isprintable() and all(0.0 <= weight <= 1.0 for weight in weights.values())
         if math.isfinite(published_at) and sane:
             return published_at, weights
-    except Exception:  # noqa: BLE001 - others may write there: whatever it is, it is this policy's alone
+    except Exception:  # noqa: BLE001 - the key is untrusted, and must not affect other policies
         weights = {}
     why = "the ranking is no ranking document; the next publish replaces it"
     problems.append(Problem(SYSTEM, why, policy=policy))
@@ -187,6 +191,7 @@ def _ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, di
 def _queue(
     policy: LoadPolicy, waiting: Any, leases: Any, counters: Any, earlier: Any, *, problems: list[Problem]
 ) -> Reading[QueueView]:
+    """Convert a queue's Redis replies into its depth and in-flight count, or `Unknown` if one is an error."""
     for key, reply in (("waiting", waiting), ("leases", leases), ("counters", counters), ("earlier waiting", earlier)):
         if isinstance(reply, Exception):
             return _refused(policy.key, f"queue {key}", reply, problems)
@@ -194,7 +199,10 @@ def _queue(
 
 
 def _refused(policy: str, key: str, reply: Exception, problems: list[Problem]) -> Unknown:
-    """A key of the wrong type is that policy's trouble; a server that is loading or denies access is the trouble of all."""
+    """Record an error reply as a problem and return `Unknown`.
+
+    A key of the wrong type is attributed to its policy; other errors, such as denied access, to the server.
+    """
     error = translate(reply)
     problem = Problem(error.system, error.message)
     if isinstance(error, Rejected):
@@ -204,7 +212,7 @@ def _refused(policy: str, key: str, reply: Exception, problems: list[Problem]) -
 
 
 def _callers(wanted: Any, total: Any) -> Reading[Callers]:
-    """Who uses a service that may sleep, as clients say it. Others may write there: what is no count hides no request."""
+    """Parse the clients' wake-up flag and in-flight total for a service that can scale to zero."""
     for reply in (wanted, total):
         if isinstance(reply, Exception):
             return Unknown(str(translate(reply)))
@@ -212,7 +220,7 @@ def _callers(wanted: Any, total: Any) -> Reading[Callers]:
 
 
 def who_waits(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
-    """The keys of those policies for whose service requests wait now. None when Redis does not answer: the next tick asks again."""
+    """Return the keys of policies that have a wake-up request or queued jobs; empty if Redis is unavailable."""
     pipeline, keys_asked = client.pipeline(transaction=False), []
     for policy in policies:
         keys, rules = Keys(policy.key), policy.spec.concurrency
@@ -230,7 +238,10 @@ def who_waits(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
 
 
 def _in_flight(total: str) -> float:
-    """Requests in flight by the clients' own sum (`trimtab/balancer/heartbeat.lua`); one that cannot be read counts as one request."""
+    """Sum the in-flight counts in the clients' total heartbeat row.
+
+    An unreadable count is taken as one request, so that it cannot cause a scale to zero.
+    """
     _, _, text = total.partition(" ")
     try:
         counts = [float(count) for count in (json.loads(text).get("n") or {}).values()] if text else []
@@ -240,7 +251,7 @@ def _in_flight(total: str) -> float:
 
 
 def read_due(client: redis.Redis, policies: Sequence[LoadPolicy]) -> dict[str, Reading[QueueView]]:
-    """The queues that have had work that can wait, by policy, with what is due when. Never raises for an outage."""
+    """Read the given policies' queues, including the deadlines of deferred jobs. An outage gives `Unknown`."""
     if not policies:
         return {}
     pipeline: Any = client.pipeline(transaction=False)
@@ -256,6 +267,7 @@ def read_due(client: redis.Redis, policies: Sequence[LoadPolicy]) -> dict[str, R
 
 
 def _queue_with_due(reply: object) -> Reading[QueueView]:
+    """Parse a queue inspection reply into a view that separates deferred jobs from the immediate backlog."""
     try:
         inspection = parse_inspection(reply)
     except QueueError as error:  # workers write there
@@ -274,7 +286,7 @@ def _queue_with_due(reply: object) -> Reading[QueueView]:
 
 
 def _takes(count: Counters) -> float:
-    """Such work may be larger than other requests."""
+    """Return the mean service time of deferred jobs, or of all jobs if no deferred one has finished."""
     if count.due_done:
         return count.due_seconds / count.due_done
     return count.service_seconds / count.completions if count.completions else 0.0

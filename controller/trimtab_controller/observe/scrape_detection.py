@@ -1,4 +1,4 @@
-"""How Prometheus scrapes a service: how often, and by which labels it tells its targets apart. Learned from the series themselves."""
+"""Detection of how Prometheus scrapes a service, and rewriting of preset queries to match."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from trimtab_controller.policy.presets import load_preset
 from trimtab_controller.policy.schema import LoadPolicy
 
 KNOWN_SECONDS = 300.0
-"""So long what was learned holds."""
+"""How long a detection result is reused. Shorter notices changes sooner but costs more queries."""
 UNKNOWN_SECONDS = 60.0
-"""So long it is not asked again where there was no answer: the service may be new."""
+"""The delay before retrying a detection that found nothing, as happens with a new service."""
 USUAL = ("container", "instance", "job", "node", "prometheus", "prometheus_replica", "service")
-"""Labels that are always the target's or its Prometheus'."""
+"""Labels that always come from the scrape target or from Prometheus, never from the server."""
 PUSHED = (*USUAL, "endpoint")
-"""All that is assumed where there is no `up` to tell. Else `endpoint` may be the server's own label, as BentoML's is."""
+"""The target labels assumed without `up` series. Otherwise `endpoint` may be the server's own, as in BentoML."""
 LABELS_MAX_CHARS = 500
+"""Length limit of the label list in a deduplicating query, which keeps its URL short enough for proxies."""
 PODS = ("exported_pod", "kubernetes_pod_name", "pod", "pod_name")
 _TOTAL = re.compile(r"\b(?:sum|avg) by \(\$by[^)]*\) \(")
 _TOKEN = re.compile(r'"(?:\\.|[^"\\])*"|.', re.DOTALL)
@@ -54,7 +55,7 @@ class Scraping(NamedTuple):
 
 
 def scrapings(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, Scraping]:
-    """What can be told now, by policy key. Where the server does not tell, the usual is assumed."""
+    """Detect each policy's scrape interval, target labels and metric name spellings, falling back to defaults."""
     alike: dict[tuple[str, ...], list[LoadPolicy]] = {}
     for policy in policies:
         alike.setdefault(tuple(sorted(policy.spec.instances.selector)), []).append(policy)
@@ -66,9 +67,9 @@ def scrapings(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, Scrapin
 
 
 def as_scraped(wants: Iterable[Want], scraping: Scraping) -> tuple[Want, ...]:
-    """The presets' questions, so that a series which two targets lead to counts once, and native histograms are read as such.
+    """Rewrite preset queries for duplicate scrapes, native histograms, renamed metrics and pod-level cgroups.
 
-    What a user has written is asked as it stands.
+    User-written queries are left unchanged.
     """
     changed = []
     for want in wants:
@@ -86,7 +87,7 @@ def as_scraped(wants: Iterable[Want], scraping: Scraping) -> tuple[Want, ...]:
 
 
 def apart(policy: LoadPolicy, labels: Collection[str]) -> tuple[str, ...]:
-    """Of the targets' labels, those in which two scrapes of one process may differ."""
+    """Return the target labels in which two scrapes of the same process may differ."""
     instances = policy.spec.instances
     kept = {instances.key, *instances.selector, "namespace", "cluster", *PODS, "__name__"}
     if not any(name in PODS for name in (instances.key, *labels)):
@@ -102,7 +103,7 @@ def apart(policy: LoadPolicy, labels: Collection[str]) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4096)
 def once(template: str, labels: tuple[str, ...]) -> str:
-    """The query with each sum taken over the largest of the series that differ in these labels only."""
+    """Wrap the operand of each `sum` or `avg` in `max without (labels)`, so that duplicate scrapes count once."""
     if not labels:
         return template
     starts = {found.end() for found in _TOTAL.finditer(template)}
@@ -124,7 +125,7 @@ def once(template: str, labels: tuple[str, ...]) -> str:
 
 @lru_cache(maxsize=4096)
 def native(template: str, histograms: frozenset[str]) -> str:
-    """The query for histograms that are one series each, with neither `_bucket` nor `_sum` nor `_count`."""
+    """Rewrite a query's `_bucket`, `_sum` and `_count` series into their native histogram equivalents."""
     for name in histograms:
         escaped = re.escape(name)
         # There is no largest of histograms, and twice as many observations have the same quantiles.
@@ -141,16 +142,18 @@ def native(template: str, histograms: frozenset[str]) -> str:
 
 @lru_cache(maxsize=64)
 def histograms(preset: str) -> frozenset[str]:
-    """The preset's histograms: what has buckets, or a sum."""
+    """Return the base names of the histograms and summaries that a preset queries."""
     text = "\n".join(load_preset(preset).queries.values())
     return frozenset(re.findall(r"([a-zA-Z_:][\w:]*)_(?:bucket|sum)\b", text))
 
 
 def _targets(group: Iterable[LoadPolicy]) -> str:
+    """Build the `up{...}` selector that covers all the policies' scrape targets."""
     return f"up{{{matchers(policy.spec.instances.selector for policy in group)}}}"
 
 
 def _labels(tick: Asking, group: list[LoadPolicy]) -> tuple[str, ...]:
+    """Query the label names of the policies' scrape targets; return the defaults if that fails or finds none."""
     try:
         labels = tick.labels(_targets(group))
     except DependencyError:
@@ -179,13 +182,13 @@ def _measure(tick: Asking, group: list[LoadPolicy]) -> Mapping[str, Scraping]:
 
 
 def as_configured(seconds: float) -> float:
-    """As people configure it, so that services that are scraped alike go on sharing their queries."""
+    """Round a measured scrape interval to a typical configured value, so that similar services share queries."""
     step = 5.0 if seconds >= 7.5 else 1.0
     return max(1.0, step * round(seconds / step))
 
 
 def _between(policy: LoadPolicy) -> Want:
-    """Over ten windows, in steps that miss no scrape where a window has too few of them."""
+    """Build the query that measures the mean time between an instance's scrapes over ten rate windows."""
     signals = policy.spec.signals
     age = load_preset(signals.preset).age if signals.preset else "max by ($by) (timestamp(up{$selector}))"
     past = f"(({age})[{duration(10 * signals.window)}:{duration(signals.window / 6)}])"

@@ -1,4 +1,4 @@
-"""Answers handed back to the policies that share them, and each number judged. Pure."""
+"""Matching of query results to policies, and classification of each value as fresh, stale, absent or invalid."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ from trimtab_controller.policy.presets import preset_names
 from trimtab_controller.policy.schema import LoadPolicy
 
 NAME_MAX_CHARS = 500
-"""Of an instance: a DNS name has 253, and names stand in logs, metrics and rankings."""
+"""Length limit of an instance name, which ends up in logs, metrics and rankings. DNS names have up to 253."""
 DEFAULT_EVERY = 15.0
-"""Seconds between two scrapes where that is not known."""
+"""The scrape interval assumed until it has been measured."""
 _IDLE_WITHOUT_REQUESTS = (
     Signal.LATENCY,
     Signal.LATENCY_QUANTILE,
@@ -52,21 +52,21 @@ _IDLE_WITHOUT_REQUESTS = (
 
 @dataclass(slots=True)
 class PolicyMetrics:
-    """What Prometheus said of one policy, before it is judged.
+    """The raw Prometheus results for one policy, before they are classified as samples.
 
     Args:
-        values: for each signal or age, the value by instance name; of several series the greatest.
-        several: for each signal, the instances that have more than one series, and how many.
-        pods: which of the values come from series that know only pods: such a pod need not be an instance.
-        labels: by instance name, labels for the endpoint's template, but for those of the selector.
-        failed: why a query of this policy has no answer, by what was asked.
-        missing: required metrics of the preset that have no series.
-        cause: what is wrong with the targets or the window, in words; empty when nothing is.
-        near: which series the selector just misses, in words; empty when that is not known.
-        age_unknown: no `up` series either: nothing tells how old the samples are.
-        addresses: by instance, those at which it is scraped, where there are several.
-        every: seconds between two scrapes, as seen; None when that is not known.
-        problem: why the answer is missing or partial; None when it is whole.
+        values: each measurement's value by instance name; the maximum if there are several series.
+        several: for each signal, the series count of instances that have more than one.
+        pods: the measurements that come from pod-level series, whose pods need not be instances.
+        labels: each instance's non-selector labels, for the endpoint template.
+        failed: the error of each measurement whose query failed.
+        missing: the preset's required metrics that have no series.
+        cause: a diagnosis of the scrape targets or the rate window, if they are at fault.
+        near: a description of series that almost match the selector, if any.
+        age_unknown: whether there is no `up` series from which to tell the samples' age.
+        addresses: the addresses of each instance that is scraped at more than one.
+        every: the measured scrape interval in seconds, if known.
+        problem: why the results are missing or partial; None if they are complete.
     """
 
     values: dict[What, Mapping[str, float]] = field(default_factory=dict)
@@ -83,27 +83,27 @@ class PolicyMetrics:
     problem: str | None = None
 
     def fail(self, what: What, reason: str) -> None:
-        """What was asked has no answer, for this policy."""
+        """Record that a measurement's query failed, and mark the policy's results as incomplete."""
         self.problem = self.problem or reason
         self.failed.setdefault(what, reason)
 
     def names(self) -> set[str]:
-        """The instances that Prometheus knows."""
+        """Return the names of all instances that have service-level series."""
         return set[str]().union(*(named for what, named in self.values.items() if what not in self.pods))
 
     def newest(self, name: str) -> float | None:
-        """When the newest raw sample of an instance was taken, seconds since the epoch."""
+        """Return the Unix time of an instance's newest raw sample, or None if it is unknown."""
         stamp = self.values.get(Age.NEWEST, {}).get(name)
         return stamp if stamp is not None and math.isfinite(stamp) else None
 
 
 class Row(NamedTuple):
-    """What the labels of one series say.
+    """The labels of one series, split by purpose.
 
     Args:
-        place: the values by which it finds its policy.
-        name: of the instance; empty where it names none.
-        more: the other labels.
+        place: the label values that match the series to its policy.
+        name: the instance name; empty if the series has no valid one.
+        more: the remaining labels.
     """
 
     place: tuple[str, ...]
@@ -117,12 +117,12 @@ _NO_MORE: Labels = {}
 
 @dataclass(slots=True)
 class _Column:
-    """One place's part of an answer.
+    """The part of a query result that belongs to one selector.
 
     Args:
-        values: by instance; of several the greatest.
-        several: how many they were.
-        labelled: the series with more labels.
+        values: the value by instance; the maximum if there are several series.
+        several: the series count of instances that have more than one.
+        labelled: the series that carry additional labels.
     """
 
     values: dict[str, float] = field(default_factory=dict)
@@ -131,29 +131,30 @@ class _Column:
 
 
 def rows(question: Question) -> LabelSets[Row]:
-    """Reads the label sets of this question's answers, and of those that find their policies alike."""
+    """Create a cache that splits a batched query's label sets into policy labels, instance name and the rest."""
     found_by, key, places = question.labels, question.key, dict[_Place, _Place]()
     # An answer to a policy's own query must fit by all of its labels.
     used = () if question.join is Join.ASKED else (*found_by, key)
 
     def row(labels: Labels) -> Row:
+        """Split one series' labels into the values that identify its policy, its instance name, and the rest."""
         place, name = tuple(labels.get(label, "") for label in found_by), labels.get(key, "")
         if len(name) > NAME_MAX_CHARS or not name.isprintable():
             name = ""
         more = {label: value for label, value in labels.items() if label not in used}
-        # One text and one tuple for all that say the same.
+        # Share equal strings and tuples to save memory.
         return Row(places.setdefault(place, place), intern(name), more or _NO_MORE)
 
     return LabelSets(row)
 
 
 def alike(question: Question) -> tuple[object, ...]:
-    """What questions have in common whose label sets are read alike."""
+    """Return a key that is equal for batched queries that can share a label cache."""
     return question.join, question.key, question.labels
 
 
 def attribute(question: Question, answer: Answer[Row], into: Mapping[str, PolicyMetrics]) -> None:
-    """Hand each series to the policies whose labels it carries, by exact match."""
+    """Store each series of a batched query's result in the metrics of the policies whose selector it matches."""
     columns = {} if question.join is Join.ASKED else _columns(answer)
     nothing = _Column()
     for want, place in zip(question.wants, question.places, strict=True):
@@ -163,7 +164,7 @@ def attribute(question: Question, answer: Answer[Row], into: Mapping[str, Policy
                 columns = _columns(_fitting(want.policy, answer))
             column = columns.get(place, nothing)
             known = metrics.values.get(want.what)
-            # The pods of a namespace are its policies' in common: a copy for each would be as many as pods times policies.
+            # Policies in a namespace share one mapping: a copy for each would need pods x policies entries.
             metrics.values[want.what] = {**known, **_greatest(known, column.values)} if known else column.values
             if column.several and isinstance(want.what, Signal):
                 metrics.several[want.what] = column.several
@@ -171,14 +172,14 @@ def attribute(question: Question, answer: Answer[Row], into: Mapping[str, Policy
                 metrics.pods.add(want.what)
             elif column.labelled:
                 _keep_labels(want, column, metrics)
-        except Exception as error:  # noqa: BLE001 - whatever is wrong with these series, it is this policy's alone
+        except Exception as error:  # noqa: BLE001 - malformed series must not affect other policies
             metrics.fail(want.what, f"the series cannot be read ({type(error).__name__})")
         if answer.warnings and metrics.problem is None:
             metrics.problem = f"partial answer: {'; '.join(answer.warnings)}"
 
 
 def found_metrics(question: Question, answer: Answer[Row]) -> dict[str, set[str]]:
-    """Of a question about required metrics: by policy, which of them have series."""
+    """Return, by policy key, the values of the `metric` label in the result of a metric-existence query."""
     metrics = defaultdict[_Place, set[str]](set)
     for row in answer.labels:
         metrics[row.place].add(row.more.get("metric", ""))
@@ -188,12 +189,12 @@ def found_metrics(question: Question, answer: Answer[Row]) -> dict[str, set[str]
 def samples_of(
     wants: Collection[Want], metrics: PolicyMetrics, names: Collection[str], at: float
 ) -> Mapping[str, Mapping[Signal, Sample]]:
-    """By instance, each signal that the wants' policy defines, judged."""
+    """Classify each instance's signal values as fresh, stale, absent or invalid; return them by instance name."""
     signal_wants = [want for want in wants if isinstance(want.what, Signal)]
     signals = tuple(want.what for want in signal_wants if isinstance(want.what, Signal))
     if not signals or metrics.failed or metrics.missing or metrics.several:
         return {name: _judged(signal_wants, metrics, name, at) for name in names}
-    # Nearly all tell everything. A large fleet has hundreds of thousands of values, so they are looked at by column.
+    # Fast path: nearly all values are valid, and a large fleet has very many, so check whole columns at once.
     fresh_for, samples = signal_wants[0].policy.spec.signals.freshFor, dict[str, Mapping[Signal, Sample]]()
     columns = [[*map(metrics.values.get(signal, {}).get, names)] for signal in signals]
     good = all(map(_in_range, columns))
@@ -208,7 +209,7 @@ def samples_of(
 
 
 def _in_range(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
-    """Whether all are good. The sum is NaN or infinite if one of them is."""
+    """Return whether all values are present, finite, and either zero or within the plausible range."""
     if None in values:
         return False
     known = cast("Sequence[float]", values)
@@ -217,6 +218,7 @@ def _in_range(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
 
 
 def _judged(asked: Iterable[Want], metrics: PolicyMetrics, name: str, at: float) -> Mapping[Signal, Sample]:
+    """Classify all signals of one instance. At zero request rate, NaN latencies and error ratios count as idle."""
     samples = {want.what: _judge(want, metrics, name, at) for want in asked if isinstance(want.what, Signal)}
     rate = samples.get(Signal.RATE)
     if isinstance(rate, Fresh) and rate.value == 0.0:
@@ -227,20 +229,20 @@ def _judged(asked: Iterable[Want], metrics: PolicyMetrics, name: str, at: float)
 
 
 def _may_be_unused(want: Want, metrics: PolicyMetrics) -> bool:
-    """Whether a server without a request rate has counted none since its start: its preset's counter has no series before the first.
+    """Return whether a missing request rate can be read as zero, for a service that can scale to zero.
 
-    The metrics that the preset requires are there, so it is not the query that finds nothing. Only for servers that may sleep.
+    Some counters have no series before the first request. The preset's required metrics must exist.
     """
     return want.what is Signal.RATE and want.preset is not None and not metrics.missing and want.policy.spec.sleeps
 
 
 def selector_text(policy: LoadPolicy) -> str:
-    """The selector as a user wrote it, for messages."""
+    """Format the policy's selector as `{label="value", ...}` for messages."""
     return "{" + ", ".join(f'{label}="{value}"' for label, value in policy.spec.instances.selector.items()) + "}"
 
 
 def missing_text(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
-    """What to say of a preset that does not fit."""
+    """Build the message that names the preset's required metrics without series, and the likely cause."""
     unsure = f"is the preset {policy.spec.signals.preset} right? Or had the server no request yet?"
     if (older := f"{policy.spec.signals.preset}-legacy") in preset_names():
         unsure += f" For an older release there is the preset {older}."
@@ -251,12 +253,12 @@ def missing_text(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
 
 
 def _columns(answer: Answer[Row]) -> Mapping[_Place, _Column]:
-    """By place."""
+    """Group a query result by policy labels, keeping the maximum value for each instance."""
     columns = defaultdict[_Place, _Column](_Column)
     last, column = None, _Column()
     for row, value in zip(answer.labels, answer.numbers, strict=True):
         place, name, more = row
-        if place is not last:  # a place's series stand together, as a rule
+        if place is not last:  # a policy's series are usually adjacent
             last, column = place, columns[place]
         values = column.values
         if name in values:
@@ -272,23 +274,24 @@ def _columns(answer: Answer[Row]) -> Mapping[_Place, _Column]:
 
 
 def _sound(value: float) -> tuple[bool, bool, float]:
-    """For `max`: NaN is the least, then infinity, then the numbers."""
+    """Return a sort key under which `max` prefers finite numbers to infinity, and infinity to NaN."""
     return math.isfinite(value), not math.isnan(value), value
 
 
 def _greatest(known: Mapping[str, float], new: Mapping[str, float]) -> dict[str, float]:
+    """Return, for each instance in `new`, the larger of its new and known values, preferring finite ones."""
     return {name: max(value, known.get(name, math.nan), key=_sound) for name, value in new.items()}
 
 
 def _fitting(policy: LoadPolicy, answer: Answer[Row]) -> Answer[Row]:
-    """The series of the policy, by the labels that they have. A query without `$by` may return fewer labels than the selector has."""
+    """Keep the series that do not contradict the policy's selector. A series may lack some of its labels."""
     selector = policy.spec.instances.selector.items()
     fits = [all(row.more.get(name, value) == value for name, value in selector) for row in answer.labels]
     return Answer(tuple(compress(answer.labels, fits)), tuple(compress(answer.numbers, fits)))
 
 
 def _keep_labels(want: Want, column: _Column, metrics: PolicyMetrics) -> None:
-    """Of two generations of one instance, the younger one's labels lead to it."""
+    """Store each instance's extra labels in `metrics`; if its series disagree, the newest one wins."""
     newest, ages = metrics.values[want.what], want.what is Age.NEWEST
     for (_, name, more), value in column.labelled:
         labels = metrics.labels.get(name)
@@ -301,7 +304,7 @@ def _keep_labels(want: Want, column: _Column, metrics: PolicyMetrics) -> None:
 
 
 def _choose_addresses(want: Want, labelled: list[tuple[Row, float]], metrics: PolicyMetrics) -> None:
-    """Where an instance is scraped at several addresses at once, the same one leads to it in each tick."""
+    """Pick the lowest address of each instance that is scraped at several, so that routing stays stable."""
     parts = [name for name in template_labels(want.policy.spec.instances.endpoint) if name != "pod_ip"]
     newest, addresses = metrics.values[Age.NEWEST], defaultdict[str, dict[str, Labels]](dict)
     rules = want.policy.spec.instances
@@ -316,11 +319,12 @@ def _choose_addresses(want: Want, labelled: list[tuple[Row, float]], metrics: Po
 
 
 def _judge(want: Want, metrics: PolicyMetrics, name: str, at: float) -> Sample:
+    """Classify one signal of one instance as a fresh, stale, absent or invalid sample."""
     policy, newest = want.policy, metrics.newest(name)
     if want.what in metrics.failed:
         return Absent(metrics.failed[want.what])
     value = metrics.values.get(want.what, {}).get(name)
-    # What is read of other metrics is true all the same; a sum that lacks a part may read zero.
+    # Signals from other metrics stay valid, but a sum with a missing term could wrongly read zero.
     lacks = [metric for metric in metrics.missing if value is None or metric.removesuffix("_count") in want.template]
     if want.preset is not None and lacks:
         cause = metrics.cause or metrics.near  # what else may be wrong is said once, not of each signal
@@ -336,6 +340,7 @@ def _judge(want: Want, metrics: PolicyMetrics, name: str, at: float) -> Sample:
 
 
 def _why_none(want: Want, metrics: PolicyMetrics, name: str) -> str:
+    """Explain why an instance has no value for a signal."""
     if metrics.values.get(Age.TARGET, {}).get(name) == 0.0:
         return "its target is down, `up` is 0"
     if why := metrics.cause or metrics.near:
@@ -346,6 +351,7 @@ def _why_none(want: Want, metrics: PolicyMetrics, name: str) -> str:
 
 
 def _aged(policy: LoadPolicy, metrics: PolicyMetrics, newest: float | None, value: float, at: float) -> Sample:
+    """Wrap a value in a sample that is fresh or stale according to the time of the instance's newest scrape."""
     fresh_for = policy.spec.signals.freshFor
     if newest is not None:
         return sample_of(value, at - newest, fresh_for_seconds=fresh_for)
@@ -357,18 +363,18 @@ def _aged(policy: LoadPolicy, metrics: PolicyMetrics, newest: float | None, valu
 
 
 def has_requests(wants: Collection[Want], metrics: PolicyMetrics) -> bool:
-    """Whether some instance has a rate; of a policy without rates, whether anything is known of one."""
+    """Return whether any instance has a rate-based signal or, if the policy defines none, any series at all."""
     rates = [want.what for want in wants if isinstance(want.what, Signal) and "$window" in want.template]
     return any(metrics.values.get(what) for what in rates) if rates else bool(metrics.names())
 
 
 def lacks_age(metrics: PolicyMetrics) -> bool:
-    """Whether some instance answered a value and no age."""
+    """Return whether any instance has values but no sample timestamp."""
     newest = metrics.values.get(Age.NEWEST, {})
     return not all(math.isfinite(newest.get(name, math.nan)) for name in metrics.names())
 
 
 def has_no_up(wants: Collection[Want], metrics: PolicyMetrics) -> bool:
-    """Whether a policy without a preset has values but no `up` series, whatever their value."""
+    """Return whether a policy without a preset has values but no `up` series to date them."""
     plain = any(want.what is Age.NEWEST and want.template == UP_AGE for want in wants)
     return plain and not metrics.values.get(Age.NEWEST) and Age.NEWEST not in metrics.failed and bool(metrics.names())

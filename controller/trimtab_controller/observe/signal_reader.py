@@ -1,4 +1,4 @@
-"""Prometheus, for all policies of a tick: few queries, one instant, every server asked beside the others."""
+"""Reading of all policies' signals from Prometheus at one instant, with batched queries and servers in parallel."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from trimtab_controller.policy.scrape_defaults import paced
 from trimtab_controller.settings import Settings
 
 NEAR_SECONDS = 300.0
-"""So long the answer holds to what a selector just misses. Where nothing is found, the pause doubles up to this."""
+"""How long a selector hint is reused, and the cap on the backoff between diagnoses that find nothing."""
 CAUSE_SECONDS = 60.0
-"""So long the answer holds to what is wrong with targets or the window."""
+"""How long a diagnosis of targets or window is reused. Shorter notices a fix sooner but costs more queries."""
 _UNKNOWN = (-math.inf, Scraping())
 
 
 class _Diagnosis(NamedTuple):
-    """Of a policy without request figures: since when, until when this holds, the cause, what the selector just misses."""
+    """A cached diagnosis of missing request metrics: when they went missing, the expiry, cause and selector hint."""
 
     since: float
     until: float = -math.inf
@@ -62,7 +62,7 @@ class _Diagnosis(NamedTuple):
 
 @dataclass(slots=True)
 class MetricsAnswer:
-    """What Prometheus said: by policy key, and one line for each thing that is wrong."""
+    """Each policy's raw metrics and the queries that produced them, by policy key, and the problems encountered."""
 
     policies: dict[str, PolicyMetrics] = field(default_factory=dict)
     wants: dict[str, tuple[Want, ...]] = field(default_factory=dict)
@@ -70,10 +70,9 @@ class MetricsAnswer:
 
 
 class MetricsReader:
-    """Asks each distinct server once a tick for each distinct question.
+    """The reader of all policies' signals, which runs each distinct query once per server and tick.
 
-    Servers are asked in parallel, the questions of one server one after the other, so that a server that is
-    unreachable or hangs is asked once and costs one timeout a tick.
+    Servers are queried in parallel and each server's queries in sequence, so a hung server costs one timeout per tick.
     """
 
     def __init__(self, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
@@ -82,7 +81,7 @@ class MetricsReader:
         self._servers: dict[str, _Server] = {}
 
     def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsAnswer:
-        """The metrics of all policies at the instant `at`. A server that fails is a problem, never an exception."""
+        """Query all policies' metrics at Unix time `at`. Server failures are returned as problems, not raised."""
         answer, by_url = MetricsAnswer(), defaultdict[str, list[LoadPolicy]](list)
         for policy in policies:
             by_url[(policy.spec.signals.prometheus or self._settings.prometheus_url).rstrip("/")].append(policy)
@@ -97,7 +96,7 @@ class MetricsReader:
             server = self._servers[url]
             try:
                 part = server.call.result(deadline)
-            except Exception as error:  # noqa: BLE001 - what one server says must not keep the others from being heard
+            except Exception as error:  # noqa: BLE001 - one server's failure must not affect the others
                 failed = unreadable(SYSTEM, error)
                 part = unanswered(theirs, type(failed)(SYSTEM, f"{url}: {failed.message}"))
                 for key, metrics in part.policies.items():
@@ -108,7 +107,7 @@ class MetricsReader:
         return answer
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the cached state of every policy whose key is not in `kept`."""
         for server in self._servers.values():
             retain_only(kept, server.wants, server.fitting, server.causes, server.scraping, server.unlabelled)
             server.ageless.intersection_update(kept)
@@ -118,7 +117,10 @@ class MetricsReader:
         self._drop_idle({}, most=0)
 
     def _drop_idle(self, by_url: Mapping[str, object], most: int = 8) -> None:
-        """Drop servers that no policy names any more; a policy set of one tick may be a part of all, so only idle ones go late."""
+        """Close clients of servers that are not in `by_url`, once there are too many.
+
+        Some spares are kept, because a tick may cover only some of the policies.
+        """
         for url in [url for url in self._servers if url not in by_url]:
             if len(self._servers) > 2 * len(by_url) + most and not self._servers[url].call.busy():
                 self._servers.pop(url).client.close()
@@ -126,17 +128,16 @@ class MetricsReader:
 
 @dataclass(slots=True)
 class _Server:
-    """One server, and what is remembered of its policies, by their keys.
+    """The client of one Prometheus server, with caches by policy key.
 
     Args:
-        wants: what it wants, for as long as the policy and its scrapes stay the same.
-        asked: what the policies of the last tick wanted, and how that is asked.
-        scraping: until when it holds, and how its instances are scraped.
-        fitting: by preset too, which absent signals there were when the preset's metrics were last found: known gaps are not asked
-            after again.
-        causes: of those without request figures, why.
-        ageless: those of which it was told that the age of their samples is not known.
-        unlabelled: until when it holds, and the instances whose kubelet exports no `container` label.
+        wants: each policy's queries, valid while the policy and its scrape profile are unchanged.
+        asked: the last tick's signal queries and their batched form.
+        scraping: the expiry time and the scrape profile.
+        fitting: by policy and preset, the signals that were absent when the preset was last verified.
+        causes: the diagnosis of each policy that has no request metrics.
+        ageless: the policies already warned that their samples' age is unknown.
+        unlabelled: the expiry time and the instances whose kubelet exports no `container` label.
     """
 
     client: PrometheusServer
@@ -151,7 +152,7 @@ class _Server:
     unlabelled: dict[str, tuple[float, frozenset[str]]] = field(default_factory=dict)
 
     def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsAnswer:
-        """What it says of these policies."""
+        """Query this server for the policies' signals at Unix time `at`, and diagnose any missing data."""
         tick = Asking(self.client, at, deadline, {policy.key: PolicyMetrics() for policy in policies}, self.habits)
         try:
             self.client.begin()
@@ -159,7 +160,7 @@ class _Server:
             tick.down = error
         self._learn(tick, policies)
         wants = {policy.key: self._wants(policy) for policy in policies}
-        if wants != self.asked[0]:  # the same policies ask the same, tick after tick
+        if wants != self.asked[0]:  # batching is costly, and the queries rarely change
             self.asked = dict(wants), questions(want for theirs in wants.values() for want in theirs)
         for key, metrics in tick.metrics.items():
             metrics.every = self.scraping[key][1].every
@@ -170,7 +171,7 @@ class _Server:
         return MetricsAnswer(tick.metrics, wants, tick.finish())
 
     def _learn(self, tick: Asking, policies: Sequence[LoadPolicy]) -> None:
-        """How these policies' instances are scraped, where that is not known of late."""
+        """Detect the scrape profile of each policy whose cached one is missing or expired."""
         new = [policy for policy in policies if tick.at >= self.scraping.get(policy.key, _UNKNOWN)[0]]
         for key, scraping in (scrapings(tick, new) if new else {}).items():
             before = self.scraping.get(key, _UNKNOWN)[1]
@@ -185,13 +186,14 @@ class _Server:
             )
 
     def _wants(self, policy: LoadPolicy) -> tuple[Want, ...]:
+        """Return the policy's signal queries adapted to its scrape profile, rebuilding them if either has changed."""
         key, scraping = policy.key, self.scraping[policy.key][1]
         if self.wants.get(key, ())[:2] != (policy, scraping):
             self.wants[key] = policy, scraping, as_scraped(_wants(paced(policy, scraping.every)), scraping)
         return self.wants[key][2]
 
     def _ask_again(self, tick: Asking, wants: dict[str, tuple[Want, ...]]) -> None:
-        """The questions that only a gap in the first answers makes worth asking."""
+        """Investigate gaps in the first results: diagnose missing metrics, date stale samples and verify presets."""
         for theirs in wants.values():
             self._find_cause(tick, theirs)
         old = [key for key in wants if lacks_age(tick.metrics[key]) and Age.NEWEST not in tick.metrics[key].failed]
@@ -233,7 +235,7 @@ class _Server:
                 tick.problems.append(Problem(SYSTEM, why, policy=key))
 
     def _find_cause(self, tick: Asking, wants: tuple[Want, ...]) -> None:
-        """Why there are no request figures; asked once in a while, as it costs queries of the policy's own."""
+        """Diagnose why a policy has no request metrics, caching the result because it costs unbatched queries."""
         policy = wants[0].policy
         metrics = tick.metrics[policy.key]
         if metrics.problem is not None or metrics.failed or has_requests(wants, metrics):
@@ -264,7 +266,7 @@ class _Server:
         return changed
 
     def _judge_preset(self, tick: Asking, policy: LoadPolicy, missing: tuple[str, ...], gap: frozenset[Signal]) -> None:
-        """Whether the preset fits the server."""
+        """Record which of the preset's required metrics are missing, and report them as a problem if any are."""
         metrics = tick.metrics[policy.key]
         metrics.missing = missing
         if not missing:
@@ -273,6 +275,7 @@ class _Server:
             tick.problems.append(Problem(SYSTEM, missing_text(policy, metrics), policy=policy.key))
 
     def _note_unknown_age(self, tick: Asking, wants: tuple[Want, ...]) -> None:
+        """Flag a policy whose samples cannot be dated for lack of an `up` series, and warn about it once."""
         policy = wants[0].policy
         metrics = tick.metrics[policy.key]
         metrics.age_unknown = has_no_up(wants, metrics)
@@ -283,7 +286,7 @@ class _Server:
 
 
 def unanswered(policies: Sequence[LoadPolicy], error: DependencyError) -> MetricsAnswer:
-    """The answer when there is none: every signal that a policy defines is absent for the same reason."""
+    """Build a result in which every query of every policy has failed with the given error."""
     answer = MetricsAnswer(problems=[Problem(error.system, error.message)])
     for policy in policies:
         answer.wants[policy.key] = _wants(policy)
@@ -294,6 +297,7 @@ def unanswered(policies: Sequence[LoadPolicy], error: DependencyError) -> Metric
 
 
 def _wants(policy: LoadPolicy) -> tuple[Want, ...]:
+    """Return a policy's signal queries with its preset loaded, not adapted to any scrape profile."""
     name = policy.spec.signals.preset
     return wants_of(policy, load_preset(name) if name is not None else None)
 
@@ -320,17 +324,19 @@ def _match_storage(preset: str, found: Collection[str], scraping: Scraping) -> t
 
 
 def _lacks_kubelet_data(wants: Sequence[Want], metrics: PolicyMetrics) -> bool:
+    """Return whether any instance lacks a CPU or memory value that the kubelet should provide."""
     signals = [want.what for want in wants if reads_kubelet(want) and want.what not in metrics.failed]
     names = metrics.names() if signals else set()
     return any(not names <= metrics.values.get(signal, {}).keys() for signal in signals)
 
 
 def _fit(policy: LoadPolicy) -> tuple[str, str | None]:
+    """Return the cache key for preset verification: the policy key and the preset name."""
     return policy.key, policy.spec.signals.preset
 
 
 def _absent_of_preset(wants: tuple[Want, ...], metrics: PolicyMetrics) -> frozenset[Signal]:
-    """The signals that the preset promises and that no instance has."""
+    """Return the preset's signals whose query succeeded but returned no series."""
     return frozenset(
         want.what
         for want in wants

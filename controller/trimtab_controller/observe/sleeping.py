@@ -32,11 +32,12 @@ class SleepingServers:
         return tuple(replace(one, ready=False) if one.name in asleep else one for one in instances)
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the cached state of every policy whose key is not in `kept`."""
         retain_only(kept, self._uids)
 
 
 def _is_asleep(instance: Instance, previous: dict[str, str | None]) -> bool:
+    """Return whether an instance reports `awake` 0, or has no reading now and the same pod was asleep before."""
     if Signal.AWAKE not in instance.signals:
         return False
     awake = last_value(instance.signals[Signal.AWAKE])

@@ -37,6 +37,7 @@ def respell(query: str, preset: str, spelling: Spelling) -> str:
         return query
 
     def rewrite(match: re.Match[str]) -> str:
+        """Return a matched metric name in the new spelling; leave strings and ranges unchanged."""
         original = match["name"]
         if original is None:
             return match.group()
@@ -85,6 +86,7 @@ def respelled_preset(name: str, spelling: Spelling) -> Preset:
 
 @cache
 def _counters_without_suffix(preset: str) -> frozenset[str]:
+    """Return the preset's counters whose names lack `_total`, which some collectors append."""
     names = set(re.findall(r"\brate\(([\w:]+)", "\n".join(load_preset(preset).queries.values())))
     histogram_counts = {f"{name.removesuffix('_sum')}_count" for name in names if name.endswith("_sum")}
     return frozenset(name for name in names - histogram_counts if not name.endswith(("_total", "_sum", "_bucket")))
