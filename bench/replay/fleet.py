@@ -24,7 +24,7 @@ from lab.prometheus import PrometheusServer
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
 from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.observe.prometheus import PrometheusServer as Client
-from trimtab_controller.observe.range_queries import ask_about, read
+from trimtab_controller.observe.range_queries import build_history_queries, read_history
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings, Url
 
@@ -100,7 +100,7 @@ def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
     with prometheus_of(truth.text()) as lab:
         server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))
         server.begin()
-        return read(server, ask_about(server, given, truth.begins, ends), truth.begins, ends)
+        return read_history(server, build_history_queries(server, given, truth.begins, ends), truth.begins, ends)
 
 
 @dataclass

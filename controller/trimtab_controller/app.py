@@ -41,7 +41,7 @@ from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.observer import Observer
-from trimtab_controller.observe.redis import who_waits
+from trimtab_controller.observe.redis import policies_with_waiting_requests
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.store import PolicySet, PolicyStore
 from trimtab_controller.report.health import Health
@@ -343,7 +343,10 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         )
         if limits and kube:
             limits.watch = ReadyWatch(
-                partial(observer.ready.read, kube), app.hurry, partial(who_waits, quick), loop.memories
+                partial(observer.ready.read, kube),
+                app.hurry,
+                partial(policies_with_waiting_requests, quick),
+                loop.memories,
             )
         if kube and actor:
             app.bounds_watch = _bounds_watch(app, kube, installation, closing)

@@ -14,8 +14,8 @@ from trimtab_controller.commands.table import table
 from trimtab_controller.errors import TrimtabError
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.prometheus_response import Answer, LabelSets, R
-from trimtab_controller.observe.range_queries import ask_about, read
+from trimtab_controller.observe.prometheus_response import LabelCache, QueryResult, R
+from trimtab_controller.observe.range_queries import build_history_queries, read_history
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.backtest import replayed
 from trimtab_controller.scaler.parse import read as read_hpa
@@ -34,7 +34,7 @@ class TimeLapse(PrometheusServer):
         super().__init__(url, Settings(prometheus_url=Url(url)))
         self._origin = origin
 
-    def read(self, query: str, at: float, deadline: Deadline, labels: LabelSets[R]) -> Answer[R]:
+    def read(self, query: str, at: float, deadline: Deadline, labels: LabelCache[R]) -> QueryResult[R]:
         """As of then."""
         return super().read(_shorter(query), self._real(at), deadline, labels)
 
@@ -69,7 +69,7 @@ def lines(url: str, policy: str, hpa: Mapping[str, object] | None, began: float,
     try:
         given = LoadPolicy.model_validate(yaml.safe_load(policy))
         server.begin()
-        past = read(server, ask_about(server, given, since, until), since, until)
+        past = read_history(server, build_history_queries(server, given, since, until), since, until)
         verdict = replayed(given, past, None if hpa is None else read_hpa(dict(hpa)))
     except (TrimtabError, ValueError) as error:
         yield f"  {error}"

@@ -16,7 +16,7 @@ from trimtab_controller.limiter.decision import LimitMove, LimitView
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.snapshot import Known, Reading, Unknown
-from trimtab_controller.observe.redis import TEXT_MAX_BYTES, integer
+from trimtab_controller.observe.redis import TEXT_MAX_BYTES, parse_integer
 from trimtab_controller.policy.schema import LoadPolicy
 
 LIMIT = "limit"
@@ -45,7 +45,7 @@ def _view(limit: Any, queue: Any) -> Reading[LimitView]:
         if isinstance(reply, Exception):
             return Unknown(str(translate(reply)))
     try:
-        return Known(LimitView(integer(limit), parse_inspection(queue)))
+        return Known(LimitView(parse_integer(limit), parse_inspection(queue)))
     except Exception as error:  # noqa: BLE001 - workers write there: whatever it is, it is this policy's alone
         return Unknown(f"the limit or the counters cannot be read: {error}")
 

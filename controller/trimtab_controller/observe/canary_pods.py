@@ -8,19 +8,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from trimtab_controller.model.snapshot import Known, Reading
 from trimtab_controller.observe.kubernetes import KubeView
 from trimtab_controller.observe.pods import Pod
-from trimtab_controller.observe.promql import MODEL, names_pods
+from trimtab_controller.observe.promql import MODEL_LABEL, is_keyed_by_pod
 from trimtab_controller.observe.series_matching import PolicyMetrics
 from trimtab_controller.policy.schema import LoadPolicy
 
-SERVICE = "service"
+SERVICE_LABEL = "service"
 """The label that the Prometheus Operator adds to a Service's series. Labels such as `job` may span any pods."""
 Pods = tuple[Pod, ...]
 Workload = tuple[str, str]
 """A namespace and a `Kind/name` pair, in the format of `Pod.workload`."""
-NOTHING: frozenset[Workload] = frozenset()
+NO_WORKLOADS: frozenset[Workload] = frozenset()
 
 
-def others_of(policy: LoadPolicy, metrics: PolicyMetrics, view: KubeView) -> set[str]:
+def instances_outside_workload(policy: LoadPolicy, metrics: PolicyMetrics, view: KubeView) -> set[str]:
     """Return the instances that have metrics but are not pods of the scaled workload.
 
     The result is empty if the policy publishes neither weights nor a limit, or if the workload's pods are unknown.
@@ -29,40 +29,42 @@ def others_of(policy: LoadPolicy, metrics: PolicyMetrics, view: KubeView) -> set
     publishes = spec.routing is not None or spec.concurrency is not None
     if not publishes or not view.selected or not isinstance(view.pods, Known):
         return set()
-    own = {_place(policy, pod) for pod in view.pods.value}
+    own = {_pod_identity(policy, pod) for pod in view.pods.value}
     names = metrics.names()
-    return names - own if names_pods(policy) else {name for name in names if host(name) not in own}
+    return names - own if is_keyed_by_pod(policy) else {name for name in names if strip_port(name) not in own}
 
 
-def scaled_by(policy: LoadPolicy, view: KubeView, before: frozenset[Workload] = NOTHING) -> frozenset[Workload]:
+def scaled_workloads(
+    policy: LoadPolicy, view: KubeView, previous: frozenset[Workload] = NO_WORKLOADS
+) -> frozenset[Workload]:
     """Return the workloads that a policy scales: its scale target and the owners of the target's pods.
 
     While the pods are unknown, the owners are taken from `previous`.
     """
     if policy.spec.scaling is None:
-        return NOTHING
+        return NO_WORKLOADS
     namespace, target = policy.metadata.namespace, policy.spec.scaling.scaleTargetRef
     if view.selected and isinstance(view.pods, Known):
-        before = frozenset((namespace, pod.workload) for pod in view.pods.value)
-    return before | {(namespace, f"{target.kind}/{target.name}")}
+        previous = frozenset((namespace, pod.workload) for pod in view.pods.value)
+    return previous | {(namespace, f"{target.kind}/{target.name}")}
 
 
-def host(name: str) -> str:
+def strip_port(name: str) -> str:
     """Return the host of a `host:port` or `[ipv6]:port` address; return any other string unchanged."""
     return re.sub(r"^\[?([^\[\]]*?)\]?:\d{1,5}$", r"\1", name)
 
 
-def _place(policy: LoadPolicy, pod: Pod) -> str | None:
+def _pod_identity(policy: LoadPolicy, pod: Pod) -> str | None:
     """Return the value that identifies a pod among the policy's instances: its name or its IP address."""
-    return pod.name if names_pods(policy) else pod.ip
+    return pod.name if is_keyed_by_pod(policy) else pod.ip
 
 
-def beside(
+def find_canary_pods(
     policies: Sequence[LoadPolicy],
     metrics: Mapping[str, PolicyMetrics],
     views: Mapping[str, KubeView],
     scaled: Collection[Workload],
-    read: Callable[[Collection[str]], Mapping[str, Reading[Pods]]],
+    list_pods: Callable[[Collection[str]], Mapping[str, Reading[Pods]]],
 ) -> dict[str, Pods | None]:
     """Return, by policy key, the pods that serve the same model behind the policy's Service but that no policy scales.
 
@@ -70,31 +72,37 @@ def beside(
 
     Args:
         scaled: the workloads of all policies, including those not in `policies`.
-        read: lists all pods of the given namespaces.
+        list_pods: lists all pods of the given namespaces.
     """
-    others = {policy.key: others_of(policy, metrics[policy.key], views[policy.key]) for policy in policies}
-    behind = [policy for policy in policies if others[policy.key] and SERVICE in policy.spec.instances.selector]
-    if not behind:
+    others = {
+        policy.key: instances_outside_workload(policy, metrics[policy.key], views[policy.key]) for policy in policies
+    }
+    with_service = [
+        policy for policy in policies if others[policy.key] and SERVICE_LABEL in policy.spec.instances.selector
+    ]
+    if not with_service:
         return {}
-    found = read({policy.metadata.namespace for policy in behind})
-    taken = {
+    pods_by_namespace = list_pods({policy.metadata.namespace for policy in with_service})
+    claimed_uids = {
         pod.uid for view in views.values() if view.selected and isinstance(view.pods, Known) for pod in view.pods.value
     }
-    chosen: dict[str, Pods | None] = {}
-    for policy in behind:
+    canaries: dict[str, Pods | None] = {}
+    for policy in with_service:
         namespace, labels = policy.metadata.namespace, metrics[policy.key].labels
-        pods = found[namespace]
+        pods = pods_by_namespace[namespace]
         if not isinstance(pods, Known):
-            chosen[policy.key] = None
+            canaries[policy.key] = None
             continue
         # A Service may lead to servers of several models, each with a policy of its own or without one.
         own = metrics[policy.key].names() - others[policy.key]
-        models = {labels.get(name, {}).get(MODEL) for name in own} or {None}
-        same = {
-            name if names_pods(policy) else host(name)
+        models = {labels.get(name, {}).get(MODEL_LABEL) for name in own} or {None}
+        same_model = {
+            name if is_keyed_by_pod(policy) else strip_port(name)
             for name in others[policy.key]
-            if labels.get(name, {}).get(MODEL) in models
+            if labels.get(name, {}).get(MODEL_LABEL) in models
         }
-        free = (pod for pod in pods.value if pod.uid not in taken and (namespace, pod.workload) not in scaled)
-        chosen[policy.key] = tuple(pod for pod in free if _place(policy, pod) in same)
-    return {key: pods for key, pods in chosen.items() if pods != ()}
+        unclaimed = (
+            pod for pod in pods.value if pod.uid not in claimed_uids and (namespace, pod.workload) not in scaled
+        )
+        canaries[policy.key] = tuple(pod for pod in unclaimed if _pod_identity(policy, pod) in same_model)
+    return {key: pods for key, pods in canaries.items() if pods != ()}

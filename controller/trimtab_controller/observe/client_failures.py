@@ -14,11 +14,11 @@ SAMPLED_CLIENTS = 32
 """Rows read for each policy and tick. More would make the ratio only slightly steadier."""
 ROW_MAX_BYTES = 256 << 10
 """Larger heartbeat rows are ignored, which bounds the parsing time."""
-LEAST_FAILURES = 2.5
+MIN_FAILURES = 2.5
 """Decayed failure count needed to report an endpoint. Three recent failures reach it; fewer could be chance."""
-LEAST_ERROR_RATIO = 0.25
+MIN_ERROR_RATIO = 0.25
 """A client's counts cover about ten requests, so a lower ratio can be chance."""
-MOST_COUNT = 10.0
+MAX_REQUESTS_PER_CLIENT = 10.0
 """Cap on one client's counts, so that a single client cannot outweigh the others."""
 
 
@@ -33,17 +33,17 @@ def error_ratios(fields: Sequence[Any]) -> dict[str, float]:
     texts = list(_row_texts(fields))
     if not any('"e":' in text for text in texts):
         return {}
-    for row in _parsed(texts):
-        reports = dict(_pairs(row.get("e")))
+    for row in _parse_rows(texts):
+        reports = dict(_endpoint_pairs(row.get("e")))
         for endpoint, (bad, total) in reports.items():
-            failed[endpoint] += min(bad, total, MOST_COUNT)
-            finished[endpoint] += min(total, MOST_COUNT)
+            failed[endpoint] += min(bad, total, MAX_REQUESTS_PER_CLIENT)
+            finished[endpoint] += min(total, MAX_REQUESTS_PER_CLIENT)
         # Other clients' successes keep one client's broken network path from ejecting a healthy server.
-        for endpoint, (served, _) in _pairs(row.get("w")):
+        for endpoint, (served, _) in _endpoint_pairs(row.get("w")):
             if endpoint not in reports:
-                finished[endpoint] += min(served, MOST_COUNT)
-    ratios = {endpoint: count / finished[endpoint] for endpoint, count in failed.items() if count >= LEAST_FAILURES}
-    return {endpoint: ratio for endpoint, ratio in ratios.items() if ratio >= LEAST_ERROR_RATIO}
+                finished[endpoint] += min(served, MAX_REQUESTS_PER_CLIENT)
+    ratios = {endpoint: count / finished[endpoint] for endpoint, count in failed.items() if count >= MIN_FAILURES}
+    return {endpoint: ratio for endpoint, ratio in ratios.items() if ratio >= MIN_ERROR_RATIO}
 
 
 def _row_texts(fields: Sequence[Any]) -> Iterator[str]:
@@ -54,7 +54,7 @@ def _row_texts(fields: Sequence[Any]) -> Iterator[str]:
             yield text
 
 
-def _parsed(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
+def _parse_rows(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
     """Yield the JSON object in each heartbeat row, skipping malformed rows."""
     for text in texts:
         try:
@@ -65,7 +65,7 @@ def _parsed(texts: Iterable[str]) -> Iterator[dict[str, Any]]:
             yield row
 
 
-def _pairs(values: object) -> Iterator[tuple[str, tuple[float, float]]]:
+def _endpoint_pairs(values: object) -> Iterator[tuple[str, tuple[float, float]]]:
     """Yield each endpoint with its pair of non-negative numbers from a JSON object, skipping malformed entries."""
     for endpoint, pair in values.items() if isinstance(values, dict) else ():
         match pair:

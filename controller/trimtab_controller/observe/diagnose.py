@@ -10,29 +10,31 @@ from collections.abc import Callable
 
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.observe.prometheus import ScrapeTarget
-from trimtab_controller.observe.prometheus_response import Answer, Labels
+from trimtab_controller.observe.prometheus_response import Labels, QueryResult
 from trimtab_controller.observe.promql import duration, matchers, quoted
 from trimtab_controller.observe.spelling import in_spellings, spellings_of
 from trimtab_controller.policy.presets import load_preset
 from trimtab_controller.policy.quantity import duration_text
 from trimtab_controller.policy.schema import LoadPolicy
 
-Ask = Callable[[str], Answer[Labels]]
+RunQuery = Callable[[str], QueryResult[Labels]]
 
 
-def cause(policy: LoadPolicy, ask: Ask, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
+def diagnose_missing_metrics(
+    policy: LoadPolicy, run_query: RunQuery, targets: Callable[[], tuple[ScrapeTarget, ...]]
+) -> str:
     """Explain missing metrics if all scrape targets are down or the rate window is too short; else return "".
 
     Args:
-        ask: runs an instant query.
+        run_query: runs an instant query.
         targets: fetches Prometheus' scrape targets.
     """
     signals, selector = policy.spec.signals, matchers([policy.spec.instances.selector])
-    up = ask(f"up{{{selector}}}").series
+    up = run_query(f"up{{{selector}}}").series
     if up and not any(series.value for series in up):
-        return f"all targets ({len(up)}) are down, `up` is 0{_said(policy, targets)}"
+        return f"all targets ({len(up)}) are down, `up` is 0{_scrape_error_suffix(policy, targets)}"
     window = duration(signals.window)
-    if up and ask(f"count_over_time(up{{{selector}}}[{window}]) < 2 and up{{{selector}}} offset {window}").series:
+    if up and run_query(f"count_over_time(up{{{selector}}}[{window}]) < 2 and up{{{selector}}} offset {window}").series:
         return (
             f"signals.window {duration_text(signals.window)} is shorter than two scrapes; give it four scrape intervals, "
             "such as 4m where Prometheus scrapes once a minute"
@@ -40,12 +42,14 @@ def cause(policy: LoadPolicy, ask: Ask, targets: Callable[[], tuple[ScrapeTarget
     return ""
 
 
-def near_misses(policy: LoadPolicy, ask: Ask) -> str:
+def suggest_selector_fix(policy: LoadPolicy, run_query: RunQuery) -> str:
     """Describe series that almost match a selector that matches nothing; return an empty string if there are none."""
-    return next(filter(None, (_near(policy, ask, label) for label in policy.spec.instances.selector)), "")
+    return next(
+        filter(None, (_suggest_label_values(policy, run_query, label) for label in policy.spec.instances.selector)), ""
+    )
 
 
-def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
+def _suggest_label_values(policy: LoadPolicy, run_query: RunQuery, label: str) -> str:
     """Suggest similar values of one selector label for which series exist; return an empty string if none do."""
     preset = policy.spec.signals.preset
     metric = next(iter(load_preset(preset).requires if preset else ()), "up")
@@ -54,7 +58,7 @@ def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
     query = f"group by ({label}) ({metric}{{{matchers([others]) if others else ''}}})"
     if preset:
         query = in_spellings(query, preset, spellings_of(preset))
-    present = {series.labels.get(label, "") for series in ask(query).series}
+    present = {series.labels.get(label, "") for series in run_query(query).series}
     if selector[label] in present:
         return ""
     values = difflib.get_close_matches(selector[label], present - {""}, n=3, cutoff=0.0)
@@ -63,7 +67,7 @@ def _near(policy: LoadPolicy, ask: Ask, label: str) -> str:
     return f"there are some without the label {label}" if present else ""
 
 
-def _said(policy: LoadPolicy, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
+def _scrape_error_suffix(policy: LoadPolicy, targets: Callable[[], tuple[ScrapeTarget, ...]]) -> str:
     """Return the last scrape error of the policy's targets as a message suffix, or a hint on where to find it."""
     try:
         scrape_targets = targets()

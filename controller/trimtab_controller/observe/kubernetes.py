@@ -25,7 +25,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.creation_failures import FailedCreate, latest_cause, read_failures
-from trimtab_controller.observe.pods import Pod, pods_at
+from trimtab_controller.observe.pods import Pod, list_pods_at
 from trimtab_controller.observe.promql import template_labels
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.scaler.api_types import SYSTEM, ApiResources, Scale, parsed
@@ -33,9 +33,9 @@ from trimtab_controller.scaler.kinds import HPA, KINDS
 from trimtab_controller.scaler.ownership import restricted_to
 from trimtab_controller.scaler.parse import find, instead, read_all, stranger, with_status
 
-OFF = "Kubernetes is switched off (--kubernetes off)"
+KUBERNETES_OFF_REASON = "Kubernetes is switched off (--kubernetes off)"
 PLURALS = {"Deployment": "deployments", "StatefulSet": "statefulsets"}
-_SERVER_WIDE = (Unreachable, TimedOut, Throttled)
+_OUTAGE_ERRORS = (Unreachable, TimedOut, Throttled)
 _BUILT_IN_GROUPS = frozenset({"", "apps", "autoscaling"})
 """API groups that the API server serves without webhooks or extension servers, so that their failures are its own."""
 OUTAGE_FAILURES = 2
@@ -79,27 +79,27 @@ def read_kubernetes(
 
     API failures are returned as problems, not raised. With `hpas=False`, only what is needed to find the pods is read.
     """
-    calls = _Calls(kube, deadline)
+    calls = _TickReader(kube, deadline)
     # Shuffled, so that a short deadline does not starve the same policies in every tick.
-    views = {policy.key: _view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
+    views = {policy.key: _read_policy_view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
     if hpas:  # last, so that this optional read takes no time from the others
         views |= {policy.key: _with_creation_failure(calls, policy, views[policy.key]) for policy in policies}
-    problems = [Problem(SYSTEM, message, partial=calls.answered()) for message in calls.problems]
-    return views, [*problems, *(Problem(SYSTEM, why, policy=key) for key, why in calls.told.items())]
+    problems = [Problem(SYSTEM, message, partial=calls.any_succeeded()) for message in calls.problems]
+    return views, [*problems, *(Problem(SYSTEM, reason, policy=key) for key, reason in calls.policy_warnings.items())]
 
 
 def read_pods(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -> dict[str, Reading[tuple[Pod, ...]]]:
     """List the unfinished pods of each namespace."""
-    calls = _Calls(kube, deadline)
+    calls = _TickReader(kube, deadline)
     return {namespace: calls.pods(namespace, all_teams=True) for namespace in namespaces}
 
 
-def _view(calls: _Calls, policy: LoadPolicy, *, hpas: bool) -> KubeView:
+def _read_policy_view(calls: _TickReader, policy: LoadPolicy, *, hpas: bool) -> KubeView:
     """Read one policy's autoscaler, scale subresource and pods from Kubernetes."""
     namespace, scaling = policy.metadata.namespace, policy.spec.scaling
     if scaling is None:
         return KubeView(pods=calls.pods(namespace)) if needs_kubernetes(policy) else KubeView()
-    hpa = _scaler(calls, policy, scaling) if hpas or scaling.scaler != HPA else Unknown("not asked")
+    hpa = _read_autoscaler(calls, policy, scaling) if hpas or scaling.scaler != HPA else Unknown("not asked")
     api, kind, name = scaling.scaleTargetRef.api, scaling.scaleTargetRef.kind, scaling.scaleTargetRef.name
     if scaling.scaler != HPA:  # the autoscaler object names the workload
         if isinstance(hpa, Unknown):
@@ -107,23 +107,23 @@ def _view(calls: _Calls, policy: LoadPolicy, *, hpas: bool) -> KubeView:
         if hpa.value is not None:
             spec = hpa.value.spec
             api, kind, name = spec.target_api, spec.target_kind, spec.target_name
-    scale = _scale(calls, api, kind, namespace, name)
+    scale = _read_scale(calls, api, kind, namespace, name)
     if isinstance(scale, Unknown):  # routing does not need the scale, and the HPA's status has the replica count
         live = known(hpa) if kind not in PLURALS else None
-        runs: Reading[ScaleView | None] = scale
+        fallback_scale: Reading[ScaleView | None] = scale
         if live is not None and live.current_replicas is not None:
-            wanted = live.current_replicas if live.desired_replicas is None else live.desired_replicas
-            runs = Known(ScaleView(wanted, live.current_replicas))
-        return KubeView(hpa, runs, calls.pods(namespace))
+            desired = live.current_replicas if live.desired_replicas is None else live.desired_replicas
+            fallback_scale = Known(ScaleView(desired, live.current_replicas))
+        return KubeView(hpa, fallback_scale, calls.pods(namespace))
     view, selector = scale.value
     if selector:
         pods = calls.pods(namespace, selector)
-        return KubeView(_none_beside_kserve(hpa, pods, kind, name), Known(view), pods, selected=True)
-    why = "does not exist" if view is None else "selects no pods"
-    return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {why}"), selected=True)
+        return KubeView(_guard_kserve_workload(hpa, pods, kind, name), Known(view), pods, selected=True)
+    reason = "does not exist" if view is None else "selects no pods"
+    return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {reason}"), selected=True)
 
 
-def _with_creation_failure(calls: _Calls, policy: LoadPolicy, view: KubeView) -> KubeView:
+def _with_creation_failure(calls: _TickReader, policy: LoadPolicy, view: KubeView) -> KubeView:
     """Add why pods are not created to the view of a workload that has fewer pods than it requests."""
     scale, scaler = known(view.scale), known(view.hpa)
     if scale is None or scaler is None or scale.status_replicas >= scale.spec_replicas:
@@ -133,9 +133,9 @@ def _with_creation_failure(calls: _Calls, policy: LoadPolicy, view: KubeView) ->
     return replace(view, scale=Known(replace(scale, creation_failure=cause)))
 
 
-def _scaler(calls: _Calls, policy: LoadPolicy, scaling: Scaling) -> Known[HpaView | None] | Unknown:
+def _read_autoscaler(calls: _TickReader, policy: LoadPolicy, scaling: Scaling) -> Known[HpaView | None] | Unknown:
     """Find the autoscaler of the policy's workload. If it generates an HPA, as KEDA does, add that HPA's status."""
-    listed, target = calls.scalers(scaling.scaler, policy.metadata.namespace), scaling.scaleTargetRef
+    listed, target = calls.list_autoscalers(scaling.scaler, policy.metadata.namespace), scaling.scaleTargetRef
     if isinstance(listed, Unknown):
         return listed
     items = [item for item in listed.value if item is not None]
@@ -143,26 +143,28 @@ def _scaler(calls: _Calls, policy: LoadPolicy, scaling: Scaling) -> Known[HpaVie
     if autoscaler is not None:
         autoscaler = restricted_to(autoscaler, scaling.named_fields)
     elif len(items) < len(listed.value):
-        return calls.unknown(
+        return calls.report_unknown(
             f"some {scaling.scaler.word} is not as the API describes it, and may be the one that is looked for"
         )
     if autoscaler is None and scaling.scaler == HPA:
-        return _other_scaler(calls, policy.metadata.namespace, (target.kind, target.name))
+        return _find_non_hpa_scaler(calls, policy.metadata.namespace, (target.kind, target.name))
     if autoscaler is None or autoscaler.scaler == HPA:
         return Known(autoscaler)
-    hpas = calls.scalers(HPA, policy.metadata.namespace)
+    hpas = calls.list_autoscalers(HPA, policy.metadata.namespace)
     if isinstance(hpas, Unknown):
         return hpas
-    made = next((item for item in hpas.value if item is not None and item.name == autoscaler.made), None)
-    if why := _not_passed_on(autoscaler, made):
-        calls.told[policy.key] = why
-    return Known(with_status(autoscaler, made))
+    generated_hpa = next((item for item in hpas.value if item is not None and item.name == autoscaler.made), None)
+    if reason := _unpropagated_bounds_warning(autoscaler, generated_hpa):
+        calls.policy_warnings[policy.key] = reason
+    return Known(with_status(autoscaler, generated_hpa))
 
 
-def _other_scaler(calls: _Calls, namespace: str, target: tuple[str, str]) -> Known[HpaView | None] | Unknown:
+def _find_non_hpa_scaler(
+    calls: _TickReader, namespace: str, target: tuple[str, str]
+) -> Known[HpaView | None] | Unknown:
     """Find a non-HPA autoscaler that already targets the workload, and would conflict with a new HPA."""
     for scaler in KINDS.values():
-        others = calls.scalers(scaler, namespace)
+        others = calls.list_autoscalers(scaler, namespace)
         if isinstance(others, Unknown):
             return others
         for item in others.value:
@@ -171,7 +173,7 @@ def _other_scaler(calls: _Calls, namespace: str, target: tuple[str, str]) -> Kno
     return Known(None)
 
 
-def _none_beside_kserve(
+def _guard_kserve_workload(
     hpa: Known[HpaView | None] | Unknown, pods: Known[tuple[Pod, ...]] | Unknown, kind: str, name: str
 ) -> Known[HpaView | None] | Unknown:
     """Substitute a foreign-owned placeholder for a missing HPA if KServe manages the pods, so that none is created.
@@ -184,73 +186,75 @@ def _none_beside_kserve(
     return Known(HpaView(HpaSpec(kind, name, 1, 1, ()), name=name, foreign_owner=stranger("InferenceService", service)))
 
 
-def _not_passed_on(live: HpaView, made: HpaView | None) -> str:
+def _unpropagated_bounds_warning(autoscaler: HpaView, generated_hpa: HpaView | None) -> str:
     """Return a warning if an unready autoscaler has not copied its bounds to the HPA that it generates; else ""."""
-    trouble = next((c.message for c in live.conditions if c.type == "Ready" and not c.true), None)
-    if made is None or not trouble:
+    not_ready_message = next((c.message for c in autoscaler.conditions if c.type == "Ready" and not c.true), None)
+    if generated_hpa is None or not not_ready_message:
         return ""
-    ours, theirs = live.spec, made.spec
+    ours, theirs = autoscaler.spec, generated_hpa.spec
     if (max(ours.min_replicas, 1), ours.max_replicas) == (theirs.min_replicas, theirs.max_replicas):
         return ""
     bounds = (
         f"{ours.min_replicas} to {ours.max_replicas}, its HPA still has {theirs.min_replicas} to {theirs.max_replicas}"
     )
-    scaler = live.scaler
-    return f"{scaler.by} does not pass on the bounds of {scaler.word} {live.name} ({bounds}): {trouble}"
+    scaler = autoscaler.scaler
+    return f"{scaler.by} does not pass on the bounds of {scaler.word} {autoscaler.name} ({bounds}): {not_ready_message}"
 
 
-def _scale(
-    calls: _Calls, api: str, kind: str, namespace: str, name: str
+def _read_scale(
+    calls: _TickReader, api: str, kind: str, namespace: str, name: str
 ) -> Known[tuple[ScaleView | None, str]] | Unknown:
     """Read a workload's scale subresource and the label selector of its pods."""
     nothing: tuple[ScaleView | None, str] = (None, "")
     if kind in KINDS:  # the autoscaler that would name the workload does not exist
         return Known(nothing)
 
-    def scale(raw: Mapping[str, Any]) -> tuple[ScaleView | None, str]:
+    def parse_scale(raw: Mapping[str, Any]) -> tuple[ScaleView | None, str]:
         """Parse a scale subresource into its replica counts and pod selector."""
         live = parsed(Scale, raw)
         return ScaleView(live.spec.replicas, live.status.replicas, live.metadata.uid), live.status.selector
 
-    def served(raw: Mapping[str, Any]) -> str:
+    def find_plural(raw: Mapping[str, Any]) -> str:
         """Return the plural resource name of the kind if it has a scale subresource, else an empty string."""
         names = {resource.name: resource.kind for resource in parsed(ApiResources, raw).resources}
-        return next((name for name, of in names.items() if of == kind and f"{name}/scale" in names), "")
+        return next(
+            (name for name, resource_kind in names.items() if resource_kind == kind and f"{name}/scale" in names), ""
+        )
 
-    plural = Known(PLURALS[kind]) if kind in PLURALS else calls.read(f"/apis/{api}", served, missing="")
+    plural = Known(PLURALS[kind]) if kind in PLURALS else calls.read(f"/apis/{api}", find_plural, missing="")
     if isinstance(plural, Unknown):
         return plural
     if not plural.value:
         return Unknown(f"the API server knows no {kind} with a scale subresource in {api}")
-    return calls.read(f"{path_of(api, plural.value, namespace, name)}/scale", scale, missing=nothing)
+    return calls.read(f"{path_of(api, plural.value, namespace, name)}/scale", parse_scale, missing=nothing)
 
 
-class _Calls:
+class _TickReader:
     """A per-tick cache of Kubernetes API reads that stops calling the server once it appears to be down."""
 
     def __init__(self, kube: KubeApi, deadline: Deadline) -> None:
         self._kube = kube
         self._deadline = deadline
-        self._answers: dict[tuple[str, str], object] = {}
+        self._results: dict[tuple[str, str], object] = {}
         """What was read, or the error, by path and selector."""
         self._down: DependencyError | None = None
         self._down_groups: dict[str, DependencyError] = {}
         self._built_in_failures = 0
         self._failures: dict[str, list[FailedCreate]] = {}
         self.problems: dict[str, None] = {}
-        self.told: dict[str, str] = {}
+        self.policy_warnings: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
 
-    def scalers(self, scaler: ScalerKind, namespace: str) -> Known[list[HpaView | None]] | Unknown:
+    def list_autoscalers(self, scaler: ScalerKind, namespace: str) -> Known[list[HpaView | None]] | Unknown:
         """List a namespace's autoscalers of one kind, with None in place of each that cannot be parsed."""
         path = path_of(scaler.api, scaler.plural, namespace)
-        return self._once((path, ""), lambda: read_all(items_at(self._kube, path, deadline=self._deadline), scaler))
+        return self._cached((path, ""), lambda: read_all(items_at(self._kube, path, deadline=self._deadline), scaler))
 
     def pods(self, namespace: str, selector: str = "", *, all_teams: bool = False) -> Known[tuple[Pod, ...]] | Unknown:
         """List a namespace's unfinished pods, optionally filtered by a label selector."""
         path, query = path_of("v1", "pods", namespace), {"labelSelector": selector} if selector else {}
-        return self._once(
-            (path, selector), lambda: pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
+        return self._cached(
+            (path, selector), lambda: list_pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
         )
 
     def creation_failures(self, namespace: str) -> list[FailedCreate]:
@@ -261,35 +265,35 @@ class _Calls:
 
     def read(self, path: str, parse: Callable[[Mapping[str, Any]], T], missing: T | None = None) -> Known[T] | Unknown:
         """GET and parse an API path, at most once per tick. If `missing` is given, return it for a 404."""
-        return self._once((path, ""), lambda: parse(self._kube.get(path, deadline=self._deadline)), missing)
+        return self._cached((path, ""), lambda: parse(self._kube.get(path, deadline=self._deadline)), missing)
 
-    def answered(self) -> bool:
+    def any_succeeded(self) -> bool:
         """Return whether at least one API call has succeeded in this tick."""
-        return any(not isinstance(answer, DependencyError) for answer in self._answers.values())
+        return any(not isinstance(answer, DependencyError) for answer in self._results.values())
 
-    def unknown(self, why: str) -> Unknown:
+    def report_unknown(self, reason: str) -> Unknown:
         """Record a problem and return an `Unknown` reading with the same reason."""
-        self.problems[why] = None
-        return Unknown(f"{SYSTEM}: {why}")
+        self.problems[reason] = None
+        return Unknown(f"{SYSTEM}: {reason}")
 
-    def _once(self, key: tuple[str, str], ask: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
+    def _cached(self, key: tuple[str, str], fetch: Callable[[], T], missing: T | None = None) -> Known[T] | Unknown:
         """Return the cached result for `key` as a reading, calling `fetch` on first use unless the server is down."""
-        if key not in self._answers:
+        if key not in self._results:
             group = _api_group(key[0])
-            self._answers[key] = self._down or self._down_groups.get(group) or self._asked(ask, group)
-        answer = self._answers[key]
+            self._results[key] = self._down or self._down_groups.get(group) or self._attempt(fetch, group)
+        answer = self._results[key]
         if isinstance(answer, NotFound) and missing is not None:
             return Known(missing)
-        return self.unknown(answer.message) if isinstance(answer, DependencyError) else Known(cast("T", answer))
+        return self.report_unknown(answer.message) if isinstance(answer, DependencyError) else Known(cast("T", answer))
 
-    def _asked(self, ask: Callable[[], T], group: str) -> T | DependencyError:
+    def _attempt(self, fetch: Callable[[], T], group: str) -> T | DependencyError:
         """Call `fetch` if the deadline has not passed, and return its result or the error."""
         if self._deadline.expired():
             self._down = TimedOut(SYSTEM, "no time left in the tick")
             return self._down
         try:
-            return ask()
-        except _SERVER_WIDE as error:
+            return fetch()
+        except _OUTAGE_ERRORS as error:
             self._record_failure(error, group)
             return error
         except Exception as error:  # noqa: BLE001 - only the policies that need this object lose data
@@ -300,7 +304,7 @@ class _Calls:
         is_built_in = group in _BUILT_IN_GROUPS
         if isinstance(error, Unreachable) and error.server_answered:
             self._built_in_failures += is_built_in
-            if self._built_in_failures >= OUTAGE_FAILURES and not self.answered():
+            if self._built_in_failures >= OUTAGE_FAILURES and not self.any_succeeded():
                 self._down = error
         elif is_built_in:
             self._down = error

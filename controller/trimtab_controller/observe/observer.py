@@ -21,9 +21,18 @@ from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Sample, Signal
 from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Reading, ServiceSnapshot, Snapshot, Unknown
 from trimtab_controller.model.state import read_only
-from trimtab_controller.observe.canary_pods import NOTHING, SERVICE, Pods, Workload, beside, host, others_of, scaled_by
+from trimtab_controller.observe.canary_pods import (
+    NO_WORKLOADS,
+    SERVICE_LABEL,
+    Pods,
+    Workload,
+    find_canary_pods,
+    instances_outside_workload,
+    scaled_workloads,
+    strip_port,
+)
 from trimtab_controller.observe.kubernetes import (
-    OFF,
+    KUBERNETES_OFF_REASON,
     KubeView,
     ReadyPods,
     needs_kubernetes,
@@ -33,10 +42,10 @@ from trimtab_controller.observe.kubernetes import (
 )
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.prometheus import SYSTEM as PROMETHEUS
-from trimtab_controller.observe.promql import Want, names_pods, template_labels
+from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod, template_labels
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
-from trimtab_controller.observe.series_matching import DEFAULT_EVERY, PolicyMetrics, samples_of
-from trimtab_controller.observe.signal_reader import MetricsAnswer, MetricsReader, unanswered
+from trimtab_controller.observe.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics, classify_samples
+from trimtab_controller.observe.signal_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.sleeping import SleepingServers
 from trimtab_controller.policy.address import is_within
 from trimtab_controller.policy.schema import LoadPolicy
@@ -47,7 +56,7 @@ T = TypeVar("T")
 Views = tuple[dict[str, T], list[Problem]]
 """Results by policy key, and the problems encountered."""
 
-_JOIN_SECONDS = 0.25
+_JOIN_MARGIN_SECONDS = 0.25
 """Readers stop this long before the deadline, which leaves time to collect their partial results."""
 _HOST_OR_PORT = re.compile(r"([A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?")
 _URL = re.compile(rf"https?://{_HOST_OR_PORT.pattern}(/[A-Za-z0-9_./-]{{0,200}})?")
@@ -76,7 +85,7 @@ class Observer:
         """The workloads that each policy scales, kept because a tick may cover only some policies."""
         self.own: Collection[str] = ()
         """The policies whose state need not be read, as this replica has written it."""
-        self._metrics_call: Background[MetricsAnswer] = Background(PROMETHEUS, clock)
+        self._metrics_call: Background[MetricsResult] = Background(PROMETHEUS, clock)
         self._kube_call: Background[Views[KubeView]] = Background(KUBERNETES, clock)
         self._pods_call: Background[dict[str, Reading[Pods]]] = Background(KUBERNETES, clock)
         self._redis_call: Background[Views[RedisView]] = Background(REDIS, clock)
@@ -86,27 +95,35 @@ class Observer:
         policies = tuple(policies)
         if not policies:
             return Snapshot(at, read_only({}))
-        readers = Deadline(deadline.at - min(_JOIN_SECONDS, deadline.remaining_seconds() / 4), deadline.clock)
+        reader_deadline = Deadline(
+            deadline.at - min(_JOIN_MARGIN_SECONDS, deadline.remaining_seconds() / 4), deadline.clock
+        )
         kube = self._kube
-        self._metrics_call.start(lambda: self._metrics.read(policies, at, readers))
-        asks_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
-        if kube is not None and asks_kubernetes:
-            self._kube_call.start(lambda: read_kubernetes(kube, policies, readers))
+        self._metrics_call.start(lambda: self._metrics.read(policies, at, reader_deadline))
+        uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
+        if kube is not None and uses_kubernetes:
+            self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline))
         self._redis_call.start(lambda: read_redis(self._redis, policies, self.own))
-        published, redis_problems = _heard(self._redis_call, deadline, partial(_unknown, policies, unknown_redis))
+        published, redis_problems = _result_or_fallback(
+            self._redis_call, deadline, partial(_unknown_views, policies, unknown_redis)
+        )
         views, kube_problems = _without_kubernetes(policies), list[Problem]()
-        if asks_kubernetes:
-            views, kube_problems = _heard(self._kube_call, deadline, partial(_unknown, policies, unknown_view))
-        metrics = _heard(self._metrics_call, deadline, partial(unanswered, policies))
-        others = self._beside(policies, metrics, views, readers)
-        left_out: list[Problem] = []
+        if uses_kubernetes:
+            views, kube_problems = _result_or_fallback(
+                self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
+            )
+        metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, policies))
+        canaries = self._find_canaries(policies, metrics, views, reader_deadline)
+        warnings: list[Problem] = []
         services = {}
         for policy in policies:
             key = policy.key
             answers = metrics, views[key], published[key]
-            services[key] = self._service(policy, at, *answers, beside=others.get(key, ()), problems=left_out)
-        problems = dict.fromkeys([*metrics.problems, *left_out, *kube_problems, *redis_problems])
-        systems = (PROMETHEUS, REDIS, *((KUBERNETES,) if asks_kubernetes else ()))
+            services[key] = self._build_service_snapshot(
+                policy, at, *answers, canary_pods=canaries.get(key, ()), problems=warnings
+            )
+        problems = dict.fromkeys([*metrics.problems, *warnings, *kube_problems, *redis_problems])
+        systems = (PROMETHEUS, REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
         states = read_only({key: view.state for key, view in published.items()})
         return Snapshot(at, read_only(services), tuple(problems), systems, states)
 
@@ -121,8 +138,8 @@ class Observer:
         """Close the Prometheus connections. The Kubernetes and Redis clients belong to the caller."""
         self._metrics.close()
 
-    def _beside(
-        self, policies: Sequence[LoadPolicy], metrics: MetricsAnswer, views: Mapping[str, KubeView], deadline: Deadline
+    def _find_canaries(
+        self, policies: Sequence[LoadPolicy], metrics: MetricsResult, views: Mapping[str, KubeView], deadline: Deadline
     ) -> dict[str, Pods | None]:
         """Return, by policy key, the pods that share the policy's Service but belong to no scaled workload."""
 
@@ -132,42 +149,47 @@ class Observer:
             if kube is None:
                 return dict.fromkeys(namespaces, NotAsked())
             self._pods_call.start(lambda: read_pods(kube, namespaces, deadline))
-            return _heard(self._pods_call, deadline, lambda error: dict.fromkeys(namespaces, Unknown(error.message)))
+            return _result_or_fallback(
+                self._pods_call, deadline, lambda error: dict.fromkeys(namespaces, Unknown(error.message))
+            )
 
         for policy in policies:
-            before = self._scaled.get(policy.key, NOTHING)
-            self._scaled[policy.key] = scaled_by(policy, views[policy.key], before)
+            before = self._scaled.get(policy.key, NO_WORKLOADS)
+            self._scaled[policy.key] = scaled_workloads(policy, views[policy.key], before)
         scaled = {workload for workloads in self._scaled.values() for workload in workloads}
-        return beside(policies, metrics.policies, views, scaled, read)
+        return find_canary_pods(policies, metrics.policies, views, scaled, read)
 
-    def _service(
+    def _build_service_snapshot(
         self,
         policy: LoadPolicy,
         at: float,
-        answer: MetricsAnswer,
+        answer: MetricsResult,
         kube: KubeView,
         published: RedisView,
         *,
-        beside: Pods | None,
+        canary_pods: Pods | None,
         problems: list[Problem],
     ) -> ServiceSnapshot:
         """Combine one policy's Prometheus, Kubernetes and Redis readings, appending any warnings to `problems`."""
         # Popped to free memory: a large fleet's raw metrics are as big as the snapshot built from them.
         metrics = answer.policies.pop(policy.key)
-        pods = Known((*kube.pods.value, *beside)) if beside and isinstance(kube.pods, Known) else kube.pods
+        pods = Known((*kube.pods.value, *canary_pods)) if canary_pods and isinstance(kube.pods, Known) else kube.pods
         try:
-            instances = instances_of(policy, answer.wants[policy.key], metrics, replace(kube, pods=pods), at)
+            instances = build_instances(policy, answer.wants[policy.key], metrics, replace(kube, pods=pods), at)
             instances = self._sleeping.mark(policy.key, instances, metrics)
-            complete_list, problem = beside is not None and complete(policy, metrics, kube), metrics.problem
-            remarks = (
-                strangers(policy, metrics, instances),
-                unserved(policy, metrics, kube, at),
-                several(policy, metrics),
+            complete_list, problem = (
+                canary_pods is not None and is_instance_list_complete(policy, metrics, kube),
+                metrics.problem,
             )
-            problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in remarks if text]
+            warnings = (
+                warn_disallowed_addresses(policy, metrics, instances),
+                warn_unrouted_pods(policy, metrics, kube, at),
+                warn_multiple_addresses(policy, metrics),
+            )
+            problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in warnings if text]
         except Exception as error:  # noqa: BLE001 - only this policy loses data
             instances, complete_list, problem = (), False, unreadable(PROMETHEUS, error).message
-        canaries = {pod.name for pod in beside or ()}
+        canaries = {pod.name for pod in canary_pods or ()}
         return ServiceSnapshot(
             policy=policy.key,
             at=at,
@@ -188,25 +210,27 @@ class Observer:
 
 def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:
     """Build the views used when Kubernetes is disabled: no pods, and an unknown autoscaler and scale."""
-    off = ((policy.key, unknown_view(policy, OFF)) for policy in policies)
+    off = ((policy.key, unknown_view(policy, KUBERNETES_OFF_REASON)) for policy in policies)
     return {key: KubeView(view.hpa, view.scale) for key, view in off}
 
 
-def _heard(call: Background[T], deadline: Deadline, otherwise: Callable[[DependencyError], T]) -> T:
+def _result_or_fallback(call: Background[T], deadline: Deadline, fallback: Callable[[DependencyError], T]) -> T:
     """Wait for a background call and return its result, or `fallback(error)` if it fails or times out."""
     try:
         return call.result(deadline)
     except Exception as error:  # noqa: BLE001 - a malformed response can raise anything
-        return otherwise(unreadable(call.system, error))
+        return fallback(unreadable(call.system, error))
 
 
-def _unknown(policies: Sequence[LoadPolicy], view: Callable[[LoadPolicy, str], T], why: DependencyError) -> Views[T]:
+def _unknown_views(
+    policies: Sequence[LoadPolicy], view: Callable[[LoadPolicy, str], T], error: DependencyError
+) -> Views[T]:
     """Build an "unknown" view for every policy, and one problem, after a reader has failed."""
-    return {policy.key: view(policy, str(why)) for policy in policies}, [Problem(why.system, why.message)]
+    return {policy.key: view(policy, str(error)) for policy in policies}, [Problem(error.system, error.message)]
 
 
-def instances_of(
-    policy: LoadPolicy, wants: tuple[Want, ...], metrics: PolicyMetrics, kube: KubeView, at: float
+def build_instances(
+    policy: LoadPolicy, queries: tuple[SignalQuery, ...], metrics: PolicyMetrics, kube: KubeView, at: float
 ) -> tuple[Instance, ...]:
     """Build a policy's instances, sorted by name, by joining its metric series with its pods.
 
@@ -214,56 +238,58 @@ def instances_of(
     series are included. Otherwise pods are matched by IP address. Series with a disallowed address are dropped.
     """
     pods = kube.pods.value if isinstance(kube.pods, Known) else ()
-    named = names_pods(policy)
-    pod_of = {pod.name if named else pod.ip: pod for pod in pods}
+    keyed_by_pod = is_keyed_by_pod(policy)
+    pod_of = {pod.name if keyed_by_pod else pod.ip: pod for pod in pods}
     names = metrics.names()
-    if named and isinstance(kube.pods, Known):
+    if keyed_by_pod and isinstance(kube.pods, Known):
         names = {name for name in names if name in pod_of}
         if kube.selected:
             names |= {pod.name for pod in pods}
-    rules, instances, samples = policy.spec.instances, [], samples_of(wants, metrics, names, at)
+    rules, instances, samples = policy.spec.instances, [], classify_samples(queries, metrics, names, at)
     template, selector, key = rules.endpoint, rules.selector, rules.key
     for name in sorted(names):
-        pod = pod_of.get(name) or (None if named else pod_of.get(host(name)))
+        pod = pod_of.get(name) or (None if keyed_by_pod else pod_of.get(strip_port(name)))
         labels = {**selector, key: name, **metrics.labels.get(name, {})}
-        endpoint = endpoint_of(template, labels, pod.ip if pod else None)
-        if endpoint is not None and not _may_receive(policy, endpoint, labels, pod, kube):
+        endpoint = render_endpoint(template, labels, pod.ip if pod else None)
+        if endpoint is not None and not _is_endpoint_allowed(policy, endpoint, labels, pod, kube):
             if pod is None and not isinstance(kube.pods, Unknown):
                 continue
             endpoint = None
-        instances.append(_instance(name, endpoint, pod, samples[name]))
+        instances.append(_build_instance(name, endpoint, pod, samples[name]))
     return tuple(instances)
 
 
-def strangers(policy: LoadPolicy, metrics: PolicyMetrics, instances: Iterable[Instance]) -> str | None:
+def warn_disallowed_addresses(policy: LoadPolicy, metrics: PolicyMetrics, instances: Iterable[Instance]) -> str | None:
     """Return a warning about instances that were dropped because their address is not allowed, or None."""
-    left = sorted(metrics.names() - {instance.name for instance in instances})
-    if not left or (names_pods(policy) and not policy.spec.instances.allow):  # else they are pods that are gone
+    dropped = sorted(metrics.names() - {instance.name for instance in instances})
+    if not dropped or (is_keyed_by_pod(policy) and not policy.spec.instances.allow):  # else they are pods that are gone
         return None
     where = "in instances.allow" if policy.spec.instances.allow else "a pod's; list other addresses in instances.allow"
-    return f"{len(left)} instances left out, such as {left[0]}: their address is not {where}"
+    return f"{len(dropped)} instances left out, such as {dropped[0]}: their address is not {where}"
 
 
-def several(policy: LoadPolicy, metrics: PolicyMetrics) -> str | None:
+def warn_multiple_addresses(policy: LoadPolicy, metrics: PolicyMetrics) -> str | None:
     """Return a warning about instances that are scraped at several addresses but routed to only one, or None."""
-    name, places = next(iter(metrics.addresses.items()), ("", ()))
-    if not places:
+    name, addresses = next(iter(metrics.addresses.items()), ("", ()))
+    if not addresses:
         return None
     return (
-        f"{len(metrics.addresses)} instances are scraped at several addresses, such as {name} at {' and '.join(places[:2])}: "
-        f"requests go to {places[0]} only. If these are servers of their own, set instances.key to what tells them apart, "
+        f"{len(metrics.addresses)} instances are scraped at several addresses, such as {name} at {' and '.join(addresses[:2])}: "
+        f"requests go to {addresses[0]} only. If these are servers of their own, set instances.key to what tells them apart, "
         f"such as instance, not {policy.spec.instances.key}"
     )
 
 
-def unserved(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: float) -> str | None:
+def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: float) -> str | None:
     """Return a warning about pods that match the selector but get no traffic, being of another workload, or None."""
     scaling = policy.spec.scaling
-    if scaling is None or SERVICE in policy.spec.instances.selector:
+    if scaling is None or SERVICE_LABEL in policy.spec.instances.selector:
         return None
     # A pod that is gone is seen for a scrape, and some stores show its series for minutes.
-    since = at - 1.5 * (metrics.every or DEFAULT_EVERY)
-    others = {name for name in others_of(policy, metrics, kube) if (metrics.newest(name) or 0.0) >= since}
+    since = at - 1.5 * (metrics.every or DEFAULT_SCRAPE_INTERVAL_SECONDS)
+    others = {
+        name for name in instances_outside_workload(policy, metrics, kube) if (metrics.newest(name) or 0.0) >= since
+    }
     if not others:
         return None
     return (
@@ -273,17 +299,17 @@ def unserved(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: flo
     )
 
 
-def complete(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView) -> bool:
+def is_instance_list_complete(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView) -> bool:
     """Return whether the instance list is authoritative, so that an unlisted instance can be treated as removed.
 
     Without Kubernetes an empty list proves nothing: Prometheus may have just started or lost its targets.
     """
-    if isinstance(kube.pods, Known) and kube.selected and names_pods(policy):
+    if isinstance(kube.pods, Known) and kube.selected and is_keyed_by_pod(policy):
         return True
     return metrics.problem is None and bool(metrics.names()) and isinstance(kube.pods, Known | NotAsked)
 
 
-def endpoint_of(template: str, labels: Mapping[str, str], pod_ip: str | None) -> str | None:
+def render_endpoint(template: str, labels: Mapping[str, str], pod_ip: str | None) -> str | None:
     """Fill an endpoint template's `{label}` placeholders from the labels and the pod's IP address.
 
     Return None if a value is missing, and an empty string if one is not a valid host or port. A label that is the whole
@@ -293,7 +319,7 @@ def endpoint_of(template: str, labels: Mapping[str, str], pod_ip: str | None) ->
     for name in template_labels(template):
         value = labels.get(name)
         if name == "pod_ip":
-            value = pod_ip or value or host(labels.get("instance", ""))
+            value = pod_ip or value or strip_port(labels.get("instance", ""))
         if not value:
             return None
         if name == "pod_ip" and ":" in value:
@@ -304,7 +330,9 @@ def endpoint_of(template: str, labels: Mapping[str, str], pod_ip: str | None) ->
     return intern(endpoint)  # the same string recurs in every tick
 
 
-def _may_receive(policy: LoadPolicy, endpoint: str, labels: Mapping[str, str], pod: Pod | None, kube: KubeView) -> bool:
+def _is_endpoint_allowed(
+    policy: LoadPolicy, endpoint: str, labels: Mapping[str, str], pod: Pod | None, kube: KubeView
+) -> bool:
     """Return whether clients may be routed to an endpoint. Metric labels are untrusted, so the address is checked."""
     if not endpoint:
         return False
@@ -313,7 +341,7 @@ def _may_receive(policy: LoadPolicy, endpoint: str, labels: Mapping[str, str], p
         return any(is_within(_host_of(endpoint), entry) for entry in rules.allow)
     for name in template_labels(rules.endpoint):
         checked = name in rules.selector or (name == "pod_ip" and pod and pod.ip)
-        if not checked and not (name == rules.key and names_pods(policy)) and not labels.get(name, "").isdigit():
+        if not checked and not (name == rules.key and is_keyed_by_pod(policy)) and not labels.get(name, "").isdigit():
             break
     else:
         return True
@@ -327,7 +355,7 @@ def _host_of(endpoint: str) -> str:
     return urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
 
 
-def _instance(name: str, endpoint: str | None, pod: Pod | None, signals: Mapping[Signal, Sample]) -> Instance:
+def _build_instance(name: str, endpoint: str | None, pod: Pod | None, signals: Mapping[Signal, Sample]) -> Instance:
     """Build an `Instance` from its samples, adding the pod's status if the pod is known."""
     if pod is None:
         return Instance(name, endpoint, signals)

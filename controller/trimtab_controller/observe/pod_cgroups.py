@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.promql import Want, questions
-from trimtab_controller.observe.query_runner import Asking
-from trimtab_controller.observe.series_matching import PolicyMetrics, attribute
+from trimtab_controller.observe.promql import SignalQuery, batch_queries
+from trimtab_controller.observe.query_runner import QueryRunner
+from trimtab_controller.observe.series_matching import PolicyMetrics, distribute_series
 from trimtab_controller.policy.schema import LoadPolicy
 
 CONTAINERS = 'container!~"|POD"'
@@ -66,35 +66,35 @@ _FALLBACKS = {
 }
 
 
-def reads_kubelet(want: Want) -> bool:
+def reads_kubelet(signal_query: SignalQuery) -> bool:
     """Return whether this is a preset's query for the CPU or memory of containers."""
-    return want.preset is not None and want.what in _FALLBACKS and CONTAINERS in want.template
+    return signal_query.preset is not None and signal_query.what in _FALLBACKS and CONTAINERS in signal_query.template
 
 
-def with_fallback(want: Want) -> str:
+def with_fallback(signal_query: SignalQuery) -> str:
     """Return the template of a query that `reads_kubelet`, extended to pods without container series."""
-    return f"({want.template})\nor {_FALLBACKS[Signal(want.what)]}"
+    return f"({signal_query.template})\nor {_FALLBACKS[Signal(signal_query.what)]}"
 
 
-def find_unlabelled(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, frozenset[str]]:
+def find_unlabelled(runner: QueryRunner, policies: Iterable[LoadPolicy]) -> dict[str, frozenset[str]]:
     """Return, by policy key, the instances in its namespace whose kubelet series have no `container` label."""
-    probes = [Want(policy, Signal.MEMORY, _PROBE) for policy in policies]
+    probes = [SignalQuery(policy, Signal.MEMORY, _PROBE) for policy in policies]
     results = {probe.policy.key: PolicyMetrics() for probe in probes}
-    for question in questions(probes):
+    for batch in batch_queries(probes):
         with contextlib.suppress(DependencyError):  # a diagnosis that fails costs no policy its signals
-            attribute(question, tick.rows(question), results)
+            distribute_series(batch, runner.rows(batch), results)
     return {key: frozenset(metrics.values.get(Signal.MEMORY, ())) for key, metrics in results.items()}
 
 
-def explain_missing(wants: Sequence[Want], metrics: PolicyMetrics, unlabelled: frozenset[str]) -> str:
+def explain_missing(signal_queries: Sequence[SignalQuery], metrics: PolicyMetrics, unlabelled: frozenset[str]) -> str:
     """Say which signals are missing for lack of a `container` label; return an empty string if none is."""
     instances = unlabelled & metrics.names()
     missing = [
-        want.what.value
-        for want in wants
-        if reads_kubelet(want)
-        and want.what not in metrics.failed
-        and instances.isdisjoint(metrics.values.get(want.what, ()))
+        signal_query.what.value
+        for signal_query in signal_queries
+        if reads_kubelet(signal_query)
+        and signal_query.what not in metrics.failed
+        and instances.isdisjoint(metrics.values.get(signal_query.what, ()))
     ]
     if not instances or not missing:
         return ""

@@ -12,9 +12,9 @@ from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.scaler.api_types import Pod as RawPod
 from trimtab_controller.scaler.api_types import Said, listed, parsed
 
-UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
+UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
-PAGE = 500
+PAGE_SIZE = 500
 """Pods per API call. Larger pages save calls, but responses have a size limit and one pod can take 30 KB."""
 
 
@@ -45,14 +45,14 @@ def unfinished_pods(kube: KubeApi, path: str, query: Mapping[str, str], deadline
         DependencyError: an API call failed.
     """
     page: dict[str, Any] = {}
-    query = {**query, "fieldSelector": UNFINISHED, "limit": str(PAGE)}
+    query = {**query, "fieldSelector": UNFINISHED_FIELD_SELECTOR, "limit": str(PAGE_SIZE)}
     while not page or query.get("continue"):
         page = kube.get(path, query=query, deadline=deadline)
         yield from (pod or {} for pod in listed(page, "Pod", dict))
         query["continue"] = (page.get("metadata") or {}).get("continue") or ""
 
 
-def pods_at(
+def list_pods_at(
     kube: KubeApi, path: str, query: Mapping[str, str], deadline: Deadline, *, all_teams: bool = False
 ) -> tuple[Pod, ...]:
     """List and parse the unfinished pods at an API path, sorted by name.
@@ -66,36 +66,36 @@ def pods_at(
     pods = []
     for raw in unfinished_pods(kube, path, query, deadline):
         try:
-            pods.append(_pod(parsed(RawPod, raw)))
+            pods.append(_convert_pod(parsed(RawPod, raw)))
         except Exception:
             if not all_teams:
                 raise
     return tuple(sorted((pod for pod in pods if pod is not None), key=lambda pod: pod.name))
 
 
-def _pod(raw: RawPod) -> Pod | None:
+def _convert_pod(raw: RawPod) -> Pod | None:
     """Convert a pod from the API to a `Pod`; return None if it has finished."""
     metadata, status = raw.metadata, raw.status
     if status.phase in {"Succeeded", "Failed"}:
         return None
     ready: Said | None = next((c for c in status.conditions or () if c.type == "Ready"), None)
-    serves = ready is not None and ready.status == "True"
+    is_ready = ready is not None and ready.status == "True"
     # After a container restart, the Ready transition no longer measures the pod's startup time.
     restarted = any(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
     return Pod(
         name=metadata.name,
         uid=metadata.uid,
         ip=status.podIP or None,
-        ready=serves,
+        ready=is_ready,
         terminating=metadata.deletionTimestamp is not None,
-        created_at=_instant(metadata.creationTimestamp),
-        ready_at=_instant(ready.lastTransitionTime) if ready and serves and not restarted else None,
-        workload=_workload(raw),
+        created_at=_parse_timestamp(metadata.creationTimestamp),
+        ready_at=_parse_timestamp(ready.lastTransitionTime) if ready and is_ready and not restarted else None,
+        workload=_owning_workload(raw),
         kserve=(metadata.labels or {}).get("serving.kserve.io/inferenceservice", ""),
     )
 
 
-def _workload(raw: RawPod) -> str:
+def _owning_workload(raw: RawPod) -> str:
     """Return the pod's controlling workload as `Kind/name`, or the pod's name if it has no owner."""
     owner = next((o for o in raw.metadata.ownerReferences or () if o.controller), None)
     if owner is None:
@@ -105,6 +105,6 @@ def _workload(raw: RawPod) -> str:
     return f"Deployment/{owner.name.removesuffix(f'-{revision}')}" if revision else f"{owner.kind}/{owner.name}"
 
 
-def _instant(text: str | None) -> float | None:
+def _parse_timestamp(text: str | None) -> float | None:
     """Convert an RFC 3339 timestamp to Unix time; return None if it is empty."""
     return datetime.fromisoformat(text).timestamp() if text else None

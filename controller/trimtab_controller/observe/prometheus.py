@@ -24,7 +24,13 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.http_limits import Limits, close_connections, failure, refusal, track_connections
 from trimtab_controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, TrimtabError
-from trimtab_controller.observe.prometheus_response import Answer, Labels, LabelSets, parsed, vector
+from trimtab_controller.observe.prometheus_response import (
+    LabelCache,
+    Labels,
+    QueryResult,
+    decode_vector,
+    parse_response,
+)
 from trimtab_controller.settings import Settings, Url, bare, read_secret
 from trimtab_controller.terminal import printable
 
@@ -33,7 +39,7 @@ BODY_MAX_BYTES = 4 << 20
 """Response size limit, about 20,000 series. Parsing can take 30 times as much of the manifest's 256 MiB."""
 NOCACHE_RETRY_SECONDS = 3600.0
 """How long `nocache` is omitted after a store rejected it. Each new attempt costs such a store one rejected call."""
-_READING = threading.Lock()
+_PARSE_LOCK = threading.Lock()
 """Serializes response parsing across servers, which bounds peak memory."""
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 A = TypeVar("A")
@@ -62,7 +68,7 @@ class _Response(requests.Response):
     @cached_property
     def _document(self) -> Any:
         """The parsed JSON body."""
-        return parsed(self.content)
+        return parse_response(self.content)
 
     def json(self, **_options: Any) -> Any:
         """Return the cached JSON body."""
@@ -102,7 +108,7 @@ class _Adapter(HTTPAdapter):
 class _Session(requests.Session):
     """A session that keeps the last response, whose status and warnings prometheus-api-client discards."""
 
-    answer: requests.Response | None = None
+    last_response: requests.Response | None = None
 
     def prepare_request(self, request: requests.Request) -> requests.PreparedRequest:
         """Prepare a request, encoding its query string through a cache because PromQL queries are long and repeat."""
@@ -116,24 +122,24 @@ class _Session(requests.Session):
 
     def request(self, *args: Any, **options: Any) -> requests.Response:
         """Send a request without following redirects, and keep the response. The parse lock is released meanwhile."""
-        self.answer = None
-        with _others_read():
+        self.last_response = None
+        with _parse_lock_released():
             # Following a redirect could leak credentials, and usually leads to a login page.
-            self.answer = super().request(*args, **options | {"allow_redirects": False})
-        return self.answer
+            self.last_response = super().request(*args, **options | {"allow_redirects": False})
+        return self.last_response
 
 
 _quoted = lru_cache(maxsize=1024)(quote_plus)
 
 
 @contextmanager
-def _others_read() -> Iterator[None]:
+def _parse_lock_released() -> Iterator[None]:
     """Release the parse lock for the duration of the block, so that other threads can parse during network I/O."""
-    _READING.release()
+    _PARSE_LOCK.release()
     try:
         yield
     finally:
-        _READING.acquire()
+        _PARSE_LOCK.acquire()
 
 
 class PrometheusServer:
@@ -151,20 +157,20 @@ class PrometheusServer:
         self.clock = clock
         self.url = Url(url).rstrip("/")
         self._settings = settings
-        self._own = self.url == settings.prometheus_url.rstrip("/")
+        self._is_default_server = self.url == settings.prometheus_url.rstrip("/")
         self._accepts_nocache = False
         self._omit_nocache_until = -math.inf
         self._session = session = _Session()
         # The environment's proxies and certificates are looked up once, not for each query; a .netrc is not asked.
-        around = session.merge_environment_settings(self.url, {}, None, settings.prometheus_ca_file or True, None)
-        session.proxies, session.verify, session.trust_env = around["proxies"], around["verify"], False
-        if self._own and settings.prometheus_cert_file:
+        environment = session.merge_environment_settings(self.url, {}, None, settings.prometheus_ca_file or True, None)
+        session.proxies, session.verify, session.trust_env = environment["proxies"], environment["verify"], False
+        if self._is_default_server and settings.prometheus_cert_file:
             key = settings.prometheus_key_file
             session.cert = (settings.prometheus_cert_file, key) if key else settings.prometheus_cert_file
         session.headers["Accept-Encoding"] = "identity"
-        if self._own and settings.prometheus_tenant:
+        if self._is_default_server and settings.prometheus_tenant:
             session.headers["X-Scope-OrgID"] = settings.prometheus_tenant
-        self._connect = PrometheusConnect(self.url, session=session, timeout=settings.prometheus_timeout_seconds)
+        self._client = PrometheusConnect(self.url, session=session, timeout=settings.prometheus_timeout_seconds)
         # The library's adapter retries, which is left to the next tick. requests normalises URLs before it picks an
         # adapter, so one that is mounted on the URL as configured could be bypassed.
         session.adapters.clear()
@@ -181,26 +187,28 @@ class PrometheusServer:
         secrets, path = settings.prometheus_url.secrets, settings.prometheus_password_file
         username = settings.prometheus_username or secrets.get("username", "")
         try:
-            if self._own and settings.prometheus_token_file:
+            if self._is_default_server and settings.prometheus_token_file:
                 token = read_secret(settings.prometheus_token_file, "prometheus_token_file")
                 self._session.headers["Authorization"] = f"Bearer {token}"
-            elif self._own and username:
+            elif self._is_default_server and username:
                 password = read_secret(path, "prometheus_password_file") if path else secrets.get("password", "")
-                self._connect.auth = HTTPBasicAuth(username.encode(), password.encode())
+                self._client.auth = HTTPBasicAuth(username.encode(), password.encode())
         except ConfigError as error:
             raise Denied(SYSTEM, str(error)) from error
 
-    def ask(self, query: str, at: float, deadline: Deadline) -> Answer[Labels]:
+    def ask(self, query: str, at: float, deadline: Deadline) -> QueryResult[Labels]:
         """Run an instant query at Unix time `at`. A scalar result is returned as one series without labels."""
-        return self.read(query, at, deadline, LabelSets(lambda labels: labels))
+        return self.read(query, at, deadline, LabelCache(lambda labels: labels))
 
-    def read(self, query: str, at: float, deadline: Deadline, labels: LabelSets[R]) -> Answer[R]:
+    def read(self, query: str, at: float, deadline: Deadline, labels: LabelCache[R]) -> QueryResult[R]:
         """Run an instant query at Unix time `at`, converting each series' labels through the `labels` cache."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
 
-        def query_once(options: Mapping[str, str], timeout: float) -> Answer[R]:
+        def query_once(options: Mapping[str, str], timeout: float) -> QueryResult[R]:
             params = {"time": f"{at:.3f}", **options}
-            return self._answer(labels, self._connect.custom_query(query, params, timeout), self._document())
+            return self._parse_instant_result(
+                labels, self._client.custom_query(query, params, timeout), self._document()
+            )
 
         return self._evaluate(query_once, seconds)
 
@@ -215,8 +223,8 @@ class PrometheusServer:
         begin, end = (datetime.fromtimestamp(at, UTC) for at in (since, until))
 
         def query_once(options: Mapping[str, str], timeout: float) -> tuple[tuple[float, float], ...]:
-            series = self._connect.custom_query_range(query, begin, end, f"{step:.0f}", dict(options), timeout)
-            return _points(series, self._document())
+            series = self._client.custom_query_range(query, begin, end, f"{step:.0f}", dict(options), timeout)
+            return _parse_range_points(series, self._document())
 
         return self._evaluate(query_once, seconds)
 
@@ -224,16 +232,16 @@ class PrometheusServer:
         """Return the label names of the series that matched a selector in the five minutes before `at`."""
         params = {"match[]": series, "start": f"{at - 300:.3f}", "end": f"{at:.3f}"}
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
-        return self._asked(lambda: _names(self._connect.get_label_names(params)), seconds)
+        return self._call_with_limits(lambda: _valid_label_names(self._client.get_label_names(params)), seconds)
 
     def targets(self, deadline: Deadline) -> tuple[ScrapeTarget, ...]:
         """Return the active scrape targets. Raises `NotFound` if the server does not scrape, as with Thanos."""
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
-        return self._asked(lambda: _targets(self._connect.get_targets("active")), seconds)
+        return self._call_with_limits(lambda: _parse_targets(self._client.get_targets("active")), seconds)
 
     def close(self) -> None:
         """Close the connections."""
-        self._connect.close()
+        self._client.close()
 
     def _evaluate(self, query_once: Callable[[Mapping[str, str], float], A], seconds: float) -> A:
         """Run an instant or range query, with `nocache` unless the store rejects that parameter.
@@ -244,8 +252,8 @@ class PrometheusServer:
         deadline = Deadline.after(seconds, self.clock)
 
         def attempt(timeout: float, **options: str) -> A:
-            options["timeout"] = _a_little_less(timeout)
-            return self._asked(lambda: query_once(options, timeout), timeout)
+            options["timeout"] = _server_side_timeout(timeout)
+            return self._call_with_limits(lambda: query_once(options, timeout), timeout)
 
         if self.clock.monotonic() < self._omit_nocache_until:
             return attempt(seconds)
@@ -263,9 +271,9 @@ class PrometheusServer:
         self._omit_nocache_until = self.clock.monotonic() + NOCACHE_RETRY_SECONDS
         return result
 
-    def _asked(self, call: Callable[[], A], seconds: float) -> A:
+    def _call_with_limits(self, call: Callable[[], A], seconds: float) -> A:
         """Run a client call under the time and size limits, translating any failure into a `DependencyError`."""
-        with _READING, Limits(seconds, BODY_MAX_BYTES, self.clock) as limits:
+        with _PARSE_LOCK, Limits(seconds, BODY_MAX_BYTES, self.clock) as limits:
             try:
                 return call()
             except Exception as error:  # a malformed response can raise anything
@@ -273,74 +281,80 @@ class PrometheusServer:
                 clear_frames(error.__traceback__)
                 if isinstance(error, TrimtabError):
                     raise
-                raise self._explained(error, limits) from error
+                raise self._translate_error(error, limits) from error
             finally:
-                self._session.answer = None
+                self._session.last_response = None
 
-    def _answer(self, labels: LabelSets[R], result: Any, said: Mapping[str, Any]) -> Answer[R]:
+    def _parse_instant_result(self, labels: LabelCache[R], result: Any, document: Mapping[str, Any]) -> QueryResult[R]:
         """Convert a scalar or vector result, with the server's partial-data warnings, into a query result."""
-        kind = said["data"]["resultType"]
+        kind = document["data"]["resultType"]
         # Ignore PromQL annotations, such as a counter name without `_total`: they do not mean missing data.
-        every = (str(warning) for warning in said.get("warnings") or ())
-        warnings = tuple(printable(text) for text in every if not text.startswith(("PromQL info:", "PromQL warning:")))
-        if said.get("isPartial") is True:
+        all_warnings = (str(warning) for warning in document.get("warnings") or ())
+        warnings = tuple(
+            printable(text) for text in all_warnings if not text.startswith(("PromQL info:", "PromQL warning:"))
+        )
+        if document.get("isPartial") is True:
             warnings += ("a part of the VictoriaMetrics cluster did not answer",)
         if kind == "scalar":
-            return Answer((labels.of({}),), (float(result[1]),), warnings)
+            return QueryResult((labels.of({}),), (float(result[1]),), warnings)
         if kind != "vector":
             raise Rejected(SYSTEM, f"the query returns a {kind}; it must return an instant vector")
-        assert self._session.answer is not None  # noqa: S101  the result was in it
-        return Answer(*vector(result, self._session.answer.content, labels), warnings)
+        assert self._session.last_response is not None  # noqa: S101  the result was in it
+        return QueryResult(*decode_vector(result, self._session.last_response.content, labels), warnings)
 
     def _document(self) -> dict[str, Any]:
         """Return the JSON body of the last response, or an empty dict if it is not a JSON object."""
         try:
-            document = None if self._session.answer is None else self._session.answer.json()
+            document = None if self._session.last_response is None else self._session.last_response.json()
         except ValueError:
             return {}
         return document if isinstance(document, dict) else {}
 
-    def _explained(self, error: Exception, limits: Limits) -> DependencyError:
+    def _translate_error(self, error: Exception, limits: Limits) -> DependencyError:
         """Translate an exception from the HTTP client into a `DependencyError` with a readable message."""
-        if self._session.answer is not None:
-            return self._refused(self._session.answer, f"the answer is not Prometheus' ({type(error).__name__})")
+        if self._session.last_response is not None:
+            return self._error_from_response(
+                self._session.last_response, f"the answer is not Prometheus' ({type(error).__name__})"
+            )
         if isinstance(error, requests.exceptions.InvalidURL | requests.exceptions.MissingSchema):
             return self._error(Rejected, "this is no URL")
         return failure(SYSTEM, self.url, error, limits)
 
-    def _refused(self, answer: requests.Response, otherwise: str) -> DependencyError:
+    def _error_from_response(self, response: requests.Response, default_reason: str) -> DependencyError:
         """Build the `DependencyError` for a redirect, an HTTP error status, or a body that is not a valid result."""
-        if answer.is_redirect:
-            where = bare(answer.headers["location"])
-            return self._error(Rejected, f"redirects to {where}; give the address it redirects to")
-        document, body = self._document(), answer.content.lstrip()
-        plain = "" if body.startswith((b"<", b"{")) else body[:300].decode(errors="replace")
-        detail = document.get("error", plain)
+        if response.is_redirect:
+            location = bare(response.headers["location"])
+            return self._error(Rejected, f"redirects to {location}; give the address it redirects to")
+        document, body = self._document(), response.content.lstrip()
+        plain_text = "" if body.startswith((b"<", b"{")) else body[:300].decode(errors="replace")
+        detail = document.get("error", plain_text)
         if isinstance(detail, dict):  # the error format of Google's APIs
             detail = detail.get("message", detail)
         reason = " ".join(str(detail).split())[:300]
-        if answer.status_code != requests.codes.ok:
-            late = answer.status_code >= requests.codes.server_error and "timed out" in reason
-            leaf = TimedOut if late else refusal(answer.status_code)
-            message = f"HTTP {answer.status_code}{': ' + reason if reason else ''}"
-            if answer.status_code == requests.codes.bad_request:
+        if response.status_code != requests.codes.ok:
+            timed_out = response.status_code >= requests.codes.server_error and "timed out" in reason
+            error_type = TimedOut if timed_out else refusal(response.status_code)
+            message = f"HTTP {response.status_code}{': ' + reason if reason else ''}"
+            if response.status_code == requests.codes.bad_request:
                 return _BadRequest(SYSTEM, f"{self.url}: {message}", mentions_nocache=b"nocache" in body)
-            return self._error(leaf, message)
+            return self._error(error_type, message)
         if "status" not in document:
             return self._error(Rejected, "the answer is no JSON of Prometheus; is this its URL?")
-        return self._error(Rejected, otherwise if document["status"] == "success" else reason or "the query failed")
+        return self._error(
+            Rejected, default_reason if document["status"] == "success" else reason or "the query failed"
+        )
 
-    def _error(self, leaf: type[DependencyError], message: str) -> DependencyError:
+    def _error(self, error_type: type[DependencyError], message: str) -> DependencyError:
         """Build an error of the given type, prefixing the message with the server's URL."""
-        return leaf(SYSTEM, f"{self.url}: {message}")
+        return error_type(SYSTEM, f"{self.url}: {message}")
 
 
-def _a_little_less(seconds: float) -> str:
+def _server_side_timeout(seconds: float) -> str:
     """Format 90% of the client's timeout as a query timeout, so that the server gives up first and says why."""
     return f"{max(1, round(seconds * 900))}ms"
 
 
-def _points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, float], ...]:
+def _parse_range_points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, float], ...]:
     """Extract the (time, value) points of a single-series range result; reject partial or multi-series results."""
     if warnings := [text for text in document.get("warnings") or () if not text.startswith("PromQL")]:
         raise Rejected(SYSTEM, f"partial answer: {printable('; '.join(map(str, warnings)))}")
@@ -349,12 +363,12 @@ def _points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, floa
     return tuple((float(at), float(value)) for element in series for at, value in element["values"])
 
 
-def _names(names: Any) -> tuple[str, ...]:
+def _valid_label_names(names: Any) -> tuple[str, ...]:
     """Keep only valid label names, since they are later interpolated into queries."""
     return tuple(name for name in names if isinstance(name, str) and _LABEL.fullmatch(name))
 
 
-def _targets(targets: Any) -> tuple[ScrapeTarget, ...]:
+def _parse_targets(targets: Any) -> tuple[ScrapeTarget, ...]:
     """Parse the active targets of a `/api/v1/targets` response."""
     return tuple(
         ScrapeTarget(dict(t["labels"]), printable(str(t.get("lastError", "")))[:300]) for t in targets["activeTargets"]

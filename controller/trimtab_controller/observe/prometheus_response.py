@@ -28,7 +28,7 @@ class Series(Generic[R]):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer(Generic[R]):
+class QueryResult(Generic[R]):
     """The result of an instant query, as parallel sequences.
 
     Args:
@@ -47,7 +47,7 @@ class Answer(Generic[R]):
         return tuple(map(Series, self.labels, self.numbers))
 
 
-class LabelSets(dict[str, R]):
+class LabelCache(dict[str, R]):
     """A cache of converted label sets, keyed by the raw JSON text that precedes each sample value."""
 
     def __init__(self, read: Callable[[Labels], R]) -> None:
@@ -58,8 +58,8 @@ class LabelSets(dict[str, R]):
         """Parse, convert and cache the label set in a raw JSON fragment."""
         if not (text.startswith(_BEFORE) and text.endswith(_AFTER)):
             raise ValueError(text)
-        made = self[text] = self.of(from_json(text[len(_BEFORE) : -len(_AFTER)]))
-        return made
+        converted = self[text] = self.of(from_json(text[len(_BEFORE) : -len(_AFTER)]))
+        return converted
 
     def of(self, labels: Any) -> R:
         """Validate a parsed label set and return its converted form, without caching it.
@@ -72,14 +72,14 @@ class LabelSets(dict[str, R]):
         return self._read(labels)
 
 
-class Parts(NamedTuple):
+class RawVector(NamedTuple):
     """An unparsed instant vector: the JSON fragment before each sample value, and the values as text."""
 
     texts: Sequence[str]
     numbers: Sequence[str]
 
 
-def parsed(body: bytes) -> Any:
+def parse_response(body: bytes) -> Any:
     """Parse a JSON response body, leaving an instant vector in Prometheus' compact format as a `RawVector`.
 
     A label value cannot be mistaken for a sample, because JSON escapes every quote inside a string.
@@ -98,13 +98,13 @@ def parsed(body: bytes) -> Any:
     data = document.get("data") if isinstance(document, dict) else None
     if not isinstance(data, dict) or data.get("result") != []:
         return from_json(body)
-    data["result"] = Parts(["}," + labels, *rest[1:-1:2]], rest[::2])
+    data["result"] = RawVector(["}," + labels, *rest[1:-1:2]], rest[::2])
     return document
 
 
-def vector(result: Any, body: bytes, labels: LabelSets[R]) -> tuple[Sequence[R], Sequence[float]]:
+def decode_vector(result: Any, body: bytes, labels: LabelCache[R]) -> tuple[Sequence[R], Sequence[float]]:
     """Return the converted label sets and the sample values of a raw or fully parsed instant vector."""
-    if isinstance(result, Parts):
+    if isinstance(result, RawVector):
         try:
             return list(map(labels.__getitem__, result.texts)), list(map(float, result.numbers))
         except ValueError:  # another store formats its JSON differently

@@ -18,7 +18,7 @@ from trimtab_controller.policy.schema import LoadPolicy
 UP_AGE = "max by ($by) (timestamp(up{$selector}) and (up{$selector} == 1))"
 """Query for the time of each instance's last successful scrape; gives the sample age if there is no preset."""
 
-TARGETS = "max by ($by) (up{$selector})"
+TARGETS_QUERY = "max by ($by) (up{$selector})"
 """Query for all scrape targets, up or down. A removed target disappears from it immediately."""
 
 LOOKBACK_SECONDS = 300.0
@@ -27,14 +27,14 @@ LOOKBACK_SECONDS = 300.0
 MATCHERS_MAX_CHARS = 4000
 """Batched queries longer than this are split. A higher limit means fewer queries, but proxies reject long URLs."""
 
-MODEL = "model_name"
+MODEL_LABEL = "model_name"
 """The label that names the model in the metrics of LLM servers."""
 
 _PLACEHOLDER = re.compile(r"\$(selector|pods|by|window|quantile)\b")
 _REGEX_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
-class Age(StrEnum):
+class ScrapeInfo(StrEnum):
     """Per-instance scrape metadata that is queried alongside the signals."""
 
     NEWEST = "age"
@@ -43,7 +43,7 @@ class Age(StrEnum):
     """Whether an instance is scraped with success, 1 or 0: one that does not answer is there as long as it is a target."""
 
 
-What = Signal | Age
+Measurement = Signal | ScrapeInfo
 T = TypeVar("T")
 
 
@@ -59,30 +59,30 @@ class Join(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Want:
+class SignalQuery:
     """One per-instance measurement that a policy needs, and the PromQL template that provides it."""
 
     policy: LoadPolicy
-    what: What
+    what: Measurement
     template: str
     preset: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class BatchedQuery:
     """One PromQL query that serves the signal queries of one or more policies.
 
     Args:
         labels: the labels whose values match a series to its policy.
-        places: the values of those labels for each signal query.
+        label_values: the values of those labels for each signal query.
     """
 
     query: str
     join: Join
     key: str
-    wants: tuple[Want, ...]
+    wants: tuple[SignalQuery, ...]
     labels: tuple[str, ...]
-    places: tuple[tuple[str, ...], ...]
+    label_values: tuple[tuple[str, ...], ...]
 
 
 def quoted(value: str) -> str:
@@ -106,8 +106,10 @@ def matcher(label: str, values: Iterable[str]) -> str:
 
 def matchers(selectors: Iterable[Mapping[str, str]]) -> str:
     """Build comma-separated label matchers that cover all the selectors, which must share their label names."""
-    every = list(selectors)
-    return ",".join(matcher(label, (selector[label] for selector in every)) for label in sorted(every[0]))
+    all_selectors = list(selectors)
+    return ",".join(
+        matcher(label, (selector[label] for selector in all_selectors)) for label in sorted(all_selectors[0])
+    )
 
 
 def duration(seconds: float) -> str:
@@ -126,13 +128,13 @@ def pod_selector(policy: LoadPolicy) -> dict[str, str]:
     return {"namespace": selector.get("namespace", policy.metadata.namespace), **cluster}
 
 
-def metric_of(template: str) -> str:
+def first_metric_name(template: str) -> str:
     """Return the first metric name in a PromQL template, without a `_bucket` suffix; empty if there is none."""
     match = re.search(r"([a-zA-Z_:][\w:]*)\{", template)
     return match.group(1).removesuffix("_bucket") if match else ""
 
 
-def names_pods(policy: LoadPolicy) -> bool:
+def is_keyed_by_pod(policy: LoadPolicy) -> bool:
     """Return whether the policy identifies instances by a pod-name label, such as `pod` or `exported_pod`."""
     return "pod" in policy.spec.instances.key.lower()
 
@@ -143,80 +145,100 @@ def template_labels(endpoint: str) -> tuple[str, ...]:
     return tuple(sorted(set(re.findall(r"\{([a-zA-Z_][a-zA-Z0-9_]*)\}", endpoint))))
 
 
-def wants_of(policy: LoadPolicy, preset: Preset | None) -> tuple[Want, ...]:
+def signal_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[SignalQuery, ...]:
     """Return the queries that a policy needs: its preset's signals, its own overrides, and the scrape metadata."""
     signals = policy.spec.signals
-    wanted = {signal: (query, signals.preset) for signal, query in (preset.queries if preset else {}).items()}
-    wanted |= {signal: (query, None) for signal, query in signals.custom().items()}
-    without = signals.left_out() | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
-    rules = policy.spec.scaling
-    if rules is None or (rules.demand is None and not policy.spec.spins):  # it is on by default where CPU says nothing
-        without |= OF_DEMAND
-    wanted = {signal: asked for signal, asked in wanted.items() if signal not in without}
-    wants = [Want(policy, signal, query, source) for signal, (query, source) in wanted.items()]
+    templates = {signal: (query, signals.preset) for signal, query in (preset.queries if preset else {}).items()}
+    templates |= {signal: (query, None) for signal, query in signals.custom().items()}
+    excluded = signals.left_out() | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
+    scaling = policy.spec.scaling
+    if scaling is None or (
+        scaling.demand is None and not policy.spec.spins
+    ):  # it is on by default where CPU says nothing
+        excluded |= OF_DEMAND
+    templates = {signal: entry for signal, entry in templates.items() if signal not in excluded}
+    signal_queries = [SignalQuery(policy, signal, query, source) for signal, (query, source) in templates.items()]
     age = preset.age if preset else UP_AGE
-    if policy.spec.scaling is None or not names_pods(policy):  # else Kubernetes lists every instance
-        wants.append(Want(policy, Age.TARGET, TARGETS))
-    return (*wants, Want(policy, Age.NEWEST, age, signals.preset))
+    if policy.spec.scaling is None or not is_keyed_by_pod(policy):  # else Kubernetes lists every instance
+        signal_queries.append(SignalQuery(policy, ScrapeInfo.TARGET, TARGETS_QUERY))
+    return (*signal_queries, SignalQuery(policy, ScrapeInfo.NEWEST, age, signals.preset))
 
 
-def last_seen(want: Want) -> Want:
+def last_seen_query(signal_query: SignalQuery) -> SignalQuery:
     """Extend a sample-timestamp query into the recent past, to date instances whose target is now down.
 
     A failed scrape ends a series at once, but a rate over it persists for a whole window and is stale. Without a
     preset, a target that was never up counts as last seen at the epoch.
     """
-    seconds = max(LOOKBACK_SECONDS, 2 * want.policy.spec.signals.window)
-    template = f"max_over_time(({want.template})[{duration(seconds)}:15s])"
-    if want.template == UP_AGE:
+    seconds = max(LOOKBACK_SECONDS, 2 * signal_query.policy.spec.signals.window)
+    template = f"max_over_time(({signal_query.template})[{duration(seconds)}:15s])"
+    if signal_query.template == UP_AGE:
         template += " or max by ($by) (up{$selector} * 0)"
-    return Want(want.policy, want.what, template, want.preset)
+    return SignalQuery(signal_query.policy, signal_query.what, template, signal_query.preset)
 
 
-def questions(wants: Iterable[Want]) -> tuple[Question, ...]:
+def batch_queries(signal_queries: Iterable[SignalQuery]) -> tuple[BatchedQuery, ...]:
     """Merge signal queries for one Prometheus server into as few PromQL queries as possible.
 
     Queries are merged if they have the same template, selector label names, instance key and placeholder values.
     Templates without `$by` do their own grouping, so they are merged only if their rendered text is identical.
     """
-    groups: dict[tuple[object, ...], list[Want]] = {}
-    for want in wants:
-        groups.setdefault(_group(want), []).append(want)
-    parts = ([group] if _join(group[0]) is Join.ASKED else short(group, _render) for group in groups.values())
-    return tuple(map(_question, chain.from_iterable(parts)))
+    groups: dict[tuple[object, ...], list[SignalQuery]] = {}
+    for signal_query in signal_queries:
+        groups.setdefault(_batch_key(signal_query), []).append(signal_query)
+    parts = (
+        [group] if _join_mode(group[0]) is Join.ASKED else split_by_url_length(group, _render)
+        for group in groups.values()
+    )
+    return tuple(map(_build_batch, chain.from_iterable(parts)))
 
 
-def short(group: list[T], text: Callable[[list[T]], str]) -> list[list[T]]:
+def split_by_url_length(group: list[T], render: Callable[[list[T]], str]) -> list[list[T]]:
     """Split a group into parts whose rendered query is short enough to fit in a URL."""
-    parts = ceil(len(text(group)) / MATCHERS_MAX_CHARS) if len(group) > 1 else 1
+    parts = ceil(len(render(group)) / MATCHERS_MAX_CHARS) if len(group) > 1 else 1
     if parts <= 1:
         return [group]
     size = ceil(len(group) / parts)
-    return [part for first in range(0, len(group), size) for part in short(group[first : first + size], text)]
+    return [
+        part
+        for first in range(0, len(group), size)
+        for part in split_by_url_length(group[first : first + size], render)
+    ]
 
 
-def _question(wants: list[Want]) -> Question:
+def _build_batch(signal_queries: list[SignalQuery]) -> BatchedQuery:
     """Render a group of compatible signal queries as one batched query."""
-    join = _join(wants[0])
-    selectors = [pod_selector(w.policy) if join is Join.PODS else w.policy.spec.instances.selector for w in wants]
+    join = _join_mode(signal_queries[0])
+    selectors = [
+        pod_selector(w.policy) if join is Join.PODS else w.policy.spec.instances.selector for w in signal_queries
+    ]
     labels = () if join is Join.ASKED else tuple(sorted(selectors[0]))
-    places = tuple(tuple(selector[label] for label in labels) for selector in selectors)
-    return Question(_render(wants), join, wants[0].policy.spec.instances.key, tuple(wants), labels, places)
+    label_values = tuple(tuple(selector[label] for label in labels) for selector in selectors)
+    return BatchedQuery(
+        _render(signal_queries),
+        join,
+        signal_queries[0].policy.spec.instances.key,
+        tuple(signal_queries),
+        labels,
+        label_values,
+    )
 
 
-def requirements(wants: Iterable[Want], required: Mapping[str, tuple[str, ...]]) -> tuple[Question, ...]:
+def required_metrics_queries(
+    signal_queries: Iterable[SignalQuery], required: Mapping[str, tuple[str, ...]]
+) -> tuple[BatchedQuery, ...]:
     """Build queries that report which of each preset's required metrics exist, naming each in the label `metric`.
 
     A matcher on `__name__` would be shorter, but Google's managed Prometheus rejects it.
     """
     counts_wanted = []
-    for want in wants:
-        if want.preset is not None and required[want.preset]:
-            counts = (f"count by ($by) ({name}{{$selector}})" for name in required[want.preset])
-            named = zip(counts, required[want.preset], strict=True)
+    for signal_query in signal_queries:
+        if signal_query.preset is not None and required[signal_query.preset]:
+            counts = (f"count by ($by) ({name}{{$selector}})" for name in required[signal_query.preset])
+            named = zip(counts, required[signal_query.preset], strict=True)
             template = "\nor ".join(f'label_replace({count}, "metric", "{name}", "", "")' for count, name in named)
-            counts_wanted.append(Want(want.policy, Age.NEWEST, template, want.preset))
-    return questions(counts_wanted)
+            counts_wanted.append(SignalQuery(signal_query.policy, ScrapeInfo.NEWEST, template, signal_query.preset))
+    return batch_queries(counts_wanted)
 
 
 @lru_cache(maxsize=4096)
@@ -225,27 +247,27 @@ def _placeholders(template: str) -> frozenset[str]:
     return frozenset(_PLACEHOLDER.findall(template))
 
 
-def _join(want: Want) -> Join:
+def _join_mode(signal_query: SignalQuery) -> Join:
     """Choose how a query's series are matched to policies, from the placeholders in its template."""
-    used = _placeholders(want.template)
+    used = _placeholders(signal_query.template)
     # A query that uses both joins pods to the service itself, so its series carry the service's labels.
     if "pods" in used and "selector" not in used:
         return Join.PODS
     return Join.SELECTOR if "by" in used else Join.ASKED
 
 
-def _group(want: Want) -> tuple[object, ...]:
+def _batch_key(signal_query: SignalQuery) -> tuple[object, ...]:
     """Return a key that is equal for signal queries that can be merged into one PromQL query."""
-    join = _join(want)
+    join = _join_mode(signal_query)
     if join is Join.ASKED:
-        return (join, want.policy.spec.instances.key, _render([want]))
-    used = _placeholders(want.template)
-    spec = want.policy.spec
+        return (join, signal_query.policy.spec.instances.key, _render([signal_query]))
+    used = _placeholders(signal_query.template)
+    spec = signal_query.policy.spec
     return (
         join,
-        want.template,
+        signal_query.template,
         spec.instances.key,
-        _by(want),
+        _group_by_labels(signal_query),
         tuple(sorted(spec.instances.selector)) if join is Join.SELECTOR else None,
         spec.instances.selector.get("cluster"),  # pods of the same name in two clusters
         spec.signals.window if "window" in used else None,
@@ -253,37 +275,37 @@ def _group(want: Want) -> tuple[object, ...]:
     )
 
 
-def _by(want: Want) -> tuple[str, ...]:
+def _group_by_labels(signal_query: SignalQuery) -> tuple[str, ...]:
     """Return the sorted label names that replace `$by` in a query's template."""
-    instances = want.policy.spec.instances
-    if _join(want) is Join.PODS:
+    instances = signal_query.policy.spec.instances
+    if _join_mode(signal_query) is Join.PODS:
         return tuple(sorted({"namespace", instances.key}))
     labels = {instances.key, *instances.selector}
     # Only the age carries the endpoint's labels, else an instance with two ports would have two latencies.
-    if isinstance(want.what, Age):
+    if isinstance(signal_query.what, ScrapeInfo):
         labels.update(template_labels(instances.endpoint))
         if "pod_ip" in labels:
             labels.add("instance")  # its host, where Kubernetes is not asked
-        if want.preset is not None:
-            labels.add(MODEL)
+        if signal_query.preset is not None:
+            labels.add(MODEL_LABEL)
     return tuple(sorted(labels))
 
 
-def _pods(group: list[Want]) -> str:
+def _pod_matchers(group: list[SignalQuery]) -> str:
     """Return the label matchers that replace `$pods`; empty if the service's pods may be in any namespace."""
-    if _join(group[0]) is not Join.PODS and "namespace" not in group[0].policy.spec.instances.selector:
+    if _join_mode(group[0]) is not Join.PODS and "namespace" not in group[0].policy.spec.instances.selector:
         return ""
-    return matchers(pod_selector(want.policy) for want in group)
+    return matchers(pod_selector(signal_query.policy) for signal_query in group)
 
 
-def _render(group: list[Want]) -> str:
+def _render(group: list[SignalQuery]) -> str:
     """Fill in a group's shared PromQL template, with matchers that cover all of its policies."""
     first = group[0]
     values = {
         # Policies that share a query of pods may have selectors of different labels; it uses none of them.
-        "selector": "" if _join(first) is Join.PODS else matchers(w.policy.spec.instances.selector for w in group),
-        "pods": _pods(group) if "pods" in _placeholders(first.template) else "",
-        "by": ", ".join(_by(first)),
+        "selector": "" if _join_mode(first) is Join.PODS else matchers(w.policy.spec.instances.selector for w in group),
+        "pods": _pod_matchers(group) if "pods" in _placeholders(first.template) else "",
+        "by": ", ".join(_group_by_labels(first)),
         "window": duration(first.policy.spec.signals.window),
         "quantile": repr(first.policy.spec.slo.quantile),
     }

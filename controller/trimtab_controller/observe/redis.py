@@ -24,7 +24,7 @@ from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ra
 from trimtab_controller.policy.schema import LoadPolicy
 
 RANKING_MAX_BYTES, TEXT_MAX_BYTES = 2 << 20, 1000
-LARGEST = 1 << 53
+MAX_SAFE_INTEGER = 1 << 53
 """The largest integer that Redis' Lua scripts represent exactly."""
 
 
@@ -69,18 +69,18 @@ def read_redis(
             Problem(error.system, error.message)
         ]
     problems: list[Problem] = []
-    views, can_wait = {}, []
+    views, with_deferred_jobs = {}, []
     for policy in policies:
         ranking, limit, fence = next(replies), next(replies), next(replies)
         state = "" if policy.key in own else next(replies)
         sizes = [next(replies) for _ in range(0 if policy.spec.concurrency is None else 5)]
-        used = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
+        caller_replies = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
         rows = None if policy.spec.routing is None else next(replies)
         try:
-            view = _published(policy.key, ranking, limit, fence, problems=problems)
-            waiting = _queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
-            can_wait += [policy] if sizes and sizes[4] is True else []
-            callers = _callers(*used) if used else NotAsked()
+            view = _parse_published(policy.key, ranking, limit, fence, problems=problems)
+            waiting = _parse_queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
+            with_deferred_jobs += [policy] if sizes and sizes[4] is True else []
+            callers = _parse_callers(*caller_replies) if caller_replies else NotAsked()
             client_errors = _client_errors(policy.key, rows, problems)
             views[policy.key] = RedisView(
                 view, waiting, callers, state if isinstance(state, str) else "", client_errors
@@ -89,7 +89,7 @@ def read_redis(
             reason = Problem(SYSTEM, unreadable(SYSTEM, error).message, policy=policy.key)
             problems.append(reason)
             views[policy.key] = unknown_redis(policy, reason)
-    for key, queue_view in read_due(client, can_wait).items():
+    for key, queue_view in read_due(client, with_deferred_jobs).items():
         if isinstance(views[key].queue, Known):
             views[key] = replace(views[key], queue=queue_view)
     return views, list(dict.fromkeys(problems))
@@ -121,26 +121,26 @@ def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
 def _client_errors(policy: str, rows: Any, problems: list[Problem]) -> Mapping[str, float]:
     """Convert sampled heartbeat rows into error ratios by endpoint; record a problem if Redis returned an error."""
     if isinstance(rows, Exception):
-        _refused(policy, "inflight", rows, problems)
+        _report_error_reply(policy, "inflight", rows, problems)
         return {}
     return error_ratios(rows or ())
 
 
-def _published(
+def _parse_published(
     policy: str, ranking: Any, limit: Any, fence: Any, *, problems: list[Problem]
 ) -> Reading[Published | None]:
     """Parse the ranking, limit and fence replies into what was last published; `Known(None)` if nothing was."""
     for key, reply in (("ranking", ranking), ("limit", limit), ("fence", fence)):
         if isinstance(reply, Exception):
-            return _refused(policy, key, reply, problems)
+            return _report_error_reply(policy, key, reply, problems)
     if not any((*fence, ranking, limit)):
         return Known(None)
-    published_at, weights = _ranking(policy, ranking, problems)
+    published_at, weights = _parse_ranking(policy, ranking, problems)
     return Known(
         Published(
-            seq=_integer(policy, "the fence's seq", fence[1], problems) or 0,
-            epoch=_integer(policy, "the fence's epoch", fence[0], problems) or 0,
-            limit=_integer(policy, "the limit", limit, problems),
+            seq=_integer_or_problem(policy, "the fence's seq", fence[1], problems) or 0,
+            epoch=_integer_or_problem(policy, "the fence's epoch", fence[0], problems) or 0,
+            limit=_integer_or_problem(policy, "the limit", limit, problems),
             weights=read_only(weights),
             published_at=published_at,
             limit_reason=fence[2] or "",
@@ -149,28 +149,28 @@ def _published(
     )
 
 
-def integer(text: str | bytes | None) -> int | None:
+def parse_integer(text: str | bytes | None) -> int | None:
     """Parse an integer stored in Redis; return None if the value is missing or empty.
 
     Raises:
         ValueError: it is not an integer, or is larger than any that Trimtab writes.
     """
     number = int(text) if text else None
-    if number is not None and abs(number) > LARGEST:
+    if number is not None and abs(number) > MAX_SAFE_INTEGER:
         raise ValueError("too large")
     return number
 
 
-def _integer(policy: str, what: str, text: str | None, problems: list[Problem]) -> int | None:
+def _integer_or_problem(policy: str, what: str, text: str | None, problems: list[Problem]) -> int | None:
     """Parse an integer stored in Redis; return None if it is missing, or record a problem if it is invalid."""
     try:
-        return integer(text)
+        return parse_integer(text)
     except ValueError:
         problems.append(Problem(SYSTEM, f"{what} is no integer: {str(text)[:40]!r}", policy=policy))
         return None
 
 
-def _ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, dict[str, float]]:
+def _parse_ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, dict[str, float]]:
     """Parse a ranking document into its publication time and weights; treat an invalid one as empty and report it."""
     if not text:
         return 0.0, {}
@@ -188,17 +188,17 @@ def _ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, di
     return 0.0, {}
 
 
-def _queue(
+def _parse_queue(
     policy: LoadPolicy, waiting: Any, leases: Any, counters: Any, earlier: Any, *, problems: list[Problem]
 ) -> Reading[QueueView]:
     """Convert a queue's Redis replies into its depth and in-flight count, or `Unknown` if one is an error."""
     for key, reply in (("waiting", waiting), ("leases", leases), ("counters", counters), ("earlier waiting", earlier)):
         if isinstance(reply, Exception):
-            return _refused(policy.key, f"queue {key}", reply, problems)
+            return _report_error_reply(policy.key, f"queue {key}", reply, problems)
     return Known(QueueView(depth=int(waiting) + int(earlier), in_flight=int(leases), has_counters=bool(counters)))
 
 
-def _refused(policy: str, key: str, reply: Exception, problems: list[Problem]) -> Unknown:
+def _report_error_reply(policy: str, key: str, reply: Exception, problems: list[Problem]) -> Unknown:
     """Record an error reply as a problem and return `Unknown`.
 
     A key of the wrong type is attributed to its policy; other errors, such as denied access, to the server.
@@ -211,23 +211,23 @@ def _refused(policy: str, key: str, reply: Exception, problems: list[Problem]) -
     return Unknown(problem)
 
 
-def _callers(wanted: Any, total: Any) -> Reading[Callers]:
+def _parse_callers(wanted: Any, total: Any) -> Reading[Callers]:
     """Parse the clients' wake-up flag and in-flight total for a service that can scale to zero."""
     for reply in (wanted, total):
         if isinstance(reply, Exception):
             return Unknown(str(translate(reply)))
-    return Known(Callers(bool(wanted), _in_flight(total or "")))
+    return Known(Callers(bool(wanted), _sum_in_flight(total or "")))
 
 
-def who_waits(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
+def policies_with_waiting_requests(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
     """Return the keys of policies that have a wake-up request or queued jobs; empty if Redis is unavailable."""
     pipeline, keys_asked = client.pipeline(transaction=False), []
     for policy in policies:
-        keys, rules = Keys(policy.key), policy.spec.concurrency
+        keys, concurrency = Keys(policy.key), policy.spec.concurrency
         pipeline.exists(keys.wanted)
         keys_asked.append(policy.key)
-        if rules is not None:
-            pipeline.zcard(keys.queue(rules.queue).waiting)
+        if concurrency is not None:
+            pipeline.zcard(keys.queue(concurrency.queue).waiting)
             keys_asked.append(policy.key)
     try:
         with redis_errors():
@@ -237,7 +237,7 @@ def who_waits(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
     return {key for key, reply in zip(keys_asked, replies, strict=True) if isinstance(reply, int) and reply > 0}
 
 
-def _in_flight(total: str) -> float:
+def _sum_in_flight(total: str) -> float:
     """Sum the in-flight counts in the clients' total heartbeat row.
 
     An unreadable count is taken as one request, so that it cannot cause a scale to zero.
@@ -280,12 +280,12 @@ def _queue_with_due(reply: object) -> Reading[QueueView]:
             has_counters=count.at > 0.0,
             due=due,
             due_starts=count.due_starts,
-            takes=_takes(count),
+            takes=_mean_job_seconds(count),
         )
     )
 
 
-def _takes(count: Counters) -> float:
+def _mean_job_seconds(count: Counters) -> float:
     """Return the mean service time of deferred jobs, or of all jobs if no deferred one has finished."""
     if count.due_done:
         return count.due_seconds / count.due_done

@@ -14,29 +14,36 @@ from typing import NamedTuple
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.pod_cgroups import reads_kubelet, with_fallback
-from trimtab_controller.observe.promql import Age, Want, duration, matchers, questions, short
-from trimtab_controller.observe.query_runner import Asking
-from trimtab_controller.observe.series_matching import PolicyMetrics, attribute, found_metrics
+from trimtab_controller.observe.promql import (
+    ScrapeInfo,
+    SignalQuery,
+    batch_queries,
+    duration,
+    matchers,
+    split_by_url_length,
+)
+from trimtab_controller.observe.query_runner import QueryRunner
+from trimtab_controller.observe.series_matching import PolicyMetrics, distribute_series, found_metrics
 from trimtab_controller.observe.spelling import Spelling, in_spellings, respell, spellings_of
 from trimtab_controller.policy.presets import load_preset
 from trimtab_controller.policy.schema import LoadPolicy
 
-KNOWN_SECONDS = 300.0
+DETECTION_TTL_SECONDS = 300.0
 """How long a detection result is reused. Shorter notices changes sooner but costs more queries."""
-UNKNOWN_SECONDS = 60.0
+DETECTION_RETRY_SECONDS = 60.0
 """The delay before retrying a detection that found nothing, as happens with a new service."""
-USUAL = ("container", "instance", "job", "node", "prometheus", "prometheus_replica", "service")
+TARGET_LABELS = ("container", "instance", "job", "node", "prometheus", "prometheus_replica", "service")
 """Labels that always come from the scrape target or from Prometheus, never from the server."""
-PUSHED = (*USUAL, "endpoint")
+DEFAULT_TARGET_LABELS = (*TARGET_LABELS, "endpoint")
 """The target labels assumed without `up` series. Otherwise `endpoint` may be the server's own, as in BentoML."""
 LABELS_MAX_CHARS = 500
 """Length limit of the label list in a deduplicating query, which keeps its URL short enough for proxies."""
-PODS = ("exported_pod", "kubernetes_pod_name", "pod", "pod_name")
-_TOTAL = re.compile(r"\b(?:sum|avg) by \(\$by[^)]*\) \(")
+POD_NAME_LABELS = ("exported_pod", "kubernetes_pod_name", "pod", "pod_name")
+_AGGREGATION_START = re.compile(r"\b(?:sum|avg) by \(\$by[^)]*\) \(")
 _TOKEN = re.compile(r'"(?:\\.|[^"\\])*"|.', re.DOTALL)
 
 
-class Scraping(NamedTuple):
+class ScrapeProfile(NamedTuple):
     """How a policy's instances are scraped.
 
     Args:
@@ -48,53 +55,55 @@ class Scraping(NamedTuple):
     """
 
     every: float | None = None
-    labels: tuple[str, ...] = PUSHED
+    labels: tuple[str, ...] = DEFAULT_TARGET_LABELS
     native: bool = False
     spellings: tuple[Spelling, ...] = ()
     pod_cgroups: bool = False
 
 
-def scrapings(tick: Asking, policies: Iterable[LoadPolicy]) -> dict[str, Scraping]:
+def detect_scraping(runner: QueryRunner, policies: Iterable[LoadPolicy]) -> dict[str, ScrapeProfile]:
     """Detect each policy's scrape interval, target labels and metric name spellings, falling back to defaults."""
-    alike: dict[tuple[str, ...], list[LoadPolicy]] = {}
+    by_label_names: dict[tuple[str, ...], list[LoadPolicy]] = {}
     for policy in policies:
-        alike.setdefault(tuple(sorted(policy.spec.instances.selector)), []).append(policy)
-    by_policy: dict[str, Scraping] = {}
-    for group in chain.from_iterable(short(group, _targets) for group in alike.values()):
-        labels = _labels(tick, group)
-        by_policy |= {key: scraping._replace(labels=labels) for key, scraping in _measure(tick, group).items()}
+        by_label_names.setdefault(tuple(sorted(policy.spec.instances.selector)), []).append(policy)
+    by_policy: dict[str, ScrapeProfile] = {}
+    for group in chain.from_iterable(split_by_url_length(group, _up_selector) for group in by_label_names.values()):
+        labels = _target_labels(runner, group)
+        by_policy |= {key: scraping._replace(labels=labels) for key, scraping in _measure(runner, group).items()}
     return by_policy
 
 
-def as_scraped(wants: Iterable[Want], scraping: Scraping) -> tuple[Want, ...]:
+def adapt_to_scraping(signal_queries: Iterable[SignalQuery], scraping: ScrapeProfile) -> tuple[SignalQuery, ...]:
     """Rewrite preset queries for duplicate scrapes, native histograms, renamed metrics and pod-level cgroups.
 
     User-written queries are left unchanged.
     """
     changed = []
-    for want in wants:
-        template = want.template
-        if want.preset is not None and "$selector" in template:
-            if isinstance(want.what, Signal):
-                template = once(template, apart(want.policy, scraping.labels))
+    for signal_query in signal_queries:
+        template = signal_query.template
+        if signal_query.preset is not None and "$selector" in template:
+            if isinstance(signal_query.what, Signal):
+                template = deduplicate_scrapes(template, duplicate_scrape_labels(signal_query.policy, scraping.labels))
             if scraping.native:
-                template = native(template, histograms(want.preset))
-            template = in_spellings(template, want.preset, scraping.spellings)
-        elif scraping.pod_cgroups and reads_kubelet(want):
-            template = with_fallback(want)
-        changed.append(replace(want, template=template) if template is not want.template else want)
+                template = use_native_histograms(template, preset_histograms(signal_query.preset))
+            template = in_spellings(template, signal_query.preset, scraping.spellings)
+        elif scraping.pod_cgroups and reads_kubelet(signal_query):
+            template = with_fallback(signal_query)
+        changed.append(
+            replace(signal_query, template=template) if template is not signal_query.template else signal_query
+        )
     return tuple(changed)
 
 
-def apart(policy: LoadPolicy, labels: Collection[str]) -> tuple[str, ...]:
+def duplicate_scrape_labels(policy: LoadPolicy, labels: Collection[str]) -> tuple[str, ...]:
     """Return the target labels in which two scrapes of the same process may differ."""
     instances = policy.spec.instances
-    kept = {instances.key, *instances.selector, "namespace", "cluster", *PODS, "__name__"}
-    if not any(name in PODS for name in (instances.key, *labels)):
+    kept = {instances.key, *instances.selector, "namespace", "cluster", *POD_NAME_LABELS, "__name__"}
+    if not any(name in POD_NAME_LABELS for name in (instances.key, *labels)):
         kept.add("instance")  # nothing else tells the processes apart
     differ, chars = [], 0
     # A query with the labels of a hundred annotations would be too long for the proxies on its way.
-    for name in sorted(set(labels) - kept, key=lambda name: (name not in PUSHED, name)):
+    for name in sorted(set(labels) - kept, key=lambda name: (name not in DEFAULT_TARGET_LABELS, name)):
         chars += len(name) + 2
         if chars <= LABELS_MAX_CHARS:
             differ.append(name)
@@ -102,11 +111,11 @@ def apart(policy: LoadPolicy, labels: Collection[str]) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=4096)
-def once(template: str, labels: tuple[str, ...]) -> str:
+def deduplicate_scrapes(template: str, labels: tuple[str, ...]) -> str:
     """Wrap the operand of each `sum` or `avg` in `max without (labels)`, so that duplicate scrapes count once."""
     if not labels:
         return template
-    starts = {found.end() for found in _TOTAL.finditer(template)}
+    starts = {found.end() for found in _AGGREGATION_START.finditer(template)}
     text: list[str] = []
     wrapped: list[int] = []
     depth = 0
@@ -124,7 +133,7 @@ def once(template: str, labels: tuple[str, ...]) -> str:
 
 
 @lru_cache(maxsize=4096)
-def native(template: str, histograms: frozenset[str]) -> str:
+def use_native_histograms(template: str, histograms: frozenset[str]) -> str:
     """Rewrite a query's `_bucket`, `_sum` and `_count` series into their native histogram equivalents."""
     for name in histograms:
         escaped = re.escape(name)
@@ -141,53 +150,55 @@ def native(template: str, histograms: frozenset[str]) -> str:
 
 
 @lru_cache(maxsize=64)
-def histograms(preset: str) -> frozenset[str]:
+def preset_histograms(preset: str) -> frozenset[str]:
     """Return the base names of the histograms and summaries that a preset queries."""
     text = "\n".join(load_preset(preset).queries.values())
     return frozenset(re.findall(r"([a-zA-Z_:][\w:]*)_(?:bucket|sum)\b", text))
 
 
-def _targets(group: Iterable[LoadPolicy]) -> str:
+def _up_selector(group: Iterable[LoadPolicy]) -> str:
     """Build the `up{...}` selector that covers all the policies' scrape targets."""
     return f"up{{{matchers(policy.spec.instances.selector for policy in group)}}}"
 
 
-def _labels(tick: Asking, group: list[LoadPolicy]) -> tuple[str, ...]:
+def _target_labels(runner: QueryRunner, group: list[LoadPolicy]) -> tuple[str, ...]:
     """Query the label names of the policies' scrape targets; return the defaults if that fails or finds none."""
     try:
-        labels = tick.labels(_targets(group))
+        labels = runner.labels(_up_selector(group))
     except DependencyError:
-        return PUSHED
-    return (*labels, *USUAL) if labels else PUSHED
+        return DEFAULT_TARGET_LABELS
+    return (*labels, *TARGET_LABELS) if labels else DEFAULT_TARGET_LABELS
 
 
-def _measure(tick: Asking, group: list[LoadPolicy]) -> Mapping[str, Scraping]:
+def _measure(runner: QueryRunner, group: list[LoadPolicy]) -> Mapping[str, ScrapeProfile]:
     """Return the scrape interval and the spellings of metric names in use, by policy key."""
     results = {policy.key: PolicyMetrics() for policy in group}
     tags: dict[str, set[str]] = {}
-    for question in questions(_between(policy) for policy in group):
+    for batch in batch_queries(_scrape_interval_query(policy) for policy in group):
         try:
-            answer = tick.rows(question)
+            answer = runner.rows(batch)
         except DependencyError:
             continue
-        attribute(question, answer, results)
-        tags |= found_metrics(question, answer)
+        distribute_series(batch, answer, results)
+        tags |= found_metrics(batch, answer)
     measured = {}
     for key, metrics in results.items():
-        intervals = [seconds for seconds in metrics.values.get(Age.NEWEST, {}).values() if 0 < seconds < math.inf]
-        every = as_configured(median_low(intervals)) if intervals else None
+        intervals = [
+            seconds for seconds in metrics.values.get(ScrapeInfo.NEWEST, {}).values() if 0 < seconds < math.inf
+        ]
+        every = round_scrape_interval(median_low(intervals)) if intervals else None
         spellings = tuple(spelling for spelling in Spelling if spelling in tags.get(key, ()))
-        measured[key] = Scraping(every, spellings=spellings)
+        measured[key] = ScrapeProfile(every, spellings=spellings)
     return measured
 
 
-def as_configured(seconds: float) -> float:
+def round_scrape_interval(seconds: float) -> float:
     """Round a measured scrape interval to a typical configured value, so that similar services share queries."""
     step = 5.0 if seconds >= 7.5 else 1.0
     return max(1.0, step * round(seconds / step))
 
 
-def _between(policy: LoadPolicy) -> Want:
+def _scrape_interval_query(policy: LoadPolicy) -> SignalQuery:
     """Build the query that measures the mean time between an instance's scrapes over ten rate windows."""
     signals = policy.spec.signals
     age = load_preset(signals.preset).age if signals.preset else "max by ($by) (timestamp(up{$selector}))"
@@ -199,4 +210,4 @@ def _between(policy: LoadPolicy) -> Want:
             f'label_replace({respell(template, signals.preset, spelling)}, "metric", "{spelling}", "", "")'
             for spelling in spellings
         )
-    return Want(policy, Age.NEWEST, template, signals.preset)
+    return SignalQuery(policy, ScrapeInfo.NEWEST, template, signals.preset)

@@ -21,16 +21,16 @@ from trimtab_controller.model.sample import (
     Signal,
     sample_of,
 )
-from trimtab_controller.observe.prometheus_response import Answer, Labels, LabelSets
+from trimtab_controller.observe.prometheus_response import LabelCache, Labels, QueryResult
 from trimtab_controller.observe.promql import (
     LOOKBACK_SECONDS,
     UP_AGE,
-    Age,
+    BatchedQuery,
     Join,
-    Question,
-    Want,
-    What,
-    metric_of,
+    Measurement,
+    ScrapeInfo,
+    SignalQuery,
+    first_metric_name,
     template_labels,
 )
 from trimtab_controller.policy.presets import preset_names
@@ -38,7 +38,7 @@ from trimtab_controller.policy.schema import LoadPolicy
 
 NAME_MAX_CHARS = 500
 """Length limit of an instance name, which ends up in logs, metrics and rankings. DNS names have up to 253."""
-DEFAULT_EVERY = 15.0
+DEFAULT_SCRAPE_INTERVAL_SECONDS = 15.0
 """The scrape interval assumed until it has been measured."""
 _IDLE_WITHOUT_REQUESTS = (
     Signal.LATENCY,
@@ -69,11 +69,11 @@ class PolicyMetrics:
         problem: why the results are missing or partial; None if they are complete.
     """
 
-    values: dict[What, Mapping[str, float]] = field(default_factory=dict)
-    several: dict[What, Mapping[str, int]] = field(default_factory=dict)
-    pods: set[What] = field(default_factory=set)
+    values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
+    several: dict[Measurement, Mapping[str, int]] = field(default_factory=dict)
+    pods: set[Measurement] = field(default_factory=set)
     labels: dict[str, Mapping[str, str]] = field(default_factory=dict)
-    failed: dict[What, str] = field(default_factory=dict)
+    failed: dict[Measurement, str] = field(default_factory=dict)
     missing: tuple[str, ...] = ()
     cause: str = ""
     near: str = ""
@@ -82,7 +82,7 @@ class PolicyMetrics:
     every: float | None = None
     problem: str | None = None
 
-    def fail(self, what: What, reason: str) -> None:
+    def fail(self, what: Measurement, reason: str) -> None:
         """Record that a measurement's query failed, and mark the policy's results as incomplete."""
         self.problem = self.problem or reason
         self.failed.setdefault(what, reason)
@@ -93,30 +93,30 @@ class PolicyMetrics:
 
     def newest(self, name: str) -> float | None:
         """Return the Unix time of an instance's newest raw sample, or None if it is unknown."""
-        stamp = self.values.get(Age.NEWEST, {}).get(name)
+        stamp = self.values.get(ScrapeInfo.NEWEST, {}).get(name)
         return stamp if stamp is not None and math.isfinite(stamp) else None
 
 
-class Row(NamedTuple):
+class SeriesLabels(NamedTuple):
     """The labels of one series, split by purpose.
 
     Args:
-        place: the label values that match the series to its policy.
+        policy_labels: the label values that match the series to its policy.
         name: the instance name; empty if the series has no valid one.
-        more: the remaining labels.
+        other_labels: the remaining labels.
     """
 
-    place: tuple[str, ...]
+    policy_labels: tuple[str, ...]
     name: str
-    more: Labels
+    other_labels: Labels
 
 
-_Place = tuple[str, ...]
-_NO_MORE: Labels = {}
+_PolicyLabels = tuple[str, ...]
+_NO_LABELS: Labels = {}
 
 
 @dataclass(slots=True)
-class _Column:
+class _PolicySeries:
     """The part of a query result that belongs to one selector.
 
     Args:
@@ -127,88 +127,95 @@ class _Column:
 
     values: dict[str, float] = field(default_factory=dict)
     several: dict[str, int] = field(default_factory=dict)
-    labelled: list[tuple[Row, float]] = field(default_factory=list)
+    labelled: list[tuple[SeriesLabels, float]] = field(default_factory=list)
 
 
-def rows(question: Question) -> LabelSets[Row]:
+def new_label_cache(batch: BatchedQuery) -> LabelCache[SeriesLabels]:
     """Create a cache that splits a batched query's label sets into policy labels, instance name and the rest."""
-    found_by, key, places = question.labels, question.key, dict[_Place, _Place]()
+    found_by, key, places = batch.labels, batch.key, dict[_PolicyLabels, _PolicyLabels]()
     # An answer to a policy's own query must fit by all of its labels.
-    used = () if question.join is Join.ASKED else (*found_by, key)
+    used = () if batch.join is Join.ASKED else (*found_by, key)
 
-    def row(labels: Labels) -> Row:
+    def row(labels: Labels) -> SeriesLabels:
         """Split one series' labels into the values that identify its policy, its instance name, and the rest."""
-        place, name = tuple(labels.get(label, "") for label in found_by), labels.get(key, "")
+        policy_labels, name = tuple(labels.get(label, "") for label in found_by), labels.get(key, "")
         if len(name) > NAME_MAX_CHARS or not name.isprintable():
             name = ""
-        more = {label: value for label, value in labels.items() if label not in used}
+        other_labels = {label: value for label, value in labels.items() if label not in used}
         # Share equal strings and tuples to save memory.
-        return Row(places.setdefault(place, place), intern(name), more or _NO_MORE)
+        return SeriesLabels(places.setdefault(policy_labels, policy_labels), intern(name), other_labels or _NO_LABELS)
 
-    return LabelSets(row)
+    return LabelCache(row)
 
 
-def alike(question: Question) -> tuple[object, ...]:
+def label_cache_key(batch: BatchedQuery) -> tuple[object, ...]:
     """Return a key that is equal for batched queries that can share a label cache."""
-    return question.join, question.key, question.labels
+    return batch.join, batch.key, batch.labels
 
 
-def attribute(question: Question, answer: Answer[Row], into: Mapping[str, PolicyMetrics]) -> None:
+def distribute_series(
+    batch: BatchedQuery, result: QueryResult[SeriesLabels], into: Mapping[str, PolicyMetrics]
+) -> None:
     """Store each series of a batched query's result in the metrics of the policies whose selector it matches."""
-    columns = {} if question.join is Join.ASKED else _columns(answer)
-    nothing = _Column()
-    for want, place in zip(question.wants, question.places, strict=True):
-        metrics = into[want.policy.key]
+    columns = {} if batch.join is Join.ASKED else _group_by_policy(result)
+    nothing = _PolicySeries()
+    for signal_query, policy_labels in zip(batch.wants, batch.label_values, strict=True):
+        metrics = into[signal_query.policy.key]
         try:
-            if question.join is Join.ASKED:
-                columns = _columns(_fitting(want.policy, answer))
-            column = columns.get(place, nothing)
-            known = metrics.values.get(want.what)
+            if batch.join is Join.ASKED:
+                columns = _group_by_policy(_filter_by_selector(signal_query.policy, result))
+            column = columns.get(policy_labels, nothing)
+            known = metrics.values.get(signal_query.what)
             # Policies in a namespace share one mapping: a copy for each would need pods x policies entries.
-            metrics.values[want.what] = {**known, **_greatest(known, column.values)} if known else column.values
-            if column.several and isinstance(want.what, Signal):
-                metrics.several[want.what] = column.several
-            if question.join is Join.PODS:
-                metrics.pods.add(want.what)
+            metrics.values[signal_query.what] = (
+                {**known, **_merge_max(known, column.values)} if known else column.values
+            )
+            if column.several and isinstance(signal_query.what, Signal):
+                metrics.several[signal_query.what] = column.several
+            if batch.join is Join.PODS:
+                metrics.pods.add(signal_query.what)
             elif column.labelled:
-                _keep_labels(want, column, metrics)
+                _keep_labels(signal_query, column, metrics)
         except Exception as error:  # noqa: BLE001 - malformed series must not affect other policies
-            metrics.fail(want.what, f"the series cannot be read ({type(error).__name__})")
-        if answer.warnings and metrics.problem is None:
-            metrics.problem = f"partial answer: {'; '.join(answer.warnings)}"
+            metrics.fail(signal_query.what, f"the series cannot be read ({type(error).__name__})")
+        if result.warnings and metrics.problem is None:
+            metrics.problem = f"partial answer: {'; '.join(result.warnings)}"
 
 
-def found_metrics(question: Question, answer: Answer[Row]) -> dict[str, set[str]]:
+def found_metrics(batch: BatchedQuery, result: QueryResult[SeriesLabels]) -> dict[str, set[str]]:
     """Return, by policy key, the values of the `metric` label in the result of a metric-existence query."""
-    metrics = defaultdict[_Place, set[str]](set)
-    for row in answer.labels:
-        metrics[row.place].add(row.more.get("metric", ""))
-    return {want.policy.key: metrics[place] for want, place in zip(question.wants, question.places, strict=True)}
+    metrics = defaultdict[_PolicyLabels, set[str]](set)
+    for row in result.labels:
+        metrics[row.policy_labels].add(row.other_labels.get("metric", ""))
+    return {
+        signal_query.policy.key: metrics[policy_labels]
+        for signal_query, policy_labels in zip(batch.wants, batch.label_values, strict=True)
+    }
 
 
-def samples_of(
-    wants: Collection[Want], metrics: PolicyMetrics, names: Collection[str], at: float
+def classify_samples(
+    signal_queries: Collection[SignalQuery], metrics: PolicyMetrics, names: Collection[str], at: float
 ) -> Mapping[str, Mapping[Signal, Sample]]:
     """Classify each instance's signal values as fresh, stale, absent or invalid; return them by instance name."""
-    signal_wants = [want for want in wants if isinstance(want.what, Signal)]
-    signals = tuple(want.what for want in signal_wants if isinstance(want.what, Signal))
+    signal_wants = [signal_query for signal_query in signal_queries if isinstance(signal_query.what, Signal)]
+    signals = tuple(signal_query.what for signal_query in signal_wants if isinstance(signal_query.what, Signal))
     if not signals or metrics.failed or metrics.missing or metrics.several:
-        return {name: _judged(signal_wants, metrics, name, at) for name in names}
+        return {name: _classify_instance(signal_wants, metrics, name, at) for name in names}
     # Fast path: nearly all values are valid, and a large fleet has very many, so check whole columns at once.
     fresh_for, samples = signal_wants[0].policy.spec.signals.freshFor, dict[str, Mapping[Signal, Sample]]()
     columns = [[*map(metrics.values.get(signal, {}).get, names)] for signal in signals]
-    good = all(map(_in_range, columns))
+    all_valid = all(map(_all_valid, columns))
     for name, numbers in zip(names, zip(*columns, strict=True), strict=True):
         newest = metrics.newest(name)
-        if newest is not None and (good or _in_range(numbers)):
+        if newest is not None and (all_valid or _all_valid(numbers)):
             age = at - newest if at > newest else 0.0
             samples[name] = Samples(signals, numbers, age, fresh=age <= fresh_for)
         else:
-            samples[name] = _judged(signal_wants, metrics, name, at)
+            samples[name] = _classify_instance(signal_wants, metrics, name, at)
     return samples
 
 
-def _in_range(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
+def _all_valid(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
     """Return whether all values are present, finite, and either zero or within the plausible range."""
     if None in values:
         return False
@@ -217,9 +224,15 @@ def _in_range(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
     return math.isfinite(sum(known)) and least >= SMALLEST and most <= LARGEST
 
 
-def _judged(asked: Iterable[Want], metrics: PolicyMetrics, name: str, at: float) -> Mapping[Signal, Sample]:
+def _classify_instance(
+    signal_queries: Iterable[SignalQuery], metrics: PolicyMetrics, name: str, at: float
+) -> Mapping[Signal, Sample]:
     """Classify all signals of one instance. At zero request rate, NaN latencies and error ratios count as idle."""
-    samples = {want.what: _judge(want, metrics, name, at) for want in asked if isinstance(want.what, Signal)}
+    samples = {
+        signal_query.what: _classify_signal(signal_query, metrics, name, at)
+        for signal_query in signal_queries
+        if isinstance(signal_query.what, Signal)
+    }
     rate = samples.get(Signal.RATE)
     if isinstance(rate, Fresh) and rate.value == 0.0:
         for signal in _IDLE_WITHOUT_REQUESTS:
@@ -228,12 +241,17 @@ def _judged(asked: Iterable[Want], metrics: PolicyMetrics, name: str, at: float)
     return samples
 
 
-def _may_be_unused(want: Want, metrics: PolicyMetrics) -> bool:
+def _may_be_unused(signal_query: SignalQuery, metrics: PolicyMetrics) -> bool:
     """Return whether a missing request rate can be read as zero, for a service that can scale to zero.
 
     Some counters have no series before the first request. The preset's required metrics must exist.
     """
-    return want.what is Signal.RATE and want.preset is not None and not metrics.missing and want.policy.spec.sleeps
+    return (
+        signal_query.what is Signal.RATE
+        and signal_query.preset is not None
+        and not metrics.missing
+        and signal_query.policy.spec.sleeps
+    )
 
 
 def selector_text(policy: LoadPolicy) -> str:
@@ -241,116 +259,128 @@ def selector_text(policy: LoadPolicy) -> str:
     return "{" + ", ".join(f'{label}="{value}"' for label, value in policy.spec.instances.selector.items()) + "}"
 
 
-def missing_text(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
+def missing_metrics_message(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
     """Build the message that names the preset's required metrics without series, and the likely cause."""
-    unsure = f"is the preset {policy.spec.signals.preset} right? Or had the server no request yet?"
+    hint = f"is the preset {policy.spec.signals.preset} right? Or had the server no request yet?"
     if (older := f"{policy.spec.signals.preset}-legacy") in preset_names():
-        unsure += f" For an older release there is the preset {older}."
+        hint += f" For an older release there is the preset {older}."
     if any(name.endswith("_count") for name in metrics.missing):
-        unsure += " There is no native histogram either"
-    why = metrics.cause or metrics.near or unsure
-    return f"{', '.join(metrics.missing)} has no series for {selector_text(policy)}: {why}"
+        hint += " There is no native histogram either"
+    reason = metrics.cause or metrics.near or hint
+    return f"{', '.join(metrics.missing)} has no series for {selector_text(policy)}: {reason}"
 
 
-def _columns(answer: Answer[Row]) -> Mapping[_Place, _Column]:
+def _group_by_policy(result: QueryResult[SeriesLabels]) -> Mapping[_PolicyLabels, _PolicySeries]:
     """Group a query result by policy labels, keeping the maximum value for each instance."""
-    columns = defaultdict[_Place, _Column](_Column)
-    last, column = None, _Column()
-    for row, value in zip(answer.labels, answer.numbers, strict=True):
-        place, name, more = row
-        if place is not last:  # a policy's series are usually adjacent
-            last, column = place, columns[place]
+    columns = defaultdict[_PolicyLabels, _PolicySeries](_PolicySeries)
+    last, column = None, _PolicySeries()
+    for row, value in zip(result.labels, result.numbers, strict=True):
+        policy_labels, name, other_labels = row
+        if policy_labels is not last:  # a policy's series are usually adjacent
+            last, column = policy_labels, columns[policy_labels]
         values = column.values
         if name in values:
             column.several[name] = column.several.get(name, 1) + 1
-            values[name] = max(values[name], value, key=_sound)
+            values[name] = max(values[name], value, key=_finite_first_key)
         else:
             values[name] = value
-        if more and name:
+        if other_labels and name:
             column.labelled.append((row, value))
     for column in columns.values():
         column.values.pop("", None)
     return columns
 
 
-def _sound(value: float) -> tuple[bool, bool, float]:
+def _finite_first_key(value: float) -> tuple[bool, bool, float]:
     """Return a sort key under which `max` prefers finite numbers to infinity, and infinity to NaN."""
     return math.isfinite(value), not math.isnan(value), value
 
 
-def _greatest(known: Mapping[str, float], new: Mapping[str, float]) -> dict[str, float]:
+def _merge_max(known: Mapping[str, float], new: Mapping[str, float]) -> dict[str, float]:
     """Return, for each instance in `new`, the larger of its new and known values, preferring finite ones."""
-    return {name: max(value, known.get(name, math.nan), key=_sound) for name, value in new.items()}
+    return {name: max(value, known.get(name, math.nan), key=_finite_first_key) for name, value in new.items()}
 
 
-def _fitting(policy: LoadPolicy, answer: Answer[Row]) -> Answer[Row]:
+def _filter_by_selector(policy: LoadPolicy, result: QueryResult[SeriesLabels]) -> QueryResult[SeriesLabels]:
     """Keep the series that do not contradict the policy's selector. A series may lack some of its labels."""
     selector = policy.spec.instances.selector.items()
-    fits = [all(row.more.get(name, value) == value for name, value in selector) for row in answer.labels]
-    return Answer(tuple(compress(answer.labels, fits)), tuple(compress(answer.numbers, fits)))
+    fits = [all(row.other_labels.get(name, value) == value for name, value in selector) for row in result.labels]
+    return QueryResult(tuple(compress(result.labels, fits)), tuple(compress(result.numbers, fits)))
 
 
-def _keep_labels(want: Want, column: _Column, metrics: PolicyMetrics) -> None:
+def _keep_labels(signal_query: SignalQuery, column: _PolicySeries, metrics: PolicyMetrics) -> None:
     """Store each instance's extra labels in `metrics`; if its series disagree, the newest one wins."""
-    newest, ages = metrics.values[want.what], want.what is Age.NEWEST
-    for (_, name, more), value in column.labelled:
+    newest, ages = metrics.values[signal_query.what], signal_query.what is ScrapeInfo.NEWEST
+    for (_, name, other_labels), value in column.labelled:
         labels = metrics.labels.get(name)
         if labels is None:
-            metrics.labels[name] = more
-        elif labels != more and (not ages or value >= newest[name]):
-            metrics.labels[name] = {**labels, **more}
+            metrics.labels[name] = other_labels
+        elif labels != other_labels and (not ages or value >= newest[name]):
+            metrics.labels[name] = {**labels, **other_labels}
     if ages and column.several:
-        _choose_addresses(want, column.labelled, metrics)
+        _choose_addresses(signal_query, column.labelled, metrics)
 
 
-def _choose_addresses(want: Want, labelled: list[tuple[Row, float]], metrics: PolicyMetrics) -> None:
+def _choose_addresses(
+    signal_query: SignalQuery, labelled: list[tuple[SeriesLabels, float]], metrics: PolicyMetrics
+) -> None:
     """Pick the lowest address of each instance that is scraped at several, so that routing stays stable."""
-    parts = [name for name in template_labels(want.policy.spec.instances.endpoint) if name != "pod_ip"]
-    newest, addresses = metrics.values[Age.NEWEST], defaultdict[str, dict[str, Labels]](dict)
-    rules = want.policy.spec.instances
-    for (_, name, more), value in labelled if parts else ():
-        if value >= newest[name] - (metrics.every or DEFAULT_EVERY):
-            labels = {**rules.selector, rules.key: name, **more}
-            addresses[name][" ".join(labels.get(part, "") for part in parts)] = more
+    parts = [name for name in template_labels(signal_query.policy.spec.instances.endpoint) if name != "pod_ip"]
+    newest, addresses = metrics.values[ScrapeInfo.NEWEST], defaultdict[str, dict[str, Labels]](dict)
+    rules = signal_query.policy.spec.instances
+    for (_, name, other_labels), value in labelled if parts else ():
+        if value >= newest[name] - (metrics.every or DEFAULT_SCRAPE_INTERVAL_SECONDS):
+            labels = {**rules.selector, rules.key: name, **other_labels}
+            addresses[name][" ".join(labels.get(part, "") for part in parts)] = other_labels
     for name, places in addresses.items():
         if len(places) > 1:
             metrics.labels[name] = {**metrics.labels[name], **places[min(places)]}
             metrics.addresses[name] = tuple(sorted(places))
 
 
-def _judge(want: Want, metrics: PolicyMetrics, name: str, at: float) -> Sample:
+def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: str, at: float) -> Sample:
     """Classify one signal of one instance as a fresh, stale, absent or invalid sample."""
-    policy, newest = want.policy, metrics.newest(name)
-    if want.what in metrics.failed:
-        return Absent(metrics.failed[want.what])
-    value = metrics.values.get(want.what, {}).get(name)
+    policy, newest = signal_query.policy, metrics.newest(name)
+    if signal_query.what in metrics.failed:
+        return Absent(metrics.failed[signal_query.what])
+    value = metrics.values.get(signal_query.what, {}).get(name)
     # Signals from other metrics stay valid, but a sum with a missing term could wrongly read zero.
-    lacks = [metric for metric in metrics.missing if value is None or metric.removesuffix("_count") in want.template]
-    if want.preset is not None and lacks:
+    lacks = [
+        metric for metric in metrics.missing if value is None or metric.removesuffix("_count") in signal_query.template
+    ]
+    if signal_query.preset is not None and lacks:
         cause = metrics.cause or metrics.near  # what else may be wrong is said once, not of each signal
-        return Absent(missing_text(policy, metrics) if cause else f"{', '.join(metrics.missing)} has no series")
-    if value is None and newest is not None and _may_be_unused(want, metrics):
-        return _aged(policy, metrics, newest, 0.0, at)
+        return Absent(
+            missing_metrics_message(policy, metrics) if cause else f"{', '.join(metrics.missing)} has no series"
+        )
+    if value is None and newest is not None and _may_be_unused(signal_query, metrics):
+        return _sample_with_age(policy, metrics, newest, 0.0, at)
     if value is None:
-        return Absent(_why_none(want, metrics, name))
-    if name in metrics.several.get(want.what, ()):
-        count, key = metrics.several[want.what][name], policy.spec.instances.key
+        return Absent(_absence_reason(signal_query, metrics, name))
+    if name in metrics.several.get(signal_query.what, ()):
+        count, key = metrics.several[signal_query.what][name], policy.spec.instances.key
         return Invalid(f"{count} series for one instance; the query must group by {key}")
-    return _aged(policy, metrics, newest, value, at)
+    return _sample_with_age(policy, metrics, newest, value, at)
 
 
-def _why_none(want: Want, metrics: PolicyMetrics, name: str) -> str:
+def _absence_reason(signal_query: SignalQuery, metrics: PolicyMetrics, name: str) -> str:
     """Explain why an instance has no value for a signal."""
-    if metrics.values.get(Age.TARGET, {}).get(name) == 0.0:
+    if metrics.values.get(ScrapeInfo.TARGET, {}).get(name) == 0.0:
         return "its target is down, `up` is 0"
-    if why := metrics.cause or metrics.near:
-        return f"no series for {selector_text(want.policy)}: {why}"
+    if reason := metrics.cause or metrics.near:
+        return f"no series for {selector_text(signal_query.policy)}: {reason}"
     # What a preset reads of other programs, as of the kubelet, is said in its notes.
-    metric = metric_of(want.template) if want.preset is not None and "$selector" in want.template else ""
+    metric = (
+        first_metric_name(signal_query.template)
+        if signal_query.preset is not None and "$selector" in signal_query.template
+        else ""
+    )
     return f"no series of {metric}" if metric else "no series answered"
 
 
-def _aged(policy: LoadPolicy, metrics: PolicyMetrics, newest: float | None, value: float, at: float) -> Sample:
+def _sample_with_age(
+    policy: LoadPolicy, metrics: PolicyMetrics, newest: float | None, value: float, at: float
+) -> Sample:
     """Wrap a value in a sample that is fresh or stale according to the time of the instance's newest scrape."""
     fresh_for = policy.spec.signals.freshFor
     if newest is not None:
@@ -362,19 +392,30 @@ def _aged(policy: LoadPolicy, metrics: PolicyMetrics, newest: float | None, valu
     return sample_of(value, oldest, fresh_for_seconds=fresh_for)
 
 
-def has_requests(wants: Collection[Want], metrics: PolicyMetrics) -> bool:
+def has_requests(signal_queries: Collection[SignalQuery], metrics: PolicyMetrics) -> bool:
     """Return whether any instance has a rate-based signal or, if the policy defines none, any series at all."""
-    rates = [want.what for want in wants if isinstance(want.what, Signal) and "$window" in want.template]
+    rates = [
+        signal_query.what
+        for signal_query in signal_queries
+        if isinstance(signal_query.what, Signal) and "$window" in signal_query.template
+    ]
     return any(metrics.values.get(what) for what in rates) if rates else bool(metrics.names())
 
 
 def lacks_age(metrics: PolicyMetrics) -> bool:
     """Return whether any instance has values but no sample timestamp."""
-    newest = metrics.values.get(Age.NEWEST, {})
+    newest = metrics.values.get(ScrapeInfo.NEWEST, {})
     return not all(math.isfinite(newest.get(name, math.nan)) for name in metrics.names())
 
 
-def has_no_up(wants: Collection[Want], metrics: PolicyMetrics) -> bool:
+def has_no_up(signal_queries: Collection[SignalQuery], metrics: PolicyMetrics) -> bool:
     """Return whether a policy without a preset has values but no `up` series to date them."""
-    plain = any(want.what is Age.NEWEST and want.template == UP_AGE for want in wants)
-    return plain and not metrics.values.get(Age.NEWEST) and Age.NEWEST not in metrics.failed and bool(metrics.names())
+    plain = any(
+        signal_query.what is ScrapeInfo.NEWEST and signal_query.template == UP_AGE for signal_query in signal_queries
+    )
+    return (
+        plain
+        and not metrics.values.get(ScrapeInfo.NEWEST)
+        and ScrapeInfo.NEWEST not in metrics.failed
+        and bool(metrics.names())
+    )

@@ -18,7 +18,7 @@ from trimtab_controller.errors import TimedOut, TrimtabError
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.range_queries import ask_about, read
+from trimtab_controller.observe.range_queries import build_history_queries, read_history
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
 from trimtab_controller.warm_start.seed import NEEDED, recalled
@@ -101,9 +101,9 @@ class Recall:
             server.begin()
             patience = Deadline.after(PATIENCE_SECONDS, self._clock)
             until = int(self._clock.time()) // MINUTE * MINUTE
-            asked = ask_about(server, policy, until - DAY_SECONDS, until)
+            asked = build_history_queries(server, policy, until - DAY_SECONDS, until)
             queries = {column: query for column, query in asked.queries.items() if column in NEEDED}
-            past = read(server, replace(asked, queries=queries, patience=patience), until - DAY_SECONDS, until)
+            past = read_history(server, replace(asked, queries=queries, patience=patience), until - DAY_SECONDS, until)
         finally:
             server.close()
         if patience.expired():

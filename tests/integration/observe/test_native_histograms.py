@@ -8,7 +8,7 @@ from support.remote_write import histogram, sample, write
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.model.sample import Fresh, Signal
-from trimtab_controller.observe.series_matching import samples_of
+from trimtab_controller.observe.series_matching import classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader
 from trimtab_controller.settings import Settings
 
@@ -43,7 +43,9 @@ def test_a_preset_reads_native_histograms(backfilled_prometheus, policy):
         assert answer.problems == []
         for made in policies:
             name = made.metadata.name
-            found = samples_of(answer.wants[made.key], answer.policies[made.key], [f"{name}-0"], now + 1)[f"{name}-0"]
+            found = classify_samples(answer.wants[made.key], answer.policies[made.key], [f"{name}-0"], now + 1)[
+                f"{name}-0"
+            ]
             assert found[Signal.RATE] == Fresh(pytest.approx(2, rel=0.01), pytest.approx(1, abs=0.01))
             assert found[Signal.LATENCY].value == pytest.approx(SECONDS)
             assert found[Signal.IN_FLIGHT].value == pytest.approx(2 * SECONDS, rel=0.01)

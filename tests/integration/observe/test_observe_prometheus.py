@@ -11,7 +11,7 @@ from support.remote_write import sample, staleness_marker, write
 from lab.prometheus import PrometheusServer, Target
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
-from trimtab_controller.observe.series_matching import samples_of
+from trimtab_controller.observe.series_matching import classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader
 from trimtab_controller.policy.presets import preset_names
 from trimtab_controller.settings import Settings
@@ -43,7 +43,7 @@ def read():
         answer = reader.read(policies, at, Deadline.after(PATIENCE_SECONDS))
         judged = {
             p.key: {
-                name: samples_of(answer.wants[p.key], answer.policies[p.key], [name], at)[name]
+                name: classify_samples(answer.wants[p.key], answer.policies[p.key], [name], at)[name]
                 for name in answer.policies[p.key].names()
             }
             for p in policies
@@ -175,7 +175,7 @@ def test_window_and_age_follow_the_scrapes(backfilled_prometheus, policy):
         answer = first_answer(url, made, at)
         assert answer.problems == []
         assert answer.policies[made.key].every == 60
-        found = samples_of(answer.wants[made.key], answer.policies[made.key], ["a"], at)["a"]
+        found = classify_samples(answer.wants[made.key], answer.policies[made.key], ["a"], at)["a"]
         assert found[Signal.RATE] == Fresh(pytest.approx(1 / 60, rel=0.2), 75.0)
 
 

@@ -17,7 +17,7 @@ from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.observe import range_queries
 from trimtab_controller.observe.kubernetes import KubeView
-from trimtab_controller.observe.observer import instances_of
+from trimtab_controller.observe.observer import build_instances
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.signal_reader import MetricsReader
 from trimtab_controller.observe.sleeping import SleepingServers
@@ -102,8 +102,8 @@ def test_init_and_replay_read_rewritten_names(url, observe):
         targets = scraped(lambda query: server.ask(query, NOW, Deadline.after(PATIENCE_SECONDS)))
         for service in ("plain", "collected"):
             made = observe(service, "vllm", slo={"itl": "50ms"})[0]
-            asked = range_queries.ask_about(server, made, NOW - 900, NOW)
-            histories.append(range_queries.read(server, asked, NOW - 120, NOW).columns)
+            asked = range_queries.build_history_queries(server, made, NOW - 900, NOW)
+            histories.append(range_queries.read_history(server, asked, NOW - 120, NOW).columns)
     assert [target.preset.name for target in targets if target.labels["service"] == "collected"] == ["vllm"]
     assert histories[1][Column.RATE][-1] > 0
     assert repr(histories[0]) == repr(histories[1])
@@ -117,7 +117,7 @@ def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe
     sleeping, memory, reported = SleepingServers(), PolicyState(), metrics.values[Signal.AWAKE]
     for tick, (awake, is_routed) in enumerate([(reported, False), ({}, False), ({**reported, "a": 1.0}, True)]):
         metrics.values[Signal.AWAKE] = awake
-        instances = instances_of(made, answer.wants[made.key], metrics, KubeView(), NOW)
+        instances = build_instances(made, answer.wants[made.key], metrics, KubeView(), NOW)
         instances = sleeping.mark(made.key, instances, metrics)
         service = ServiceSnapshot(policy=made.key, at=NOW + 15 * tick, instances=instances, instances_complete=True)
         plan, memory = decide(made, service, memory)
@@ -155,8 +155,8 @@ def test_cpu_and_memory_come_from_the_pod_cgroup_without_a_container_label(url, 
     assert answer.problems == []
     assert [metrics.values[signal]["p"] for signal in (Signal.CPU, Signal.MEMORY)] == pytest.approx([0.4, 0.3])
     with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
-        asked = range_queries.ask_about(server, made, NOW - 900, NOW, by_cpu=True)
-        assert range_queries.read(server, asked, NOW - 60, NOW).columns[Column.CPU][-1] == pytest.approx(0.4)
+        asked = range_queries.build_history_queries(server, made, NOW - 900, NOW, by_cpu=True)
+        assert range_queries.read_history(server, asked, NOW - 60, NOW).columns[Column.CPU][-1] == pytest.approx(0.4)
     assert asked.problems == []
 
 

@@ -11,7 +11,7 @@ from support.remote_write import sample, write
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.model.sample import Absent, Fresh, Signal
-from trimtab_controller.observe.series_matching import samples_of
+from trimtab_controller.observe.series_matching import classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.settings import Settings
@@ -111,7 +111,7 @@ def read(backfilled_prometheus, policy):
     for case, made in policies.items():
         metrics, wants = answer.policies[made.key], answer.wants[made.key]
         names = {name for what, values in metrics.values.items() if what not in metrics.pods for name in values}
-        found[case] = samples_of(wants, metrics, names, now), metrics.problem
+        found[case] = classify_samples(wants, metrics, names, now), metrics.problem
     return found
 
 

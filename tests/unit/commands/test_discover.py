@@ -10,8 +10,8 @@ from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import SIGNS, ModelServer, Service, scraped, services
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.cluster_inventory import Cluster, Found, read_cluster
-from trimtab_controller.observe.prometheus_response import Answer
+from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, read_cluster
+from trimtab_controller.observe.prometheus_response import QueryResult
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.scaler.kinds import HPA
 
@@ -19,7 +19,7 @@ KNOWN = [name for name in preset_names() if "kubernetes" in load_preset(name).ex
 
 
 def nothing(_query):
-    return Answer((), ())
+    return QueryResult((), ())
 
 
 def pods(*names, preset="vllm", **labels):
@@ -28,9 +28,9 @@ def pods(*names, preset="vllm", **labels):
 
 
 def found(targets, workloads=(), scalers=()):
-    cluster = Cluster(
+    cluster = ClusterInventory(
         workloads={("models", pod): ("Deployment", name) for pod, name in dict(workloads).items()},
-        scalers={("models", ("Deployment", name)): Found(HPA, name, 1, 4) for name in scalers},
+        scalers={("models", ("Deployment", name)): AutoscalerInfo(HPA, name, 1, 4) for name in scalers},
     )
     fleet, unclear = services(targets, cluster, nothing)
     return {service.name: (dict(service.target.selector), service.instances) for service in fleet}, unclear
@@ -42,7 +42,7 @@ def exporting(*metrics):
     def ask(query):
         asked = re.findall(r'\(([\w:]+)\[5m\]\)\), "metric", "([\w:]+)"', query)
         found = [{"metric": name} for metric, name in asked if metric in metrics] if asked else [{}]
-        return Answer([{**labels, **name} for name in found], [15.0] * len(found))
+        return QueryResult([{**labels, **name} for name in found], [15.0] * len(found))
 
     return ask
 
@@ -148,7 +148,7 @@ def test_a_server_of_llms_promises_what_is_measured_of_tokens():
 )
 def test_clients_reach_a_server_where_it_answers(preset, instances, endpoint):
     targets = [ModelServer(load_preset(preset), {"job": "model", "instance": name}, 15.0) for name in instances]
-    ((service,), _) = services(targets, Cluster(), nothing)
+    ((service,), _) = services(targets, ClusterInventory(), nothing)
     assert service.endpoint == endpoint
 
 
@@ -242,13 +242,13 @@ def test_the_address_has_the_port_that_answers_and_not_the_one_that_is_scraped(s
 
 def test_a_server_that_is_also_scraped_through_its_sidecar_is_one():
     targets = [t for port in (8000, 15020) for t in pods("llm-0", service="llm", instance=f"10.0.0.1:{port}")]
-    ((service,), _) = services(targets, Cluster(), nothing)
+    ((service,), _) = services(targets, ClusterInventory(), nothing)
     assert (service.key, service.endpoint, service.instances) == ("pod", "http://{pod_ip}:8000", 1)
 
 
 def test_each_rank_of_a_pod_is_an_instance():
     targets = [t for rank in range(8) for t in pods("llm-0", service="llm", instance=f"10.0.0.1:{8000 + rank}")]
-    ((service,), _) = services(targets, Cluster(), nothing)
+    ((service,), _) = services(targets, ClusterInventory(), nothing)
     assert (service.key, service.endpoint, service.instances) == ("instance", "http://{instance}", 8)
 
 
@@ -284,7 +284,7 @@ def test_an_hpa_that_another_controller_owns_is_left_to_it():
 def test_a_canary_behind_the_same_service_leaves_the_stable_ones_autoscaler():
     targets = pods("a", "b", service="llm")
     workloads = {("models", "a"): ("Deployment", "stable"), ("models", "b"): ("Deployment", "canary")}
-    scalers = {("models", ("Deployment", "stable")): Found(HPA, "stable", 1, 4)}
-    ((service,), _) = services(targets, Cluster(workloads=workloads, scalers=scalers), nothing)
+    scalers = {("models", ("Deployment", "stable")): AutoscalerInfo(HPA, "stable", 1, 4)}
+    ((service,), _) = services(targets, ClusterInventory(workloads=workloads, scalers=scalers), nothing)
     assert service.instances == 2
     assert service.scaler.name == "stable"

@@ -7,7 +7,7 @@ import yaml
 
 from trimtab_controller.commands.init import command, templates
 from trimtab_controller.commands.init.discovery import ModelServer, Service
-from trimtab_controller.observe.cluster_inventory import Cluster
+from trimtab_controller.observe.cluster_inventory import ClusterInventory
 from trimtab_controller.policy.load import load_paths
 from trimtab_controller.policy.presets import load_preset
 from trimtab_controller.settings import Settings
@@ -23,7 +23,7 @@ def service(namespace, name, label=None):
 def run_init(tmp_path, monkeypatch, capsys):
     def run(fleet, *, overwrite=False):
         monkeypatch.setattr(command.KubeApi, "connect", lambda _settings: None)
-        monkeypatch.setattr(command, "read_cluster", lambda *_arguments: Cluster())
+        monkeypatch.setattr(command, "read_cluster", lambda *_arguments: ClusterInventory())
         monkeypatch.setattr(command.PrometheusServer, "begin", lambda _server: None)
         monkeypatch.setattr(command.discover, "scraped", lambda _ask: [])
         monkeypatch.setattr(command.discover, "services", lambda *_arguments: (fleet, []))

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.observe.prometheus_response import LabelSets, Parts, parsed, vector
+from trimtab_controller.observe.prometheus_response import LabelCache, RawVector, decode_vector, parse_response
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12) | st.sampled_from(
     ['"value":[1,"2"]', '},{"metric":{', '"}],"result":[', "\\", 'a"b']
@@ -25,15 +25,15 @@ def written(series, **how):
 
 
 def read(body, known):
-    document = parsed(body)
-    labels, numbers = vector(document["data"]["result"], body, known)
+    document = parse_response(body)
+    labels, numbers = decode_vector(document["data"]["result"], body, known)
     return list(labels), [str(number) for number in numbers], document["warnings"]
 
 
 @given(SERIES)
 def test_each_form_reads_alike(series):
     expected = [labels for labels, _ in series], [str(float(number)) for _, number in series], ["one"]
-    known = LabelSets(dict)
+    known = LabelCache(dict)
     for how in ({"separators": (",", ":")}, {"separators": (",", ":"), "ensure_ascii": False}, {"indent": 1}):
         assert read(written(series, **how), known) == expected
         assert read(written(series[::-1], **how), known)[0] == expected[0][::-1]
@@ -41,12 +41,12 @@ def test_each_form_reads_alike(series):
 
 def test_a_label_set_is_read_once():
     seen = []
-    known = LabelSets(lambda labels: seen.append(labels) or labels["pod"])
+    known = LabelCache(lambda labels: seen.append(labels) or labels["pod"])
     for number in ("1", "2"):
         body = written([({"pod": "a"}, number), ({"pod": "b"}, "NaN")], separators=(",", ":"))
-        result = parsed(body)["data"]["result"]
-        assert isinstance(result, Parts)
-        labels, (one, other) = vector(result, body, known)
+        result = parse_response(body)["data"]["result"]
+        assert isinstance(result, RawVector)
+        labels, (one, other) = decode_vector(result, body, known)
         assert (labels, one, math.isnan(other)) == (["a", "b"], float(number), True)
     assert seen == [{"pod": "a"}, {"pod": "b"}]
 
@@ -66,4 +66,4 @@ def test_what_is_no_vector_is_refused(part, broken, error):
     body = written([({"pod": "a"}, "1"), ({"pod": "b"}, "2")], separators=(",", ":"))
     assert part in body
     with pytest.raises(error):
-        read(body.replace(part, broken, 1), LabelSets(dict))
+        read(body.replace(part, broken, 1), LabelCache(dict))

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from trimtab_controller.observe.diagnose import cause
-from trimtab_controller.observe.prometheus_response import Answer
+from trimtab_controller.observe.diagnose import diagnose_missing_metrics
+from trimtab_controller.observe.prometheus_response import QueryResult
 
 
 @pytest.mark.parametrize(("scrapes", "said"), [(1, True), (4, False)])
@@ -12,7 +12,7 @@ def test_a_window_shorter_than_two_scrapes_is_named_as_such(policy, scrapes, sai
 
     def ask(query):
         few = "count_over_time" in query and scrapes >= 2
-        return Answer((), ()) if few else Answer(({},), (1.0,))
+        return QueryResult((), ()) if few else QueryResult(({},), (1.0,))
 
-    why = cause(policy(signals={"preset": "fastapi", "window": "60s"}), ask, tuple)
+    why = diagnose_missing_metrics(policy(signals={"preset": "fastapi", "window": "60s"}), ask, tuple)
     assert ("signals.window 60s is shorter than two scrapes" in why) == said

@@ -7,17 +7,22 @@ import pytest
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
 from trimtab_controller.observe.kubernetes import KubeView
-from trimtab_controller.observe.observer import complete, endpoint_of, instances_of, several
+from trimtab_controller.observe.observer import (
+    build_instances,
+    is_instance_list_complete,
+    render_endpoint,
+    warn_multiple_addresses,
+)
 from trimtab_controller.observe.pods import Pod
-from trimtab_controller.observe.prometheus_response import Answer, Series
-from trimtab_controller.observe.promql import Age, questions, requirements, wants_of
+from trimtab_controller.observe.prometheus_response import QueryResult, Series
+from trimtab_controller.observe.promql import ScrapeInfo, batch_queries, required_metrics_queries, signal_queries_for
 from trimtab_controller.observe.series_matching import (
     PolicyMetrics,
-    attribute,
+    classify_samples,
+    distribute_series,
     found_metrics,
-    missing_text,
-    rows,
-    samples_of,
+    missing_metrics_message,
+    new_label_cache,
 )
 from trimtab_controller.policy.presets import load_preset
 
@@ -34,22 +39,22 @@ def labels(pod, service="svc", **more):
 def metrics_of(values, age=1.0):
     metrics = PolicyMetrics(values={signal: {"p1": value} for signal, value in values.items()})
     if age is not None:
-        metrics.values[Age.NEWEST] = {"p1": AT - age}
+        metrics.values[ScrapeInfo.NEWEST] = {"p1": AT - age}
     return metrics
 
 
 def said(question, *series, warnings=()):
     """The answer with these series."""
-    read = rows(question)
-    return Answer([read.of(one.labels) for one in series], [one.value for one in series], warnings)
+    read = new_label_cache(question)
+    return QueryResult([read.of(one.labels) for one in series], [one.value for one in series], warnings)
 
 
 def hear(question, into, *series, warnings=()):
-    attribute(question, said(question, *series, warnings=warnings), into)
+    distribute_series(question, said(question, *series, warnings=warnings), into)
 
 
 def judge(policy, metrics, name="p1"):
-    return samples_of(wants_of(policy, None), metrics, [name], AT)[name]
+    return classify_samples(signal_queries_for(policy, None), metrics, [name], AT)[name]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +107,7 @@ def test_a_mean_over_no_requests_is_idle(policy, rate, age, expected):
 
 def test_two_series_for_one_instance_are_no_number(policy):
     made = policy(signals=LATENCY)
-    (question, *_) = questions(wants_of(made, None))
+    (question, *_) = batch_queries(signal_queries_for(made, None))
     into = {made.key: metrics_of({})}
     hear(question, into, Series(labels("p1"), 1.0), Series(labels("p1", le="1"), 2.0))
     assert "2 series" in judge(made, into[made.key])[Signal.LATENCY].reason
@@ -111,9 +116,12 @@ def test_two_series_for_one_instance_are_no_number(policy):
 def test_a_missing_required_metric_is_named(policy):
     made = policy()
     metrics = PolicyMetrics(missing=("http_request_duration_seconds_count",))
-    reasons = {s.reason for s in samples_of(wants_of(made, load_preset("fastapi")), metrics, ["p1"], AT)["p1"].values()}
+    reasons = {
+        s.reason
+        for s in classify_samples(signal_queries_for(made, load_preset("fastapi")), metrics, ["p1"], AT)["p1"].values()
+    }
     assert reasons == {"http_request_duration_seconds_count has no series"}
-    said = missing_text(made, metrics)
+    said = missing_metrics_message(made, metrics)
     assert said.startswith(
         'http_request_duration_seconds_count has no series for {namespace="models", service="svc"}: '
     )
@@ -122,8 +130,8 @@ def test_a_missing_required_metric_is_named(policy):
 
 def test_series_go_to_the_policy_whose_labels_they_carry(policy):
     a, b = policy("a", signals=RATE), policy("b", signals=RATE)
-    wants = [*wants_of(a, None)[:1], *wants_of(b, None)[:1]]
-    (question,) = questions(wants)
+    wants = [*signal_queries_for(a, None)[:1], *signal_queries_for(b, None)[:1]]
+    (question,) = batch_queries(wants)
     into = {a.key: PolicyMetrics(), b.key: PolicyMetrics()}
     series = (
         Series(labels("p1", "a"), 1.0),
@@ -141,7 +149,7 @@ def test_series_go_to_the_policy_whose_labels_they_carry(policy):
 def test_pod_series_join_by_namespace_and_name_and_make_no_instance(policy):
     made = policy(signals={**CPU, **RATE})
     into = {made.key: PolicyMetrics()}
-    wants = wants_of(made, None)
+    wants = signal_queries_for(made, None)
     answers = {
         Signal.CPU: (
             Series({"namespace": "models", "pod": "p1"}, 0.5),
@@ -149,19 +157,19 @@ def test_pod_series_join_by_namespace_and_name_and_make_no_instance(policy):
             Series({"namespace": "elsewhere", "pod": "p1"}, 0.7),
         ),
         Signal.RATE: (Series(labels("p1"), 1.0),),
-        Age.NEWEST: (Series(labels("p1"), AT - 2),),
-        Age.TARGET: (Series(labels("p1"), 1.0),),
+        ScrapeInfo.NEWEST: (Series(labels("p1"), AT - 2),),
+        ScrapeInfo.TARGET: (Series(labels("p1"), 1.0),),
     }
-    for question in questions(wants):
+    for question in batch_queries(wants):
         hear(question, into, *answers[question.wants[0].what])
-    (instance,) = instances_of(made, wants, into[made.key], KubeView(), AT)
+    (instance,) = build_instances(made, wants, into[made.key], KubeView(), AT)
     assert (instance.name, instance.signal(Signal.CPU)) == ("p1", Fresh(0.5, 2.0))
 
 
 def test_a_plain_query_keeps_out_series_of_another_service(policy):
     made = policy(signals={"rate": {"query": "sum by (pod, service) (r)"}})
     into = {made.key: PolicyMetrics()}
-    (question,) = questions(wants_of(made, None)[:1])
+    (question,) = batch_queries(signal_queries_for(made, None)[:1])
     hear(question, into, Series({"pod": "p1"}, 1.0), Series({"pod": "p2", "service": "other"}, 2.0))
     assert into[made.key].values[Signal.RATE] == {"p1": 1.0}
 
@@ -169,25 +177,25 @@ def test_a_plain_query_keeps_out_series_of_another_service(policy):
 def test_the_younger_generations_labels_make_the_endpoint(policy):
     made = policy(key="pod", endpoint="http://{pod_ip}:{port}", signals=RATE)
     into = {made.key: PolicyMetrics()}
-    wants = wants_of(made, None)
-    question = questions(wants)[-1]
+    wants = signal_queries_for(made, None)
+    question = batch_queries(wants)[-1]
     young, old = labels("p1", pod_ip="10.0.0.2", port="80"), labels("p1", pod_ip="10.0.0.1", port="80")
     hear(question, into, Series(young, AT - 1), Series(old, AT - 50))
-    (instance,) = instances_of(made, wants, into[made.key], KubeView(), AT)
+    (instance,) = build_instances(made, wants, into[made.key], KubeView(), AT)
     assert instance.endpoint == "http://10.0.0.2:80"
 
 
 def test_of_several_addresses_the_same_one_leads_there_and_the_others_are_named(policy):
     made = policy(key="pod", endpoint="http://{instance}", signals=RATE)
-    wants = wants_of(made, None)
-    question = questions(wants)[-1]
+    wants = signal_queries_for(made, None)
+    question = batch_queries(wants)[-1]
     ranks = [Series(labels("p1", instance=f"10.0.0.1:800{n}"), AT - n) for n in range(3)]
     for order in (ranks, ranks[::-1]):
         into = {made.key: PolicyMetrics()}
         hear(question, into, *order)
-        (instance,) = instances_of(made, wants, into[made.key], KubeView(), AT)
+        (instance,) = build_instances(made, wants, into[made.key], KubeView(), AT)
         assert instance.endpoint == "http://10.0.0.1:8000"
-        assert "p1 at 10.0.0.1:8000 and 10.0.0.1:8001: requests go to 10.0.0.1:8000 only" in several(
+        assert "p1 at 10.0.0.1:8000 and 10.0.0.1:8001: requests go to 10.0.0.1:8000 only" in warn_multiple_addresses(
             made, into[made.key]
         )
 
@@ -196,7 +204,7 @@ def test_what_does_not_rest_on_a_missing_metric_is_read(policy):
     made = policy(signals={"preset": "vllm"})
     metrics = metrics_of({Signal.RATE: 0.0, Signal.QUEUE: 3.0, Signal.ERRORS: 0.0})
     metrics.missing = ("vllm:e2e_request_latency_seconds_count",)
-    found = samples_of(wants_of(made, load_preset("vllm")), metrics, ["p1"], AT)["p1"]
+    found = classify_samples(signal_queries_for(made, load_preset("vllm")), metrics, ["p1"], AT)["p1"]
     assert {s for s, sample in found.items() if isinstance(sample, Fresh)} == {Signal.QUEUE, Signal.ERRORS}
 
 
@@ -220,7 +228,7 @@ def test_a_server_that_was_never_used_may_sleep(policy, scaling, broken, expecte
     metrics = metrics_of({})
     for name, value in broken.items():
         setattr(metrics, name, value)
-    rate = samples_of(wants_of(made, load_preset("fastapi")), metrics, ["p1"], AT)["p1"][Signal.RATE]
+    rate = classify_samples(signal_queries_for(made, load_preset("fastapi")), metrics, ["p1"], AT)["p1"][Signal.RATE]
     assert rate == expected if isinstance(expected, Fresh) else isinstance(rate, expected)
 
 
@@ -232,8 +240,8 @@ def test_a_query_of_ones_own_must_say_0_itself(policy):
 def test_requirements_are_found_by_policy(policy):
     a, b = policy("a"), policy("b")
     preset = load_preset("fastapi")
-    ages = [wants_of(p, preset)[-1] for p in (a, b)]
-    (question,) = requirements(ages, {"fastapi": preset.requires})
+    ages = [signal_queries_for(p, preset)[-1] for p in (a, b)]
+    (question,) = required_metrics_queries(ages, {"fastapi": preset.requires})
     assert 'http_request_duration_seconds_count{namespace="models",service=~"a|b"}' in question.query
     found = found_metrics(
         question, said(question, Series(labels("p", "a", metric="http_request_duration_seconds_count"), 1))
@@ -246,7 +254,7 @@ def pod(name, ip="10.0.0.1", **more):
 
 
 def seen(*names):
-    return PolicyMetrics(values={Age.NEWEST: dict.fromkeys(names, AT)})
+    return PolicyMetrics(values={ScrapeInfo.NEWEST: dict.fromkeys(names, AT)})
 
 
 @pytest.mark.parametrize(
@@ -269,7 +277,7 @@ def seen(*names):
 )
 def test_which_instances_there_are(policy, key, names, kube, expected):
     made = policy(key=key, signals=RATE)
-    found = instances_of(made, wants_of(made, None), seen(*names), kube, AT)
+    found = build_instances(made, signal_queries_for(made, None), seen(*names), kube, AT)
     assert [instance.name for instance in found] == expected
 
 
@@ -285,7 +293,7 @@ def test_pods_say_what_series_cannot(policy):
         ),
         selected=True,
     )
-    a, b, c = instances_of(made, wants_of(made, None), PolicyMetrics(), kube, AT)
+    a, b, c = build_instances(made, signal_queries_for(made, None), PolicyMetrics(), kube, AT)
     assert (a.endpoint, a.ready, a.terminating, a.uid) == (
         "http://10.0.0.1:8000",
         False,
@@ -300,7 +308,7 @@ def test_pods_say_what_series_cannot(policy):
 def test_by_address_matches_the_whole_address(policy):
     made = policy(key="instance", signals=RATE)
     kube = KubeView(pods=Known((pod("a", ip="10.0.0.1"), pod("b", ip="10.0.0.12"))), selected=True)
-    (found,) = instances_of(made, wants_of(made, None), seen("10.0.0.12:80"), kube, AT)
+    (found,) = build_instances(made, signal_queries_for(made, None), seen("10.0.0.12:80"), kube, AT)
     assert found.uid == "u-b"
 
 
@@ -317,26 +325,31 @@ def test_by_address_matches_the_whole_address(policy):
 def test_when_the_list_is_complete(policy, kube, problem, expected):
     metrics = seen("p1")
     metrics.problem = problem
-    assert complete(policy(signals=RATE), metrics, kube) is expected
+    assert is_instance_list_complete(policy(signals=RATE), metrics, kube) is expected
 
 
 def test_a_service_may_have_no_instances(policy):
     made = policy(signals={**RATE, **LATENCY})
-    assert instances_of(made, wants_of(made, None), PolicyMetrics(), KubeView(pods=Known(()), selected=True), AT) == ()
+    assert (
+        build_instances(
+            made, signal_queries_for(made, None), PolicyMetrics(), KubeView(pods=Known(()), selected=True), AT
+        )
+        == ()
+    )
 
 
 def test_without_kubernetes_an_empty_answer_proves_nobody_gone(policy):
-    assert complete(policy(signals=RATE), PolicyMetrics(), KubeView()) is False
+    assert is_instance_list_complete(policy(signals=RATE), PolicyMetrics(), KubeView()) is False
 
 
 def test_a_target_that_does_not_answer_is_an_instance_without_samples(policy):
     made = policy(signals=RATE, endpoint="http://{pod}:8000")
-    wants = wants_of(made, None)
+    wants = signal_queries_for(made, None)
     into = {made.key: PolicyMetrics()}
-    for question in questions(wants):
-        found = (Series(labels("p1"), 0.0),) if question.wants[0].what is Age.TARGET else ()
+    for question in batch_queries(wants):
+        found = (Series(labels("p1"), 0.0),) if question.wants[0].what is ScrapeInfo.TARGET else ()
         hear(question, into, *found)
-    (instance,) = instances_of(made, wants, into[made.key], KubeView(), AT)
+    (instance,) = build_instances(made, wants, into[made.key], KubeView(), AT)
     assert (instance.endpoint, type(instance.signal(Signal.RATE))) == ("http://p1:8000", Absent)
 
 
@@ -358,4 +371,4 @@ def test_a_target_that_does_not_answer_is_an_instance_without_samples(policy):
     ],
 )
 def test_endpoints(template, found, expected):
-    assert endpoint_of(template, found, None) == expected
+    assert render_endpoint(template, found, None) == expected

@@ -3,11 +3,11 @@
 import pytest
 
 from trimtab_controller.model.snapshot import Known, Unknown
-from trimtab_controller.observe.canary_pods import beside, scaled_by
+from trimtab_controller.observe.canary_pods import find_canary_pods, scaled_workloads
 from trimtab_controller.observe.kubernetes import KubeView
-from trimtab_controller.observe.observer import instances_of, strangers, unserved
+from trimtab_controller.observe.observer import build_instances, warn_disallowed_addresses, warn_unrouted_pods
 from trimtab_controller.observe.pods import Pod
-from trimtab_controller.observe.promql import Age
+from trimtab_controller.observe.promql import ScrapeInfo
 from trimtab_controller.observe.series_matching import PolicyMetrics
 
 AT = 1_790_000_000.0
@@ -25,10 +25,10 @@ def seen(policy, pods, *labels, **instances):
     made = policy(**instances)
     key = made.spec.instances.key
     metrics = PolicyMetrics(
-        values={Age.TARGET: {each[key]: 1.0 for each in labels}}, labels={each[key]: each for each in labels}
+        values={ScrapeInfo.TARGET: {each[key]: 1.0 for each in labels}}, labels={each[key]: each for each in labels}
     )
-    found = instances_of(made, (), metrics, KubeView(pods=pods), AT)
-    return {instance.name: instance.endpoint for instance in found}, strangers(made, metrics, found)
+    found = build_instances(made, (), metrics, KubeView(pods=pods), AT)
+    return {instance.name: instance.endpoint for instance in found}, warn_disallowed_addresses(made, metrics, found)
 
 
 @pytest.mark.parametrize(
@@ -80,8 +80,8 @@ SCALED = {"scaling": {"scaleTargetRef": {"name": "embed"}}, "routing": {}}
     ],
 )
 def test_pods_that_may_be_another_services_are_named(policy, age, spec, told):
-    metrics = PolicyMetrics(values={Age.NEWEST: {"p1": AT - 5.0, "canary-1": AT - age}})
-    said = unserved(policy(**spec), metrics, KubeView(pods=PODS, selected=True), AT)
+    metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: {"p1": AT - 5.0, "canary-1": AT - age}})
+    said = warn_unrouted_pods(policy(**spec), metrics, KubeView(pods=PODS, selected=True), AT)
     assert (said is not None) == told
     assert not told or "canary-1: they are not of Deployment embed" in said
 
@@ -93,9 +93,9 @@ def found_beside(policy, own, pods, *more, **models):
         KubeView(pods=Known(tuple(pod(name, "10.0.0.1") for name in names)), selected=True) for names in (own, *more)
     )
     labels = {name: {"model_name": model} if model else {} for name, model in models.items()}
-    metrics = PolicyMetrics(values={Age.NEWEST: dict.fromkeys(models, AT)}, labels=labels)
-    scaled = frozenset().union(*map(scaled_by, (made, *others), (view, *views)))
-    found = beside([made], {made.key: metrics}, {made.key: view}, scaled, lambda _: {"models": pods})
+    metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: dict.fromkeys(models, AT)}, labels=labels)
+    scaled = frozenset().union(*map(scaled_workloads, (made, *others), (view, *views)))
+    found = find_canary_pods([made], {made.key: metrics}, {made.key: view}, scaled, lambda _: {"models": pods})
     named = found.get("models/a", ())
     return named if named is None else [each.name for each in named]
 
@@ -103,9 +103,13 @@ def found_beside(policy, own, pods, *more, **models):
 def test_what_a_policy_scales_is_known_when_kubernetes_does_not_answer(policy):
     made, silent = policy("a", **SCALED), KubeView(pods=Unknown("timed out"), selected=True)
     named = {("models", "Deployment/embed")}
-    assert scaled_by(made, silent) == named
-    told = scaled_by(made, KubeView(pods=PODS, selected=True))
-    assert scaled_by(made, silent, told) == told == named | {("models", "Deployment/p1"), ("models", "Deployment/p2")}
+    assert scaled_workloads(made, silent) == named
+    told = scaled_workloads(made, KubeView(pods=PODS, selected=True))
+    assert (
+        scaled_workloads(made, silent, told)
+        == told
+        == named | {("models", "Deployment/p1"), ("models", "Deployment/p2")}
+    )
 
 
 THREE = Known((pod("main", "10.0.0.1"), pod("canary", "10.0.0.2"), pod("job", "10.0.0.3")))
@@ -113,9 +117,11 @@ THREE = Known((pod("main", "10.0.0.1"), pod("canary", "10.0.0.2"), pod("job", "1
 
 def test_a_canary_is_known_by_its_address_too(policy):
     made = policy("a", key="instance", **SCALED)
-    metrics = PolicyMetrics(values={Age.NEWEST: {"10.0.0.1:8000": AT, "10.0.0.2:8000": AT}})
+    metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: {"10.0.0.1:8000": AT, "10.0.0.2:8000": AT}})
     view = KubeView(pods=Known((pod("main", "10.0.0.1"),)), selected=True)
-    found = beside([made], {made.key: metrics}, {made.key: view}, scaled_by(made, view), lambda _: {"models": THREE})
+    found = find_canary_pods(
+        [made], {made.key: metrics}, {made.key: view}, scaled_workloads(made, view), lambda _: {"models": THREE}
+    )
     assert [each.name for each in found[made.key]] == ["canary"]
 
 

@@ -10,14 +10,14 @@ from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.errors import Denied, NotFound, Unreachable
 from trimtab_controller.model.snapshot import Known, NotAsked, ResourceTarget, ScaleView, Unknown
 from trimtab_controller.observe.kubernetes import read_kubernetes
-from trimtab_controller.observe.pods import PAGE, UNFINISHED
+from trimtab_controller.observe.pods import PAGE_SIZE, UNFINISHED_FIELD_SELECTOR
 
 SCALING = {"scaleTargetRef": {"kind": "Deployment", "name": "svc"}}
 HPAS = "/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"
 SCALED_OBJECTS = "/apis/keda.sh/v1alpha1/namespaces/models/scaledobjects"
 SCALE = "/apis/apps/v1/namespaces/models/deployments/svc/scale"
 PODS = "/api/v1/namespaces/models/pods"
-PAGES = {"fieldSelector": UNFINISHED, "limit": str(PAGE)}
+PAGES = {"fieldSelector": UNFINISHED_FIELD_SELECTOR, "limit": str(PAGE_SIZE)}
 
 
 class RecordedKube:
@@ -309,12 +309,12 @@ def test_pods_come_in_pages_as_a_namespace_may_have_thousands(policy):
         def get(self, path, *, query=None, deadline):
             super().get(path, query=query, deadline=deadline)
             first = int(query.get("continue") or 0)
-            items = [{"metadata": {"name": f"pod-{first + i}"}, "spec": {"containers": []}} for i in range(PAGE)]
-            return {"items": items, "metadata": {"continue": str(first + PAGE)} if first < 2 * PAGE else {}}
+            items = [{"metadata": {"name": f"pod-{first + i}"}, "spec": {"containers": []}} for i in range(PAGE_SIZE)]
+            return {"items": items, "metadata": {"continue": str(first + PAGE_SIZE)} if first < 2 * PAGE_SIZE else {}}
 
     made = policy(endpoint="http://{pod_ip}:80")
     views, problems = read_kubernetes(Paged(), [made], Deadline.after(5, VirtualClock()))
-    assert len({pod.name for pod in views[made.key].pods.value}) == 3 * PAGE
+    assert len({pod.name for pod in views[made.key].pods.value}) == 3 * PAGE_SIZE
     assert problems == []
 
 

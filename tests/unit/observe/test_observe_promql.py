@@ -9,15 +9,15 @@ from hypothesis import strategies as st
 from trimtab_controller.model.sample import OF_DEMAND, Signal
 from trimtab_controller.observe.promql import (
     MATCHERS_MAX_CHARS,
-    Age,
     Join,
+    ScrapeInfo,
+    batch_queries,
     duration,
-    last_seen,
+    last_seen_query,
     matcher,
-    questions,
     quoted,
     regex_escaped,
-    wants_of,
+    signal_queries_for,
 )
 from trimtab_controller.policy.presets import load_preset
 
@@ -87,7 +87,9 @@ def test_durations(seconds, text):
 
 def ask(*policies):
     presets = [load_preset(p.spec.signals.preset) if p.spec.signals.preset else None for p in policies]
-    return questions(want for p, preset in zip(policies, presets, strict=True) for want in wants_of(p, preset))
+    return batch_queries(
+        want for p, preset in zip(policies, presets, strict=True) for want in signal_queries_for(p, preset)
+    )
 
 
 def test_a_signal_that_is_null_is_not_asked_for(policy):
@@ -122,7 +124,7 @@ def test_the_endpoints_labels_are_asked_for_with_the_age_and_the_targets_only(po
 def test_targets_are_asked_for_where_kubernetes_does_not_list_the_pods(policy):
     scaled = policy("a", scaling={"scaleTargetRef": {"kind": "Deployment", "name": "a"}})
     asked = [[question.wants[0].what for question in ask(p)] for p in (policy("a"), scaled)]
-    assert [Age.TARGET in what for what in asked] == [True, False]
+    assert [ScrapeInfo.TARGET in what for what in asked] == [True, False]
 
 
 @pytest.mark.parametrize(
@@ -206,8 +208,8 @@ def test_long_matchers_are_split_and_nobody_is_lost(policy):
 
 def test_last_seen_covers_the_rate_window_twice(policy):
     made = policy("a", signals={"preset": "fastapi", "window": "10m"})
-    age = wants_of(made, load_preset("fastapi"))[-1]
-    assert "[1200s:15s]" in last_seen(age).template
+    age = signal_queries_for(made, load_preset("fastapi"))[-1]
+    assert "[1200s:15s]" in last_seen_query(age).template
 
 
 @pytest.mark.parametrize(
@@ -220,5 +222,5 @@ def test_last_seen_covers_the_rate_window_twice(policy):
 )
 def test_what_demand_needs_is_asked_for_where_it_scales(policy, preset, scaling, asked):
     made = policy(signals={"preset": preset}, **({"scaling": scaling} if scaling else {}))
-    wanted = {want.what for want in wants_of(made, load_preset(preset))}
+    wanted = {want.what for want in signal_queries_for(made, load_preset(preset))}
     assert (Signal.TOKENS in wanted) is asked

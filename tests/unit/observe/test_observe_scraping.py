@@ -2,7 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from trimtab_controller.observe.scrape_detection import apart, native, once
+from trimtab_controller.observe.scrape_detection import (
+    deduplicate_scrapes,
+    duplicate_scrape_labels,
+    use_native_histograms,
+)
 from trimtab_controller.policy.scrape_defaults import paced
 
 JOBS = ("job", "service")
@@ -25,8 +29,8 @@ JOBS = ("job", "service")
     ],
 )
 def test_a_sum_takes_each_series_once(query, asked):
-    assert once(query, JOBS) == asked
-    assert once(query, ()) == query
+    assert deduplicate_scrapes(query, JOBS) == asked
+    assert deduplicate_scrapes(query, ()) == query
 
 
 @pytest.mark.parametrize(
@@ -47,11 +51,13 @@ def test_a_sum_takes_each_series_once(query, asked):
     ],
 )
 def test_in_which_labels_two_scrapes_of_one_process_differ(policy, labels, key, selector, differ):
-    assert apart(policy(key=key, selector=selector), labels) == differ
+    assert duplicate_scrape_labels(policy(key=key, selector=selector), labels) == differ
 
 
 def test_a_hundred_labels_leave_a_query_short(policy):
-    differ = apart(policy(), [*(f"app_kubernetes_io_part_{n}" for n in range(100)), "service", "job", "pod"])
+    differ = duplicate_scrape_labels(
+        policy(), [*(f"app_kubernetes_io_part_{n}" for n in range(100)), "service", "job", "pod"]
+    )
     assert "job" in differ
     assert len(", ".join(differ)) <= 500
 
@@ -81,7 +87,7 @@ def test_a_hundred_labels_leave_a_query_short(policy):
     ],
 )
 def test_native_histograms(query, asked):
-    assert native(query, frozenset({"x"})) == asked
+    assert use_native_histograms(query, frozenset({"x"})) == asked
 
 
 @pytest.mark.parametrize(

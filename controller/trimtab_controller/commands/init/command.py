@@ -21,7 +21,7 @@ from trimtab_controller.commands.init.discovery import Service
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.table import table
 from trimtab_controller.errors import ConfigError, DependencyError
-from trimtab_controller.observe.cluster_inventory import Cluster, Port, read_cluster
+from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort, read_cluster
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.policy.load import load_paths
 from trimtab_controller.settings import Settings, Url, flag
@@ -134,7 +134,7 @@ def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[s
         say(sentence)
 
 
-def look(settings: Settings, only: Sequence[str], at: float) -> tuple[Cluster, list[Service], list[str]]:
+def look(settings: Settings, only: Sequence[str], at: float) -> tuple[ClusterInventory, list[Service], list[str]]:
     """The cluster, its model servers as Prometheus had them at that instant, and what a person should know of besides."""
     deadline, problems, kube = Deadline.after(PATIENCE_SECONDS), list[str](), None
     try:
@@ -152,7 +152,7 @@ def look(settings: Settings, only: Sequence[str], at: float) -> tuple[Cluster, l
         raise type(error)(error.system, "".join([error.message, *ways[:1]])) from error
     targets = [target for target in everywhere if not only or target.labels.get("namespace") in only]
     namespaces = {target.labels["namespace"] for target in targets if "namespace" in target.labels}
-    cluster = read_cluster(kube, namespaces, deadline) if kube else Cluster()
+    cluster = read_cluster(kube, namespaces, deadline) if kube else ClusterInventory()
     clusters = Counter(target.labels["cluster"] for target in targets if "cluster" in target.labels)
     if len(clusters) > 1:  # one Thanos or Mimir for all of them
         here = Counter(t.labels["cluster"] for t in targets if "cluster" in t.labels and t.place in cluster.workloads)
@@ -187,7 +187,7 @@ def _row(service: Service) -> dict[str, Any]:
     }
 
 
-def _inside(system: str, url: Url, ports: Sequence[Port], problems: list[str]) -> str:
+def _inside(system: str, url: Url, ports: Sequence[ServicePort], problems: list[str]) -> str:
     """The URL for a pod: one that leads to this machine is of no use there."""
     parts = urlsplit(url)
     if parts.hostname not in ("localhost", "127.0.0.1", "::1"):

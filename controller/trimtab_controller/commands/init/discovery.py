@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 from trimtab_controller.errors import Rejected
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.cluster_inventory import Cluster, Doors, Found, Workload
-from trimtab_controller.observe.prometheus_response import Answer, Labels
-from trimtab_controller.observe.promql import MODEL, matcher, matchers
+from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
+from trimtab_controller.observe.prometheus_response import Labels, QueryResult
+from trimtab_controller.observe.promql import MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.spelling import respelled_preset, spellings_of
 from trimtab_controller.policy.presets import Preset, load_preset, preset_names
 from trimtab_controller.policy.signals import fill
 
-Ask = Callable[[str], Answer[Labels]]
+Ask = Callable[[str], QueryResult[Labels]]
 KEYS = ("pod", "kubernetes_pod_name", "instance")
 """Labels that may name an instance, the best first."""
 GROUPS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
@@ -83,11 +83,11 @@ class Service(NamedTuple):
     endpoint: str
     slow: float | None
     workload: Workload | None
-    scalers: tuple[Found, ...]
+    scalers: tuple[AutoscalerInfo, ...]
     tokens: Mapping[Signal, float] = MappingProxyType({})
 
     @property
-    def scaler(self) -> Found | None:
+    def scaler(self) -> AutoscalerInfo | None:
         """What a policy can steer."""
         return self.scalers[0] if len(self.scalers) == 1 else None
 
@@ -132,7 +132,7 @@ def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozens
     wanted = (*preset.requires, *SIGNS.get(preset.name, ()))
     # By exact names, as Google's managed Prometheus refuses a matcher on them.
     query = " or ".join(
-        f'label_replace(group by ({MODEL}, {_ONE}) ({series}), "metric", "{name}", "", "")'
+        f'label_replace(group by ({MODEL_LABEL}, {_ONE}) ({series}), "metric", "{name}", "", "")'
         for name in wanted
         for series in _lately(name)
     )
@@ -142,7 +142,7 @@ def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozens
     )
     for series in ask(query).series:
         metrics[_one(series.labels)].add(series.labels.get("metric", ""))
-        models[_one(series.labels)].update(filter(None, [series.labels.get(MODEL)]))
+        models[_one(series.labels)].update(filter(None, [series.labels.get(MODEL_LABEL)]))
     return {place: frozenset(models[place]) for place, names in metrics.items() if names.issuperset(wanted)}
 
 
@@ -176,7 +176,7 @@ def similar(ask: Ask, only: Sequence[str]) -> list[str]:
     return hints
 
 
-def services(targets: Iterable[ModelServer], cluster: Cluster, ask: Ask) -> tuple[list[Service], list[str]]:
+def services(targets: Iterable[ModelServer], cluster: ClusterInventory, ask: Ask) -> tuple[list[Service], list[str]]:
     """The targets by service, and in words those that are left out."""
     groups: dict[tuple[Any, ...], list[ModelServer]] = defaultdict(list)
     for target in targets:
@@ -193,7 +193,7 @@ def services(targets: Iterable[ModelServer], cluster: Cluster, ask: Ask) -> tupl
         parts = _by_model(group, cluster)
         for part in parts:
             service = _service(part, cluster, ask, shared=len(parts) > 1)
-            behind = max(cluster.behind.get(target.place, "") for target in part)
+            behind = max(cluster.no_traffic_reasons.get(target.place, "") for target in part)
             if why := behind or _unclear(service, alone=alike[selector] == 1, models=parts):
                 left_out.append(f"{service.namespace}/{service.name} is left out: {why}")
             else:
@@ -201,7 +201,7 @@ def services(targets: Iterable[ModelServer], cluster: Cluster, ask: Ask) -> tupl
     return _named_apart(fleet), [*dict.fromkeys(left_out)]
 
 
-def _by_model(group: Sequence[ModelServer], cluster: Cluster) -> list[list[ModelServer]]:
+def _by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[list[ModelServer]]:
     """The servers of each model. One that has named no model yet is beside those of its workload."""
     parts: list[tuple[frozenset[str], list[ModelServer]]] = []
     for target in group:
@@ -232,10 +232,10 @@ def _unclear(service: Service, *, alone: bool, models: Sequence[Sequence[ModelSe
     return None
 
 
-def _service(group: list[ModelServer], cluster: Cluster, ask: Ask, *, shared: bool) -> Service:
+def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, shared: bool) -> Service:
     target = max(group, key=lambda target: target.every)
     preset, selector, namespace = target.preset, target.selector, target.place[0]
-    scaled = sorted({workload for target in group if (workload := cluster.scaled(target.place))})
+    scaled = sorted({workload for target in group if (workload := cluster.scaled_workload(target.place))})
     workloads: list[Workload | None] = [*scaled] or [*{cluster.workloads.get(target.place) for target in group}]
     workload = workloads[0] if len(workloads) == 1 else None
     named = {**selector, "workload": workload[1]} if workload else selector
@@ -287,7 +287,7 @@ def _slug(title: str) -> str:
     return re.sub(r"[^a-z0-9.-]+", "-", title.rpartition("/")[2].lower()).strip("-.")
 
 
-def _address(group: Sequence[ModelServer], cluster: Cluster) -> tuple[str, str]:
+def _address(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str]:
     """The label that names an instance, and how clients reach it."""
     preset, key = group[0].preset, group[0].key
     ports: dict[tuple[str, str], set[int]] = defaultdict(set)
@@ -296,19 +296,21 @@ def _address(group: Sequence[ModelServer], cluster: Cluster) -> tuple[str, str]:
         if preset.metrics.startswith("/") and port.isdecimal():  # else metrics are on a port of their own
             ports[target.place].add(int(port))
     # A server may also be scraped through its sidecar.
-    answering = [own - {*EXPORTERS, *cluster.doors.get(place, Doors()).silent} or own for place, own in ports.items()]
+    answering = [
+        own - {*EXPORTERS, *cluster.pod_ports.get(place, PodPorts()).non_serving} or own for place, own in ports.items()
+    ]
     if any(len(own) > 1 for own in answering):  # one server for each rank of a pod
         return "instance", "http://{instance}"
     scraped = {port for own in answering for port in own}
     if len(scraped) > 1:  # several servers on one machine
         return key, "http://{instance}"
-    doors = next((cluster.doors[target.place] for target in group if target.place in cluster.doors), Doors())
+    doors = next((cluster.pod_ports[target.place] for target in group if target.place in cluster.pod_ports), PodPorts())
     return key, f"http://{{pod_ip}}:{_port(preset.port, next(iter(scraped), None), doors)}"
 
 
-def _port(usual: int | None, scraped: int | None, doors: Doors) -> int | None:
+def _port(usual: int | None, scraped: int | None, doors: PodPorts) -> int | None:
     """Where a server answers: on a port of its Service, else on its usual one if the pod has it, else on the scraped one."""
-    exporters = {*EXPORTERS, *doors.silent}
+    exporters = {*EXPORTERS, *doors.non_serving}
     targets, declared = ([port for port in ports if port not in exporters] for ports in (doors.targets, doors.declared))
     if targets:
         return next((port for port in (scraped, usual) if port in targets), usual if usual in declared else targets[0])
@@ -316,7 +318,7 @@ def _port(usual: int | None, scraped: int | None, doors: Doors) -> int | None:
         return usual
     if scraped is not None and scraped not in exporters:
         return scraped
-    return next(iter(declared), scraped if scraped in doors.silent else usual)
+    return next(iter(declared), scraped if scraped in doors.non_serving else usual)
 
 
 def _one(labels: Labels) -> tuple[str | None, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from trimtab_controller.commands.init import templates
 from trimtab_controller.commands.init.discovery import Service
 from trimtab_controller.commands.init.naming import file_name
-from trimtab_controller.observe.cluster_inventory import Found
+from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
 from trimtab_controller.observe.promql import matchers
 from trimtab_controller.policy.scaling import APIS
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
@@ -32,7 +32,7 @@ def files(fleet: Iterable[Service], prometheus: str, problems: list[str]) -> dic
             problems.append(f"{service.namespace}/{service.name}: no ScaledObject is written: {why}")
             continue
         workload, replicas = (service.workload or ("", ""))[1], service.instances
-        steered = service._replace(scalers=(Found(SCALED_OBJECT, workload, replicas, 2 * replicas),))
+        steered = service._replace(scalers=(AutoscalerInfo(SCALED_OBJECT, workload, replicas, 2 * replicas),))
         texts[f"{FOLDER}/{name}"] = _text(service, prometheus)
         texts[name] = (
             f"{templates.policy(steered)}    requests: {{between: {BETWEEN}}}  # how many one replica may have inside\n"

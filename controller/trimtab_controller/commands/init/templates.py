@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from trimtab_controller.commands.init.discovery import Service
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.scrape_detection import as_configured
+from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
 from trimtab_controller.policy.scaling import APIS
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
@@ -37,7 +37,7 @@ def policy(service: Service, *, asked: bool = True) -> str:
     """The policy file, with the reason of each choice beside it. `asked`: whether Kubernetes has told all that it was asked."""
     target, slow = service.target, service.slow
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
-    every = as_configured(target.every)
+    every = round_scrape_interval(target.every)
     if slow is None or math.isnan(slow):  # where CPU says nothing, it is a server of LLMs
         promised = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
         why = "its response times are not measured" if slow is None else "there were no requests in the last hour"

@@ -21,7 +21,7 @@ from trimtab_controller.commands.time_args import instant
 from trimtab_controller.errors import ConfigError, DependencyError
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.observe.prometheus import PrometheusServer
-from trimtab_controller.observe.range_queries import too_young
+from trimtab_controller.observe.range_queries import explain_short_history
 from trimtab_controller.policy.files import PolicyFile
 from trimtab_controller.policy.load import LoadedPolicy, parse
 from trimtab_controller.policy.store import PolicyStore
@@ -156,7 +156,7 @@ def _found(settings: Settings, begins: int, at: int) -> list[LoadedPolicy]:
             "count(up)", begins + (at - begins) % step, at, step, Deadline.after(PATIENCE_SECONDS, server.clock)
         )
         last = known[-1][0] if known else last
-        young = too_young(server, "metrics", at)
+        young = explain_short_history(server, "metrics", at)
     server.close()
     cluster, fleet, problems = look(settings, (), last)
     for problem in [young, *problems] if young and not fleet else problems:

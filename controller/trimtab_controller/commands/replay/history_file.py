@@ -20,7 +20,7 @@ from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, 
 from trimtab_controller.observe.kubernetes import read_kubernetes
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.promql import matchers
-from trimtab_controller.observe.range_queries import ask_about, read, too_young
+from trimtab_controller.observe.range_queries import build_history_queries, explain_short_history, read_history
 from trimtab_controller.policy.load import LoadedPolicy, as_text, from_text
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.hpa_metrics import triggers_of
@@ -200,7 +200,9 @@ def from_prometheus(
             if policy.key in scalers:
                 store.add_scaler(policy.key, scalers[policy.key])
             try:
-                asked = ask_about(servers[url], policy, since, until, by_cpu=_by_cpu(scalers.get(policy.key)))
+                asked = build_history_queries(
+                    servers[url], policy, since, until, by_cpu=_by_cpu(scalers.get(policy.key))
+                )
             except NotFound as error:  # another service may well have a past
                 yield Recalled(
                     policy,
@@ -214,7 +216,7 @@ def from_prometheus(
                 _progress(policy.key, number, len(days))
                 past = store.find(policy.key, asked.mark, first, last)
                 if past is None:
-                    past = read(servers[url], asked, first, last)
+                    past = read_history(servers[url], asked, first, last)
                     store.add(asked.mark, past)
                 parts.append(past)
             _progress(policy.key, len(days), len(days))
@@ -229,7 +231,7 @@ def from_prometheus(
 
 
 def _young(server: PrometheusServer, policy: LoadPolicy, until: int) -> str | None:
-    return too_young(server, policy.key, until, f"up{{{matchers([policy.spec.instances.selector])}}}")
+    return explain_short_history(server, policy.key, until, f"up{{{matchers([policy.spec.instances.selector])}}}")
 
 
 def _scalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[str, HpaView], list[str]]:
