@@ -1,6 +1,6 @@
-"""The commands. Parses flags, maps errors to exit codes, and leaves the work to others.
+"""The `trimtab` command line: argument parsing, dispatch to the commands, and exit codes.
 
-Exit codes: 0 done; 1 failed while running; 2 wrong usage or an invalid policy.
+Exit codes: 0 success; 1 runtime failure; 2 invalid usage or an invalid policy.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ GONE = {
 
 
 OF_THE_DAEMON = ("leader_election", "lease_namespace", "identity", "listen", "log_format", "log_level")
-"""Settings that other commands take, as one set of flags may be for all, and have no use for."""
+"""Settings that other commands accept but hide and ignore, so that one set of flags works for all."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command; the exit code."""
+    """Parse the command line, run the command, and return the process's exit code."""
     parser = _parser()
     try:
         arguments = parser.parse_args(_present(sys.argv[1:] if argv is None else argv))
-        if "run" not in arguments:  # no command: a person who wants to know which there are
+        if "run" not in arguments:  # no command was given
             parser.print_help(sys.stderr)
             return USAGE
         return int(arguments.run(arguments))
@@ -52,18 +52,20 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _present(words: Sequence[str]) -> Sequence[str]:
-    """These words, unless they are a command that is gone."""
+    """Return the arguments unchanged, or raise `ConfigError` if they name a command that has been removed."""
     if words and words[0] in GONE:
         raise ConfigError(f"{words[0]} is gone: {GONE[words[0]]}")
     return words
 
 
 def _complain(text: str, code: int) -> int:
+    """Print a message to standard error, and return the given exit code."""
     say(text, sys.stderr)
     return code
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab run`: run the controller until it is stopped, or for one tick with `--once`."""
     # Before the imports, which take a second: as process 1 of a container, Python does nothing on SIGTERM by itself.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(DONE))
     from trimtab_controller.app import build
@@ -79,12 +81,14 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _plan(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab plan`: print what one tick would change."""
     from trimtab_controller.commands.plan import plan
 
     return plan(Settings.load(vars(arguments)), as_json=arguments.output == "json")
 
 
 def _explain(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab explain`: print the reasons for a recorded decision."""
     from trimtab_controller.commands.explain import explain
 
     settings = Settings.load(vars(arguments))
@@ -92,13 +96,14 @@ def _explain(arguments: argparse.Namespace) -> int:
 
 
 def _replay(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab replay`: backtest policies on Prometheus' history, or one policy on the journal."""
     from trimtab_controller.commands.replay.from_journal import run
     from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
 
     settings, as_json = Settings.load(vars(arguments)), arguments.output == "json"
     options = ("until", "save", "from_file", "gpu_hour", "suggest", "write", "html")
     options_given = {name: getattr(arguments, name) for name in options}
-    # The pod of the daemon has a journal by its environment: what only Prometheus can tell is asked there all the same.
+    # The controller's pod sets a journal in its environment, which must not block options that need Prometheus.
     only_prometheus = len(arguments.policy) != 1 or any(options_given.values())
     if only_prometheus and arguments.journal:
         raise ConfigError("with a journal, replay takes one POLICY and --since; without one it reads Prometheus")
@@ -111,11 +116,7 @@ def _replay(arguments: argparse.Namespace) -> int:
 
 
 def _patience(text: str) -> float:
-    """Seconds, or a duration such as 10m; below an hour, as Envoy waits no longer.
-
-    Raises:
-        ArgumentTypeError: it is none.
-    """
+    """Parse `--wait-seconds` as a duration of at most 3500 s, which is just under Envoy's own timeout."""
     from trimtab_controller.policy.quantity import duration_seconds
 
     try:
@@ -128,11 +129,7 @@ def _patience(text: str) -> float:
 
 
 def _price(text: str) -> float:
-    """An amount of money as people type it.
-
-    Raises:
-        ArgumentTypeError: it is none.
-    """
+    """Parse a positive price such as `2.50` or `$2.50`; raise `ArgumentTypeError` for anything else."""
     try:
         price = float(text.strip().removeprefix("$"))
     except ValueError:
@@ -143,6 +140,7 @@ def _price(text: str) -> float:
 
 
 def _init(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab init`: discover model servers and write a policy for each."""
     from trimtab_controller.commands.init.command import init
 
     given = {f.name: getattr(arguments, f.name) for f in fields(Settings) if f.name != "policies"}
@@ -159,6 +157,7 @@ def _init(arguments: argparse.Namespace) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab status`: print the current state in Redis and Kubernetes."""
     from trimtab_controller.commands.status import status
 
     settings = Settings.load(vars(arguments))
@@ -166,6 +165,7 @@ def _status(arguments: argparse.Namespace) -> int:
 
 
 def _uninstall(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab uninstall`: release the autoscalers and delete the controller's data."""
     from trimtab_controller.commands.uninstall import uninstall
 
     return uninstall(
@@ -178,6 +178,7 @@ def _uninstall(arguments: argparse.Namespace) -> int:
 
 
 def _gateway(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab gateway`: serve Envoy's endpoint picker for one policy until stopped."""
     try:
         import uvloop
 
@@ -208,6 +209,7 @@ def _gateway(arguments: argparse.Namespace) -> int:
 
 
 def _validate(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab validate`: check policy files, and return exit code 2 if any is invalid."""
     from trimtab_controller.commands.validate import validate
 
     valid = validate([Path(path) for path in arguments.paths], as_json=arguments.output == "json")
@@ -215,6 +217,7 @@ def _validate(arguments: argparse.Namespace) -> int:
 
 
 def _schema(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab schema`: print the policy's JSON Schema."""
     if arguments.of == "budget":
         raise ConfigError(
             "budgets are gone: bound what services share by a ResourceQuota or by each policy's maxReplicas"
@@ -226,11 +229,13 @@ def _schema(arguments: argparse.Namespace) -> int:
 
 
 def _version(_arguments: argparse.Namespace) -> int:
+    """Handle `trimtab version`: print the installed version."""
     sys.stdout.write(f"trimtab {__version__}\n")
     return DONE
 
 
 def _parser() -> argparse.ArgumentParser:
+    """Build the argument parser with all subcommands."""
     parser = argparse.ArgumentParser(
         prog="trimtab", description="Keeps AI model services steady under load, in small explained steps."
     )
@@ -297,6 +302,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Add the `gateway` subcommand and its options."""
     gateway = commands.add_parser("gateway", help="the endpoint picker for Envoy: one URL for a policy's servers")
     gateway.add_argument("policy", metavar="POLICY", help="namespace/name")
     gateway.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
@@ -322,7 +328,7 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> argparse.ArgumentParser:
-    """Its options: it has most of all."""
+    """Add the `replay` subcommand and its options, and return its parser."""
     replay = commands.add_parser(
         "replay", help="what a policy would have run in the last days, from Prometheus' history; changes nothing"
     )
@@ -342,7 +348,7 @@ def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -
 
 
 def _add_settings(parser: argparse.ArgumentParser, *only: str, hidden: Sequence[str] = ()) -> None:
-    """All settings, or those whose names begin so."""
+    """Add a flag for each setting, or only for those with one of the prefixes; omit `hidden` ones from the help."""
     group = parser.add_argument_group("settings", "each is also a variable; the flag wins")
     for f in (f for f in fields(Settings) if not only or f.name.startswith(only)):
         text = f"{f.metadata['doc']} [{variable(f.name)}]".replace("%", "%%")
@@ -356,5 +362,6 @@ def _add_settings(parser: argparse.ArgumentParser, *only: str, hidden: Sequence[
 
 
 def _metavar(name: str) -> str:
+    """Choose the help placeholder for a setting's value, such as URL or FILE, from the last word of its name."""
     last = name.rpartition("_")[2]
     return {"url": "URL", "file": "FILE", "seconds": "SECONDS", "policies": "DIR", "journal": "DIR"}.get(last, "VALUE")

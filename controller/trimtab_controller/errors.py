@@ -1,19 +1,19 @@
-"""Every error that Trimtab raises on purpose, and what the loop does with each.
+"""The errors that Trimtab raises deliberately, and how the control loop handles them.
 
 * TrimtabError
-  + ConfigError             wrong flags, settings or policies: one line, exit 2
-    - PolicyError           carries every fault of a set of policy files
-  + DependencyError         another system did not do as asked: the part that asked holds, the others go on
-    - Unreachable           refused, reset, no such host, or the server says it is broken (5xx)
-    - TimedOut              no answer within the call's own limit
-    - Denied                credentials are missing, wrong or not allowed to do this (401, 403)
-    - Rejected              the request itself is wrong (400, 422): the same request will fail again
+  + ConfigError             invalid flags, settings or policies: one line, exit code 2
+    - PolicyError           carries every error in a set of policy files
+  + DependencyError         a call to another system failed: the affected part holds, and the rest continues
+    - Unreachable           connection refused or reset, unknown host, or a server error (5xx)
+    - TimedOut              no response within the call's timeout
+    - Denied                missing, wrong or insufficient credentials (401, 403)
+    - Rejected              an invalid request (400, 422), which would fail again
     - Conflict              another client changed or owns the object (409)
-    - Throttled             asked to come back later (429); never slept on, the next tick is the retry
+    - Throttled             rate limited (429); retried on the next tick, never by sleeping
     - NotFound              no such object (404)
-  + LostLease               this replica may no longer act: nothing more is written until it leads again
+  + LostLease               this replica is no longer the leader, and writes nothing until it is again
 
-Any other exception is a bug in Trimtab: the loop logs it with its traceback, holds, and goes on.
+Any other exception is a bug: the loop logs its traceback, changes nothing, and continues.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from trimtab_controller.terminal import printable
 
 
 class TrimtabError(Exception):
-    """The root of the tree above."""
+    """The base class of all errors that Trimtab raises deliberately."""
 
 
 class ConfigError(TrimtabError):
-    """A setting, flag or policy is wrong."""
+    """A setting, flag or policy is invalid."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Fault:
-    """One thing wrong in one policy file, where and what; `policy` is the one that it stops, empty when that is not known.
+    """A validation error in a policy file.
 
-    `line` is 0 for a file or folder that cannot be read.
+    `policy` is the key of the affected policy, if known. `line` is 0 if the file or folder cannot be read.
     """
 
     file: str
@@ -45,17 +45,17 @@ class Fault:
     policy: str = ""
 
     def __str__(self) -> str:
-        """`file:line: field: message`, the form that editors and CI logs make clickable."""
+        """Format it as `file:line: field: message`, which editors and CI logs turn into a link."""
         where = f"{self.file}:{self.line}" if self.line else self.file
         return f"{where}: {self.field}: {self.message}" if self.field else f"{where}: {self.message}"
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Outdated(Fault):
-    """Something that a policy has from an earlier release: it is read, and stops nothing; the message says what to write today."""
+    """A warning about a deprecated field that is still accepted. The message shows the replacement."""
 
     def __str__(self) -> str:
-        """As a fault's, with the word that compilers have."""
+        """Format it as `file:line: warning: field: message`."""
         return f"{self.file}:{self.line}: warning: {self.field}: {self.message}"
 
 
@@ -70,7 +70,7 @@ class Suspicious(Fault):
 
 
 class PolicyError(ConfigError):
-    """A set of policy files with at least one fault. `faults` holds them all, in order."""
+    """One or more policy files are invalid. `faults` holds every error, in order."""
 
     def __init__(self, faults: tuple[Fault, ...]) -> None:
         super().__init__("\n".join(str(fault) for fault in faults))
@@ -78,22 +78,22 @@ class PolicyError(ConfigError):
 
 
 class DependencyError(TrimtabError):
-    """Another system did not do as asked.
+    """A call to another system failed.
 
     Args:
-        system: which one, as a user would name it: `Prometheus`, `Redis`, `Kubernetes`.
-        message: what happened, one line, with no credentials in it.
+        system: `Prometheus`, `Redis` or `Kubernetes`.
+        message: a one-line description without credentials.
     """
 
     def __init__(self, system: str, message: str) -> None:
-        message = printable(message)  # it may be the other system's own words
+        message = printable(message)  # it may quote the other system
         super().__init__(f"{system}: {message}")
         self.system = system
         self.message = message
 
 
 class Unreachable(DependencyError):
-    """Refused, reset, no such host, or the server says it is broken (5xx).
+    """The connection was refused or reset, the host is unknown, or the server failed (5xx).
 
     Args:
         server_answered: the server itself reported the failure, so it may concern this one request only.
@@ -105,7 +105,7 @@ class Unreachable(DependencyError):
 
 
 class TimedOut(DependencyError):
-    """No answer within the call's own limit."""
+    """No response arrived within the call's timeout."""
 
 
 class Denied(DependencyError):
@@ -113,7 +113,7 @@ class Denied(DependencyError):
 
 
 class Rejected(DependencyError):
-    """The request itself is wrong (400, 422)."""
+    """The request or its response is invalid (400, 422), so a retry would fail too."""
 
 
 class Conflict(DependencyError):
@@ -121,7 +121,7 @@ class Conflict(DependencyError):
 
 
 class Throttled(DependencyError):
-    """Asked to come back later (429)."""
+    """The server is rate limiting requests (429)."""
 
 
 class NotFound(DependencyError):
@@ -129,11 +129,11 @@ class NotFound(DependencyError):
 
 
 def unreadable(system: str, error: Exception) -> DependencyError:
-    """What a reader says of an answer that it could not read, whatever went wrong: the fault is the answer's."""
+    """Return a `DependencyError` unchanged, and wrap any other exception as an unreadable response from `system`."""
     if isinstance(error, DependencyError):
         return error
     return Rejected(system, f"the answer cannot be read ({type(error).__name__})")
 
 
 class LostLease(TrimtabError):
-    """This replica may no longer act."""
+    """This replica is no longer the leader, and must not write."""

@@ -1,6 +1,7 @@
-"""Process settings: where the other systems are and how this process behaves. What to do is in the policies.
+"""Process settings: the addresses and credentials of other systems, and how this process runs.
 
-Each setting is a flag and a TRIMTAB_* variable; the flag wins. Secrets are given as files, so that they rotate.
+Each setting has a flag and a TRIMTAB_* environment variable; the flag takes precedence. Secrets are read from files, so
+that they can be rotated.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
-from trimtab._redis_topology import Place
+from trimtab._redis_topology import RedisTopology
 from trimtab_controller.errors import ConfigError
 
 # Kubernetes puts such variables into every pod for each Service, one named `trimtab` among them.
@@ -21,18 +22,19 @@ _SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT)|_PORT(_|$)")
 
 
 class Url(str):
-    """A URL without its credentials: nothing that prints it can tell them. They stand beside it.
+    """A URL string that is safe to print, because its credentials have been moved to `secrets`.
 
     Raises:
-        ValueError: it is no URL, or a character of its password hides where the password ends. The message may hold some of it.
+        ValueError: the URL is malformed or its password has unescaped characters. The message may contain part of the
+            password.
     """
 
     __slots__ = ("secrets",)
     secrets: Mapping[str, str]
-    """`username`, `password` and options of that kind, as far as they are given; decoded."""
+    """The decoded `username`, `password` and password-like query options, where present."""
 
     def __new__(cls, text: str) -> Self:
-        """The URL in `text`, which may carry credentials."""
+        """Parse a URL, and move any credentials out of the string into `secrets`."""
         if isinstance(text, cls):
             return text
         parts = urlsplit(text)
@@ -52,20 +54,20 @@ class Url(str):
 
 
 def bare(text: str) -> str:
-    """What may be shown of a text that should be a URL, whatever it is: no user, password or options."""
+    """Strip the credentials, query and fragment from a possibly malformed URL, so that it can be displayed."""
     scheme, separator, rest = text.rpartition("://")
     return f"{scheme.rpartition('@')[2]}{separator}{re.split('[?#]', rest.rpartition('@')[2])[0]}"
 
 
 def setting(default: Any, doc: str, choices: tuple[str, ...] = ()) -> Any:
-    """A field with its documentation, which ends up in `--help` and in docs/operate.md."""
+    """Declare a `Settings` field with its default, its help text and any allowed values."""
     allowed = f" One of {', '.join(choices)}." if choices else ""
     return field(default=default, metadata={"doc": f"{doc}{allowed}", "choices": choices})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Everything that one process needs to know besides its policies. Times in seconds."""
+    """The configuration of one process, apart from its policies."""
 
     policies: str = setting("policies", "Folder with the policy files.")
     prometheus_url: Url = setting("http://localhost:9090", "Prometheus, or a store of docs/signals.md.")  # noqa: RUF009
@@ -97,7 +99,7 @@ class Settings:
 
     @classmethod
     def load(cls, flags: Mapping[str, Any], environ: Mapping[str, str] = os.environ) -> Settings:
-        """Settings from flags (None means not given) over TRIMTAB_* variables over defaults.
+        """Build the settings from flags, then TRIMTAB_* variables, then defaults. A flag that is None counts as unset.
 
         Raises:
             ConfigError: a value has the wrong form; the message names the flag and the variable.
@@ -116,27 +118,28 @@ class Settings:
         return cls(**values)
 
     def __post_init__(self) -> None:
+        """Validate the Prometheus and Redis URLs, and separate their credentials."""
         for name in ("prometheus_url", "redis_url"):
             object.__setattr__(self, name, _url(name, getattr(self, name)))
 
     def listen_address(self) -> tuple[str, int]:
-        """Host and port to listen on."""
+        """Return the `listen` setting as a host and a port."""
         host, _, port = self.listen.rpartition(":")
         return host.strip("[]"), int(port)
 
 
 def variable(name: str) -> str:
-    """The environment variable of a setting."""
+    """Return the name of a setting's environment variable, such as `TRIMTAB_REDIS_URL`."""
     return f"TRIMTAB_{name.upper()}"
 
 
 def flag(name: str) -> str:
-    """The command-line flag of a setting."""
+    """Return a setting's command-line flag, such as `--redis-url`."""
     return f"--{name.replace('_', '-')}"
 
 
 def read_secret(path: str, setting_name: str) -> str:
-    """The text of a secret file without its trailing newline.
+    """Read a one-line secret from a file, stripping surrounding whitespace.
 
     Raises:
         ConfigError: the file cannot be read, or holds more than one line.
@@ -146,12 +149,13 @@ def read_secret(path: str, setting_name: str) -> str:
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is no UTF-8 text"
         raise ConfigError(f"{flag(setting_name)} {path}: {reason}") from error
-    if not text.isprintable():  # a library would tell it whole, as no header that it can send
+    if not text.isprintable():  # HTTP libraries would quote the whole secret in their error
         raise ConfigError(f"{flag(setting_name)} {path}: it holds more than one line of text")
     return text
 
 
 def _parse(name: str, raw: Any, default: Any, choices: tuple[str, ...]) -> Any:
+    """Convert a raw flag or variable to the type of the setting's default; raise `ConfigError` if it is invalid."""
     where = f"{flag(name)} ({variable(name)})"
     if isinstance(default, bool):
         return _parse_bool(where, raw)
@@ -167,6 +171,7 @@ def _parse(name: str, raw: Any, default: Any, choices: tuple[str, ...]) -> Any:
 
 
 def _parse_bool(where: str, raw: Any) -> bool:
+    """Parse true/false, yes/no, on/off or 1/0; raise `ConfigError`, prefixed with `where`, for anything else."""
     if isinstance(raw, bool):
         return raw
     words = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
@@ -177,6 +182,7 @@ def _parse_bool(where: str, raw: Any) -> bool:
 
 
 def _parse_seconds(where: str, raw: Any) -> float:
+    """Parse a positive, finite number of seconds; raise `ConfigError`, prefixed with `where`, for anything else."""
     try:
         seconds = float(raw)
     except ValueError:
@@ -187,14 +193,14 @@ def _parse_seconds(where: str, raw: Any) -> float:
 
 
 def _url(name: str, text: str) -> Url:
-    """The URL of a setting, its credentials apart."""
+    """Validate a Prometheus or Redis URL setting and separate its credentials; raise `ConfigError` if it is invalid."""
     schemes = ("redis", "rediss", "unix", "redis+sentinel") if name == "redis_url" else ("http", "https")
     wrong = f"{flag(name)} ({variable(name)}): {bare(text)!r} is no {' or '.join(schemes)} URL"
     try:
         url = Url(text)
         parts = urlsplit(url)
         if name == "redis_url":
-            Place(url)
+            RedisTopology(url)
             good = bool(parts.hostname or parts.path)
         else:
             good = parts.scheme in schemes and bool(parts.hostname) and (parts.port is None or parts.port > 0)

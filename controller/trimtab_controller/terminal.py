@@ -1,4 +1,4 @@
-"""Text from other systems on its way to a terminal: what is no character to be seen is written as JSON writes it."""
+"""Safe terminal output of untrusted text, with unprintable characters escaped as in JSON."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ import sys
 from typing import TextIO
 
 _OURS = re.compile(r"(\n|\x1b\[[01]m)")
-"""Line breaks, and what makes headings bold."""
+"""The control sequences that are passed through: line breaks, and bold on and off."""
 
 
 def printable(text: str) -> str:
-    """The text with control characters, terminal escapes and half characters made visible."""
+    """Escape control characters, terminal escapes and lone surrogates, except line breaks and bold markers."""
     return "".join(part if _OURS.fullmatch(part) or part.isprintable() else _shown(part) for part in _OURS.split(text))
 
 
 def say(text: str, stream: TextIO | None = None) -> None:
-    """One or more lines for people or machines, on standard output unless `stream` is given."""
+    """Print text with unprintable characters escaped, to standard output unless `stream` is given."""
     (stream or sys.stdout).write(f"{printable(text)}\n")
 
 
 def _shown(text: str) -> str:
+    """Replace each unprintable character with its JSON escape."""
     return "".join(letter if letter.isprintable() else json.dumps(letter)[1:-1] for letter in text)

@@ -1,1 +1,1 @@
-"""Clients of other systems, built once, with timeouts, credentials and one error tree."""
+"""Clients for Kubernetes and Redis, and the shared handling of deadlines, HTTP limits and errors."""

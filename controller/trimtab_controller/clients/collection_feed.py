@@ -17,12 +17,12 @@ from trimtab_controller.model.snapshot import ScalerKind
 RETRY_SECONDS = 5.0
 """How long to poll after a watch has failed, before watching again."""
 REFUSED_RETRY_SECONDS = 60.0
-"""The same after the server has refused the watch. A corrected Role takes effect within this time."""
+"""How long to poll after the server has refused a watch. A corrected Role takes effect within this time."""
 LIST_SECONDS = 5.0
 
 
 class CollectionFeed:
-    """Calls `on_object` from its own thread with every object of a collection, and again whenever one may have changed.
+    """A background thread that calls `on_object` for each object of a collection, and again on every change.
 
     Args:
         poll_seconds: returns the current time between two polls.
@@ -62,6 +62,7 @@ class CollectionFeed:
         self._watch.stop()
 
     def _run(self) -> None:
+        """Watch the collection until stopped, polling for a while after each failed watch."""
         while not self._stopped.is_set():
             earliest_restart = Deadline.after(self._poll_seconds(), self._clock)
             try:
@@ -73,6 +74,7 @@ class CollectionFeed:
             self._stopped.wait(earliest_restart.remaining_seconds())
 
     def _follow_watch(self) -> None:
+        """Pass each object from one watch to the callback, and log a recovery from an earlier failure."""
         for changed in self._watch.objects():
             if self._failure is not None:
                 self._failure = None
@@ -80,6 +82,7 @@ class CollectionFeed:
             self._on_object(changed)
 
     def _poll(self, until: Deadline) -> None:
+        """List the collection periodically until the deadline, passing every object to the callback."""
         while not until.expired() and not self._stopped.wait(self._poll_seconds()):
             with contextlib.suppress(DependencyError):  # the tick makes the same request, and reports its failure
                 items = self._kube.get(self._path, deadline=Deadline.after(LIST_SECONDS, self._clock)).get("items")
@@ -87,6 +90,7 @@ class CollectionFeed:
                     self._on_object(item)
 
     def _report(self, error: DependencyError) -> None:
+        """Log a failed watch, unless the previous failure was of the same type."""
         if type(error) is self._failure:
             return
         self._failure = type(error)

@@ -1,4 +1,4 @@
-"""The time that a tick has left, from which every call to another system has its timeout; and calls that may hang all the same."""
+"""Deadlines from which calls derive their timeouts, and a background runner for calls that may hang regardless."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ FLOOR_SECONDS = 0.05  # a timeout of zero means "for ever" to some libraries
 
 @dataclass(frozen=True, slots=True)
 class Deadline:
-    """A moment on the monotonic clock, so that a step of the wall clock neither shortens nor extends a tick."""
+    """A point in time on the monotonic clock, unaffected by changes to the wall clock."""
 
     at: float
     clock: Clock = SYSTEM_CLOCK
 
     @classmethod
     def after(cls, seconds: float, clock: Clock = SYSTEM_CLOCK) -> Deadline:
-        """The deadline `seconds` from now."""
+        """Create a deadline `seconds` from now."""
         return cls(clock.monotonic() + seconds, clock)
 
     def remaining_seconds(self) -> float:
-        """Seconds left, never negative."""
+        """Return the seconds until the deadline, or 0 if it has passed."""
         return max(0.0, self.at - self.clock.monotonic())
 
     def expired(self) -> bool:
-        """Whether nothing is left."""
+        """Return whether the deadline has passed."""
         return self.remaining_seconds() <= 0.0
 
     def cap(self, timeout_seconds: float) -> float:
-        """The smaller of a call's own timeout and what is left, and never so small that it means "for ever"."""
+        """Limit a timeout to the time remaining, but keep it above zero, which some libraries read as no timeout."""
         return max(FLOOR_SECONDS, min(timeout_seconds, self.remaining_seconds()))
 
 
 class Background(Generic[T]):
-    """Runs one call at a time in a daemon thread, so that neither a tick nor the end of the process waits for it.
+    """A runner of one call at a time in a daemon thread, so that a hung call blocks neither a tick nor exit.
 
     Args:
         system: the system that is called, as a user would name it.
@@ -58,7 +58,7 @@ class Background(Generic[T]):
         self._refused = False
 
     def start(self, work: Callable[[], T]) -> None:
-        """Begin the call, unless the last one still runs: threads never pile up."""
+        """Start `work` in a new thread, unless the previous call is still running."""
         self._refused = self.busy()
         if not self._refused:
             self._last = Future()
@@ -66,7 +66,7 @@ class Background(Generic[T]):
             self._clock.start_thread(partial(_run, self._last, work, self._finished), f"call {self.system}")
 
     def busy(self) -> bool:
-        """Whether the last call has not returned yet."""
+        """Return whether the last call is still running."""
         return not self._finished.is_set()
 
     def wait(self, deadline: Deadline) -> bool:
@@ -74,10 +74,10 @@ class Background(Generic[T]):
         return self._finished.wait(deadline.remaining_seconds())
 
     def result(self, deadline: Deadline) -> T:
-        """What the call returned. It can be asked for once, as a large answer is not kept.
+        """Wait for the call until the deadline, and return its result. The result can be taken only once.
 
         Raises:
-            TimedOut: it has not returned by the deadline, or one before it still has not.
+            TimedOut: this call, or an earlier one, has not finished.
             Exception: whatever the call raised.
         """
         call = self._last
@@ -90,6 +90,7 @@ class Background(Generic[T]):
 
 
 def _run(call: Future[T], work: Callable[[], T], finished: threading.Event) -> None:
+    """Run `work`, store its result or exception in the future, and set the `finished` event."""
     try:
         call.set_result(work())
     except BaseException as error:  # noqa: BLE001 - raised again in the thread that asks for the result

@@ -51,7 +51,9 @@ class Unfit(HTTPError):
 
 
 class Limits:
-    """The limits of one call. Send the request inside `with`, without preloading the body, and pass the response to `read`.
+    """The time and size limits of one HTTP call.
+
+    Send the request inside `with`, without preloading the body, and pass the response to `read`.
 
     Args:
         seconds: the total time allowed. After it, the connection is shut down and `expired` is true.
@@ -122,6 +124,7 @@ class Limits:
         return b""
 
     def _read_bounded(self, response: BaseHTTPResponse) -> bytes:
+        """Read the raw response body, raising as soon as it exceeds the size limit."""
         body = bytearray()
         for chunk in response.stream(1 << 16, decode_content=False):
             body += chunk
@@ -130,6 +133,7 @@ class Limits:
         return bytes(body)
 
     def _finish(self) -> None:
+        """Cancel the timer and release the connection, so that it can no longer be interrupted."""
         if self._timer is not None:
             self._timer.cancel()
         with self._lock:
@@ -137,12 +141,14 @@ class Limits:
             self._connection = self._socket = self._response = None
 
     def _expire(self) -> None:
+        """Mark the call as timed out and interrupt it, unless it has already finished."""
         with self._lock:
             if not self._is_finished:  # otherwise the connection may already serve another call
                 self.expired = True
                 self._interrupt()
 
     def _interrupt(self) -> None:
+        """Shut down the call's response or socket, which unblocks the thread that is reading it."""
         if self._response is not None:
             try:
                 self._response.shutdown()
@@ -166,23 +172,31 @@ class _TrackedConnection(HTTPConnection):
     """
 
     def connect(self) -> None:
+        """Register with the active limits, then connect."""
         Limits.active().track(self)  # a proxy's reply to CONNECT is read here
         super().connect()
 
     def getresponse(self) -> HTTPResponse:  # type: ignore[override]
+        """Register with the active limits, then wait for the response headers."""
         Limits.active().track(self)
         return super().getresponse()
 
 
 class _TrackedTlsConnection(_TrackedConnection, HTTPSConnection):
+    """An HTTPS connection that the active limits can interrupt."""
+
     pass
 
 
 class _TrackedPool(HTTPConnectionPool):
+    """A pool of interruptible HTTP connections."""
+
     ConnectionCls = _TrackedConnection
 
 
 class _TrackedTlsPool(HTTPSConnectionPool):
+    """A pool of interruptible HTTPS connections."""
+
     ConnectionCls = _TrackedTlsConnection
 
 
@@ -201,13 +215,13 @@ def close_connections(manager: PoolManager) -> None:
 
 
 def refusal(status: int) -> type[DependencyError]:
-    """What a status means that is no success."""
+    """Return the `DependencyError` subclass that corresponds to an unsuccessful HTTP status."""
     refused = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
     return _BY_STATUS.get(status, Rejected if refused else Unreachable)
 
 
 def failure(system: str, what: str, error: Exception, limits: Limits) -> DependencyError:
-    """What came of a call without an answer, in the operating system's own words."""
+    """Translate the exception of an HTTP call that got no usable response into a `DependencyError`."""
     chain = _causes(error)
     if limits.expired or any(
         isinstance(cause, WireTimeout | TimeoutError) and not isinstance(cause, NewConnectionError) for cause in chain
@@ -220,7 +234,7 @@ def failure(system: str, what: str, error: Exception, limits: Limits) -> Depende
 
 
 def _causes(error: BaseException) -> list[BaseException]:
-    """The error and what it was made of, outermost first: requests and urllib3 wrap, by arguments and by `reason`."""
+    """Return an exception and those it wraps, outermost first, following `reason`, arguments and causes."""
     chain: list[BaseException] = []
     current: object = error
     while isinstance(current, BaseException) and current not in chain:
@@ -233,6 +247,7 @@ def _causes(error: BaseException) -> list[BaseException]:
 
 
 def _innermost(chain: list[BaseException]) -> str:
+    """Return the innermost operating system or TLS message in an exception chain, or else the last exception's text."""
     for cause in reversed(chain):
         text = getattr(cause, "strerror", None) or getattr(cause, "verify_message", None)
         if text:
@@ -241,6 +256,6 @@ def _innermost(chain: list[BaseException]) -> str:
 
 
 def one_line(text: object) -> str:
-    """Another program's words, on one line and not too many."""
+    """Collapse a value's text to a single line, and truncate it for use in a message."""
     line = " ".join(str(text).split()) or type(text).__name__
     return line if len(line) <= MESSAGE_LIMIT else f"{line[:MESSAGE_LIMIT]}..."

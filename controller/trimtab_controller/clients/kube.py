@@ -37,18 +37,18 @@ from trimtab_controller.settings import Settings
 SYSTEM = "Kubernetes"
 FIELD_MANAGER = "trimtab"
 BODY_LIMIT_BYTES = 16 << 20
-"""2,000 pods. Read, it takes up to eight times as much of the manifest's 256 MiB."""
+"""Response size limit, about 2,000 pods. Parsing can take eight times as much of the manifest's 256 MiB."""
 SERVICE_ACCOUNT_TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"  # noqa: S105 - a path, no secret
 
 _APPLY = "application/apply-patch+yaml"  # JSON is YAML
 
 
 class FieldConflict(Conflict):
-    """A server-side apply without force met fields that others own.
+    """An unforced server-side apply conflicted with fields that other managers own.
 
     Args:
-        managers: who owns them, as their managedFields entries are named.
-        fields: which, as paths: `.spec.minReplicas`.
+        managers: the owners' names, as in managedFields.
+        fields: the conflicting paths, such as `.spec.minReplicas`.
     """
 
     def __init__(self, message: str, managers: tuple[str, ...], fields: tuple[str, ...]) -> None:
@@ -58,19 +58,19 @@ class FieldConflict(Conflict):
 
 
 def path_of(api: str, plural: str, namespace: str, name: str = "") -> str:
-    """The path of namespaced objects: `path_of("autoscaling/v2", "horizontalpodautoscalers", "models", "x")`."""
+    """Build the API path of a namespaced collection, or of one object in it if `name` is given."""
     root = "/api" if api == "v1" else "/apis"
     path = f"{root}/{api}/namespaces/{quote(namespace, safe='')}/{plural}"
     return f"{path}/{quote(name, safe='')}" if name else path
 
 
 def items_at(kube: KubeApi, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
-    """The list of a kind at `path`; an empty one where the server does not know the kind.
+    """List a collection; return an empty list object if the server does not know the kind.
 
-    It may say 403 of such a kind: whether one may see it comes before whether it is there.
+    Authorization is checked before existence, so after a 403 the API group itself is probed.
 
     Raises:
-        DependencyError: one of its leaves.
+        DependencyError: the call failed for another reason.
     """
     nothing: dict[str, Any] = {"items": [], "metadata": {}}
     try:
@@ -86,9 +86,9 @@ def items_at(kube: KubeApi, path: str, *, query: Mapping[str, str] | None = None
 
 
 class KubeApi:
-    """The API server. Safe to share between threads. Every method raises the errors of trimtab_controller.errors.
+    """A thread-safe client for the Kubernetes API server. Failed calls raise `DependencyError`.
 
-    Paths start with `/api` or `/apis`; bodies and answers are JSON objects as dicts.
+    Paths start with `/api` or `/apis`. Bodies and responses are JSON objects as dicts.
     """
 
     def __init__(self, client: Any, *, timeout_seconds: float, credentials_may_block: bool = True) -> None:
@@ -99,7 +99,7 @@ class KubeApi:
 
     @classmethod
     def connect(cls, settings: Settings) -> KubeApi | None:
-        """A client by the setting `kubernetes`; None when that is `off`. Nothing is sent yet.
+        """Create a client from in-cluster credentials or a kubeconfig; return None if Kubernetes is disabled.
 
         Raises:
             ConfigError: neither a pod's credentials nor a kubeconfig is there, or they cannot be read.
@@ -122,7 +122,7 @@ class KubeApi:
         return cls(client.ApiClient(configuration), timeout_seconds=timeout_seconds, credentials_may_block=may_block)
 
     def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
-        """One object, or a list."""
+        """GET an object or a collection."""
         return self._call("GET", path, query=query, deadline=deadline)
 
     def watch(self, path: str) -> Watch:
@@ -133,11 +133,11 @@ class KubeApi:
         return Watch(pool, f"{configuration.host}{path}", headers, timeout_seconds=self._timeout_seconds)
 
     def create(self, path: str, body: Mapping[str, Any], *, deadline: Deadline) -> dict[str, Any]:
-        """POST to a collection."""
+        """Create an object by a POST to its collection."""
         return self._call("POST", path, body=body, deadline=deadline)
 
     def replace(self, path: str, body: Mapping[str, Any], *, deadline: Deadline) -> dict[str, Any]:
-        """PUT; a resourceVersion in the body makes it fail with Conflict when the object has changed since."""
+        """Replace an object by PUT. Raises `Conflict` if the body's resourceVersion is out of date."""
         return self._call("PUT", path, body=body, deadline=deadline)
 
     def apply(
@@ -150,9 +150,9 @@ class KubeApi:
         dry_run: bool = False,
         deadline: Deadline,
     ) -> dict[str, Any]:
-        """Server-side apply, which also creates. Fields that we own and leave out fall back to the server's defaults.
+        """Create or update an object by server-side apply. Owned fields that are omitted revert to their defaults.
 
-        With `dry_run` the server only says what would come of it.
+        With `dry_run`, the server returns the result without storing it.
 
         Raises:
             FieldConflict: not forced, and others own some of the fields.
@@ -169,7 +169,7 @@ class KubeApi:
         query: Mapping[str, str] | None = None,
         deadline: Deadline,
     ) -> dict[str, Any]:
-        """JSON Patch. A `test` operation that fails answers Rejected."""
+        """Apply a JSON Patch to an object. A failed `test` operation raises `Rejected`."""
         return self._call(
             "PATCH",
             path,
@@ -182,7 +182,7 @@ class KubeApi:
     def merge(
         self, path: str, body: Mapping[str, Any], *, query: Mapping[str, str] | None = None, deadline: Deadline
     ) -> dict[str, Any]:
-        """JSON merge patch: None takes a field away, and one that is not there is no error."""
+        """Apply a JSON merge patch to an object. A None value removes the field if it exists."""
         kind = "application/merge-patch+json"
         return self._call("PATCH", path, body=body, query=query, content_type=kind, deadline=deadline)
 
@@ -204,6 +204,7 @@ class KubeApi:
         content_type: str = "application/json",
         deadline: Deadline,
     ) -> dict[str, Any]:
+        """Send one request within the time and size limits, without retries, and return the JSON response."""
         what = f"{method} {path}"
         if deadline.expired():
             raise TimedOut(SYSTEM, f"{what}: not asked, no time left in this tick")
@@ -237,6 +238,7 @@ class KubeApi:
         return answer
 
     def _headers(self, content_type: str | None, deadline: Deadline | None = None) -> dict[str, str]:
+        """Build the request headers, including the current authorization token."""
         deadline = deadline or Deadline.after(self._timeout_seconds)
         headers = {"Accept": "application/json", "User-Agent": f"trimtab/{__version__}"}
         if content_type:
@@ -247,12 +249,14 @@ class KubeApi:
 
 
 def _use_pod_credentials(settings: Settings) -> bool:
+    """Return whether to authenticate with the pod's service account rather than a kubeconfig."""
     if settings.kubernetes == "auto":
         return bool(os.environ.get("KUBERNETES_SERVICE_HOST")) and Path(SERVICE_ACCOUNT_TOKEN).exists()
     return settings.kubernetes == "in-cluster"
 
 
 def _no_credentials(settings: Settings, error: Exception) -> str:
+    """Build the message for credentials that could not be loaded, naming the flag that would fix it."""
     reason = one_line(error)
     if settings.kubernetes == "in-cluster":
         return f"--kubernetes in-cluster: {reason}; this needs a pod with a service account token"
@@ -264,6 +268,7 @@ def _no_credentials(settings: Settings, error: Exception) -> str:
 
 
 def _parse(content: bytes) -> dict[str, Any] | None:
+    """Parse a response body as a JSON object; return None if it is anything else."""
     try:
         answer = json.loads(content)
     except (ValueError, RecursionError):
@@ -272,6 +277,7 @@ def _parse(content: bytes) -> dict[str, Any] | None:
 
 
 def _refusal(what: str, response: BaseHTTPResponse, answer: dict[str, Any] | None) -> DependencyError:
+    """Build the `DependencyError` for an unsuccessful API response, with the owners of any conflicting fields."""
     reason = answer.get("message") if answer else None
     message = f"{what} {one_line(reason or response.reason or 'unknown status')}"
     if response.status == HTTPStatus.CONFLICT and answer:
@@ -295,6 +301,6 @@ def _refusal(what: str, response: BaseHTTPResponse, answer: dict[str, Any] | Non
 
 
 def _manager_of(message: str) -> str:
-    """The name quoted in `conflict with "kubectl" using autoscaling/v2`; the whole text when none is quoted."""
+    """Extract the field manager from a message such as `conflict with "kubectl" using ...`; else return it whole."""
     parts = message.split('"')
     return parts[1] if len(parts) > 2 else message

@@ -55,6 +55,7 @@ class Credentials:
         return result.result()
 
     def _run_refresh(self, result: Future[str], finished: threading.Event) -> None:
+        """Read the credentials, store the header or the error in the future, and set the `finished` event."""
         try:
             result.set_result(self._read())
         except Denied as error:
@@ -63,6 +64,7 @@ class Credentials:
             finished.set()
 
     def _read(self) -> str:
+        """Return the current Authorization header, letting the Kubernetes client refresh the token if needed."""
         try:
             # The client's hook re-reads a rotated token file, and runs the plugin if its token has expired.
             auth = self._configuration.auth_settings().get("BearerToken") or {}
@@ -112,6 +114,7 @@ def load_kubeconfig(path: str, configuration: Any, request_timeout_seconds: floa
 
 
 def _plugin_timeout_seconds(request_timeout_seconds: float) -> float:
+    """Return a credential plugin's time limit: a multiple of the request timeout, and longer at a terminal."""
     is_interactive = sys.stdout is not None and sys.stdout.isatty()  # as the Kubernetes client decides it
     minimum = INTERACTIVE_PLUGIN_SECONDS if is_interactive else MIN_PLUGIN_SECONDS
     return max(minimum, PLUGIN_TIMEOUT_FACTOR * request_timeout_seconds)

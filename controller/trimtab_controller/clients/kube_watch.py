@@ -77,6 +77,7 @@ class Watch:
 
 
 def _changed_objects(response: BaseHTTPResponse) -> Iterator[dict[str, Any]]:
+    """Yield the added and modified objects in a watch response; raise on an error event or an oversized one."""
     unfinished = b""
     for chunk in response.stream(1 << 16, decode_content=False):
         *lines, unfinished = (unfinished + chunk).split(b"\n")

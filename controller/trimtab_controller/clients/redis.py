@@ -1,8 +1,7 @@
-"""Redis: one client with short limits, and our own errors.
+"""A Redis client with short timeouts, cluster routing and uniform errors.
 
-redis-py's defaults would block a tick for a minute on a server that hangs. Here a command is tried once, and once more
-at once when its connection turns out to be dead (Redis was restarted); a timeout is never retried. Every write
-is one idempotent script, so sending it twice is harmless.
+With redis-py's defaults, a hung server would block a tick for a minute. Here a command is retried once if its
+connection is dead, and never after a timeout. Every write is an idempotent script, so a retry is harmless.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from redis.client import Pipeline
 from redis.credentials import CredentialProvider
 from redis.retry import Retry
 
-from trimtab._redis_topology import Place, slot_of
-from trimtab._redis_topology import words as plain_words
+from trimtab._redis_topology import RedisTopology, slot_of
+from trimtab._redis_topology import describe_error as plain_words
 from trimtab.contract import Keys
-from trimtab.queue.transport import command
+from trimtab.queue.transport import pack_command
 from trimtab_controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, Unreachable
 from trimtab_controller.settings import Settings, read_secret
 
@@ -36,77 +35,82 @@ _NOT_ALLOWED = ("NOAUTH", "WRONGPASS", "NOPERM")
 _DENIALS = (exceptions.AuthenticationError, exceptions.AuthorizationError, exceptions.NoPermissionError, ConfigError)
 _OUTAGES = (exceptions.ConnectionError, exceptions.ReadOnlyError, exceptions.OutOfMemoryError, OSError)
 _CONNECTING = re.compile(r"^Error -?\d+ connecting to (.*?)\. (.*)\.$")
-"""redis-py's words, of which the address and the reason are kept."""
+"""Extracts the address and the reason from redis-py's connection error message."""
 Command = tuple[tuple[Any, ...], dict[str, Any]]
 
 KEYLESS = {"SCRIPT LOAD", "PING", "INFO", "CONFIG SET", "CONFIG GET", "ACL"}
+"""Commands without a key, which are sent to every shard of a cluster."""
 
 
 class PasswordFile(CredentialProvider):
-    """User and password for each new connection; the file is read anew, so that it may rotate."""
+    """A credential provider that rereads the password file for each new connection, so that it can be rotated."""
 
     def __init__(self, path: str, username: str) -> None:
         self._path = path
         self._username = username
 
     def get_credentials(self) -> tuple[str] | tuple[str, str]:
-        """The user, if there is one, and the password."""
+        """Return the username, if any, and the password that the file currently holds."""
         password = read_secret(self._path, "redis_password_file")
         return (self._username, password) if self._username else (password,)
 
     async def get_credentials_async(self) -> tuple[str] | tuple[str, str]:
-        """The same for asyncio; the file is small and local."""
+        """Return the username, if any, and the file's password. The file is small, so it is read synchronously."""
         return self.get_credentials()
 
 
 def connect(settings: Settings, *, text: bool = True) -> redis.Redis:
-    """A client; nothing is sent yet. Replies are text (or bytes), in RESP3's shapes. Safe to share between threads.
+    """Create a thread-safe Redis client, without connecting yet. Replies use RESP3 shapes, decoded if `text` is set.
 
     Raises:
-        ConfigError: the password file or the CA file cannot be read, or the URL has an option that redis-py does not know.
+        ConfigError: the password or CA file cannot be read, or the URL has an unknown option.
     """
     place = _place(settings, text=text, command_packer=_Packer())
 
     def pool(slot: int) -> redis.ConnectionPool:
+        """Create a connection pool for the server that owns a hash slot."""
         made = redis.BlockingConnectionPool.from_url(place.url, timeout=settings.redis_timeout_seconds, **place.options)
-        place.guide(made, slot)
+        place.route_pool(made, slot)
         return made
 
     return Client(place, pool)
 
 
 def connect_asyncio(settings: Settings, policy: str) -> redis.asyncio.Redis:
-    """The same for asyncio and one policy, as a balancer takes it. Raises `ConfigError`, too."""
+    """Create an asyncio Redis client for the shard that holds a policy's keys. Bad settings raise `ConfigError`."""
     return _place(settings).asyncio_client(Keys(policy).ranking, client_name="trimtab-gateway")
 
 
-def _place(settings: Settings, *, text: bool = True, **more: Any) -> Place:
+def _place(settings: Settings, *, text: bool = True, **more: Any) -> RedisTopology:
+    """Build the Redis topology (server, cluster or Sentinel) from the settings; raise `ConfigError` for a bad URL."""
     options = _options(settings, text=text) | more
     try:
-        return Place(settings.redis_url, **options)
+        return RedisTopology(settings.redis_url, **options)
     except (ValueError, TypeError) as error:
         raise ConfigError(f"--redis-url: {error}") from error
 
 
 class _Packer:
-    """Writes a command more quickly than redis-py does: a tick of a large fleet has tens of thousands."""
+    """A command encoder that is faster than redis-py's, since a large fleet sends tens of thousands per tick."""
 
     @staticmethod
     def pack(name: str, *arguments: str | bytes | float) -> list[bytes]:
+        """Encode a command and its arguments in the Redis wire protocol."""
         parts = [
             one if isinstance(one, bytes) else str(one).encode(errors="replace") for one in (*name.split(), *arguments)
         ]
-        return [command(parts)]
+        return [pack_command(parts)]
 
 
 def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
+    """Build redis-py's connection options from the settings: timeouts, retry, credentials and TLS."""
     timeout = settings.redis_timeout_seconds
     options: dict[str, Any] = {
         "socket_timeout": timeout,
         "socket_connect_timeout": timeout,
         "max_connections": MAX_CONNECTIONS,
         "decode_responses": text,
-        "encoding_errors": "replace",  # else what one worker writes could keep all replies from being read
+        "encoding_errors": "replace",  # or one worker's invalid UTF-8 would fail every reply
         "legacy_responses": False,
         "health_check_interval": 0,  # a health check nests its own retries into those of the command
         "retry": Retry(NoBackoff(), 1, supported_errors=(exceptions.ConnectionError,)),
@@ -120,7 +124,7 @@ def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
     else:
         options |= url.secrets
     if settings.redis_ca_file:
-        if not Place(url).url.startswith("rediss:"):
+        if not RedisTopology(url).url.startswith("rediss:"):
             raise ConfigError("--redis-ca-file: only a rediss:// URL uses TLS")
         options["ssl_ca_certs"] = _certificates(settings.redis_ca_file)
     return options
@@ -128,11 +132,7 @@ def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
 
 @contextmanager
 def redis_errors() -> Iterator[None]:
-    """Turns redis-py's errors into those of trimtab_controller.errors.
-
-    Raises:
-        DependencyError: one of its kinds, with Redis' own words and no credentials.
-    """
+    """Re-raise any redis-py error in the block as a `DependencyError`, without credentials in its message."""
     try:
         yield
     except (exceptions.RedisError, ConfigError, OSError) as error:
@@ -140,7 +140,7 @@ def redis_errors() -> Iterator[None]:
 
 
 def translate(error: Exception) -> DependencyError:
-    """Our error for one of redis-py's, or of a password file that can no longer be read."""
+    """Convert a redis-py exception, or a failure to read the password file, into the matching `DependencyError`."""
     words = _CONNECTING.sub(r"\1: \2", plain_words(error)) or type(error).__name__
     if words.startswith("a password is required"):
         return Denied(SYSTEM, "a password is required; give --redis-password-file")
@@ -157,6 +157,7 @@ def translate(error: Exception) -> DependencyError:
 
 
 def _certificates(path: str) -> str:
+    """Return the path if it is a PEM file of CA certificates; otherwise raise `ConfigError`."""
     try:
         if not Path(path).is_file():
             raise ConfigError(f"--redis-ca-file {path}: no such file")
@@ -167,16 +168,16 @@ def _certificates(path: str) -> str:
 
 
 class Client(redis.Redis):
-    """A plain client until the server turns out to be a cluster. Then each command goes to the shard of its key.
+    """A Redis client that detects a cluster, and then routes each command to its key's shard.
 
-    redis-py's own cluster client fails a whole pipeline, and so all policies, when one shard does not answer. Here that shard's fail alone.
+    redis-py's cluster client fails a whole pipeline if one shard is down. Here only that shard's commands fail.
 
     Args:
-        place: where it is.
-        pool: makes a pool of connections to the server that has a slot.
+        place: the Redis topology.
+        pool: creates a connection pool for the server that owns a hash slot.
     """
 
-    def __init__(self, place: Place, pool: Callable[[int], redis.ConnectionPool]) -> None:
+    def __init__(self, place: RedisTopology, pool: Callable[[int], redis.ConnectionPool]) -> None:
         super().__init__(connection_pool=pool(0))
         self.auto_close_connection_pool = True
         self._place = place
@@ -184,7 +185,7 @@ class Client(redis.Redis):
         self._shards: dict[int, redis.Redis] = {}
 
     def clustered(self) -> bool:
-        """Whether it is a cluster.
+        """Return whether the server is a Redis Cluster, discovering the topology if necessary.
 
         Raises:
             RedisError: no server answers.
@@ -193,7 +194,7 @@ class Client(redis.Redis):
         return self._place.clustered
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
-        """One command, where its key is."""
+        """Run a command; in a cluster, on its key's shard, or on every shard if it has no key."""
         if not self.clustered():
             return super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
         if args[0] in KEYLESS:
@@ -206,7 +207,9 @@ class Client(redis.Redis):
         return replies[0]
 
     def run(self, commands: Sequence[Command]) -> list[Any]:
-        """The replies in order, errors among them; one round trip for each shard."""
+        """Run commands on a cluster with one round trip per shard; return the replies in order, with errors as
+        values.
+        """
         replies: list[Any] = [None] * len(commands)
         left = list(range(len(commands)))
         for _ in range(2):  # again when a shard has moved
@@ -231,11 +234,11 @@ class Client(redis.Redis):
         return replies
 
     def pipeline(self, transaction: bool = True, shard_hint: Any = None) -> Pipeline:
-        """Commands to be sent together."""
+        """Create a pipeline that splits its commands by shard in a cluster."""
         return _Pipeline(self, transaction, shard_hint)
 
     def scan_iter(self, *args: Any, **options: Any) -> Iterator[Any]:
-        """Keys of all shards."""
+        """Iterate over the matching keys of all shards."""
         if not self.clustered():
             yield from super().scan_iter(*args, **options)
             return
@@ -243,7 +246,7 @@ class Client(redis.Redis):
             yield from shard.scan_iter(*args, **options)
 
     def unlink(self, *names: Any) -> int:
-        """Delete keys, in whatever slots they are. Returns how many were there."""
+        """Delete keys, even across hash slots, and return how many existed."""
         pipeline = self.pipeline(transaction=False)
         for name in names:
             pipeline.unlink(name)
@@ -256,20 +259,25 @@ class Client(redis.Redis):
         super().close()
 
     def _all(self) -> list[redis.Redis]:
+        """Return a client for each shard of the cluster."""
         return [self._shard(last) for last in self._place.shards()]
 
     def _shard(self, last: int) -> redis.Redis:
+        """Return the cached client of the shard whose slot range ends at `last_slot`, creating it if needed."""
         if last not in self._shards:
             self._shards[last] = redis.Redis.from_pool(self._pool(last))
         return self._shards[last]
 
 
 class _Pipeline(Pipeline):
+    """A pipeline that routes its commands by shard if the server is a cluster."""
+
     def __init__(self, client: Client, transaction: bool, shard_hint: Any) -> None:
         super().__init__(client.connection_pool, client.response_callbacks, transaction, shard_hint)
         self._client = client
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
+        """Send the queued commands, to their shards in a cluster, and return the replies in order."""
         if not self._client.clustered():
             return super().execute(raise_on_error)
         stack, self.command_stack = self.command_stack, []
@@ -282,10 +290,12 @@ class _Pipeline(Pipeline):
 
 
 def _key(args: Sequence[Any]) -> Any:
+    """Return the key that determines a command's shard: its first argument, or a script's first key."""
     return str(args[3 if args[0] in ("EVAL", "EVALSHA") else 1])
 
 
 def _try(call: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Call a function and return its result, or the Redis or socket error that it raised."""
     try:
         return call(*args, **options)
     except (exceptions.RedisError, OSError) as error:

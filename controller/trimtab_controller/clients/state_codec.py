@@ -1,6 +1,6 @@
-"""What is remembered of a policy, as the document in Redis that the leader writes and all replicas and commands read.
+"""Serialization of a policy's state as the JSON document that the leader stores in Redis.
 
-The form follows from the dataclasses of `controller/trimtab_controller/model/state.py`; nothing here knows their fields.
+The format follows from the dataclasses in `model/state.py`.
 """
 
 from __future__ import annotations
@@ -16,14 +16,15 @@ from pydantic_core import from_json
 from trimtab_controller.model.state import PolicyState
 
 MAX_BYTES = 2 << 20
-"""10,000 instances; what is larger is not written, and not read."""
+"""Size limit of a state document, about 10,000 instances. Larger ones are neither written nor read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """`v` grows when a field that stays gets another meaning. A field that is gone, or has another type, is found without it.
+    """The stored form of a policy's state.
 
-    What was learned of replicas may change its form from version to version: it then begins anew, and the rest stays.
+    `v` increases only if a field changes its meaning; removed and retyped fields are detected by validation. Parts of
+    the learned scaling state that fail validation are reset, and the rest is kept.
     """
 
     v: Literal[1]
@@ -37,19 +38,21 @@ _DOCUMENT = TypeAdapter(Document)
 
 
 def as_text(policy: str, memory: PolicyState) -> str:
-    """The document; empty when it would be too large, or holds what no document can: that is this policy's trouble alone."""
-    # Read-only mappings are none of pydantic's own types: `fallback` takes them all, at four times the price.
+    """Serialize a policy's state as JSON; return an empty string if it is too large or cannot be serialized."""
+    # pydantic serializes read-only mappings only through `fallback`, which is four times slower than a dict.
     values = {field.name: getattr(memory, field.name) for field in fields(memory)}
     plain: dict[str, Any] = {name: dict(value) for name, value in values.items() if isinstance(value, MappingProxyType)}
     try:
-        text = _DOCUMENT.dump_json(Document(1, policy, replace(memory, **plain)), fallback=dict, warnings=False)
+        text = _DOCUMENT.dump_json(
+            Document(1, policy, replace(memory, **plain)), by_alias=True, fallback=dict, warnings=False
+        )
     except ValueError:
         return ""
     return text.decode() if len(text) <= MAX_BYTES else ""
 
 
 def from_text(text: str, policy: str, at: float) -> PolicyState | None:
-    """What it says of this policy; None for a document of another version, policy or form, and for one from after `at`."""
+    """Parse a stored state; return None if it is invalid, of another version or policy, or newer than `at`."""
     try:
         document = _DOCUMENT.validate_json(text)
     except ValidationError as error:
@@ -62,7 +65,10 @@ def from_text(text: str, policy: str, at: float) -> PolicyState | None:
 
 
 def _without_learned(text: str, error: ValidationError) -> str:
-    """The text without what an earlier or a later version has learned of replicas, in a form of its own: that begins anew."""
+    """Return the document without the fields of `memory.replicas` that failed validation, so that they are reset.
+
+    Raises `KeyError` if anything else is invalid.
+    """
     raw = from_json(text)
     for fault in error.errors():
         place = fault["loc"]

@@ -1,1 +1,1 @@
-"""Policies: their schema, their strict loading, the last good set, and the presets of well-known servers."""
+"""The policy schema, policy loading and validation, the last known good set, and presets for common servers."""

@@ -1,4 +1,4 @@
-"""The forms of addresses in a policy: endpoint templates and server URLs. What has none is a `ValueError`, in plain words."""
+"""Validation of the addresses in a policy: endpoint templates, allowed hosts and server URLs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[A-Za-z0-9_.-]+):\d+")
 
 
 def endpoint_template(template: str) -> str:
-    """The template, if filling it with labels gives an http(s) URL or `host:port`."""
+    """Return the template if it expands to an HTTP(S) URL or `host:port`; otherwise raise `ValueError`."""
     for name in _FIELD.findall(template):
         if not _LABEL.fullmatch(name):
             raise ValueError(f"{{{name}}} is no label name; write {{pod_ip}} or a label such as {{instance}}")
@@ -27,7 +27,7 @@ def endpoint_template(template: str) -> str:
 
 
 def allowed_host(entry: str) -> str:
-    """The entry, if it is a network or a DNS name."""
+    """Return an allow-list entry if it is an IP network or a DNS suffix; otherwise raise `ValueError`."""
     if not _NAME.fullmatch(entry):
         try:
             ip_network(entry)
@@ -39,7 +39,7 @@ def allowed_host(entry: str) -> str:
 
 
 def is_within(host: str, entry: str) -> bool:
-    """Whether a host is in that network, has that DNS name, or one that ends with it."""
+    """Return whether a host is in an IP network, or equals or is a subdomain of a DNS name."""
     try:
         network = ip_network(entry)
     except ValueError:
@@ -51,13 +51,13 @@ def is_within(host: str, entry: str) -> bool:
 
 
 def server_url(url: str) -> str:
-    """The URL, if it is http(s) and carries no password."""
+    """Return the URL if it is HTTP(S) without credentials or a query; otherwise raise `ValueError`."""
     _split(url, "must be a URL such as http://prometheus:9090")
     return url
 
 
 def broker_url(url: str) -> str:
-    """The URL of a queue's Redis or broker, if it carries no password."""
+    """Return a queue broker's URL if it is well-formed and has no credentials; otherwise raise `ValueError`."""
     try:
         parts = urlsplit(url)
         valid = bool(parts.scheme and parts.hostname) and parts.port != 0
@@ -71,6 +71,7 @@ def broker_url(url: str) -> str:
 
 
 def _split(url: str, wrong: str) -> None:
+    """Raise `ValueError` unless the URL is HTTP(S) with a host, and has no credentials, query or fragment."""
     if re.search(r"[\s\x00-\x1f]", url):
         raise ValueError(f"{wrong}, without spaces")
     try:

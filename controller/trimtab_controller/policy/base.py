@@ -1,4 +1,4 @@
-"""The base of every section of a policy, and three of its sections: instances, slo and concurrency.output."""
+"""The base class of all policy sections, and the sections `instances`, `slo` and `concurrency.output`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ QUEUE_NAME = r"^[A-Za-z0-9_.:-]+$"
 
 
 class Section(BaseModel):
-    """Strict and frozen: an unknown field, a string for a number, a change after loading are all errors."""
+    """The base of all policy sections: immutable, and strict about types and unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
@@ -63,7 +63,7 @@ Quantile = Annotated[
 
 
 class Slo(Section):
-    """What the service promises."""
+    """The service level objective (SLO): latency and error targets."""
 
     latency: Positive = Field(0.5, description="Response time to keep.", validate_default=False)
     ttft: Positive | None = Field(
@@ -75,18 +75,18 @@ class Slo(Section):
 
     @cached_property
     def tokens(self) -> Mapping[Signal, float]:
-        """What is promised of tokens, seconds by signal. Where there is any, the response time counts only if it is given too."""
+        """The configured TTFT and ITL targets in seconds, by signal."""
         promises = {Signal.TTFT: self.ttft, Signal.ITL: self.itl}
         return {signal: seconds for signal, seconds in promises.items() if seconds is not None}
 
     @property
     def most_failed(self) -> float:
-        """The share of failed requests that breaks it as slow ones do."""
+        """The error ratio above which the SLO is violated: `errors`, but at least the share that may be slow."""
         return max(self.errors, 1.0 - self.quantile)
 
 
 class Output(Section):
-    """An existing queue that is told the limit as well."""
+    """An existing external queue to which the concurrency limit is also applied."""
 
     kind: Literal["bullmq"] = Field(description="Whose queue it is.")
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
@@ -104,6 +104,7 @@ class Output(Section):
 
     @model_validator(mode="after")
     def _one_url(self) -> Output:
+        """Reject a section that sets both `url` and `urlFile`."""
         if self.url is not None and self.urlFile is not None:
             raise ValueError("give url or urlFile, not both")
         return self

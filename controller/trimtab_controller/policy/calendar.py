@@ -1,7 +1,6 @@
-"""Wall clocks: time zones, times of day and dates as people write them, and the instants they stand for.
+"""Parsing of time zones, times of day and dates, and expansion of schedules into time windows.
 
-The only room that knows calendars. Zone rules are data that come with the interpreter's host or the `tzdata` package;
-nothing here reads a clock, the instant is an argument.
+Zone rules come from the host or the `tzdata` package. Nothing here reads a clock.
 """
 
 from __future__ import annotations
@@ -33,22 +32,23 @@ _ZONES = {
     "mumbai": "Asia/Kolkata",
     "bangalore": "Asia/Kolkata",
 }
+"""Suggestions for common abbreviations and cities that are not IANA zone names."""
 _OFFSET = re.compile(r"(?:utc|gmt)?\s*([+-])0?(\d{1,2})(?::?00)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """One opening of a schedule: `opens_at` <= t < `closes_at`, seconds since the epoch."""
+    """One occurrence of a schedule, from `opens_at` (inclusive) to `closes_at` (exclusive), in Unix time."""
 
     opens_at: float
     closes_at: float
 
 
 def known_zone(name: str) -> str:
-    """That name, if it is one of an IANA time zone.
+    """Return the name if it is an IANA time zone.
 
     Raises:
-        ValueError: it is not; the message names near ones.
+        ValueError: it is not; the message suggests a similar name.
     """
     try:
         exists = name not in _NO_PLACE and _zone(name) is not None
@@ -69,7 +69,7 @@ def known_zone(name: str) -> str:
 
 
 def _zone_meant(typed: str) -> str | None:
-    """`Etc/GMT-8` for `UTC+8`, whose sign is the other way round; `Asia/Kolkata` for `IST`."""
+    """Suggest an IANA zone for an offset or abbreviation: `Etc/GMT-8` for `UTC+8`, `Asia/Kolkata` for `IST`."""
     if offset := _OFFSET.fullmatch(typed.strip()):
         return f"Etc/GMT{'-' if offset[1] == '+' else '+'}{offset[2]}"
     return _ZONES.get(typed.rpartition("/")[2].lower())
@@ -114,17 +114,14 @@ def expand_days(text: str) -> list[str] | None:
 
 
 def _day_index(name: str) -> int | None:
+    """Return a weekday's index (Monday is 0) from at least its first three letters, or None if it is not a day."""
     name = name.strip().lower()
     matches = (index for index, full in enumerate(_DAY_NAMES) if full.startswith(name) and name[:3] in WEEKDAYS)
     return next(matches, None)
 
 
 def known_date(text: str) -> str:
-    """That text, if such a day exists.
-
-    Raises:
-        ValueError: it does not.
-    """
+    """Return the text if it is an existing ISO 8601 date; otherwise raise `ValueError`."""
     try:
         date.fromisoformat(text)
     except ValueError:
@@ -135,17 +132,17 @@ def known_date(text: str) -> str:
 def windows(
     *, days: Sequence[str], dates: Sequence[str], start: str, end: str, timezone: str, since: float, until: float
 ) -> tuple[Window, ...]:
-    """The openings that touch `since`..`until`, by their start.
+    """Return the occurrences of a schedule that overlap `since`..`until` (Unix time), in order.
 
-    A day is the one on which a window opens; an end at or before the start lies on the next day. Where clocks change,
-    a time that comes twice or never has two readings: a window opens at the earlier one and closes at the later one.
+    An end at or before the start falls on the next day. If a daylight saving change makes a time ambiguous, the window
+    opens at the earlier instant and closes at the later one.
 
     Args:
-        days: names out of WEEKDAYS.
-        dates: `2026-12-24`, beside the days.
-        start: `08:00`; likewise `end`, which may be `24:00`.
-        timezone: IANA name.
-        since: seconds since the epoch, likewise `until`.
+        days: the weekdays on which a window opens, from WEEKDAYS.
+        dates: additional dates on which one opens, such as `2026-12-24`.
+        start: the local opening time, such as `08:00`.
+        end: the local closing time; may be `24:00`.
+        timezone: an IANA zone name.
     """
     zone = _zone(timezone)
     opens, closes = _minutes(start), _minutes(end)
@@ -164,15 +161,18 @@ def windows(
 
 @lru_cache(maxsize=256)
 def _zone(name: str) -> ZoneInfo:
+    """Load an IANA time zone, with caching."""
     return ZoneInfo(name)
 
 
 def _minutes(text: str) -> int:
+    """Convert `HH:MM` to minutes since midnight."""
     hour, _, minute = text.partition(":")
     return int(hour) * 60 + int(minute)
 
 
 def _days(since: float, until: float) -> Iterator[date]:
+    """Yield each UTC date between two Unix times, inclusive."""
     day, last = datetime.fromtimestamp(since, UTC).date(), datetime.fromtimestamp(until, UTC).date()
     while day <= last:
         yield day
@@ -181,6 +181,6 @@ def _days(since: float, until: float) -> Iterator[date]:
 
 @lru_cache(maxsize=4096)
 def _instant(zone: ZoneInfo, day: date, minutes: int, *, last: bool) -> float:
-    """When the clock shows so many minutes after midnight of that day: the earliest or the latest reading of it."""
+    """Convert minutes after local midnight to Unix time; `last` picks the later instant of an ambiguous time."""
     wall = datetime(day.year, day.month, day.day, tzinfo=zone) + timedelta(minutes=minutes)
     return (max if last else min)(wall.replace(fold=fold).timestamp() for fold in (0, 1))

@@ -1,4 +1,4 @@
-"""Checks that need more than one field or more than one policy. They read raw values, so that other faults do not hide theirs."""
+"""Checks that span several fields or policies. They read raw values, so they run even if validation has failed."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ _ORDERED: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
     (("spec", "concurrency"), "min", "max", 1, 200),
     (("spec", "scaling"), "minReplicas", "maxReplicas", 2, None),
 )
-"""Section, its lower and its upper field, and what they are when not given."""
+"""For each section: its minimum and maximum fields, and their defaults."""
 
 
 Claim = tuple[str, ...]
-"""What only one policy may have: a name, a workload, a queue."""
+"""Something that only one policy may use: a name, a workload or a queue."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One policy as it was read, valid or not."""
+    """One policy document as read from a file, whether valid or not."""
 
     file: str
     document: Document
 
     @property
     def key(self) -> str:
-        """`namespace/name`; empty when it is not known."""
+        """The policy's `namespace/name`; empty if it cannot be determined."""
         name = self.get("metadata", "name")
         namespace = self.get("metadata", "namespace") or "default"
         return f"{namespace}/{name}" if isinstance(namespace, str) and isinstance(name, str) else ""
 
     @property
     def place(self) -> tuple[str, str]:
-        """What stays the same from one version of it to the next."""
+        """The file and key, which identify this policy across edits."""
         return self.file, self.key
 
     def get(self, *path: str) -> Any:
-        """The raw value at that path; None when it or a parent is missing."""
+        """Return the raw value at a field path, or None if it or a parent is missing."""
         value = self.document.value
         for step in path:
             value = value.get(step) if isinstance(value, dict) else None
@@ -58,14 +58,16 @@ class Source:
 
 
 class Conflict(NamedTuple):
-    """A fault of one policy that another one shows."""
+    """A policy that conflicts with another one, and the resulting error."""
 
     source: Source
     fault: Fault
 
 
 def ordering_faults(source: Source, already: set[Path]) -> Iterator[Fault]:
-    """Lower fields above their upper ones, in sections that pydantic did not get as far as comparing."""
+    """Yield errors for a minimum above its maximum and for `signals` without a source, except in `reported`
+    sections.
+    """
     for section, low_name, high_name, low_default, high_default in _ORDERED:
         given = source.get(*section)
         if section in already or not isinstance(given, dict):
@@ -82,7 +84,7 @@ def ordering_faults(source: Source, already: set[Path]) -> Iterator[Fault]:
 
 
 def empty_faults(source: Source) -> Iterator[Fault]:
-    """`cpu:` with nothing behind it: neither the defaults nor no metric should be guessed."""
+    """Yield an error for a blank `cpu:` or `memory:`, which could mean either the default target or no metric."""
     for name in ("cpu", "memory"):
         path = ("spec", "scaling", name)
         if path in source.document.empty:
@@ -91,7 +93,7 @@ def empty_faults(source: Source) -> Iterator[Fault]:
 
 
 def preset_faults(source: Source) -> Iterator[Fault]:
-    """A preset that does not exist."""
+    """Yield an error if the policy names an unknown preset."""
     preset = source.get("spec", "signals", "preset")
     names = preset_names()
     if isinstance(preset, str) and preset not in names:
@@ -101,10 +103,10 @@ def preset_faults(source: Source) -> Iterator[Fault]:
 
 
 def clash_faults(sources: Sequence[Source], holders: Mapping[Claim, tuple[str, str]]) -> Iterator[Conflict]:
-    """Policies that would fight over one name, workload or queue, each with a fault that names both.
+    """Yield a conflict for each policy whose name, workload or queue is already claimed by another.
 
     Args:
-        holders: the places of the policies that have had each of these so far, and keep it; else the first one gets it.
+        holders: the (file, key) of each claim's current holder, which keeps it. Otherwise the first policy wins.
     """
     claims = [(source, path, (what, *identity)) for source in sources for path, what, identity in _claims(source)]
     first: dict[Claim, Source] = {}
@@ -123,11 +125,12 @@ def clash_faults(sources: Sequence[Source], holders: Mapping[Claim, tuple[str, s
 
 
 def claims_of(source: Source) -> Iterator[Claim]:
-    """What this policy has for itself."""
+    """Return the name, workload and queue that a policy claims exclusively."""
     return ((what, *identity) for _, what, identity in _claims(source))
 
 
 def _claims(source: Source) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
+    """Yield the field path, kind and identity of each name, workload or queue that a policy claims."""
     namespace = source.get("metadata", "namespace") or "default"
     workload = ("spec", "scaling", "scaleTargetRef")
     kind = source.get(*workload, "kind") or "Deployment"
@@ -147,5 +150,6 @@ def _claims(source: Source) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
 
 
 def _number(section: Mapping[str, Any], name: str, default: int | None) -> int | None:
+    """Return a section's field, or its default, if that is an integer; otherwise None."""
     value = section.get(name, default)
     return value if isinstance(value, int) and not isinstance(value, bool) else None

@@ -1,4 +1,4 @@
-"""What pydantic found, in plain words."""
+"""Translation of pydantic's validation errors into messages for policy authors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FIELDS = {
     "metadata": "the fields of docs/from-keda-cron.md",
     "schedule": "`days`, `from` and `to`: docs/from-cronhpa.md",
 }
-"""Names of fields in KEDA's cron trigger and kubernetes-cronhpa -> what stands for them here."""
+"""Field names of KEDA's cron trigger and kubernetes-cronhpa, and their equivalents here."""
 _CLOCK = re.compile(r"(\d{1,2})(?::([0-5]\d))?(?::[0-5]\d)?\s*([ap]m)?", re.IGNORECASE)
 _PATTERNS: Mapping[str, str] = {
     DNS_LABEL: "must be lower-case letters, digits and `-`, at most 63 characters, such as model-service",
@@ -56,12 +56,12 @@ _TYPES: Mapping[str, str] = {
 
 
 def field_of(error: ErrorDetails) -> Path:
-    """Where the error stands, without pydantic's own marks."""
+    """Return the field path of a validation error, without pydantic's union and key markers."""
     return tuple(step for step in error["loc"] if step not in _MARKS)
 
 
 def in_words(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> str:  # noqa: C901, PLR0911, PLR0912 - a table of cases, one return each
-    """The error as one plain line, without its place."""
+    """Describe a pydantic validation error in one line, without its location."""
     context: Mapping[str, Any] = error.get("ctx", {})
     kind = error["type"]
     if "schedules" in error["loc"] and (meant := _meant(error)):
@@ -98,7 +98,7 @@ def in_words(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> str:  #
 
 
 def _meant(error: ErrorDetails) -> str | None:
-    """What to write in a schedule that was pasted from elsewhere; None where nothing is clear."""
+    """Suggest the correct form of a schedule field that was written in another tool's syntax; None if unclear."""
     field, value = field_of(error)[-1], error["input"]
     if error["type"] == "extra_forbidden":
         return f"unknown field; write {FIELDS[str(field)]}" if field in FIELDS else None
@@ -109,7 +109,7 @@ def _meant(error: ErrorDetails) -> str | None:
 
 
 def did_you_mean(wrong: str, known: Iterable[str]) -> str:
-    """`; did you mean X?`, or the whole list when nothing is near."""
+    """Return the message suffix `; did you mean X?` for the closest known name, or list all if none is close."""
     names = list(known)
     by_case = {name.lower(): name for name in names}
     near = difflib.get_close_matches(wrong.lower(), by_case, n=1, cutoff=0.6)
@@ -119,7 +119,7 @@ def did_you_mean(wrong: str, known: Iterable[str]) -> str:
 
 
 def fields_at(path: Path, root: type[BaseModel] = LoadPolicy) -> tuple[str, ...]:
-    """The fields of the section at that path; none when there is no such section."""
+    """Return the field names of the schema section at a path; empty if the path is not a section."""
     model: type[BaseModel] | None = root
     for step in path:
         if isinstance(step, int):
@@ -130,6 +130,7 @@ def fields_at(path: Path, root: type[BaseModel] = LoadPolicy) -> tuple[str, ...]
 
 
 def _section(annotation: Any) -> type[BaseModel] | None:
+    """Find the pydantic model within a type annotation, looking inside unions and lists; None if there is none."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     sections = (_section(part) for part in get_args(annotation))
@@ -137,14 +138,17 @@ def _section(annotation: Any) -> type[BaseModel] | None:
 
 
 def _entries(count: int) -> str:
+    """Format a count as `1 entry` or `N entries`."""
     return "1 entry" if count == 1 else f"{count} entries"
 
 
 def _quote(value: object) -> str:
+    """Format a value for an error message, escaped and truncated to 40 characters."""
     return shown(value if isinstance(value, str) else str(value), 40)
 
 
 def _not_this(value: object, kind: str) -> str:  # noqa: PLR0911 - a table of cases
+    """Describe the rejected value for the end of an error message, such as `not a list`."""
     match value:
         case None:
             return "not empty"
@@ -165,7 +169,7 @@ def _not_this(value: object, kind: str) -> str:  # noqa: PLR0911 - a table of ca
 
 
 def time_meant(typed: str) -> str | None:
-    """`20:00` for `8pm`, `08:00` for `8` and `08:00:00`; None where nothing is clear."""
+    """Convert a loosely written time such as `8pm`, `8` or `08:00:00` to `HH:MM`; return None if it is not a time."""
     clock = _CLOCK.fullmatch(typed.strip())
     if not clock:
         return None

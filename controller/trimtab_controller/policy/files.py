@@ -1,4 +1,4 @@
-"""Policy files as bytes: which ones there are, and what they hold."""
+"""Discovery and reading of policy files."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _SUFFIXES = (".yaml", ".yml")
 _NOT_OURS = {"kustomization.yaml", "kustomization.yml"}
 """What kustomize reads to put the files beside it into a ConfigMap."""
 _MOUNT = "..data"
-"""In a ConfigMap mount, the link to the folder that holds the files of one version; it is swapped as a whole."""
+"""In a ConfigMap mount, the symlink to the current version's folder. It is swapped atomically."""
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyFile:
-    """One file: its name as the user knows it, and its bytes or why they could not be read."""
+    """A policy file's display name, and its contents or the reason why it could not be read."""
 
     name: str
     data: bytes
@@ -33,10 +33,10 @@ class PolicyFile:
 
 
 def read_folder(folder: Path) -> tuple[PolicyFile, ...]:
-    """Every `*.yaml` and `*.yml` straight in the folder, by name. Hidden files, folders and kustomize's own
-    file are not loaded; those that look like policies are returned with a warning.
+    """Read the `*.yaml` and `*.yml` files directly in a folder, sorted by name, from one version of a ConfigMap.
 
-    All files come from one version of a ConfigMap mount. A problem is a file with a fault; nothing is raised.
+    Hidden files, subfolders and kustomization files are skipped, with a warning if they look like policies. Errors are
+    returned as files with a `fault`, not raised.
     """
     for _ in range(3):
         version = _version(folder)
@@ -47,7 +47,7 @@ def read_folder(folder: Path) -> tuple[PolicyFile, ...]:
 
 
 def read_path(path: Path) -> tuple[PolicyFile, ...]:
-    """The files of a folder, or the one file whatever its name."""
+    """Read all policy files in a folder, or a single file regardless of its extension."""
     try:
         folder = path.is_dir()
     except OSError:
@@ -56,6 +56,7 @@ def read_path(path: Path) -> tuple[PolicyFile, ...]:
 
 
 def _version(folder: Path) -> Path | None:
+    """Return the folder that a ConfigMap mount's `..data` link points to, or None if this is not such a mount."""
     try:
         return (folder / _MOUNT).resolve(strict=True)
     except (OSError, RuntimeError):
@@ -63,6 +64,7 @@ def _version(folder: Path) -> Path | None:
 
 
 def _read_folder(folder: Path, real: Path) -> tuple[PolicyFile, ...]:
+    """Read the policy files in `real`, reporting them under the path `folder`, followed by any skipped files."""
     try:
         names = sorted(entry.name for entry in os.scandir(real) if not _passed_over(entry))
     except FileNotFoundError:
@@ -79,10 +81,12 @@ def _read_folder(folder: Path, real: Path) -> tuple[PolicyFile, ...]:
 
 
 def _skipped(name: str, reason: str) -> PolicyFile:
+    """Build the entry for a file that is not loaded, with the reason as a warning."""
     return PolicyFile(name, b"", Suspicious(name, 0, "", f"not loaded: {reason}"))
 
 
 def _passed_over(entry: os.DirEntry[str]) -> bool:
+    """Return whether a directory entry is hidden, a folder, a kustomization file, or not named as YAML."""
     if entry.name.startswith(".") or entry.name in _NOT_OURS or not entry.name.endswith(_SUFFIXES):
         return True
     try:
@@ -92,6 +96,7 @@ def _passed_over(entry: os.DirEntry[str]) -> bool:
 
 
 def _read(path: Path, name: str) -> PolicyFile:
+    """Read a regular file up to just over the size limit; return an entry with an error if that fails."""
     try:
         # Asked before opening: opening a pipe would wait for its writer.
         if not stat.S_ISREG(path.stat().st_mode):
@@ -103,9 +108,11 @@ def _read(path: Path, name: str) -> PolicyFile:
 
 
 def _failed(name: str, message: str) -> PolicyFile:
+    """Build the entry for a file or folder that could not be read."""
     return PolicyFile(name, b"", Fault(name, 0, "", message))
 
 
 def _reason(error: OSError | ValueError) -> str:
+    """Format an exception as a `cannot be read: ...` message."""
     text = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     return f"cannot be read: {text}"

@@ -1,4 +1,4 @@
-"""The policy's JSON Schema, for editors: limited to what draft 7 knows."""
+"""Generation of the policy's JSON Schema (draft 7), for editors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _OTHER_SPELLINGS = {
 
 
 def policy_schema() -> dict[str, Any]:
-    """The schema of one policy, in draft 7, with the presets' names and with defaults written as users write them."""
+    """Build the policy's JSON Schema, including the preset names and the alternative spellings that are accepted."""
     schema = _draft_seven(LoadPolicy.model_json_schema(ref_template="#/definitions/{model}"))
     definitions: dict[str, Any] = schema.pop("$defs")
     preset = definitions["Signals"]["properties"]["preset"]
@@ -48,12 +48,12 @@ def policy_schema() -> dict[str, Any]:
 
 
 def policy_schema_text() -> str:
-    """The schema as the file `policies/policy.schema.json` holds it."""
+    """Serialize the policy's JSON Schema as it is stored in `policies/policy.schema.json`."""
     return json.dumps(policy_schema(), indent=2, ensure_ascii=False) + "\n"
 
 
 def _draft_seven(node: Any) -> Any:
-    """Draft 7 ignores whatever stands beside `$ref`, so such a reference is wrapped."""
+    """Convert a schema to draft 7 by wrapping each `$ref` that has siblings, and format duration defaults as text."""
     if isinstance(node, list):
         return [_draft_seven(item) for item in node]
     if not isinstance(node, dict):
@@ -83,6 +83,7 @@ def _allow_other_spellings(node: dict[str, Any], name: str, *, is_percent: bool)
 
 
 def _other_spellings(node: dict[str, Any], name: str, *, is_percent: bool) -> list[dict[str, Any]]:
+    """Return the schemas of a field's alternative spellings, such as an integer written as a string."""
     kind = node.get("type")
     choices = BOOLEANS if kind == "boolean" else node.get("enum") or ([node["const"]] if "const" in node else [])
     if kind == "array":
@@ -99,12 +100,13 @@ def _other_spellings(node: dict[str, Any], name: str, *, is_percent: bool) -> li
 
 
 def _add_alternatives(node: dict[str, Any], alternatives: list[dict[str, Any]]) -> None:
+    """Turn a schema node, in place, into an `anyOf` of its current constraints and the alternatives."""
     strict = {key: node.pop(key) for key in list(node) if key not in _ANNOTATIONS}
     node["anyOf"] = [strict, *alternatives]
 
 
 def _allow_empty(schema: dict[str, Any], definitions: dict[str, Any], section: str) -> None:
-    """A section with nothing behind its colon has its defaults, so an editor must not complain."""
+    """Allow null in every field that refers to a section, since a blank section means its defaults."""
     reference = {"$ref": f"#/definitions/{section}"}
     for owner in (schema, *definitions.values()):
         for name, node in owner.get("properties", {}).items():

@@ -59,15 +59,18 @@ def lint(source: Source) -> Iterator[Fault]:
 
 
 def _path(field: str) -> tuple[str, ...]:
+    """Convert a dotted field name under `spec` to a path tuple."""
     return ("spec", *field.split("."))
 
 
 def _is_null(source: Source, path: tuple[str, ...]) -> bool:
+    """Return whether a field is present with a null or blank value."""
     parent = source.get(*path[:-1])
     return isinstance(parent, dict) and path[-1] in parent and parent[path[-1]] is None
 
 
 def _check_sections(source: Source) -> Iterator[Finding]:
+    """Warn about null or blank sections whose effect is the opposite of what they suggest."""
     for field, message in _NULL_SECTIONS.items():
         path = _path(field)
         if _is_null(source, path) and path not in source.document.empty:
@@ -78,6 +81,7 @@ def _check_sections(source: Source) -> Iterator[Finding]:
 
 
 def _check_durations(source: Source) -> Iterator[Finding]:
+    """Warn about durations that were probably written in the wrong unit."""
     for field in _IMPLAUSIBLE_MINUTES:
         text = source.get(*_path(field))
         if isinstance(text, str) and (message := _duration_warning(field, text.strip())):
@@ -85,6 +89,7 @@ def _check_durations(source: Source) -> Iterator[Finding]:
 
 
 def _duration_warning(field: str, text: str) -> str | None:
+    """Return a warning if a field's duration probably has the wrong unit, such as `500m` for `500ms`; else None."""
     match = re.fullmatch(r"([0-9.]+)\s*(m|ms|s)", text)
     if match is None:
         return None
@@ -105,6 +110,7 @@ def _duration_warning(field: str, text: str) -> str | None:
 
 
 def _check_ratios(source: Source) -> Iterator[Finding]:
+    """Warn about ratios that were probably meant as percentages, and about an implausibly low SLO quantile."""
     for field, threshold in _IMPLAUSIBLE_RATIOS.items():
         value = source.get(*_path(field))
         if value is not None and "%" not in str(value) and (share := ratio(value)) >= threshold:
@@ -119,12 +125,14 @@ def _check_ratios(source: Source) -> Iterator[Finding]:
 
 
 def _check_percentages(source: Source) -> Iterator[Finding]:
+    """Warn about a CPU or memory target of 1, which means 1% rather than 100%."""
     for field in ("scaling.cpu.target", "scaling.memory.target"):
         if source.get(*_path(field)) == 1:
             yield _path(field), "1 means 1% of the request; write 100 for the whole request"
 
 
 def _check_selector(source: Source) -> Iterator[Finding]:
+    """Warn about selector values that begin or end with whitespace or a look-alike Unicode character."""
     path = _path("instances.selector")
     for label, value in source.get(*path).items():
         # Inside a value, such characters may well be part of a name.
@@ -135,6 +143,7 @@ def _check_selector(source: Source) -> Iterator[Finding]:
 
 
 def _check_queries(source: Source) -> Iterator[Finding]:
+    """Warn about look-alike Unicode characters in the syntax of custom PromQL queries."""
     for signal in source.get("spec", "signals"):
         path = ("spec", "signals", signal, "query")
         syntax = _PROMQL_STRING_OR_COMMENT.sub("", source.get(*path) or "")

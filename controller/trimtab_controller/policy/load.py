@@ -1,4 +1,4 @@
-"""Policy files to validated policies: every fault of every file in one pass, each with file, line and field."""
+"""Loading and validation of policy files, reporting every error in one pass with its file, line and field."""
 
 from __future__ import annotations
 
@@ -30,24 +30,25 @@ from trimtab_controller.policy.yaml import Document, read_documents, shown
 
 @dataclass(frozen=True, slots=True)
 class LoadedPolicy:
-    """A valid policy, and how it was written."""
+    """A valid policy and its source document."""
 
     policy: LoadPolicy
     source: Source
 
     @property
     def file(self) -> str:
-        """The file that it stands in."""
+        """The name of the file that defines the policy."""
         return self.source.file
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What may be in force, and every fault of the files.
+    """The usable policies in a set of files, and the errors and warnings.
 
     Args:
-        policies: those that are valid and in conflict with no other one.
-        faults: in the order of file and line; likewise `warnings`, which stop nothing.
+        policies: the policies that are valid and free of conflicts.
+        faults: the errors, ordered by file and line.
+        warnings: the warnings, in the same order.
     """
 
     policies: tuple[LoadedPolicy, ...] = ()
@@ -56,7 +57,7 @@ class Loaded:
 
 
 def load_paths(paths: Sequence[Path]) -> Loaded:
-    """These files and folders, taken as one set. Never raises."""
+    """Load the policies in the given files and folders as one set. Errors are returned, not raised."""
     files: dict[str, PolicyFile] = {}
     for path in paths:
         for file in read_path(path):
@@ -66,10 +67,10 @@ def load_paths(paths: Sequence[Path]) -> Loaded:
 
 
 def parse(files: Sequence[PolicyFile]) -> tuple[LoadedPolicy, ...]:
-    """The policies in these files.
+    """Load the policies in the files, requiring all to be valid.
 
     Raises:
-        PolicyError: with every fault of every file, in the order of file and line.
+        PolicyError: with every error, ordered by file and line.
     """
     loaded = settle(files)
     if loaded.faults:
@@ -78,18 +79,18 @@ def parse(files: Sequence[PolicyFile]) -> tuple[LoadedPolicy, ...]:
 
 
 def settle(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -> Loaded:
-    """The policies that may be in force together. Each one stands alone: a fault stops the one that has it.
+    """Validate the files' policies and resolve conflicts between them. An error affects only its own policy.
 
     Args:
-        last: what was in force until now. The last version of one that is faulty now stays, and what a policy already has
-            (its name, workload, queue) no other one can take from it.
+        last: the policies that were active until now. One that has become invalid keeps its last good version, and each
+            keeps its name, workload and queue against newcomers.
     """
     valid, sources, faults, warnings = _read(files)
     places = {item.source.place for item in valid}
     chosen = [*valid, *(old for old in last if old.source.place not in places and _is_faulty(old.source, faults))]
     holders = {claim: old.source.place for old in last for claim in claims_of(old.source)}
     read = {id(item.source) for item in valid}
-    # Faulty ones are compared too, after the valid ones: a user sees every fault in one pass.
+    # Invalid policies are checked for conflicts too, after the valid ones, so that one pass reports every error.
     ordered = sorted(sources, key=lambda source: id(source) not in read)
     faults += [conflict.fault for conflict in clash_faults(ordered, holders)]
     spare = {old.source.place: old for old in last if old.source.place in places}
@@ -107,12 +108,13 @@ def settle(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -> Lo
 
 
 def _in_order(faults: Sequence[Fault], order: Mapping[str, int]) -> tuple[Fault, ...]:
+    """Truncate and deduplicate errors, and sort them by file order and line."""
     unique = dict.fromkeys(replace(fault, message=shown(fault.message, 1000)) for fault in faults)
     return tuple(sorted(unique, key=lambda fault: (order.get(fault.file, -1), astuple(fault))))
 
 
 def as_text(policies: Sequence[LoadedPolicy]) -> str:
-    """These policies as their authors wrote them, for `from_text`."""
+    """Serialize the policies' source documents as JSON, for `deserialize_policies`."""
     sources = [item.source for item in policies]
     return json.dumps([[source.file, source.document.line, _without_labels(source)] for source in sources])
 
@@ -124,7 +126,7 @@ def _without_labels(source: Source) -> dict[str, object]:
 
 
 def from_text(text: str) -> tuple[LoadedPolicy, ...]:
-    """What `as_text` was given, each validated anew; what is not valid is left out, whatever it is."""
+    """Load and revalidate policies from `serialize_policies`' JSON, silently dropping anything invalid."""
     policies = []
     with contextlib.suppress(Exception):
         for file, line, value in json.loads(text):
@@ -135,7 +137,7 @@ def from_text(text: str) -> tuple[LoadedPolicy, ...]:
 
 
 def _read(files: Sequence[PolicyFile]) -> tuple[list[LoadedPolicy], list[Source], list[Fault], list[Fault]]:
-    """The valid policies, all that are policies at all, and the faults and warnings that each document has by itself."""
+    """Validate each document on its own; return the valid policies, all policy sources, the errors and the warnings."""
     valid: list[LoadedPolicy] = []
     sources: list[Source] = []
     faults: list[Fault] = []
@@ -166,17 +168,21 @@ def _read(files: Sequence[PolicyFile]) -> tuple[list[LoadedPolicy], list[Source]
 
 
 def _is_faulty(old: Source, faults: Sequence[Fault]) -> bool:
-    """Whether an older version's file, folder or policy has a fault now: then it has not been taken away."""
+    """Return whether a previously loaded policy, its file or its folder now has an error, as opposed to being
+    removed.
+    """
     return any(fault.file in (old.file, str(Path(old.file).parent)) or fault.policy == old.key for fault in faults)
 
 
 def _load(source: Source) -> tuple[LoadedPolicy | None, list[Fault]]:
+    """Validate one policy document; return the policy, or None if it is invalid, and its errors."""
     own_faults, policy = _validate(source)
     faults = [replace(fault, policy=shown(source.key)) for fault in (*source.document.faults, *own_faults)]
     return (LoadedPolicy(policy, source) if policy is not None and not faults else None), faults
 
 
 def _validate(source: Source) -> tuple[list[Fault], LoadPolicy | None]:
+    """Check a document against the schema and cross-field rules; return the errors, and the model if it parsed."""
     document = source.document
     if not isinstance(document.value, dict):
         return [Fault(source.file, document.line, "", f"a policy is a mapping of fields, not {_kind(document)}")], None
@@ -192,4 +198,5 @@ def _validate(source: Source) -> tuple[list[Fault], LoadPolicy | None]:
 
 
 def _kind(document: Document) -> str:
+    """Describe a document that is not a mapping, for an error message."""
     return "a list" if isinstance(document.value, list) else f"just {shown(str(document.value))}"

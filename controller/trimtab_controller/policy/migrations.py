@@ -1,6 +1,6 @@
-"""Policies as earlier releases had them: old names are read as today's, and what is gone is left out.
+"""Migration of policies written for earlier releases: renamed fields are mapped, and removed ones are dropped.
 
-Each gives one warning, which says what to write instead with the policy's own numbers. The rest of the policy is in force.
+Each change gives one deprecation warning that shows the replacement with the policy's own values.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ GONE: Mapping[str, str] = {
     "spec.scaling.hpa": "leave it out; Trimtab finds the HPA by the workload that it scales",
     "spec.scaling.steps.turnsPerHour": "leave it out; `steps.lowerEvery` keeps a bound from going up and down",
 }
-"""Fields that no longer do anything: what to do instead."""
+"""Fields that no longer have an effect, each with advice for the warning."""
 
 RENAMED: Mapping[str, str] = {
     "spec.routing.after": "ejectAfter",
@@ -41,13 +41,13 @@ RENAMED: Mapping[str, str] = {
 }
 _RANGE = {"floor": "from", "ceiling": "to"}
 _BOUNDS = {"minReplicas": {"from": 2, "to": 2}, "maxReplicas": {"from": 10, "to": 10}}
-"""What they were where `min` and `max` were not given: an HPA did not keep its own."""
+"""The bounds that earlier releases applied if `min` and `max` were omitted."""
 
 ROUTING, CONCURRENCY, SIGNALS, SCALING = (("spec", name) for name in ("routing", "concurrency", "signals", "scaling"))
 
 
 def brought_up_to_date(document: Document, file: str) -> tuple[Document, tuple[Fault, ...]]:
-    """The document as it is written today, and a warning for each thing that is not."""
+    """Upgrade a policy document to the current schema; return it with a warning for each deprecated field."""
     draft = _Draft(document, file)
     if draft.get("kind") == "Budget":
         _budget(draft)
@@ -63,13 +63,13 @@ def brought_up_to_date(document: Document, file: str) -> tuple[Document, tuple[F
 
 
 def _flow(name: str, value: Any) -> str:
-    """One field as people write it: `ejectAfter: 60s`, `minReplicas: {from: 2, to: 6}`."""
+    """Format a field as one line of flow-style YAML, such as `minReplicas: {from: 2, to: 6}`."""
     text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, allow_unicode=True, width=10_000)
     return f"{name}: {text.removesuffix('...' + chr(10)).strip()}"
 
 
 class _Draft:
-    """A document that is being changed. Warnings keep the place that its author knows."""
+    """A mutable copy of a document being migrated. Warnings refer to the original's lines."""
 
     def __init__(self, document: Document, file: str) -> None:
         self.file, self.document = file, document
@@ -78,7 +78,7 @@ class _Draft:
         self.warnings: list[Fault] = []
 
     def get(self, *path: str | int) -> Any:
-        """The value there; None when it or a parent is missing."""
+        """Return the value at a path, or None if it or a parent is missing."""
         value = self.value
         for step in path:
             if isinstance(value, dict):
@@ -88,23 +88,25 @@ class _Draft:
         return value
 
     def sections(self, *path: str | int) -> dict[str, Any]:
-        """The section there; an empty one when there is none."""
+        """Return the mapping at a path, or an empty one if there is none."""
         value = self.get(*path)
         return value if isinstance(value, dict) else {}
 
     def warn(self, path: Path, message: str) -> None:
-        """Tell the author, at the line of that field."""
+        """Add a deprecation warning at the field's line."""
         self.warnings.append(Outdated(self.file, self.document.line_of(path), dotted(path), message))
 
     def drop(self, path: Path, instead: str) -> None:
-        """Leave a field out, if it is there."""
+        """Remove a field, if present, and warn with the given advice."""
         section = self.sections(*path[:-1])
         if path[-1] in section:
             del section[str(path[-1])]
             self.warn(path, instead)
 
     def rename(self, path: Path, name: str) -> bool:
-        """Give a field another name, if it is there and none has that name; whether it now has."""
+        """Rename a field and return whether it was renamed. If the new name is also set, drop the old field and
+        warn.
+        """
         section, old = self.sections(*path[:-1]), str(path[-1])
         if old not in section:
             return False
@@ -120,6 +122,7 @@ class _Draft:
 
 
 def _budget(draft: _Draft) -> None:
+    """Warn that `kind: Budget` is no longer supported."""
     units = draft.get("spec", "units")
     shared = f"the {units} units that these policies share" if isinstance(units, int) else "what services share"
     draft.warn(
@@ -129,6 +132,7 @@ def _budget(draft: _Draft) -> None:
 
 
 def _renamed(draft: _Draft, section: Path) -> None:
+    """Rename a section's deprecated fields, with a warning for each."""
     for place, name in RENAMED.items():
         path = tuple(place.split("."))
         if path[:-1] != section or not draft.rename(path, name):
@@ -143,6 +147,7 @@ def _renamed(draft: _Draft, section: Path) -> None:
 
 
 def _gone(draft: _Draft, section: Path) -> None:
+    """Drop a section's fields that are no longer supported, with a warning for each."""
     for place, instead in GONE.items():
         path = tuple(place.split("."))
         if path[: len(section)] == section:
@@ -150,6 +155,7 @@ def _gone(draft: _Draft, section: Path) -> None:
 
 
 def _routing(draft: _Draft) -> None:
+    """Migrate the deprecated fields of `routing`, and raise `validFor` to at least two intervals."""
     _renamed(draft, ROUTING)
     _gone(draft, ROUTING)
     try:
@@ -166,6 +172,7 @@ def _routing(draft: _Draft) -> None:
 
 
 def _concurrency(draft: _Draft) -> None:
+    """Drop a Celery output, which is no longer supported, and cap `perInstance` at `max`."""
     rules = draft.sections(*CONCURRENCY)
     output = draft.sections(*CONCURRENCY, "output")
     if output.get("kind") == "celery":
@@ -184,6 +191,7 @@ def _concurrency(draft: _Draft) -> None:
 
 
 def _signals(draft: _Draft) -> None:
+    """Drop blank signal fields with a warning, so that the preset's queries apply."""
     for signal in Signal:
         path = (*SIGNALS, signal.value)
         if path in draft.empty and len(draft.sections(*SIGNALS)) > 1:
@@ -191,6 +199,7 @@ def _signals(draft: _Draft) -> None:
 
 
 def _scaling(draft: _Draft) -> None:
+    """Migrate the deprecated fields of `scaling`, or drop the section if it relies on a removed feature."""
     if draft.get(*SCALING, "adopt") is False:
         message = (
             "no longer there, so this policy scales nothing: leave `adopt` out if Trimtab may move the bounds of an HPA that is there, "
@@ -219,7 +228,7 @@ def _scaling(draft: _Draft) -> None:
 
 
 def _former_defaults(draft: _Draft) -> None:
-    """What a section in the old form means where it says nothing."""
+    """Fill in the replica bounds and `demand` setting that an old-style `scaling` section implied."""
     rules = draft.sections(*SCALING)
     missing = {name: bound for name, bound in _BOUNDS.items() if name not in rules}
     if missing:

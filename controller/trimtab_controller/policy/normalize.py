@@ -42,6 +42,7 @@ def normalize(document: Document) -> Document:
 
 
 def _alternatives(annotation: Any, metadata: tuple[object, ...] = ()) -> Iterator[_Alternative]:
+    """Flatten a type annotation into its non-null union members, each with its `Annotated` metadata."""
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *extra = get_args(annotation)
@@ -55,6 +56,7 @@ def _alternatives(annotation: Any, metadata: tuple[object, ...] = ()) -> Iterato
 
 @cache
 def _fields(model: type[BaseModel]) -> Mapping[str, tuple[_Alternative, ...]]:
+    """Return the possible types of each field of a pydantic model, by the field's name in YAML."""
     return {
         field.alias or name: tuple(_alternatives(field.annotation, tuple(field.metadata)))
         for name, field in model.model_fields.items()
@@ -62,6 +64,7 @@ def _fields(model: type[BaseModel]) -> Mapping[str, tuple[_Alternative, ...]]:
 
 
 def _convert(value: Any, alternatives: Iterable[_Alternative], path: Path, document: Document) -> Any:
+    """Recursively normalize a raw value according to the first of the field's types that fits its shape."""
     if value is None:
         return None
     for alternative in alternatives:
@@ -81,6 +84,7 @@ def _convert(value: Any, alternatives: Iterable[_Alternative], path: Path, docum
 
 
 def _convert_list(value: Any, item_type: Any, path: Path, document: Document) -> Any:
+    """Normalize a list field: wrap a single string in a list, expand day ranges, and normalize each item."""
     items = [value] if isinstance(value, str) else value
     if not isinstance(items, list):
         return value
@@ -95,6 +99,7 @@ def _convert_list(value: Any, item_type: Any, path: Path, document: Document) ->
 
 
 def _convert_scalar(value: Any, alternative: _Alternative, path: Path, document: Document) -> Any:
+    """Normalize a scalar to the expected integer, boolean, choice or text; leave it unchanged if ambiguous."""
     expected = alternative.type
     if expected is int:
         return _to_integer(value, is_percent=PERCENT_POINTS in alternative.metadata)
@@ -112,6 +117,7 @@ def _convert_scalar(value: Any, alternative: _Alternative, path: Path, document:
 
 
 def _to_integer(value: Any, *, is_percent: bool) -> Any:
+    """Convert `"10"`, `10.0` or, for a percentage field, `70%` to an integer; return anything else unchanged."""
     if not isinstance(value, str | float):
         return value
     text = str(value).strip()
@@ -124,11 +130,13 @@ def _to_integer(value: Any, *, is_percent: bool) -> Any:
 
 
 def _match_choice(text: str, choices: Iterable[str]) -> str:
+    """Return the choice that equals the text ignoring case and surrounding spaces, or else the text unchanged."""
     wanted = text.strip().lower()
     return next((choice for choice in choices if choice.lower() == wanted), text)
 
 
 def _canonical_text(text: str, path: Path) -> str:
+    """Normalize a preset name or a schedule's time, zone or date, depending on the path; leave other text unchanged."""
     match path:
         case (*_, "signals", "preset"):
             return _match_choice(text, preset_names())

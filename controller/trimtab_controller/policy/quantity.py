@@ -1,4 +1,4 @@
-"""Durations and ratios as people write them: `500ms`, `15s`, `2m`, `1%`."""
+"""Parsing and formatting of durations and ratios, such as `500ms`, `2m` and `1%`."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def duration_seconds(text: object) -> float:
 
 
 def at_least(lowest: float) -> Callable[[float], float]:
-    """A check that a duration is not shorter than so many seconds."""
+    """Build a validator that rejects durations shorter than the given number of seconds."""
 
     def check(seconds: float) -> float:
         if seconds < lowest:
@@ -75,7 +75,7 @@ def at_least(lowest: float) -> Callable[[float], float]:
 
 
 def at_most(longest: float) -> Callable[[float], float]:
-    """A check that a duration is not longer than so many seconds."""
+    """Build a validator that rejects durations longer than the given number of seconds."""
 
     def check(seconds: float) -> float:
         if seconds > longest:
@@ -86,11 +86,12 @@ def at_most(longest: float) -> Callable[[float], float]:
 
 
 def duration_text(seconds: float) -> str:
-    """A duration as people write it: 0.5 is `500ms`, 60 is `60s`."""
+    """Format seconds as a policy duration: 0.5 gives `500ms`, and 60 gives `60s`."""
     return f"{seconds:.15g}s" if seconds >= 1 or seconds == 0 else f"{seconds * 1000:.15g}ms"
 
 
 def _cut(text: str) -> str:
+    """Quote text for an error message, truncated to 40 characters."""
     return repr(text if len(text) <= 40 else f"{text[:37]}...")
 
 
@@ -109,10 +110,10 @@ def quantile(value: object) -> object:
 
 
 def ratio(value: object) -> float:
-    """A ratio in 0..1 from `1%` or `0.01`.
+    """Parse a ratio between 0 and 1 from a percentage such as `1%` or a number such as `0.01`.
 
     Raises:
-        ValueError: neither, or outside 0..1.
+        ValueError: the value is neither, or is out of range.
     """
     number = percent(value)
     if not isinstance(number, int | float) or isinstance(number, bool):

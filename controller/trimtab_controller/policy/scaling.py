@@ -1,4 +1,4 @@
-"""The parts of `spec.scaling`: numbers of replicas and how far they may move, in which steps, and the targets of metrics."""
+"""The subsections of `spec.scaling`: replica ranges, step limits, metric targets and the scale target."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from trimtab_controller.policy.quantity import PERCENT_POINTS, Duration
 from trimtab_controller.scaler.kinds import HPA, KINDS
 
 NUMBER, RANGE = "[number]", "[range]"
-"""Marks that pydantic puts into the place of a fault in one of two forms; no field has such a name."""
+"""Union tags, which pydantic inserts into error paths. They cannot collide with field names."""
 UNREACHED = 1000
-"""Percent of the request: an HPA needs a metric, and this one never asks for more replicas."""
+"""A CPU target that is never reached, for an HPA that must have a metric but should not scale on it."""
 STEP_PERCENT = 20
-"""Of a bound per step, where the policy says nothing: a warm-up of three minutes at a step every 30 s is three times as many."""
+"""The default step size. At one step per 30 s, a bound triples in three minutes; larger steps risk overshoot."""
 API_VERSION = r"^[a-z0-9.-]+/[a-z0-9]+$"
 KIND = r"^[A-Z][A-Za-z0-9]*$"
 USUAL = {
@@ -28,7 +28,7 @@ USUAL = {
     "Rollout": "argoproj.io/v1alpha1",
     "VLLMRuntime": "production-stack.vllm.ai/v1alpha1",
 }
-"""What an editor offers."""
+"""The workload kinds that editors suggest, with their API versions."""
 APIS = USUAL | {kind: scaler.api for kind, scaler in KINDS.items() if scaler != HPA}
 """Kinds whose `apiVersion` may be left out."""
 _SPELLED = {kind.lower(): kind for kind in APIS} | {
@@ -48,19 +48,21 @@ ReplicasOrNone = Annotated[int, Field(ge=0, le=100_000)]
 
 
 class ReplicaRange(Section):
-    """How far Trimtab may move this bound of the HPA."""
+    """The range within which Trimtab may adjust this HPA bound."""
 
     from_: Replicas = Field(alias="from", description="The bound starts here and never goes below, in replicas.")
     to: Replicas = Field(description="The bound never goes above, in replicas.")
 
     @model_validator(mode="after")
     def _ordered(self) -> ReplicaRange:
+        """Reject a range whose `from` is above its `to`."""
         if self.from_ > self.to:
             raise ValueError(f"from {self.from_} is above to {self.to}")
         return self
 
 
 def _number_or_range(value: object) -> str:
+    """Return the union tag that tells pydantic whether a value is a replica range or a plain number."""
     return RANGE if isinstance(value, dict | ReplicaRange) else NUMBER
 
 
@@ -73,7 +75,7 @@ ZeroOrMore = Annotated[
 
 
 class Steps(Section):
-    """How fast bounds move. Raising min starts pods at once and lowering max stops them, so both go in steps."""
+    """Rate limits for changes to minReplicas and maxReplicas, which start or stop pods immediately."""
 
     replicas: Annotated[int, Field(ge=1, le=100_000)] = Field(
         2, description="Largest change of a bound per step, where `percent` of the bound is not more."
@@ -87,15 +89,16 @@ class Steps(Section):
     )
 
     def of(self, bound: int) -> int:
-        """The largest step of a bound that stands at so many replicas."""
+        """Return the largest allowed change, in replicas, of a bound whose current value is `bound`."""
         return max(self.replicas, -(-self._percent * bound // 100))
 
     def under(self, bound: int) -> int:
-        """A bound from which one step up reaches this one; the lowest but for rounding. Not below 0."""
+        """Return the lowest bound, up to rounding and at least 0, from which one step up reaches `bound`."""
         return max(0, min(bound - self.replicas, -(-100 * bound // (100 + self._percent))))
 
     @property
     def _percent(self) -> int:
+        """The effective step percentage: as configured, else 0 if only `replicas` is set, else the default."""
         if self.percent is not None:
             return self.percent
         return 0 if "replicas" in self.model_fields_set else STEP_PERCENT
@@ -114,6 +117,7 @@ class CpuTarget(Section):
 
     @model_validator(mode="after")
     def _inside(self) -> CpuTarget:
+        """Reject a `between` range that is reversed or does not contain `target`."""
         if self.between is not None and self.between[0] > self.between[1]:
             raise ValueError(f"between {self.between} has its larger number first")
         if self.between is not None and not self.between[0] <= self.target <= self.between[1]:
@@ -122,7 +126,7 @@ class CpuTarget(Section):
 
 
 class RequestsTarget(Section):
-    """The target of a metric or KEDA trigger that counts running requests: how many one replica should have inside."""
+    """The per-replica target of an HPA metric or KEDA trigger that counts in-flight requests."""
 
     between: Annotated[list[Annotated[int, Field(ge=1, le=100_000)]], Field(min_length=2, max_length=2)] = Field(
         description="Trimtab moves the target inside this range, from the one that stands, to what it learns."
@@ -130,6 +134,7 @@ class RequestsTarget(Section):
 
     @model_validator(mode="after")
     def _ordered(self) -> RequestsTarget:
+        """Reject a `between` range that is reversed."""
         if self.between[0] > self.between[1]:
             raise ValueError(f"between {self.between} has its larger number first")
         return self
@@ -142,7 +147,7 @@ class MemoryTarget(Section):
 
 
 def _kind(typed: object) -> object:
-    """The kind as Kubernetes spells it, whether `deployments`, `deploy` or `Deployment` was typed."""
+    """Convert a spelling such as `deploy` or `deployments` to its Kubernetes kind; reject kinds that cannot scale."""
     if not isinstance(typed, str):
         return typed
     low = typed.lower()
@@ -155,7 +160,7 @@ def _kind(typed: object) -> object:
 
 
 def _suggest(pattern: str, *usual: str) -> Callable[[dict[str, Any]], None]:
-    """An editor offers the usual values, and takes others too."""
+    """Build a JSON Schema hook that makes editors suggest common values while accepting any that match `pattern`."""
 
     def extend(field: dict[str, Any]) -> None:
         field.pop("pattern", None)
@@ -166,7 +171,7 @@ def _suggest(pattern: str, *usual: str) -> Callable[[dict[str, Any]], None]:
 
 
 class ScaleTarget(Section):
-    """The workload to scale, whose HPA Trimtab finds; or KEDA's ScaledObject, which says what it scales."""
+    """The workload to scale, whose HPA Trimtab finds, or the KEDA ScaledObject that scales it."""
 
     apiVersion: Annotated[str, Field(pattern=API_VERSION)] = Field(
         "apps/v1",
@@ -182,11 +187,12 @@ class ScaleTarget(Section):
 
     @property
     def api(self) -> str:
-        """Group and version."""
+        """The target's API group and version: as configured, or the default for its kind."""
         return self.apiVersion if "apiVersion" in self.model_fields_set else APIS[self.kind]
 
     @model_validator(mode="after")
     def _has_api(self) -> Self:
+        """Require `apiVersion` for a kind that has no default."""
         if "apiVersion" not in self.model_fields_set and self.kind not in APIS:
             raise ValueError(
                 f"write the apiVersion of {self.kind} too, as its HPA has it: `kubectl api-resources` lists it"

@@ -1,4 +1,4 @@
-"""The policy, as users write it. Field descriptions end up in the JSON Schema and so in the user's editor."""
+"""The policy schema. Field descriptions and class docstrings are published in the JSON Schema, for editors."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ TimeOfDay = Annotated[str, Field(pattern=TIME_OF_DAY)]
 
 
 WithDefaults = BeforeValidator(lambda value: {} if value is None else value)
-"""A section with nothing behind its colon (`routing:`) is there, with its defaults, just as `routing: {}`."""
+"""Treats a blank section (`routing:`) as present with its defaults, like `routing: {}`."""
 
 
 class Mode(StrEnum):
-    """Whether the controller acts."""
+    """Whether the controller applies its decisions or only reports them."""
 
     ENFORCE = "enforce"
     OBSERVE = "observe"
@@ -63,7 +63,9 @@ class Metadata(Section):
 
 
 VALID_FOR_SECONDS = 900.0
-"""Kubernetes takes five minutes to give up a lost node, and the controller's pod has to start elsewhere then."""
+"""Default TTL of the published weights and limit. It outlasts the five minutes that a pod needs to leave a lost
+node.
+"""
 
 
 class Routing(Section):
@@ -94,7 +96,7 @@ class Routing(Section):
 
 
 class Concurrency(Section):
-    """The fleet-wide limit of the request queue."""
+    """The fleet-wide concurrency limit of the request queue."""
 
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
         "model_requests", description="Name of the request queue in Redis."
@@ -110,6 +112,7 @@ class Concurrency(Section):
 
     @model_validator(mode="after")
     def _ordered(self) -> Concurrency:
+        """Reject a `min` above `max`."""
         if self.min > self.max:
             raise ValueError(f"min {self.min} is above max {self.max}")
         return self
@@ -117,14 +120,14 @@ class Concurrency(Section):
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """How far one bound of the HPA may be moved, in replicas."""
+    """The range, in replicas, within which an HPA's minReplicas or maxReplicas may be adjusted."""
 
     floor: int
     ceiling: int
 
 
 class Schedule(Section):
-    """A window on the wall clock with a higher minReplicas."""
+    """A recurring or dated time window with a higher minReplicas."""
 
     name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Named in reasons, unique in its policy.")
     days: Annotated[list[Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]], Field(min_length=1)] | None = Field(
@@ -140,13 +143,13 @@ class Schedule(Section):
 
     @property
     def weekdays(self) -> tuple[str, ...]:
-        """The days on which it opens, beside its dates."""
+        """The weekdays on which the window opens: `days`, else none if `dates` are set, else all."""
         if self.days is not None:
             return tuple(self.days)
         return () if self.dates else WEEKDAYS
 
     def windows(self, since: float, until: float) -> tuple[Window, ...]:
-        """Its openings that touch this time, seconds since the epoch."""
+        """Return this schedule's occurrences that overlap `since`..`until`, in Unix time."""
         return windows(
             days=self.weekdays,
             dates=self.dates,
@@ -159,17 +162,18 @@ class Schedule(Section):
 
     @model_validator(mode="after")
     def _not_empty(self) -> Schedule:
+        """Reject a window whose `from` equals its `to`."""
         if self.from_ == self.to:
             raise ValueError(f"from and to are both {self.to}; a whole day is from 00:00 to 24:00")
         return self
 
 
 class Demand(Section):
-    """MinReplicas follows demand. There is nothing to set."""
+    """Demand-based scaling of minReplicas. It has no options."""
 
 
 class Scaling(Section):
-    """The HorizontalPodAutoscaler of a workload, and how far its bounds may be moved."""
+    """A workload's autoscaler, and the limits within which Trimtab may adjust it."""
 
     scaleTargetRef: ScaleTarget = Field(
         description="The workload to scale. The HPA that scales it is steered; where there is none, one of the workload's name is created."
@@ -215,7 +219,7 @@ class Scaling(Section):
 
     @property
     def scaler(self) -> ScalerKind:
-        """The kind of object whose bounds are moved."""
+        """The kind of autoscaler whose bounds are adjusted, such as an HPA or a ScaledObject."""
         return KINDS.get(self.scaleTargetRef.kind, HPA)
 
     @property
@@ -225,7 +229,7 @@ class Scaling(Section):
 
     @property
     def min(self) -> Bound:
-        """How far minReplicas may be moved; a plain number may be raised up to maxReplicas."""
+        """The range in which minReplicas may be adjusted. A plain number may be raised up to maxReplicas."""
         if isinstance(self.minReplicas, ReplicaRange):
             return Bound(self.minReplicas.from_, self.minReplicas.to)
         least = max(self.minReplicas, 1)  # no HPA may have 0: `idleAfter` goes past it
@@ -233,7 +237,7 @@ class Scaling(Section):
 
     @property
     def max(self) -> Bound:
-        """How far maxReplicas may be moved; a plain number is fixed. The default is not below what the rest asks for."""
+        """The range in which maxReplicas may be adjusted. A plain number is fixed; the default covers every minimum."""
         if isinstance(self.maxReplicas, ReplicaRange):
             return Bound(self.maxReplicas.from_, self.maxReplicas.to)
         most = self.maxReplicas
@@ -244,6 +248,7 @@ class Scaling(Section):
 
     @model_validator(mode="after")
     def _ordered(self) -> Scaling:
+        """Reject minimums above maxReplicas, schedules above the minReplicas range, and duplicate schedule names."""
         least, most = self.min, self.max
         if least.floor > most.floor:
             raise ValueError(f"minReplicas {least.floor} is above maxReplicas {most.floor}")
@@ -260,6 +265,7 @@ class Scaling(Section):
 
     @model_validator(mode="after")
     def _may_sleep(self) -> Scaling:
+        """Require `minReplicas: 0` and `idleAfter` to be consistent, and an autoscaler that supports scale to zero."""
         if self.minReplicas == 0 and self.idleAfter is None:
             raise ValueError("minReplicas 0 needs idleAfter, the time without requests, such as `idleAfter: 30m`")
         if self.idleAfter is not None and not self.scaler.sleeps:
@@ -272,6 +278,7 @@ class Scaling(Section):
 
     @model_validator(mode="after")
     def _targets_are_triggers(self) -> Scaling:
+        """Reject `cpu` and `memory` targets for any autoscaler other than a plain HPA."""
         if self.scaler != HPA and any(getattr(self, name) for name in {"cpu", "memory"} & self.model_fields_set):
             raise ValueError(
                 f"a {self.scaler.word} has its targets in its {self.scaler.metrics}, which stay yours: leave out cpu and memory"
@@ -280,7 +287,7 @@ class Scaling(Section):
 
     @model_validator(mode="after")
     def _may_raise(self) -> Scaling:
-        """An HPA that is there keeps a minReplicas that the policy does not name: nothing could raise it."""
+        """Require an explicit minReplicas with `schedules` or `demand`; otherwise the HPA keeps its own."""
         raises = "schedules" if self.schedules else "demand" if self.demand is not None else None
         if raises is not None and "minReplicas" not in self.model_fields_set:
             raise ValueError(f"{raises} can only raise a minReplicas that is given: add it, such as `minReplicas: 2`")
@@ -288,7 +295,7 @@ class Scaling(Section):
 
 
 class Spec(Section):
-    """What to observe and what may be moved. A section that is omitted does nothing."""
+    """What to observe and what to control. An omitted section is disabled."""
 
     interval: Interval = Field(15.0, description="How often to decide.", validate_default=False)
     mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
@@ -307,23 +314,24 @@ class Spec(Section):
 
     @property
     def spins(self) -> bool:
-        """Whether the CPU of the servers says nothing about their load, so that it must not scale them."""
+        """Whether the preset's servers use CPU regardless of load, which makes CPU useless for scaling."""
         return self.signals.preset in preset_names() and load_preset(self.signals.preset).spins
 
     @property
     def sleeps(self) -> bool:
-        """Whether the service may go to 0 replicas when nobody uses it."""
+        """Whether the service may scale to zero when idle."""
         return self.scaling is not None and self.scaling.idleAfter is not None
 
     @property
     def valid_for(self) -> float:
-        """How long what is published stays in Redis, seconds."""
+        """The TTL of the published weights and limit in Redis, in seconds; at least two intervals."""
         seconds = VALID_FOR_SECONDS if self.routing is None else self.routing.validFor
-        return max(seconds, 2.0 * self.interval)  # else it would be gone between two publishes
+        return max(seconds, 2.0 * self.interval)  # or it would expire between two publishes
 
     @model_validator(mode="before")
     @classmethod
     def _port_of_the_preset(cls, given: Any) -> Any:
+        """Default `instances.endpoint` to the pod's IP address and the preset's port."""
         match given:
             case {"instances": dict() as instances, "signals": {"preset": str() as name}} if name in preset_names():
                 if port := load_preset(name).port:
@@ -332,8 +340,9 @@ class Spec(Section):
 
     @model_validator(mode="after")
     def _tokens_are_measured(self) -> Spec:
+        """Reject a TTFT or ITL target for which neither the preset nor the policy has a query."""
         name, signals = self.signals.preset, self.signals
-        if name is not None and name not in preset_names():  # told already
+        if name is not None and name not in preset_names():  # reported by another check
             return self
         measured = {*signals.custom(), *(load_preset(name).queries if name else ())} - signals.left_out()
         for signal in self.slo.tokens.keys() - measured:
@@ -354,5 +363,5 @@ class LoadPolicy(Section):
 
     @property
     def key(self) -> str:
-        """`namespace/name`: how logs, metrics and Redis keys name this policy."""
+        """The `namespace/name` that identifies this policy in logs, metrics and Redis keys."""
         return f"{self.metadata.namespace}/{self.metadata.name}"

@@ -1,4 +1,4 @@
-"""A policy at the pace of its metrics: a rate needs several scrapes, and a sample is as old as they are apart."""
+"""Adaptation of a policy's rate window and staleness limit to the measured scrape interval."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import math
 from trimtab_controller.policy.schema import LoadPolicy
 
 SCRAPES = 4.0
-"""What a window holds where the policy's is too short: a rate over two misses every second change."""
+"""The scrapes that a widened rate window covers. Fewer miss changes; more react slowly."""
 LEAST_SCRAPES = 2.5
-"""With fewer a window is too short. Three may be a little more than the window, as scrapes jitter and fail."""
+"""A window with fewer scrapes is widened. It is below 3 to allow for jitter in the measured interval."""
 FRESH_SCRAPES = 2.5
-"""One scrape may be missed, and a store may be late, before a sample is old."""
+"""Scrape intervals after which a sample is stale. It tolerates one missed scrape and some ingestion delay."""
 
 
 def paced(policy: LoadPolicy, every: float | None) -> LoadPolicy:
-    """The policy with `signals.window` and `signals.freshFor` as long as its scrapes need.
+    """Return the policy with `signals.window` and `signals.freshFor` widened if they are too short for its scrapes.
 
     Args:
-        every: seconds between two scrapes of its instances, as seen; None when that is not known.
+        every: the measured scrape interval; None if it is unknown.
     """
     signals = policy.spec.signals
     if not every or not math.isfinite(SCRAPES * every):

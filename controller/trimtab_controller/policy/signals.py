@@ -1,4 +1,4 @@
-"""`spec.signals`: where the numbers come from. Observing fills the placeholders of a query; here they are named and checked."""
+"""The `spec.signals` section, and validation of the placeholders in custom PromQL."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ _QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'(?:\\.|[^\'\\])*\'|`[^`]*`')
 
 
 def fill(query: str, **values: str) -> str:
-    """The query with its placeholders replaced in one pass, so that a value which looks like one stays as it is.
+    """Replace a query's `$name` placeholders in a single pass, so that substituted values are not expanded again.
 
     Raises:
-        KeyError: the query uses a placeholder that has no value.
+        KeyError: a placeholder has no value.
     """
     return re.sub(r"\$([a-z]+)\b", lambda match: values[match.group(1)], query)
 
 
 def checked_query(query: str) -> str:
-    """The query, if it has text and every `$` outside of strings starts a placeholder.
+    """Return a PromQL template if it is not empty, has balanced brackets and uses only known placeholders.
 
-    Inside strings a `$` is a regular expression's anchor or a group, unless it names a placeholder.
+    Quoted strings are not checked, because `$` in them may be part of a regular expression.
 
     Raises:
-        ValueError: what is wrong, in plain words.
+        ValueError: a check failed.
     """
     if not query.strip():
         raise ValueError("must not be empty")
@@ -69,7 +69,7 @@ class CustomSignal(Section):
 
 
 class Signals(Section):
-    """Where the numbers come from: a preset, and PromQL for what it lacks or gets wrong. A signal that is null is left out."""
+    """The source of metrics: a preset, plus PromQL to add or override signals. A signal set to null is disabled."""
 
     preset: str | None = Field(
         None, description="Name of a preset, the queries of a well-known server; docs/presets.md lists them."
@@ -96,16 +96,17 @@ class Signals(Section):
     awake: CustomSignal | None = Field(None, description="0 while the server takes no requests, otherwise 1.")
 
     def left_out(self) -> frozenset[Signal]:
-        """The preset's signals that the policy does without: those that it gives as null."""
+        """Return the signals that the policy disables by setting them to null."""
         return frozenset(s for s in Signal if s.value in self.model_fields_set and getattr(self, s.value) is None)
 
     def custom(self) -> dict[Signal, str]:
-        """The signals that the policy gives or replaces by PromQL."""
+        """Return the policy's own PromQL queries, by signal."""
         signals = {signal: getattr(self, signal.value) for signal in Signal}
         return {signal: custom.query for signal, custom in signals.items() if custom is not None}
 
     @model_validator(mode="after")
     def _something_to_read(self) -> Signals:
+        """Require a preset or at least one custom query."""
         if self.preset is None and not self.custom():
             raise ValueError("give a preset, or at least one signal with a query")
         return self

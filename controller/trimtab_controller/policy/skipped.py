@@ -33,6 +33,7 @@ def find_skipped(folder: Path, loaded: Collection[str]) -> Iterator[tuple[Path, 
 
 
 def _search_subfolders(folder: Path, pending: deque[Path]) -> Iterator[tuple[Path, str]]:
+    """Search subfolders breadth-first, up to a limit, and yield each policy file with the reason it is not loaded."""
     remaining = MAX_SUBFOLDER_ENTRIES
     while pending:
         subfolder = pending.popleft()
@@ -51,6 +52,7 @@ def _search_subfolders(folder: Path, pending: deque[Path]) -> Iterator[tuple[Pat
 
 
 def _list(folder: Path) -> list[str]:
+    """Return the sorted entry names of a folder; empty if it cannot be read."""
     try:
         return sorted(entry.name for entry in os.scandir(folder))
     except OSError:
@@ -58,6 +60,7 @@ def _list(folder: Path) -> list[str]:
 
 
 def _reason_for_file(path: Path) -> str | None:
+    """Return why a file that looks like a policy is not loaded, or None if it does not look like one."""
     name = path.name
     is_yaml = name.lower().endswith((".yaml", ".yml"))
     if name.startswith("."):
@@ -72,6 +75,7 @@ def _reason_for_file(path: Path) -> str | None:
 
 
 def _holds_policy(path: Path) -> bool:
+    """Return whether a path is a readable regular file that appears to contain a policy."""
     try:
         status = path.stat()
         return stat.S_ISREG(status.st_mode) and _sniff(path, (status.st_mtime_ns, status.st_size))
@@ -81,6 +85,7 @@ def _holds_policy(path: Path) -> bool:
 
 @lru_cache(maxsize=2 * MAX_SUBFOLDER_ENTRIES)
 def _sniff(path: Path, _version: tuple[int, int]) -> bool:
+    """Return whether the start of a file has a policy's `kind` or `apiVersion`. `_version` only keys the cache."""
     with path.open("rb") as file:
         head = file.read(_SNIFFED_BYTES)
     return _POLICY_MARKER.search(head.replace(b"\0", b"")) is not None  # without NULs, UTF-16 matches too

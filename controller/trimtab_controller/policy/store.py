@@ -1,4 +1,4 @@
-"""The policies in force: read anew each tick. A fault stops the policy that has it, whose last good version stays."""
+"""The active policies, reloaded on every tick. A policy that becomes invalid keeps its last good version."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from trimtab_controller.policy.schema import LoadPolicy
 
 @dataclass(frozen=True, slots=True)
 class PolicySet:
-    """What is in force after one refresh.
+    """The active policies after a refresh.
 
     Args:
-        loaded: the policies, and how they were written.
-        hash: of names and contents of the files that were read; None before there were any.
-        faults: what is wrong with the folder as it is now.
-        warnings: outdated fields, suspicious values and skipped files.
-        changed: whether the folder differs from the refresh before, for better or worse: the time to log.
+        loaded: the policies with their source documents.
+        hash: a hash of the files' names and contents; None before the first read.
+        faults: the folder's current errors.
+        warnings: deprecated fields, suspicious values and skipped files.
+        changed: whether the folder has changed since the previous refresh.
     """
 
     loaded: tuple[LoadedPolicy, ...] = ()
@@ -32,17 +32,19 @@ class PolicySet:
 
     @property
     def policies(self) -> tuple[LoadPolicy, ...]:
-        """The policies alone."""
+        """The active policies, without their source documents."""
         return tuple(item.policy for item in self.loaded)
 
     def stands(self, fault: Fault) -> bool:
-        """Whether a last good version of what has this fault is in force: a policy, a file, or the whole folder."""
+        """Return whether a last good version is active for the policy, file or folder that has this error."""
         if fault.policy:
             return any(policy.key == fault.policy for policy in self.policies)
         return any(fault.file in (item.file, str(Path(item.file).parent)) for item in self.loaded)
 
     def stopped(self) -> frozenset[str]:
-        """Policies that the folder holds and that are not in force; an empty text for a file that does not tell which."""
+        """Return the keys of policies that are inactive because of errors; an unparsable file counts as an empty
+        key.
+        """
         keys = {policy.key for policy in self.policies}
         files = {item.file for item in self.loaded}
         return frozenset(
@@ -53,7 +55,7 @@ class PolicySet:
 
 
 class PolicyStore:
-    """The policies of one folder. `current` is replaced whole, so another thread sees the old set or the new one."""
+    """The reloadable policies of one folder. `current` is replaced atomically, so other threads may read it."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -62,14 +64,14 @@ class PolicyStore:
 
     @property
     def policies(self) -> tuple[LoadPolicy, ...]:
-        """The policies in force."""
+        """The active policies."""
         return self.current.policies
 
     def load(self) -> PolicySet:
-        """The first load, for who cannot go on without a policy.
+        """Load the folder, requiring at least one usable policy.
 
         Raises:
-            PolicyError: none may be in force; with every fault of every file.
+            PolicyError: there is none; carries every error.
         """
         result = self.refresh()
         if not result.policies:
@@ -79,12 +81,14 @@ class PolicyStore:
         return result
 
     def recall(self, last: Sequence[LoadedPolicy]) -> None:
-        """What was in force before this process began; the next refresh goes by it."""
+        """Register the policies that were active before this process started, as last good versions for the next
+        refresh.
+        """
         places = {item.source.place for item in self.current.loaded}
         self._last = (*self.current.loaded, *(item for item in last if item.source.place not in places))
 
     def refresh(self) -> PolicySet:
-        """Read the folder, and load its policies if a name or a content changed. Never raises on what it finds there."""
+        """Reread the folder, and reload its policies if any file has changed. Errors are returned, not raised."""
         files = read_folder(self._folder)
         content = hash(files)
         if content == self.current.hash and self._last is None:

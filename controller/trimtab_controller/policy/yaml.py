@@ -1,4 +1,4 @@
-"""Policy files as values with the lines that they stand on: PyYAML, with the numbers and words of YAML 1.2."""
+"""YAML parsing for policy files, with YAML 1.2 scalars and the line number of every field."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ Path = tuple[str | int, ...]
 _TAG = "tag:yaml.org,2002:"
 
 MAX_BYTES = 1_048_576
-"""A ConfigMap holds no more."""
+"""The size limit of a policy file, which is that of a ConfigMap."""
 MAX_DEPTH = 40
 MAX_VALUES = 20_000
-"""After aliases are expanded, so that a few lines of aliases of aliases cannot fill the memory."""
+"""The limit on values after alias expansion, which stops nested aliases from exhausting memory."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Reads `on`, `012`, `1:30` and `2026-12-24` as the text that they are; the schema says where a number is wanted."""
+    """A loader that keeps `on`, `012`, `1:30` and `2026-12-24` as strings, unlike YAML 1.1."""
 
 
 _Loader.yaml_implicit_resolvers = {}
@@ -43,15 +43,15 @@ _BROKEN = (yaml.YAMLError, ValueError, OverflowError, RecursionError, IndexError
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One YAML document.
+    """One parsed YAML document, with source positions.
 
     Args:
-        value: mappings, lists, text, numbers, booleans and None.
-        lines: the line of each field and list item, by path, counted from 1.
-        empty: paths of fields with nothing at all behind the colon, as opposed to a written `null`.
-        faulty: paths that already have a fault.
-        faults: those faults.
-        warnings: what is no part of YAML 1.2, and read all the same.
+        value: the content, as mappings, lists, strings, numbers, booleans and None.
+        lines: the 1-based line of each field and list item, by path.
+        empty: the paths of fields that are blank, as opposed to an explicit `null`.
+        faulty: the paths that already have an error.
+        faults: those errors.
+        warnings: uses of syntax that is accepted but not part of YAML 1.2.
         literals: the source text of numbers and booleans, for fields that expect text: `1.10` is not `1.1`.
         lookalikes: the line and description of a look-alike character in a field's name or value.
     """
@@ -67,7 +67,7 @@ class Document:
     lookalikes: Mapping[Path, tuple[int, str]] = field(default_factory=dict)
 
     def line_of(self, path: Path) -> int:
-        """The line of that field, or of its nearest parent that is there."""
+        """Return the line number of a field, or of its nearest existing parent."""
         for length in range(len(path), 0, -1):
             if path[:length] in self.lines:
                 return self.lines[path[:length]]
@@ -75,13 +75,13 @@ class Document:
 
 
 def shown(text: str, limit: int = 60) -> str:
-    """Text fit for a one-line message: control characters are escaped, and what is too long is cut."""
+    """Escape control characters and truncate the text, so that it fits in a one-line message."""
     safe = text if text.isprintable() else json.dumps(text)[1:-1]
     return safe if len(safe) <= limit else safe[: limit - 3] + "..."
 
 
 def dotted(path: Path) -> str:
-    """`spec.scaling.cpu.between[0]`, always on one line."""
+    """Format a field path as one line, such as `spec.scaling.cpu.between[0]`."""
     text = ""
     for step in path:
         text += f"[{step}]" if isinstance(step, int) else f".{shown(step)}"
@@ -89,7 +89,7 @@ def dotted(path: Path) -> str:
 
 
 def read_documents(data: bytes, file: str) -> tuple[tuple[Document, ...], tuple[Fault, ...]]:
-    """Every document of a file that is not empty, and every fault found on the way. Never raises, whatever `data` is."""
+    """Parse a file's non-empty YAML documents; return them with all errors. No input makes it raise."""
     text, fault = _decode(data, file)
     if fault is not None:
         return (), (fault,)
@@ -109,6 +109,7 @@ def read_documents(data: bytes, file: str) -> tuple[tuple[Document, ...], tuple[
 
 
 def _decode(data: bytes, file: str) -> tuple[str, Fault | None]:
+    """Decode a file as UTF-8; return the text, or an error if the file is too large or in another encoding."""
     if len(data) > MAX_BYTES:
         return "", Fault(file, 1, "", f"the file is larger than {MAX_BYTES} bytes, more than a ConfigMap holds")
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
@@ -121,6 +122,7 @@ def _decode(data: bytes, file: str) -> tuple[str, Fault | None]:
 
 
 def _nodes(text: str) -> Iterator[tuple[_Loader, yaml.Node]]:
+    """Yield the root node of each non-empty YAML document, together with the loader."""
     loader = _Loader(text)
     try:
         while loader.check_node():
@@ -132,14 +134,17 @@ def _nodes(text: str) -> Iterator[tuple[_Loader, yaml.Node]]:
 
 
 def _is_blank(node: yaml.Node) -> bool:
+    """Return whether a node is an empty unquoted scalar, as after a bare `key:`."""
     return isinstance(node, yaml.ScalarNode) and node.style is None and node.value == ""
 
 
 def _is_merge(key: yaml.Node) -> bool:
+    """Return whether a mapping key is YAML's merge key, `<<`."""
     return isinstance(key, yaml.ScalarNode) and key.value == "<<" and key.style is None
 
 
 def _broken(error: BaseException, text: str, file: str) -> Fault:
+    """Convert an exception from the YAML parser into an error with a line number and a readable message."""
     if isinstance(error, RecursionError):
         return Fault(file, 1, "", f"nested deeper than {MAX_DEPTH} levels")
     if isinstance(error, yaml.reader.ReaderError):
@@ -158,10 +163,13 @@ def _broken(error: BaseException, text: str, file: str) -> Fault:
 
 
 def _codepoint(character: object) -> int:
+    """Return the Unicode code point of a character that PyYAML reports as either an integer or a string."""
     return character if isinstance(character, int) else ord(str(character)[:1] or "\0")
 
 
 class _TooMuchError(Exception):
+    """A document is nested too deeply or has too many values."""
+
     def __init__(self, line: int, message: str) -> None:
         super().__init__(message)
         self.line = line
@@ -169,7 +177,7 @@ class _TooMuchError(Exception):
 
 @dataclass(slots=True)
 class _Builder:
-    """Turns one document's nodes into values, and collects their lines."""
+    """A converter of one document's YAML nodes into values, which also collects line numbers and errors."""
 
     file: str
     loader: _Loader
@@ -197,10 +205,12 @@ class _Builder:
         )
 
     def _note_lookalike(self, node: yaml.ScalarNode, path: Path) -> None:
+        """Record the first look-alike Unicode character in a scalar, for later error messages about that field."""
         if description := describe_lookalike(node.value):
             self.lookalikes.setdefault(path, (node.start_mark.line + 1, description))
 
     def _spend(self, node: yaml.Node, depth: int) -> None:
+        """Count a node, and raise if the document exceeds the limit on depth or on the number of values."""
         self.values += 1
         if depth > MAX_DEPTH:
             raise _TooMuchError(node.start_mark.line + 1, f"nested deeper than {MAX_DEPTH} levels")
@@ -208,6 +218,7 @@ class _Builder:
             raise _TooMuchError(node.start_mark.line + 1, f"more than {MAX_VALUES} values (with every alias expanded)")
 
     def build(self, node: yaml.Node, path: Path = (), depth: int = 0) -> Any:
+        """Recursively convert a YAML node to a Python value, recording lines and errors along the way."""
         self._spend(node, depth)
         if isinstance(node, yaml.MappingNode) and node.tag == f"{_TAG}map":
             return self._mapping(node, path, depth)
@@ -235,6 +246,7 @@ class _Builder:
         return value
 
     def _mapping(self, node: yaml.MappingNode, path: Path, depth: int) -> dict[str, Any]:
+        """Convert a mapping node to a dict, reporting invalid and duplicate keys."""
         result: dict[str, Any] = {}
         for key_node, value_node, merged in self._fields(node, path, depth):
             if not isinstance(key_node, yaml.ScalarNode) or not key_node.value.isprintable():
@@ -253,7 +265,7 @@ class _Builder:
     def _fields(
         self, node: yaml.MappingNode, path: Path, depth: int, *, merged: bool = False
     ) -> Iterator[tuple[yaml.Node, yaml.Node, bool]]:
-        """Its own fields, then those that `<<` merges into it, which count where it has none of that name."""
+        """Yield (key, value, is merged) for a mapping's own fields, then for those merged into it with `<<`."""
         sources: list[yaml.Node] = []
         for key, value in node.value:
             if merged:
@@ -271,5 +283,6 @@ class _Builder:
                 self._fault(source, path, "`<<` merges mappings only")
 
     def _fault(self, node: yaml.Node, path: Path, message: str) -> None:
+        """Record an error at a node's line, and mark the path as having one."""
         self.faulty.add(path)
         self.faults.append(Fault(self.file, node.start_mark.line + 1, dotted(path), message))

@@ -1,4 +1,4 @@
-"""Presets: what well-known model servers export, as PromQL, one YAML file each."""
+"""Presets: the PromQL queries for common model servers, one YAML file each."""
 
 from __future__ import annotations
 
@@ -16,25 +16,22 @@ from trimtab_controller.model.state import read_only
 
 @dataclass(frozen=True, slots=True)
 class Preset:
-    """What one kind of server exports.
+    """The metrics of one kind of server.
 
     Args:
-        queries: PromQL by signal, in base units. `$selector` stands for the label matchers, `$by` for the labels to
-            group by, `$window` for the rate window, `$quantile` for the SLO's quantile. `$pods` stands for the
-            matcher on the label `namespace` alone, for series of the kubelet, which know no Service; the answers
-            then find their instance by namespace and name.
-        age: PromQL for the time of the newest raw sample, seconds since the epoch: an instant query looks back five
-            minutes, so without it a dead server stays visible.
-        requires: metrics of which each instance's server must have at least one series; without them the preset
-            does not fit the server, and says so instead of reading zero.
-        port: where the server answers requests unless it is told otherwise; None where it has no port of its own.
-        metrics: where Prometheus scrapes it: a path on that port, or `:8002/metrics` on another one.
-        source: where the names were verified.
-        notes: what the server or the policy must have for this preset to work, one sentence each.
-        extends: presets whose queries fill in the signals that this one does not give itself. Only queries are
-            taken over: their `requires` and `age` are not, since a server works without, say, CPU figures. A signal that is
-            null here is not taken over.
-        spins: its processes use CPU whatever they serve, so CPU says nothing about the load: `cpu` is null.
+        queries: PromQL by signal, in base units. The placeholders are `$selector` (label matchers), `$by` (labels to
+            group by), `$window` (rate window), `$quantile` (the SLO's quantile) and `$pods` (a namespace matcher for
+            kubelet series, which are then matched to instances by pod name).
+        age: PromQL for the Unix time of the newest raw sample. Without it, a dead server would look alive for
+            Prometheus' five-minute lookback.
+        requires: metrics that must exist. Otherwise the preset is reported as a mismatch instead of reading zero.
+        port: the server's default request port, if it has one.
+        metrics: the scrape path on that port, or a port and path such as `:8002/metrics`.
+        source: where the metric names were verified.
+        notes: prerequisites of the server or the policy, one sentence each.
+        extends: presets whose queries are inherited, unless overridden or set to null here. Their `requires` and `age`
+            are not inherited.
+        spins: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
     """
 
     name: str
@@ -52,16 +49,16 @@ class Preset:
 
 @cache
 def preset_names() -> tuple[str, ...]:
-    """Every preset, sorted."""
+    """Return the sorted names of all bundled presets."""
     return tuple(sorted(f.name.removesuffix(".yaml") for f in files(__name__).iterdir() if f.name.endswith(".yaml")))
 
 
 @cache
 def load_preset(name: str) -> Preset:
-    """The preset of that name, with the queries of those it extends.
+    """Load a preset by name, including the queries that it inherits.
 
     Raises:
-        KeyError: there is none.
+        KeyError: there is no such preset.
     """
     if name not in preset_names():
         raise KeyError(name)
@@ -87,5 +84,6 @@ def load_preset(name: str) -> Preset:
 
 
 def _read(name: str) -> dict[str, Any]:
+    """Parse a bundled preset's YAML file."""
     raw: dict[str, Any] = yaml.safe_load((files(__name__) / f"{name}.yaml").read_text(encoding="utf-8"))
     return raw
