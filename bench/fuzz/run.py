@@ -32,7 +32,7 @@ from trimtab_controller.model.snapshot import Snapshot, known
 from trimtab_controller.model.tick import TickReport, carried_out
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import settle
+from trimtab_controller.policy.load import load_files
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.logs import configure
@@ -108,10 +108,10 @@ class _Round:
         self.ticks = ticks
         self.clock = VirtualClock(START)
         good = [PolicyFile(f"{n}.yaml", json.dumps(made).encode()) for n, made in enumerate(honest())]
-        last = settle(good).policies
+        last = load_files(good).policies
         files = self.rngs["files"]
         odd = [PolicyFile(f"odd{n}.yaml", text(files, hostile(files, n))) for n in range(teams)]
-        found = settle([*odd, *good], last)
+        found = load_files([*odd, *good], last)
         self.files = len(odd)
         self.policies = [item.policy for item in found.policies]
         in_force = {policy.key: policy for policy in self.policies}

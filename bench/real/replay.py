@@ -37,7 +37,7 @@ from lab.slow import beside
 from trimtab_controller.commands.replay.history_file import Store, from_prometheus
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.load import load_strict
 from trimtab_controller.replay.backtest import replayed
 from trimtab_controller.settings import Settings, Url
 
@@ -135,7 +135,7 @@ def main() -> int:
     report, history = Report(f"replay of a real {version}"), Path("out/real.jsonl")
     history.parent.mkdir(exist_ok=True)
     history.unlink(missing_ok=True)
-    policies = list(parse([policy(kind, name) for name in SERVICES]))
+    policies = list(load_strict([policy(kind, name) for name in SERVICES]))
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
         network = free_network(PORT, addresses=len(SERVICES), fleets=1)

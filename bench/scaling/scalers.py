@@ -29,7 +29,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.scrape_defaults import paced
+from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 from trimtab_controller.scaler.triggers import REQUESTS
 
@@ -103,7 +103,7 @@ class Trimtab:
         given["spec"]["mode"] = "enforce"
         self._hpa = HpaSpec("Deployment", "m", LEAST, MOST, (ResourceTarget("cpu", scaling["cpu"]["target"]),))
         self.change(scaling)
-        self._policy = paced(LoadPolicy.model_validate(given), scrape_seconds)
+        self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(given), scrape_seconds)
         self._kind, self._memory = kind, PolicyState()
         self.queue: Reading[QueueView] = NotAsked()
         self.reasons: list[str] = []
@@ -117,10 +117,10 @@ class Trimtab:
         """With what was known at this instant, which is 0 here."""
         assert past.target is not None
         assert past.arrivals is not None
-        minutes = tuple((at - now, rate) for at, rate in past.arrivals.minutes)
+        minutes = tuple((at - now, rate) for at, rate in past.arrivals.rate_history)
         known = ReplicasState(
             target=replace(past.target, at=0.0, recent=()),
-            arrivals=ArrivalsState(0.0, minutes=minutes, full_at=self._policy.spec.signals.window),
+            arrivals=ArrivalsState(0.0, rate_history=minutes, rates_valid_at=self._policy.spec.signals.window),
         )
         self._memory = replace(self._memory, replicas=known)
 

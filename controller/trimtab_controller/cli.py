@@ -15,59 +15,59 @@ from pathlib import Path
 
 from trimtab import __version__
 from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
-from trimtab_controller.settings import Settings, flag, variable
-from trimtab_controller.terminal import say
+from trimtab_controller.settings import Settings, env_var_name, flag_name
+from trimtab_controller.terminal import print_safe
 
-DONE, FAILED, USAGE, INTERRUPTED = 0, 1, 2, 130
-GONE = {
+EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
+REMOVED_COMMANDS = {
     "demo": "in a clone of Trimtab, type: make demo",
     "drill": "docs/operate.md says what goes on while Prometheus, Redis or Kubernetes is away",
 }
 """Commands of earlier releases, and what to do instead."""
 
 
-OF_THE_DAEMON = ("leader_election", "lease_namespace", "identity", "listen", "log_format", "log_level")
+CONTROLLER_ONLY_SETTINGS = ("leader_election", "lease_namespace", "identity", "listen", "log_format", "log_level")
 """Settings that other commands accept but hide and ignore, so that one set of flags works for all."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Parse the command line, run the command, and return the process's exit code."""
-    parser = _parser()
+    parser = _build_parser()
     try:
-        arguments = parser.parse_args(_present(sys.argv[1:] if argv is None else argv))
+        arguments = parser.parse_args(_reject_removed_command(sys.argv[1:] if argv is None else argv))
         if "run" not in arguments:  # no command was given
             parser.print_help(sys.stderr)
-            return USAGE
+            return EXIT_USAGE
         return int(arguments.run(arguments))
     except ConfigError as error:
-        return _complain(str(error) if isinstance(error, PolicyError) else f"trimtab: {error}", USAGE)
+        return _print_error(str(error) if isinstance(error, PolicyError) else f"trimtab: {error}", EXIT_USAGE)
     except TrimtabError as error:
-        return _complain(f"trimtab: {error}", FAILED)
+        return _print_error(f"trimtab: {error}", EXIT_FAILED)
     except BrokenPipeError:
         # The reader of our output went away; Python would say so once more when it flushes at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return DONE
+        return EXIT_OK
     except KeyboardInterrupt:
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
 
 
-def _present(words: Sequence[str]) -> Sequence[str]:
+def _reject_removed_command(argv: Sequence[str]) -> Sequence[str]:
     """Return the arguments unchanged, or raise `ConfigError` if they name a command that has been removed."""
-    if words and words[0] in GONE:
-        raise ConfigError(f"{words[0]} is gone: {GONE[words[0]]}")
-    return words
+    if argv and argv[0] in REMOVED_COMMANDS:
+        raise ConfigError(f"{argv[0]} is gone: {REMOVED_COMMANDS[argv[0]]}")
+    return argv
 
 
-def _complain(text: str, code: int) -> int:
+def _print_error(text: str, code: int) -> int:
     """Print a message to standard error, and return the given exit code."""
-    say(text, sys.stderr)
+    print_safe(text, sys.stderr)
     return code
 
 
 def _run(arguments: argparse.Namespace) -> int:
     """Handle `trimtab run`: run the controller until it is stopped, or for one tick with `--once`."""
     # Before the imports, which take a second: as process 1 of a container, Python does nothing on SIGTERM by itself.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(DONE))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_OK))
     from trimtab_controller.app import build
     from trimtab_controller.report.logs import configure
 
@@ -75,9 +75,9 @@ def _run(arguments: argparse.Namespace) -> int:
     configure(settings.log_format, settings.log_level)
     with build(settings, dry_run=arguments.dry_run) as app:
         if arguments.once:
-            return FAILED if app.once(app.store.policies).result == "failed" else DONE
+            return EXIT_FAILED if app.once(app.store.policies).result == "failed" else EXIT_OK
         app.run()
-    return DONE
+    return EXIT_OK
 
 
 def _plan(arguments: argparse.Namespace) -> int:
@@ -108,14 +108,16 @@ def _replay(arguments: argparse.Namespace) -> int:
     if only_prometheus and arguments.journal:
         raise ConfigError("with a journal, replay takes one POLICY and --since; without one it reads Prometheus")
     if only_prometheus or not settings.journal:
-        told = arguments.policies or os.environ.get(variable("policies"))
+        policy_folder = arguments.policies or os.environ.get(env_var_name("policies"))
         return look_back(
-            settings, arguments.policy, Wanted(told=told, since=arguments.since, as_json=as_json, **options_given)
+            settings,
+            arguments.policy,
+            Wanted(told=policy_folder, since=arguments.since, as_json=as_json, **options_given),
         )
     return run(settings, arguments.policy[0], since=arguments.since, as_json=as_json)
 
 
-def _patience(text: str) -> float:
+def _parse_wait_seconds(text: str) -> float:
     """Parse `--wait-seconds` as a duration of at most 3500 s, which is just under Envoy's own timeout."""
     from trimtab_controller.policy.quantity import duration_seconds
 
@@ -128,7 +130,7 @@ def _patience(text: str) -> float:
     return seconds
 
 
-def _price(text: str) -> float:
+def _parse_price(text: str) -> float:
     """Parse a positive price such as `2.50` or `$2.50`; raise `ArgumentTypeError` for anything else."""
     try:
         price = float(text.strip().removeprefix("$"))
@@ -185,7 +187,7 @@ def _gateway(arguments: argparse.Namespace) -> int:
         from trimtab_gateway.grpc.tls import certificate
         from trimtab_gateway.server import serve
 
-        shown = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
+        tls_certificate = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
     except ImportError as error:
         raise ConfigError(f"{error.name} is missing; in a clone of Trimtab, type: pip install '.[gateway]'") from error
     except ValueError as error:
@@ -200,12 +202,12 @@ def _gateway(arguments: argparse.Namespace) -> int:
         balancer = AsyncBalancer(
             arguments.policy, connect_asyncio(settings, arguments.policy), fallback=arguments.fallback
         )
-        uvloop.run(serve(balancer, settings.listen, shown, arguments.wait_seconds, arguments.wait_requests))
+        uvloop.run(serve(balancer, settings.listen, tls_certificate, arguments.wait_seconds, arguments.wait_requests))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     except RuntimeError as error:
         raise TrimtabError(f"--listen {settings.listen}: {error}") from error
-    return DONE
+    return EXIT_OK
 
 
 def _validate(arguments: argparse.Namespace) -> int:
@@ -213,7 +215,7 @@ def _validate(arguments: argparse.Namespace) -> int:
     from trimtab_controller.commands.validate import validate
 
     valid = validate([Path(path) for path in arguments.paths], as_json=arguments.output == "json")
-    return DONE if valid else USAGE
+    return EXIT_OK if valid else EXIT_USAGE
 
 
 def _schema(arguments: argparse.Namespace) -> int:
@@ -225,16 +227,16 @@ def _schema(arguments: argparse.Namespace) -> int:
     from trimtab_controller.policy.jsonschema import policy_schema_text
 
     sys.stdout.write(policy_schema_text())
-    return DONE
+    return EXIT_OK
 
 
 def _version(_arguments: argparse.Namespace) -> int:
     """Handle `trimtab version`: print the installed version."""
     sys.stdout.write(f"trimtab {__version__}\n")
-    return DONE
+    return EXIT_OK
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     """Build the argument parser with all subcommands."""
     parser = argparse.ArgumentParser(
         prog="trimtab", description="Keeps AI model services steady under load, in small explained steps."
@@ -284,7 +286,10 @@ def _parser() -> argparse.ArgumentParser:
     uninstall.set_defaults(run=_uninstall)
     _add_settings(run)
     for command in (init, plan, status, explain, replay, uninstall):
-        _add_settings(command, hidden=OF_THE_DAEMON if command in (explain, replay) else (*OF_THE_DAEMON, "journal"))
+        _add_settings(
+            command,
+            hidden=CONTROLLER_ONLY_SETTINGS if command in (explain, replay) else (*CONTROLLER_ONLY_SETTINGS, "journal"),
+        )
     _add_gateway(commands)
 
     validate = commands.add_parser(
@@ -315,7 +320,11 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     waits = "requests for a service that sleeps wait for its first server:"
     gateway.add_argument(
-        "--wait-seconds", metavar="SECONDS", type=_patience, default=600, help=f"{waits} so long at most; default: 600"
+        "--wait-seconds",
+        metavar="SECONDS",
+        type=_parse_wait_seconds,
+        default=600,
+        help=f"{waits} so long at most; default: 600",
     )
     gateway.add_argument(
         "--wait-requests", metavar="NUMBER", type=int, default=1000, help=f"{waits} so many at most; default: 1000"
@@ -339,7 +348,7 @@ def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -
     replay.add_argument("--until", metavar="TIME", help="likewise; default: now")
     replay.add_argument("--save", metavar="FILE", help="keep what was read; an interrupted call goes on from there")
     replay.add_argument("--from-file", metavar="FILE", help="read such a file, and no Prometheus")
-    replay.add_argument("--gpu-hour", metavar="DOLLARS", type=_price, help="what a GPU costs an hour")
+    replay.add_argument("--gpu-hour", metavar="DOLLARS", type=_parse_price, help="what a GPU costs an hour")
     replay.add_argument("--suggest", action="store_true", help="also the change to each policy that brings most")
     replay.add_argument("--write", action="store_true", help="make that change in the policy's file")
     replay.add_argument("--html", metavar="FILE", help="the same as a page with charts")
@@ -347,18 +356,24 @@ def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -
     return replay
 
 
-def _add_settings(parser: argparse.ArgumentParser, *only: str, hidden: Sequence[str] = ()) -> None:
+def _add_settings(parser: argparse.ArgumentParser, *prefixes: str, hidden: Sequence[str] = ()) -> None:
     """Add a flag for each setting, or only for those with one of the prefixes; omit `hidden` ones from the help."""
     group = parser.add_argument_group("settings", "each is also a variable; the flag wins")
-    for f in (f for f in fields(Settings) if not only or f.name.startswith(only)):
-        text = f"{f.metadata['doc']} [{variable(f.name)}]".replace("%", "%%")
-        if f.default not in ("", False):
-            text += f" default: {f.default:g}" if isinstance(f.default, float) else f" default: {f.default}"
-        help_text = argparse.SUPPRESS if f.name in hidden else text
-        if isinstance(f.default, bool):
-            group.add_argument(flag(f.name), action=argparse.BooleanOptionalAction, default=None, help=help_text)
+    for setting in (setting for setting in fields(Settings) if not prefixes or setting.name.startswith(prefixes)):
+        text = f"{setting.metadata['doc']} [{env_var_name(setting.name)}]".replace("%", "%%")
+        if setting.default not in ("", False):
+            text += (
+                f" default: {setting.default:g}"
+                if isinstance(setting.default, float)
+                else f" default: {setting.default}"
+            )
+        help_text = argparse.SUPPRESS if setting.name in hidden else text
+        if isinstance(setting.default, bool):
+            group.add_argument(
+                flag_name(setting.name), action=argparse.BooleanOptionalAction, default=None, help=help_text
+            )
         else:
-            group.add_argument(flag(f.name), metavar=_metavar(f.name), default=None, help=help_text)
+            group.add_argument(flag_name(setting.name), metavar=_metavar(setting.name), default=None, help=help_text)
 
 
 def _metavar(name: str) -> str:

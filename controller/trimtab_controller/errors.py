@@ -51,7 +51,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Outdated(Fault):
+class DeprecatedUsage(Fault):
     """A warning about a deprecated field that is still accepted. The message shows the replacement."""
 
     def __str__(self) -> str:
@@ -128,7 +128,7 @@ class NotFound(DependencyError):
     """No such object (404)."""
 
 
-def unreadable(system: str, error: Exception) -> DependencyError:
+def as_dependency_error(system: str, error: Exception) -> DependencyError:
     """Return a `DependencyError` unchanged, and wrap any other exception as an unreadable response from `system`."""
     if isinstance(error, DependencyError):
         return error

@@ -10,7 +10,7 @@ from math import ceil
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.state_codec import from_text
+from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.model.plan import Actuator, Hold, Plan
@@ -109,7 +109,7 @@ class Loop:
         # The leader may have had a tick while a command read, and a laptop's clock may be behind.
         newest = snapshot.at if self.actor else self.now() + policy.spec.interval
         # What this replica wrote itself it need not read back: others may write there too.
-        shared = None if key in self.acted else from_text(snapshot.states.get(key, ""), key, newest)
+        shared = None if key in self.acted else decode_state(snapshot.states.get(key, ""), key, newest)
         if acts:
             self.acted.add(key)
         if shared is not None and shared.at is not None and shared.at >= (own.at or 0.0):
@@ -129,7 +129,7 @@ class Loop:
         past = None if self.recall is None else self.recall.take(policy.key)
         if past is not None:
             return replace(memory, replicas=seeded_from_history(past, memory.replicas))
-        if self.recall is not None and memory.replicas.target is None:
+        if self.recall is not None and memory.replicas.capacity is None:
             self.recall.begin(policy)
         return memory
 

@@ -53,7 +53,7 @@ class Url(str):
         return self
 
 
-def bare(text: str) -> str:
+def redact_url(text: str) -> str:
     """Strip the credentials, query and fragment from a possibly malformed URL, so that it can be displayed."""
     scheme, separator, rest = text.rpartition("://")
     return f"{scheme.rpartition('@')[2]}{separator}{re.split('[?#]', rest.rpartition('@')[2])[0]}"
@@ -112,15 +112,15 @@ class Settings:
         values: dict[str, Any] = {}
         for f in fields(cls):
             given = flags.get(f.name)
-            raw = given if given is not None else environ.get(variable(f.name))
+            raw = given if given is not None else environ.get(env_var_name(f.name))
             if raw is not None:
-                values[f.name] = _parse(f.name, raw, f.default, f.metadata["choices"])
+                values[f.name] = _parse_setting(f.name, raw, f.default, f.metadata["choices"])
         return cls(**values)
 
     def __post_init__(self) -> None:
         """Validate the Prometheus and Redis URLs, and separate their credentials."""
         for name in ("prometheus_url", "redis_url"):
-            object.__setattr__(self, name, _url(name, getattr(self, name)))
+            object.__setattr__(self, name, _parse_url(name, getattr(self, name)))
 
     def listen_address(self) -> tuple[str, int]:
         """Return the `listen` setting as a host and a port."""
@@ -128,12 +128,12 @@ class Settings:
         return host.strip("[]"), int(port)
 
 
-def variable(name: str) -> str:
+def env_var_name(name: str) -> str:
     """Return the name of a setting's environment variable, such as `TRIMTAB_REDIS_URL`."""
     return f"TRIMTAB_{name.upper()}"
 
 
-def flag(name: str) -> str:
+def flag_name(name: str) -> str:
     """Return a setting's command-line flag, such as `--redis-url`."""
     return f"--{name.replace('_', '-')}"
 
@@ -148,15 +148,15 @@ def read_secret(path: str, setting_name: str) -> str:
         text = Path(path).read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is no UTF-8 text"
-        raise ConfigError(f"{flag(setting_name)} {path}: {reason}") from error
+        raise ConfigError(f"{flag_name(setting_name)} {path}: {reason}") from error
     if not text.isprintable():  # HTTP libraries would quote the whole secret in their error
-        raise ConfigError(f"{flag(setting_name)} {path}: it holds more than one line of text")
+        raise ConfigError(f"{flag_name(setting_name)} {path}: it holds more than one line of text")
     return text
 
 
-def _parse(name: str, raw: Any, default: Any, choices: tuple[str, ...]) -> Any:
+def _parse_setting(name: str, raw: Any, default: Any, choices: tuple[str, ...]) -> Any:
     """Convert a raw flag or variable to the type of the setting's default; raise `ConfigError` if it is invalid."""
-    where = f"{flag(name)} ({variable(name)})"
+    where = f"{flag_name(name)} ({env_var_name(name)})"
     if isinstance(default, bool):
         return _parse_bool(where, raw)
     if isinstance(default, float):
@@ -192,21 +192,21 @@ def _parse_seconds(where: str, raw: Any) -> float:
     return seconds
 
 
-def _url(name: str, text: str) -> Url:
+def _parse_url(name: str, text: str) -> Url:
     """Validate a Prometheus or Redis URL setting and separate its credentials; raise `ConfigError` if it is invalid."""
     schemes = ("redis", "rediss", "unix", "redis+sentinel") if name == "redis_url" else ("http", "https")
-    wrong = f"{flag(name)} ({variable(name)}): {bare(text)!r} is no {' or '.join(schemes)} URL"
+    message = f"{flag_name(name)} ({env_var_name(name)}): {redact_url(text)!r} is no {' or '.join(schemes)} URL"
     try:
         url = Url(text)
         parts = urlsplit(url)
         if name == "redis_url":
             RedisTopology(url)
-            good = bool(parts.hostname or parts.path)
+            is_valid = bool(parts.hostname or parts.path)
         else:
-            good = parts.scheme in schemes and bool(parts.hostname) and (parts.port is None or parts.port > 0)
+            is_valid = parts.scheme in schemes and bool(parts.hostname) and (parts.port is None or parts.port > 0)
     except ValueError:
         hint = "; in a password, write @ as %40, / as %2F, ? as %3F and # as %23, or give it as a file"
-        raise ConfigError(wrong + (hint if "@" in text else "")) from None
-    if not good or (name == "prometheus_url" and (parts.query or parts.fragment)):
-        raise ConfigError(wrong)
+        raise ConfigError(message + (hint if "@" in text else "")) from None
+    if not is_valid or (name == "prometheus_url" and (parts.query or parts.fragment)):
+        raise ConfigError(message)
     return url

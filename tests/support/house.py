@@ -10,7 +10,7 @@ from support.virtual_redis import VirtualRedis
 from support.virtual_scheduler import run_apscheduler_on
 
 from trimtab_controller.cli import main
-from trimtab_controller.settings import Settings, flag
+from trimtab_controller.settings import Settings, flag_name
 
 
 class House:
@@ -42,7 +42,7 @@ class House:
 
     def flags(self):
         """Return the settings as command-line flags."""
-        return [f"{flag(name)}={value}" for name, value in self.settings.items()]
+        return [f"{flag_name(name)}={value}" for name, value in self.settings.items()]
 
     def start_controller(self):
         """Start a controller that lasts until the test ends, and run its first tick."""

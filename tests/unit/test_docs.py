@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.load import load_strict
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.settings import Settings, flag, variable
+from trimtab_controller.settings import Settings, env_var_name, flag_name
 
 ROOT = Path(__file__).parents[2]
 
@@ -18,7 +18,7 @@ def settings_table():
     rows = ["| flag | variable | default | meaning |", "|---|---|---|---|"]
     for f in fields(Settings):
         default = f"`{f.default}`" if f.default != "" else ""
-        rows.append(f"| `{flag(f.name)}` | `{variable(f.name)}` | {default} | {f.metadata['doc']} |")
+        rows.append(f"| `{flag_name(f.name)}` | `{env_var_name(f.name)}` | {default} | {f.metadata['doc']} |")
     return "\n".join(rows)
 
 
@@ -72,7 +72,7 @@ POLICIES = [
 
 @pytest.mark.parametrize("text", POLICIES)
 def test_the_policies_on_the_pages_are_valid(text):
-    assert len(parse([PolicyFile("page.yaml", text.encode())])) == 1
+    assert len(load_strict([PolicyFile("page.yaml", text.encode())])) == 1
 
 
 @pytest.mark.parametrize("page", [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")], ids=lambda page: page.name)

@@ -11,7 +11,7 @@ import yaml
 from support.pages import BLOCK, NOT_RUN, PAGES, ROOT, shown
 
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.load import load_strict
 from trimtab_controller.policy.schema import Spec
 
 NOT_HERE = {"fastapi", "openai", "prometheus_fastapi_instrumentator"}
@@ -92,7 +92,7 @@ def test_a_part_of_a_policy_is_valid_in_a_policy(field, section):
     spec = {"instances": {"selector": {"service": "llm"}}, "signals": {"preset": "vllm"}}
     spec |= {"scaling": target | part} if field == "schedules" else part
     whole = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": {"name": "llm"}, "spec": spec}
-    assert len(parse([PolicyFile("page.yaml", yaml.safe_dump(whole).encode())])) == 1
+    assert len(load_strict([PolicyFile("page.yaml", yaml.safe_dump(whole).encode())])) == 1
 
 
 def test_the_readme_has_the_figures_of_the_gateways_page():

@@ -3,7 +3,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from trimtab_controller.errors import ConfigError
-from trimtab_controller.settings import Settings, Url, bare, read_secret
+from trimtab_controller.settings import Settings, Url, read_secret, redact_url
 
 
 def test_a_flag_wins_over_a_variable_and_a_variable_over_the_default():
@@ -92,4 +92,4 @@ def test_a_secret_of_two_lines_is_refused_and_not_told(tmp_path):
 
 @pytest.mark.parametrize("url", ["redis://host:1/0", "http://p/path", "unix:///run/redis.sock"])
 def test_a_url_without_a_password_stays_as_it_is(url):
-    assert Url(url) == bare(url) == url
+    assert Url(url) == redact_url(url) == url

@@ -16,7 +16,7 @@ from trimtab_controller.act.bullmq import OUTPUT, OutputWriter, system_of
 from trimtab_controller.act.kubernetes import ScalingWriter
 from trimtab_controller.act.publish import TOGETHER, Publisher
 from trimtab_controller.act.write_batch import EVENT, HPA, PUBLISH, STATE, Lane, Task, asks
-from trimtab_controller.clients.deadline import Background, Deadline
+from trimtab_controller.clients.deadline import BackgroundCall, Deadline
 from trimtab_controller.clients.kube import SYSTEM as KUBERNETES
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import SYSTEM as REDIS
@@ -51,7 +51,7 @@ class Actor:
         self._scaling = ScalingWriter(kube, settings.identity, installation, clock) if kube else None
         self._told: dict[str, tuple[int, int | None]] = {}
         """Policy -> the limit that a queue of others was last told, and the default limit, where one is known."""
-        self._calls = {system: Background[None](system, clock) for system in (REDIS, KUBERNETES, OUTPUT)}
+        self._calls = {system: BackgroundCall[None](system, clock) for system in (REDIS, KUBERNETES, OUTPUT)}
 
     def act(
         self,

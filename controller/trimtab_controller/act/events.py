@@ -7,7 +7,7 @@ import secrets
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.act.write_batch import EVENT
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import SYSTEM, KubeApi, path_of
+from trimtab_controller.clients.kube import SYSTEM, KubeApi, resource_path
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.snapshot import HpaView
@@ -98,4 +98,4 @@ class Recorder:
             "regarding": {**regarding, **({"uid": live.uid} if live.uid else {})},
             "note": printable(note).encode()[:NOTE_LIMIT_BYTES].decode(errors="ignore"),
         }
-        self._kube.create(path_of(EVENTS_API, "events", live.namespace), event, deadline=deadline)
+        self._kube.create(resource_path(EVENTS_API, "events", live.namespace), event, deadline=deadline)

@@ -9,7 +9,7 @@ from typing import Any
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.act.conflict_backoff import Fights
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, path_of
+from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
 from trimtab_controller.errors import Conflict, NotFound, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
@@ -97,7 +97,7 @@ class HpaWriter:
                 return Written(Result.REFUSED, f"{name}: {fight}", live, held=True)
             write = _only_raised_bounds(write, live.spec)
             wanted = patch.body(write, policy, live, self._installation)
-        path = path_of(scaler.api, scaler.plural, write.namespace, write.name)
+        path = resource_path(scaler.api, scaler.plural, write.namespace, write.name)
         try:
             answer = self._apply(path, wanted, live, deadline)
         except FieldConflict as conflict:
@@ -120,7 +120,7 @@ class HpaWriter:
             renamed: whether another policy steers it from now on: then only the mark of the old one goes.
         """
         policy, scaler = live.annotations.get(POLICY, "(unknown)"), live.scaler
-        name, path = f"{scaler.word} {live.name}", path_of(scaler.api, scaler.plural, live.namespace, live.name)
+        name, path = f"{scaler.word} {live.name}", resource_path(scaler.api, scaler.plural, live.namespace, live.name)
         live = self._with_status(live, deadline)
         obstacle = None if renamed else give_back.obstacle_to_giving_back(live, at)
         if obstacle is not None:
@@ -138,7 +138,7 @@ class HpaWriter:
     def read(self, scaler: ScalerKind, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
         """The object as it is now; None when there is none."""
         try:
-            live = read(self._kube.get(path_of(scaler.api, scaler.plural, namespace, name), deadline=deadline))
+            live = read(self._kube.get(resource_path(scaler.api, scaler.plural, namespace, name), deadline=deadline))
         except NotFound:
             return None
         return self._with_status(live, deadline)

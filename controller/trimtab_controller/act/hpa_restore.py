@@ -17,7 +17,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.waker import Waker, steers
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, items_at, path_of
+from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
 from trimtab_controller.errors import Denied, DependencyError
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
@@ -101,7 +101,7 @@ class Restorer:
         namespaces = {self.installation, *self._namespaces, *(p.metadata.namespace for p in self.policies)}
         for scaler, namespace in product(KINDS.values(), sorted(namespaces)):
             try:
-                raw = items_at(self.kube, path_of(scaler.api, scaler.plural, namespace), deadline=deadline)
+                raw = list_or_empty(self.kube, resource_path(scaler.api, scaler.plural, namespace), deadline=deadline)
                 yield from filter(None, read_all(raw, scaler))
             except Denied:
                 self._denied = True

@@ -14,7 +14,7 @@ import redis
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.errors import DependencyError
-from trimtab_controller.policy.load import as_text, from_text
+from trimtab_controller.policy.load import deserialize_policies, serialize_policies
 from trimtab_controller.policy.store import PolicyStore
 
 MAX_BYTES = 4 << 20
@@ -49,7 +49,7 @@ class LastGood:
         if store.current.faults:
             try:
                 with redis_errors():
-                    store.recall(from_text(self._client.getrange(self._key, 0, MAX_BYTES)))
+                    store.recall(deserialize_policies(self._client.getrange(self._key, 0, MAX_BYTES)))
             except DependencyError:
                 return
         self._asked = True
@@ -62,7 +62,7 @@ class LastGood:
             return
         try:
             with redis_errors():
-                self._client.set(self._key, as_text(state.loaded))
+                self._client.set(self._key, serialize_policies(state.loaded))
         except DependencyError:
             return
         self._written, self._written_at = state.hash, self._clock.monotonic()

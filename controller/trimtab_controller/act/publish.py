@@ -15,8 +15,8 @@ from redis.exceptions import NoScriptError
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import Endpoint, Keys, ranking_document
-from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate
-from trimtab_controller.clients.state_codec import as_text
+from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
+from trimtab_controller.clients.state_codec import encode_state
 from trimtab_controller.errors import LostLease, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import Publish
@@ -139,7 +139,7 @@ class Publisher:
         for first in range(0, len(states), TOGETHER):
             pipeline = self._client.pipeline(transaction=False)
             for policy, memory in states[first : first + TOGETHER]:
-                text = as_text(policy.key, memory)
+                text = encode_state(policy.key, memory)
                 pipeline.set(Keys(policy.key).state, text, px=round(policy.spec.valid_for * 1000))
             with redis_errors():
                 pipeline.execute()
@@ -162,7 +162,7 @@ class Publisher:
             with redis_errors():
                 reply = self._script(keys=message.keys, args=message.arguments)
         if isinstance(reply, Exception):
-            raise translate(reply)
+            raise translate_redis_error(reply)
         return message.digest, str(reply[0]), int(reply[1]), int(reply[2])
 
     def _message(self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool = False) -> _Message:

@@ -12,7 +12,7 @@ from typing import Any
 
 from trimtab_controller.act.hpa import HpaWriter, Written
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, path_of
+from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
 from trimtab_controller.errors import Conflict, Denied, NotFound, Rejected
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Result
@@ -208,7 +208,7 @@ class SleepWriter:
         discovery_path = "/api/v1" if record.api == "v1" else f"/apis/{record.api}"
         served = parsed(ApiResources, self._kube.get(discovery_path, deadline=deadline)).resources
         plural = next((r.name for r in served if r.kind == record.kind and "/" not in r.name), record.kind)
-        path = f"{path_of(record.api, plural, record.namespace, record.name)}/scale"
+        path = f"{resource_path(record.api, plural, record.namespace, record.name)}/scale"
         raw = self._kube.get(path, deadline=deadline)
         scale = parsed(Scale, raw)
         resource_version = raw.get("metadata", {}).get("resourceVersion", "")
@@ -221,7 +221,7 @@ class SleepWriter:
         if live is None:
             return
         body = {"metadata": {"annotations": dict(annotations)}}
-        path = path_of(HPA.api, HPA.plural, live.namespace, live.name)
+        path = resource_path(HPA.api, HPA.plural, live.namespace, live.name)
         self._kube.merge(path, body, query={"fieldManager": FIELD_MANAGER}, deadline=deadline)
 
 

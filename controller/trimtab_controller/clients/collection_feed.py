@@ -10,7 +10,7 @@ from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, path_of
+from trimtab_controller.clients.kube import KubeApi, resource_path
 from trimtab_controller.errors import Denied, DependencyError, Rejected
 from trimtab_controller.model.snapshot import ScalerKind
 
@@ -18,7 +18,7 @@ RETRY_SECONDS = 5.0
 """How long to poll after a watch has failed, before watching again."""
 REFUSED_RETRY_SECONDS = 60.0
 """How long to poll after the server has refused a watch. A corrected Role takes effect within this time."""
-LIST_SECONDS = 5.0
+LIST_TIMEOUT_SECONDS = 5.0
 
 
 class CollectionFeed:
@@ -41,7 +41,7 @@ class CollectionFeed:
     ) -> None:
         self._kube = kube
         self._resource = scaler.plural
-        self._path = path_of(scaler.api, scaler.plural, namespace)
+        self._path = resource_path(scaler.api, scaler.plural, namespace)
         self._on_object = on_object
         self._poll_seconds = poll_seconds
         self._log = log.bind(namespace=namespace, resource=scaler.plural)
@@ -85,7 +85,9 @@ class CollectionFeed:
         """List the collection periodically until the deadline, passing every object to the callback."""
         while not until.expired() and not self._stopped.wait(self._poll_seconds()):
             with contextlib.suppress(DependencyError):  # the tick makes the same request, and reports its failure
-                items = self._kube.get(self._path, deadline=Deadline.after(LIST_SECONDS, self._clock)).get("items")
+                items = self._kube.get(self._path, deadline=Deadline.after(LIST_TIMEOUT_SECONDS, self._clock)).get(
+                    "items"
+                )
                 for item in items if isinstance(items, list) else ():
                     self._on_object(item)
 

@@ -14,7 +14,7 @@ from trimtab_controller.errors import TimedOut
 
 T = TypeVar("T")
 
-FLOOR_SECONDS = 0.05  # a timeout of zero means "for ever" to some libraries
+MIN_TIMEOUT_SECONDS = 0.05  # a timeout of zero means "for ever" to some libraries
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +39,10 @@ class Deadline:
 
     def cap(self, timeout_seconds: float) -> float:
         """Limit a timeout to the time remaining, but keep it above zero, which some libraries read as no timeout."""
-        return max(FLOOR_SECONDS, min(timeout_seconds, self.remaining_seconds()))
+        return max(MIN_TIMEOUT_SECONDS, min(timeout_seconds, self.remaining_seconds()))
 
 
-class Background(Generic[T]):
+class BackgroundCall(Generic[T]):
     """A runner of one call at a time in a daemon thread, so that a hung call blocks neither a tick nor exit.
 
     Args:

@@ -33,7 +33,7 @@ from trimtab_controller.errors import (
     Unreachable,
 )
 
-_BY_STATUS: Mapping[int, type[DependencyError]] = {
+_ERROR_BY_STATUS: Mapping[int, type[DependencyError]] = {
     HTTPStatus.UNAUTHORIZED: Denied,
     HTTPStatus.FORBIDDEN: Denied,
     HTTPStatus.NOT_FOUND: NotFound,
@@ -42,28 +42,28 @@ _BY_STATUS: Mapping[int, type[DependencyError]] = {
     HTTPStatus.TOO_MANY_REQUESTS: Throttled,
     HTTPStatus.GATEWAY_TIMEOUT: TimedOut,
 }
-MESSAGE_LIMIT = 400
-_ACTIVE_LIMITS: ContextVar[Limits] = ContextVar("active_limits")
+MESSAGE_MAX_CHARS = 400
+_ACTIVE_LIMITS: ContextVar[CallLimits] = ContextVar("active_limits")
 
 
-class Unfit(HTTPError):
+class UnacceptableResponse(HTTPError):
     """A response that is too large, or compressed."""
 
 
-class Limits:
+class CallLimits:
     """The time and size limits of one HTTP call.
 
     Send the request inside `with`, without preloading the body, and pass the response to `read`.
 
     Args:
         seconds: the total time allowed. After it, the connection is shut down and `expired` is true.
-        most_bytes: the largest body allowed.
+        max_bytes: the largest body allowed.
     """
 
-    def __init__(self, seconds: float, most_bytes: int, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, seconds: float, max_bytes: int, clock: Clock = SYSTEM_CLOCK) -> None:
         self.seconds = seconds
         self.expired = False
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self._lock = threading.Lock()
         self._is_finished = False
         self._connection: HTTPConnection | None = None
@@ -73,7 +73,7 @@ class Limits:
         self._timer: Timer | None = None
 
     @staticmethod
-    def active() -> Limits:
+    def active() -> CallLimits:
         """Return the limits of the call that this thread is making."""
         return _ACTIVE_LIMITS.get()
 
@@ -120,7 +120,9 @@ class Limits:
         if encoding in {"", "identity"}:
             return body
         if response.status < HTTPStatus.MULTIPLE_CHOICES:
-            raise Unfit(f"the answer is compressed ({encoding}); turn compression off in the proxy before it")
+            raise UnacceptableResponse(
+                f"the answer is compressed ({encoding}); turn compression off in the proxy before it"
+            )
         return b""
 
     def _read_bounded(self, response: BaseHTTPResponse) -> bytes:
@@ -128,8 +130,8 @@ class Limits:
         body = bytearray()
         for chunk in response.stream(1 << 16, decode_content=False):
             body += chunk
-            if len(body) > self._most_bytes:
-                raise Unfit(f"the answer is larger than {self._most_bytes >> 20} MiB")
+            if len(body) > self._max_bytes:
+                raise UnacceptableResponse(f"the answer is larger than {self._max_bytes >> 20} MiB")
         return bytes(body)
 
     def _finish(self) -> None:
@@ -166,19 +168,19 @@ class Limits:
 
 
 class _TrackedConnection(HTTPConnection):
-    """A connection that registers with the active `Limits`.
+    """A connection that registers with the active `CallLimits`.
 
     `HTTPResponse.shutdown` exists only once the headers have arrived, so it cannot end a call whose headers trickle in.
     """
 
     def connect(self) -> None:
         """Register with the active limits, then connect."""
-        Limits.active().track(self)  # a proxy's reply to CONNECT is read here
+        CallLimits.active().track(self)  # a proxy's reply to CONNECT is read here
         super().connect()
 
     def getresponse(self) -> HTTPResponse:  # type: ignore[override]
         """Register with the active limits, then wait for the response headers."""
-        Limits.active().track(self)
+        CallLimits.active().track(self)
         return super().getresponse()
 
 
@@ -201,7 +203,7 @@ class _TrackedTlsPool(HTTPSConnectionPool):
 
 
 def track_connections(manager: PoolManager) -> None:
-    """Let `Limits` interrupt this manager's calls while they wait for headers. Calling it again has no effect."""
+    """Let `CallLimits` interrupt this manager's calls while they wait for headers. Calling it again has no effect."""
     if manager.pool_classes_by_scheme["http"] is HTTPConnectionPool:  # a SOCKS manager needs its own pools
         manager.pool_classes_by_scheme = {"http": _TrackedPool, "https": _TrackedTlsPool}
 
@@ -214,26 +216,26 @@ def close_connections(manager: PoolManager) -> None:
     manager.clear()
 
 
-def refusal(status: int) -> type[DependencyError]:
+def error_type_for_status(status: int) -> type[DependencyError]:
     """Return the `DependencyError` subclass that corresponds to an unsuccessful HTTP status."""
     refused = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
-    return _BY_STATUS.get(status, Rejected if refused else Unreachable)
+    return _ERROR_BY_STATUS.get(status, Rejected if refused else Unreachable)
 
 
-def failure(system: str, what: str, error: Exception, limits: Limits) -> DependencyError:
+def translate_http_error(system: str, operation: str, error: Exception, limits: CallLimits) -> DependencyError:
     """Translate the exception of an HTTP call that got no usable response into a `DependencyError`."""
-    chain = _causes(error)
+    chain = _exception_chain(error)
     if limits.expired or any(
         isinstance(cause, WireTimeout | TimeoutError) and not isinstance(cause, NewConnectionError) for cause in chain
     ):  # to urllib3 a refused connection is a kind of timeout
-        return TimedOut(system, f"{what}: no answer within {limits.seconds:.1f} s")
-    if isinstance(error, Unfit):
-        return Rejected(system, f"{what}: {error}")
+        return TimedOut(system, f"{operation}: no answer within {limits.seconds:.1f} s")
+    if isinstance(error, UnacceptableResponse):
+        return Rejected(system, f"{operation}: {error}")
     tls = "TLS: " if any(isinstance(cause, ssl.SSLError) for cause in chain) else ""
-    return Unreachable(system, f"{what}: {tls}{_innermost(chain)}")
+    return Unreachable(system, f"{operation}: {tls}{_root_cause_message(chain)}")
 
 
-def _causes(error: BaseException) -> list[BaseException]:
+def _exception_chain(error: BaseException) -> list[BaseException]:
     """Return an exception and those it wraps, outermost first, following `reason`, arguments and causes."""
     chain: list[BaseException] = []
     current: object = error
@@ -246,7 +248,7 @@ def _causes(error: BaseException) -> list[BaseException]:
     return chain
 
 
-def _innermost(chain: list[BaseException]) -> str:
+def _root_cause_message(chain: list[BaseException]) -> str:
     """Return the innermost operating system or TLS message in an exception chain, or else the last exception's text."""
     for cause in reversed(chain):
         text = getattr(cause, "strerror", None) or getattr(cause, "verify_message", None)
@@ -258,4 +260,4 @@ def _innermost(chain: list[BaseException]) -> str:
 def one_line(text: object) -> str:
     """Collapse a value's text to a single line, and truncate it for use in a message."""
     line = " ".join(str(text).split()) or type(text).__name__
-    return line if len(line) <= MESSAGE_LIMIT else f"{line[:MESSAGE_LIMIT]}..."
+    return line if len(line) <= MESSAGE_MAX_CHARS else f"{line[:MESSAGE_MAX_CHARS]}..."

@@ -22,12 +22,12 @@ from urllib3.exceptions import HTTPError
 from trimtab import __version__
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.http_limits import (
-    Limits,
+    CallLimits,
     close_connections,
-    failure,
+    error_type_for_status,
     one_line,
-    refusal,
     track_connections,
+    translate_http_error,
 )
 from trimtab_controller.clients.kube_credentials import Credentials, load_kubeconfig
 from trimtab_controller.clients.kube_watch import Watch
@@ -57,14 +57,16 @@ class FieldConflict(Conflict):
         self.fields = fields
 
 
-def path_of(api: str, plural: str, namespace: str, name: str = "") -> str:
+def resource_path(api: str, plural: str, namespace: str, name: str = "") -> str:
     """Build the API path of a namespaced collection, or of one object in it if `name` is given."""
     root = "/api" if api == "v1" else "/apis"
     path = f"{root}/{api}/namespaces/{quote(namespace, safe='')}/{plural}"
     return f"{path}/{quote(name, safe='')}" if name else path
 
 
-def items_at(kube: KubeApi, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
+def list_or_empty(
+    kube: KubeApi, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline
+) -> dict[str, Any]:
     """List a collection; return an empty list object if the server does not know the kind.
 
     Authorization is checked before existence, so after a 403 the API group itself is probed.
@@ -72,16 +74,16 @@ def items_at(kube: KubeApi, path: str, *, query: Mapping[str, str] | None = None
     Raises:
         DependencyError: the call failed for another reason.
     """
-    nothing: dict[str, Any] = {"items": [], "metadata": {}}
+    empty_list: dict[str, Any] = {"items": [], "metadata": {}}
     try:
         return kube.get(path, query=query, deadline=deadline)
     except NotFound:
-        return nothing
+        return empty_list
     except Denied:
         try:
             kube.get("/".join(path.split("/")[:4]), deadline=deadline)
         except NotFound:
-            return nothing
+            return empty_list
         raise
 
 
@@ -118,7 +120,7 @@ class KubeApi:
             else:
                 may_block = load_kubeconfig(settings.kubeconfig, configuration, timeout_seconds)
         except Exception as error:  # the loaders raise whatever the file makes them stumble on
-            raise ConfigError(_no_credentials(settings, error)) from error
+            raise ConfigError(_credentials_error_message(settings, error)) from error
         return cls(client.ApiClient(configuration), timeout_seconds=timeout_seconds, credentials_may_block=may_block)
 
     def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Deadline) -> dict[str, Any]:
@@ -205,9 +207,9 @@ class KubeApi:
         deadline: Deadline,
     ) -> dict[str, Any]:
         """Send one request within the time and size limits, without retries, and return the JSON response."""
-        what = f"{method} {path}"
+        operation = f"{method} {path}"
         if deadline.expired():
-            raise TimedOut(SYSTEM, f"{what}: not asked, no time left in this tick")
+            raise TimedOut(SYSTEM, f"{operation}: not asked, no time left in this tick")
         seconds = deadline.cap(self._timeout_seconds)
         url = f"{self._client.configuration.host}{path}" + (f"?{urlencode(query)}" if query else "")
         data = None if body is None else json.dumps(body, separators=(",", ":"), allow_nan=False).encode()
@@ -215,7 +217,7 @@ class KubeApi:
         headers = self._headers(None if data is None else content_type, call_deadline)
         seconds = call_deadline.cap(seconds)
         pool_manager = self._client.rest_client.pool_manager
-        with Limits(seconds, BODY_LIMIT_BYTES, deadline.clock) as limits:
+        with CallLimits(seconds, BODY_LIMIT_BYTES, deadline.clock) as limits:
             try:
                 response = pool_manager.urlopen(
                     method,
@@ -229,13 +231,13 @@ class KubeApi:
                 )
                 content = limits.read(response)
             except (HTTPError, OSError, ValueError) as error:
-                raise failure(SYSTEM, what, error, limits) from error
-        answer = _parse(content)
+                raise translate_http_error(SYSTEM, operation, error, limits) from error
+        document = _parse_json_object(content)
         if response.status >= HTTPStatus.MULTIPLE_CHOICES:
-            raise _refusal(f"{what}: {response.status}", response, answer)
-        if answer is None:
-            raise Unreachable(SYSTEM, f"{what}: the answer is no JSON object")
-        return answer
+            raise _error_from_response(f"{operation}: {response.status}", response, document)
+        if document is None:
+            raise Unreachable(SYSTEM, f"{operation}: the answer is no JSON object")
+        return document
 
     def _headers(self, content_type: str | None, deadline: Deadline | None = None) -> dict[str, str]:
         """Build the request headers, including the current authorization token."""
@@ -255,7 +257,7 @@ def _use_pod_credentials(settings: Settings) -> bool:
     return settings.kubernetes == "in-cluster"
 
 
-def _no_credentials(settings: Settings, error: Exception) -> str:
+def _credentials_error_message(settings: Settings, error: Exception) -> str:
     """Build the message for credentials that could not be loaded, naming the flag that would fix it."""
     reason = one_line(error)
     if settings.kubernetes == "in-cluster":
@@ -267,21 +269,23 @@ def _no_credentials(settings: Settings, error: Exception) -> str:
     return f"no Kubernetes found ({reason}); give --kubeconfig FILE, or --kubernetes off to do without"
 
 
-def _parse(content: bytes) -> dict[str, Any] | None:
+def _parse_json_object(content: bytes) -> dict[str, Any] | None:
     """Parse a response body as a JSON object; return None if it is anything else."""
     try:
-        answer = json.loads(content)
+        document = json.loads(content)
     except (ValueError, RecursionError):
         return None
-    return answer if isinstance(answer, dict) else None
+    return document if isinstance(document, dict) else None
 
 
-def _refusal(what: str, response: BaseHTTPResponse, answer: dict[str, Any] | None) -> DependencyError:
+def _error_from_response(
+    operation: str, response: BaseHTTPResponse, document: dict[str, Any] | None
+) -> DependencyError:
     """Build the `DependencyError` for an unsuccessful API response, with the owners of any conflicting fields."""
-    reason = answer.get("message") if answer else None
-    message = f"{what} {one_line(reason or response.reason or 'unknown status')}"
-    if response.status == HTTPStatus.CONFLICT and answer:
-        details = answer.get("details")
+    reason = document.get("message") if document else None
+    message = f"{operation} {one_line(reason or response.reason or 'unknown status')}"
+    if response.status == HTTPStatus.CONFLICT and document:
+        details = document.get("details")
         causes = details.get("causes") if isinstance(details, dict) else None
         conflicts = [
             cause
@@ -292,8 +296,8 @@ def _refusal(what: str, response: BaseHTTPResponse, answer: dict[str, Any] | Non
             managers = dict.fromkeys(_manager_of(str(cause.get("message", ""))) for cause in conflicts)
             fields = dict.fromkeys(str(cause.get("field", "")) for cause in conflicts)
             return FieldConflict(message, tuple(managers), tuple(fields))
-    error_type = refusal(response.status)
-    is_status = answer is not None and answer.get("kind") == "Status"
+    error_type = error_type_for_status(response.status)
+    is_status = document is not None and document.get("kind") == "Status"
     if error_type is Unreachable and is_status and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         # Such as the scale of a custom resource without `spec.replicas`, or a call whose webhook is down.
         return Unreachable(SYSTEM, message, server_answered=True)

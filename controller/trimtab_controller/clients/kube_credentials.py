@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from trimtab_controller.clients import plugin_runner
-from trimtab_controller.clients.deadline import Background, Deadline
+from trimtab_controller.clients.deadline import BackgroundCall, Deadline
 from trimtab_controller.clients.http_limits import one_line
 from trimtab_controller.errors import ConfigError, Denied, TimedOut
 
@@ -102,7 +102,7 @@ def load_kubeconfig(path: str, configuration: Any, request_timeout_seconds: floa
         load()
         return False
     deadline = Deadline.after(seconds)
-    loading = Background[None](SYSTEM)
+    loading = BackgroundCall[None](SYSTEM)
     loading.start(load)
     if not loading.wait(deadline) or deadline.expired():
         raise ConfigError(

@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 from urllib3 import BaseHTTPResponse, PoolManager
 from urllib3.exceptions import HTTPError
 
-from trimtab_controller.clients.http_limits import MESSAGE_LIMIT, close_connections, one_line, refusal
+from trimtab_controller.clients.http_limits import MESSAGE_MAX_CHARS, close_connections, error_type_for_status, one_line
 from trimtab_controller.errors import Rejected, Unreachable
 
 SYSTEM = "Kubernetes"
@@ -55,8 +55,10 @@ class Watch:
             )
             with contextlib.closing(response):
                 if response.status != HTTPStatus.OK:
-                    body = response.read(4 * MESSAGE_LIMIT).decode(errors="replace")
-                    raise refusal(response.status)(SYSTEM, f"watch: {response.status} {_status_message(body)}")
+                    body = response.read(4 * MESSAGE_MAX_CHARS).decode(errors="replace")
+                    raise error_type_for_status(response.status)(
+                        SYSTEM, f"watch: {response.status} {_status_message(body)}"
+                    )
                 # The headers must come promptly, but there may be no event for the whole watch.
                 if sock := getattr(response.connection, "sock", None):
                     sock.settimeout(WATCH_SECONDS + self._timeout_seconds)

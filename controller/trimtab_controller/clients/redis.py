@@ -30,15 +30,25 @@ from trimtab_controller.settings import Settings, read_secret
 
 SYSTEM = "Redis"
 MAX_CONNECTIONS = 16
-_NOT_SERVING = ("READONLY", "LOADING", "MASTERDOWN", "OOM", "MISCONF", "NOREPLICAS", "CLUSTERDOWN", "TRYAGAIN", "BUSY")
-_NOT_ALLOWED = ("NOAUTH", "WRONGPASS", "NOPERM")
+_UNAVAILABLE_CODES = (
+    "READONLY",
+    "LOADING",
+    "MASTERDOWN",
+    "OOM",
+    "MISCONF",
+    "NOREPLICAS",
+    "CLUSTERDOWN",
+    "TRYAGAIN",
+    "BUSY",
+)
+_DENIED_CODES = ("NOAUTH", "WRONGPASS", "NOPERM")
 _DENIALS = (exceptions.AuthenticationError, exceptions.AuthorizationError, exceptions.NoPermissionError, ConfigError)
 _OUTAGES = (exceptions.ConnectionError, exceptions.ReadOnlyError, exceptions.OutOfMemoryError, OSError)
 _CONNECTING = re.compile(r"^Error -?\d+ connecting to (.*?)\. (.*)\.$")
 """Extracts the address and the reason from redis-py's connection error message."""
 Command = tuple[tuple[Any, ...], dict[str, Any]]
 
-KEYLESS = {"SCRIPT LOAD", "PING", "INFO", "CONFIG SET", "CONFIG GET", "ACL"}
+KEYLESS_COMMANDS = {"SCRIPT LOAD", "PING", "INFO", "CONFIG SET", "CONFIG GET", "ACL"}
 """Commands without a key, which are sent to every shard of a cluster."""
 
 
@@ -65,25 +75,27 @@ def connect(settings: Settings, *, text: bool = True) -> redis.Redis:
     Raises:
         ConfigError: the password or CA file cannot be read, or the URL has an unknown option.
     """
-    place = _place(settings, text=text, command_packer=_Packer())
+    topology = _topology(settings, text=text, command_packer=_Packer())
 
     def pool(slot: int) -> redis.ConnectionPool:
         """Create a connection pool for the server that owns a hash slot."""
-        made = redis.BlockingConnectionPool.from_url(place.url, timeout=settings.redis_timeout_seconds, **place.options)
-        place.route_pool(made, slot)
-        return made
+        new_pool = redis.BlockingConnectionPool.from_url(
+            topology.url, timeout=settings.redis_timeout_seconds, **topology.options
+        )
+        topology.route_pool(new_pool, slot)
+        return new_pool
 
-    return Client(place, pool)
+    return Client(topology, pool)
 
 
 def connect_asyncio(settings: Settings, policy: str) -> redis.asyncio.Redis:
     """Create an asyncio Redis client for the shard that holds a policy's keys. Bad settings raise `ConfigError`."""
-    return _place(settings).asyncio_client(Keys(policy).ranking, client_name="trimtab-gateway")
+    return _topology(settings).asyncio_client(Keys(policy).ranking, client_name="trimtab-gateway")
 
 
-def _place(settings: Settings, *, text: bool = True, **more: Any) -> RedisTopology:
+def _topology(settings: Settings, *, text: bool = True, **extra_options: Any) -> RedisTopology:
     """Build the Redis topology (server, cluster or Sentinel) from the settings; raise `ConfigError` for a bad URL."""
-    options = _options(settings, text=text) | more
+    options = _connection_options(settings, text=text) | extra_options
     try:
         return RedisTopology(settings.redis_url, **options)
     except (ValueError, TypeError) as error:
@@ -97,12 +109,13 @@ class _Packer:
     def pack(name: str, *arguments: str | bytes | float) -> list[bytes]:
         """Encode a command and its arguments in the Redis wire protocol."""
         parts = [
-            one if isinstance(one, bytes) else str(one).encode(errors="replace") for one in (*name.split(), *arguments)
+            part if isinstance(part, bytes) else str(part).encode(errors="replace")
+            for part in (*name.split(), *arguments)
         ]
         return [pack_command(parts)]
 
 
-def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
+def _connection_options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
     """Build redis-py's connection options from the settings: timeouts, retry, credentials and TLS."""
     timeout = settings.redis_timeout_seconds
     options: dict[str, Any] = {
@@ -126,7 +139,7 @@ def _options(settings: Settings, *, text: bool = True) -> dict[str, Any]:
     if settings.redis_ca_file:
         if not RedisTopology(url).url.startswith("rediss:"):
             raise ConfigError("--redis-ca-file: only a rediss:// URL uses TLS")
-        options["ssl_ca_certs"] = _certificates(settings.redis_ca_file)
+        options["ssl_ca_certs"] = _validate_ca_file(settings.redis_ca_file)
     return options
 
 
@@ -136,27 +149,27 @@ def redis_errors() -> Iterator[None]:
     try:
         yield
     except (exceptions.RedisError, ConfigError, OSError) as error:
-        raise translate(error) from error
+        raise translate_redis_error(error) from error
 
 
-def translate(error: Exception) -> DependencyError:
+def translate_redis_error(error: Exception) -> DependencyError:
     """Convert a redis-py exception, or a failure to read the password file, into the matching `DependencyError`."""
-    words = _CONNECTING.sub(r"\1: \2", plain_words(error)) or type(error).__name__
-    if words.startswith("a password is required"):
+    message = _CONNECTING.sub(r"\1: \2", plain_words(error)) or type(error).__name__
+    if message.startswith("a password is required"):
         return Denied(SYSTEM, "a password is required; give --redis-password-file")
-    code = words.partition(" ")[0].rstrip(":,.")
-    if words.startswith("Error running script"):  # Redis before 7 has the code of what failed within
-        code = next((word[1:] for word in words.split() if word.startswith("-") and word[1:].isupper()), code)
+    code = message.partition(" ")[0].rstrip(":,.")
+    if message.startswith("Error running script"):  # Redis before 7 has the code of what failed within
+        code = next((word[1:] for word in message.split() if word.startswith("-") and word[1:].isupper()), code)
     if isinstance(error, exceptions.TimeoutError | TimeoutError):
         return TimedOut(SYSTEM, "no answer in time")
-    if isinstance(error, _DENIALS) or code in _NOT_ALLOWED:
-        return Denied(SYSTEM, words)
-    if isinstance(error, _OUTAGES) or code in _NOT_SERVING:
-        return Unreachable(SYSTEM, words)
-    return Rejected(SYSTEM, words)
+    if isinstance(error, _DENIALS) or code in _DENIED_CODES:
+        return Denied(SYSTEM, message)
+    if isinstance(error, _OUTAGES) or code in _UNAVAILABLE_CODES:
+        return Unreachable(SYSTEM, message)
+    return Rejected(SYSTEM, message)
 
 
-def _certificates(path: str) -> str:
+def _validate_ca_file(path: str) -> str:
     """Return the path if it is a PEM file of CA certificates; otherwise raise `ConfigError`."""
     try:
         if not Path(path).is_file():
@@ -173,14 +186,14 @@ class Client(redis.Redis):
     redis-py's cluster client fails a whole pipeline if one shard is down. Here only that shard's commands fail.
 
     Args:
-        place: the Redis topology.
+        topology: the Redis topology.
         pool: creates a connection pool for the server that owns a hash slot.
     """
 
-    def __init__(self, place: RedisTopology, pool: Callable[[int], redis.ConnectionPool]) -> None:
+    def __init__(self, topology: RedisTopology, pool: Callable[[int], redis.ConnectionPool]) -> None:
         super().__init__(connection_pool=pool(0))
         self.auto_close_connection_pool = True
-        self._place = place
+        self._place = topology
         self._pool = pool
         self._shards: dict[int, redis.Redis] = {}
 
@@ -197,8 +210,8 @@ class Client(redis.Redis):
         """Run a command; in a cluster, on its key's shard, or on every shard if it has no key."""
         if not self.clustered():
             return super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
-        if args[0] in KEYLESS:
-            replies = [_try(shard.execute_command, *args, **options) for shard in self._all()]
+        if args[0] in KEYLESS_COMMANDS:
+            replies = [_result_or_error(shard.execute_command, *args, **options) for shard in self._all_shards()]
             replies.sort(key=lambda reply: isinstance(reply, Exception))
         else:
             replies = self.run([(args, options)])
@@ -211,25 +224,27 @@ class Client(redis.Redis):
         values.
         """
         replies: list[Any] = [None] * len(commands)
-        left = list(range(len(commands)))
+        pending = list(range(len(commands)))
         for _ in range(2):  # again when a shard has moved
             groups: dict[int, list[int]] = defaultdict(list)
-            for index in left:
-                groups[self._place.find(slot_of(_key(commands[index][0])))[0]].append(index)
-            left = []
-            for last, members in groups.items():
-                pipeline = self._shard(last).pipeline(transaction=False)
+            for index in pending:
+                groups[self._place.find(slot_of(_routing_key(commands[index][0])))[0]].append(index)
+            pending = []
+            for last_slot, members in groups.items():
+                pipeline = self._shard(last_slot).pipeline(transaction=False)
                 for index in members:
                     args, options = commands[index]
                     pipeline.execute_command(*args, **options)  # type: ignore[no-untyped-call]
-                got = _try(pipeline.execute, raise_on_error=False)
-                if isinstance(got, exceptions.ConnectionError):
-                    left += members
+                shard_replies = _result_or_error(pipeline.execute, raise_on_error=False)
+                if isinstance(shard_replies, exceptions.ConnectionError):
+                    pending += members
                 for index, reply in zip(
-                    members, [got] * len(members) if isinstance(got, Exception) else got, strict=True
+                    members,
+                    [shard_replies] * len(members) if isinstance(shard_replies, Exception) else shard_replies,
+                    strict=True,
                 ):
                     replies[index] = reply
-            if not left:
+            if not pending:
                 break
         return replies
 
@@ -242,7 +257,7 @@ class Client(redis.Redis):
         if not self.clustered():
             yield from super().scan_iter(*args, **options)
             return
-        for shard in self._all():
+        for shard in self._all_shards():
             yield from shard.scan_iter(*args, **options)
 
     def unlink(self, *names: Any) -> int:
@@ -258,15 +273,15 @@ class Client(redis.Redis):
             self._shards.popitem()[1].close()
         super().close()
 
-    def _all(self) -> list[redis.Redis]:
+    def _all_shards(self) -> list[redis.Redis]:
         """Return a client for each shard of the cluster."""
-        return [self._shard(last) for last in self._place.shards()]
+        return [self._shard(last_slot) for last_slot in self._place.shards()]
 
-    def _shard(self, last: int) -> redis.Redis:
+    def _shard(self, last_slot: int) -> redis.Redis:
         """Return the cached client of the shard whose slot range ends at `last_slot`, creating it if needed."""
-        if last not in self._shards:
-            self._shards[last] = redis.Redis.from_pool(self._pool(last))
-        return self._shards[last]
+        if last_slot not in self._shards:
+            self._shards[last_slot] = redis.Redis.from_pool(self._pool(last_slot))
+        return self._shards[last_slot]
 
 
 class _Pipeline(Pipeline):
@@ -289,12 +304,12 @@ class _Pipeline(Pipeline):
         return replies
 
 
-def _key(args: Sequence[Any]) -> Any:
+def _routing_key(args: Sequence[Any]) -> Any:
     """Return the key that determines a command's shard: its first argument, or a script's first key."""
     return str(args[3 if args[0] in ("EVAL", "EVALSHA") else 1])
 
 
-def _try(call: Callable[..., Any], *args: Any, **options: Any) -> Any:
+def _result_or_error(call: Callable[..., Any], *args: Any, **options: Any) -> Any:
     """Call a function and return its result, or the Redis or socket error that it raised."""
     try:
         return call(*args, **options)

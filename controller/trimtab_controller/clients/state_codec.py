@@ -20,7 +20,7 @@ MAX_BYTES = 2 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Document:
+class StateDocument:
     """The stored form of a policy's state.
 
     `v` increases only if a field changes its meaning; removed and retyped fields are detected by validation. Parts of
@@ -34,45 +34,45 @@ class Document:
     __pydantic_config__: ClassVar[ConfigDict] = ConfigDict(strict=True, allow_inf_nan=False, extra="forbid")
 
 
-_DOCUMENT = TypeAdapter(Document)
+_DOCUMENT = TypeAdapter(StateDocument)
 
 
-def as_text(policy: str, memory: PolicyState) -> str:
+def encode_state(policy: str, memory: PolicyState) -> str:
     """Serialize a policy's state as JSON; return an empty string if it is too large or cannot be serialized."""
     # pydantic serializes read-only mappings only through `fallback`, which is four times slower than a dict.
     values = {field.name: getattr(memory, field.name) for field in fields(memory)}
     plain: dict[str, Any] = {name: dict(value) for name, value in values.items() if isinstance(value, MappingProxyType)}
     try:
         text = _DOCUMENT.dump_json(
-            Document(1, policy, replace(memory, **plain)), by_alias=True, fallback=dict, warnings=False
+            StateDocument(1, policy, replace(memory, **plain)), by_alias=True, fallback=dict, warnings=False
         )
     except ValueError:
         return ""
     return text.decode() if len(text) <= MAX_BYTES else ""
 
 
-def from_text(text: str, policy: str, at: float) -> PolicyState | None:
+def decode_state(text: str, policy: str, at: float) -> PolicyState | None:
     """Parse a stored state; return None if it is invalid, of another version or policy, or newer than `at`."""
     try:
         document = _DOCUMENT.validate_json(text)
     except ValidationError as error:
         try:
-            document = _DOCUMENT.validate_json(_without_learned(text, error))
+            document = _DOCUMENT.validate_json(_drop_invalid_scaling_state(text, error))
         except (ValueError, KeyError):  # a ValidationError is a ValueError
             return None
-    remembered = document.memory
-    return remembered if document.policy == policy and remembered.at is not None and remembered.at <= at else None
+    state = document.memory
+    return state if document.policy == policy and state.at is not None and state.at <= at else None
 
 
-def _without_learned(text: str, error: ValidationError) -> str:
+def _drop_invalid_scaling_state(text: str, error: ValidationError) -> str:
     """Return the document without the fields of `memory.replicas` that failed validation, so that they are reset.
 
     Raises `KeyError` if anything else is invalid.
     """
     raw = from_json(text)
-    for fault in error.errors():
-        place = fault["loc"]
-        if place[:2] != ("memory", "replicas") or len(place) < 3:
-            raise KeyError(place)
-        raw["memory"]["replicas"].pop(place[2], None)
+    for detail in error.errors():
+        path = detail["loc"]
+        if path[:2] != ("memory", "replicas") or len(path) < 3:
+            raise KeyError(path)
+        raw["memory"]["replicas"].pop(path[2], None)
     return json.dumps(raw)

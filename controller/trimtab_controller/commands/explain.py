@@ -16,7 +16,7 @@ from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import Record, after, policies
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 
 def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, now: datetime | None = None) -> int:
@@ -42,9 +42,9 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     record, since = _recorded(folder, key, wanted)
     shown = {"age_seconds": round(moment.timestamp() - record["at"], 3), "record": record, "since": since_then(since)}
     if as_json:
-        say(json.dumps(shown, indent=2, ensure_ascii=False, default=str))
+        print_safe(json.dumps(shown, indent=2, ensure_ascii=False, default=str))
     else:
-        say(text(shown, Style.of(sys.stdout)))
+        print_safe(text(shown, Style.of(sys.stdout)))
     return 0
 
 

@@ -12,7 +12,7 @@ from trimtab_controller.model.plan import Plan
 from trimtab_controller.policy.schema import Mode
 from trimtab_controller.report.logs import configure
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 
 def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:
@@ -29,12 +29,12 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
             "warnings": warnings,
             "plans": [p.as_dict() for p in report.plans],
         }
-        say(json.dumps(shown, indent=2, ensure_ascii=False))
+        print_safe(json.dumps(shown, indent=2, ensure_ascii=False))
     else:
         modes = {policy.key: policy.spec.mode for policy in app.store.policies}
-        say("\n\n".join(_text(p, modes[p.policy]) for p in report.plans))
+        print_safe("\n\n".join(_text(p, modes[p.policy]) for p in report.plans))
     for problem in (*app.store.current.warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
-        say(f"trimtab: {problem}", sys.stderr)
+        print_safe(f"trimtab: {problem}", sys.stderr)
     return 1 if problems or report.bugs else 0
 
 

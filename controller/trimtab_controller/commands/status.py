@@ -15,7 +15,7 @@ from trimtab_controller.app import App, build
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.commands.table import number, table
-from trimtab_controller.decide.slo import unmeasured
+from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, known
@@ -24,7 +24,7 @@ from trimtab_controller.report.logs import configure
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import refusal
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 READ_SECONDS = 6.0
 
@@ -41,10 +41,10 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, cl
             text = json.dumps(shown, indent=2) if as_json else _text(state, app.clock.time())
             if watch_seconds is not None and sys.stdout.isatty():
                 sys.stdout.write("\x1b[H\x1b[2J")
-            say(text)
+            print_safe(text)
             sys.stdout.flush()
             for problem in (*warnings, *problems):
-                say(f"trimtab: {problem}", sys.stderr)
+                print_safe(f"trimtab: {problem}", sys.stderr)
             if watch_seconds is None:
                 return 1 if problems else 0
             app.clock.sleep(watch_seconds)
@@ -73,7 +73,7 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         match service.hpa:
             case Known(value=HpaView(name=name, holder=FieldOwner() as holder, foreign_owner=None) as hpa):
                 state["hpa"]["held"] = refusal(holder, hpa, name, policy.metadata.namespace)
-        state["not_measured"] = unmeasured(policy.spec.slo, service)
+        state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
         state["scale"] = reading(service.scale)
         state["queue"] = reading(service.queue)
         states.append(state)

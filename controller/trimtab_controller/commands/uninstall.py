@@ -20,20 +20,20 @@ from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.act.waker import steers
 from trimtab_controller.clients import state_codec
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, items_at, path_of
+from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
 from trimtab_controller.clients.redis import connect, redis_errors
 from trimtab_controller.election import lease
 from trimtab_controller.errors import ConfigError, Denied, DependencyError, NotFound
 from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView, ScalerKind
-from trimtab_controller.policy.load import from_text
+from trimtab_controller.policy.load import deserialize_policies
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.scaler import give_back, own_metric, sleep_marks
 from trimtab_controller.scaler.kinds import HPA, KINDS
 from trimtab_controller.scaler.parse import INSTALLATION, read_all
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 PATIENCE_SECONDS = 120.0
 ATTEMPTS = 50
@@ -69,29 +69,29 @@ def uninstall(
     deadline = Deadline.after(PATIENCE_SECONDS, clock)
     found = left = False
     if kube is None:
-        say("HPAs and ScaledObjects are not looked at: without Kubernetes", sys.stderr)
+        print_safe("HPAs and ScaledObjects are not looked at: without Kubernetes", sys.stderr)
     else:
         if not dry_run:
             _await_stop(kube, installation, deadline)
         policies, sleeps = _stored(redis, installation)
         handover = _Handover(kube, installation, policies, sleeps, deadline, keep_bounds=keep_bounds, dry_run=dry_run)
         for done, message in handover.run():
-            say(message, None if done else sys.stderr)
+            print_safe(message, None if done else sys.stderr)
             left |= not done
             found = True
     if dry_run:
-        say("dry run: nothing was changed" if found else f"no autoscaler of Trimtab in {installation} was found")
+        print_safe("dry run: nothing was changed" if found else f"no autoscaler of Trimtab in {installation} was found")
         return int(left or not found)
     if kube is not None:
         with contextlib.suppress(NotFound):
-            kube.delete(path_of(lease.API, "leases", installation, lease.NAME), deadline=deadline)
-            say(f"{installation}: Lease {lease.NAME}: deleted")
+            kube.delete(resource_path(lease.API, "leases", installation, lease.NAME), deadline=deadline)
+            print_safe(f"{installation}: Lease {lease.NAME}: deleted")
             found = True
     may_run = kube is None
     if deleted := _clean(redis, installation, queues=queues, may_run=may_run, keep_state=left, now=clock.time()):
-        say(f"Redis: keys deleted: {deleted}")
+        print_safe(f"Redis: keys deleted: {deleted}")
     elif not found:
-        say(f"no Trimtab was found in namespace {installation}", sys.stderr)
+        print_safe(f"no Trimtab was found in namespace {installation}", sys.stderr)
         return 1
     return int(left)
 
@@ -99,13 +99,15 @@ def uninstall(
 def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
     """A daemon that runs would take everything up again."""
     query = {"labelSelector": "app.kubernetes.io/name=trimtab"}
-    while pods := kube.get(path_of("v1", "pods", installation), query=query, deadline=deadline)["items"]:
+    while pods := kube.get(resource_path("v1", "pods", installation), query=query, deadline=deadline)["items"]:
         running = [pod["metadata"]["name"] for pod in pods if not pod["metadata"].get("deletionTimestamp")]
         if running:
             raise ConfigError(f"Trimtab still runs in {installation} ({running[0]}): first `kubectl delete -k FOLDER`")
         deadline.clock.sleep(1.0)
     with contextlib.suppress(NotFound):  # one outside the cluster has no pod there
-        held = kube.get(path_of(lease.API, "leases", installation, lease.NAME), deadline=deadline).get("spec") or {}
+        held = (
+            kube.get(resource_path(lease.API, "leases", installation, lease.NAME), deadline=deadline).get("spec") or {}
+        )
         if held.get("holderIdentity") and held.get("renewTime"):
             silent = deadline.clock.time() - datetime.fromisoformat(held["renewTime"]).timestamp()
             if silent < (held.get("leaseDurationSeconds") or 0):
@@ -118,13 +120,13 @@ def _scalers(kube: KubeApi, scaler: ScalerKind, installation: str, deadline: Dea
     """List the objects of one kind in all namespaces, or in the installation's own if RBAC allows no more."""
     path, query = f"/apis/{scaler.api}/{scaler.plural}", {"limit": str(PAGE)}
     try:
-        items_at(kube, path, query={"limit": "1"}, deadline=deadline)
+        list_or_empty(kube, path, query={"limit": "1"}, deadline=deadline)
     except Denied:
         where = f"{scaler.word}s outside namespace {installation}"
-        say(f"{where} are not looked at: this account may not list them", sys.stderr)
-        path = path_of(scaler.api, scaler.plural, installation)
+        print_safe(f"{where} are not looked at: this account may not list them", sys.stderr)
+        path = resource_path(scaler.api, scaler.plural, installation)
     while True:
-        page = items_at(kube, path, query=query, deadline=deadline)
+        page = list_or_empty(kube, path, query=query, deadline=deadline)
         # KEDA copies annotations to the HPAs that it owns.
         yield from (live for live in read_all(page, scaler) if live and live.foreign_owner is None)
         if not page["metadata"].get("continue"):
@@ -136,8 +138,8 @@ def _stored(redis: Any, installation: str) -> tuple[list[LoadPolicy], list[Sleep
     """Return the installation's last policies and its sleeping workloads, for objects without annotations."""
     try:
         with redis_errors():
-            policies = [item.policy for item in from_text(redis.get(key_of(installation)) or "")]
-            memories = [state_codec.from_text(redis.get(Keys(p.key).state) or "", p.key, math.inf) for p in policies]
+            policies = [item.policy for item in deserialize_policies(redis.get(key_of(installation)) or "")]
+            memories = [state_codec.decode_state(redis.get(Keys(p.key).state) or "", p.key, math.inf) for p in policies]
     except DependencyError:  # autoscalers are given back all the same, and deleting the keys reports the failure
         return [], []
     return policies, [memory.replicas.asleep for memory in memories if memory and memory.replicas.asleep]
@@ -217,7 +219,7 @@ class _Handover:
         namespace, name, scaler = live.namespace, live.name, live.scaler
         if live.created and live.holder is None:
             if not self.dry_run:
-                self.kube.delete(path_of(scaler.api, scaler.plural, namespace, name), deadline=self.deadline)
+                self.kube.delete(resource_path(scaler.api, scaler.plural, namespace, name), deadline=self.deadline)
             return True, f"{subject}: deleted, as Trimtab had created it; its workload keeps its replicas"
         for _ in range(ATTEMPTS):
             current = self._hpas.read(scaler, namespace, name, self.deadline)
@@ -247,7 +249,7 @@ def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_s
     deleted = 0
     with redis_errors():
         others = [redis.get(key) for key in redis.scan_iter("trimtab:policies:*") if key != own]
-        theirs = {item.policy.key for text in others for item in from_text(text or "")}
+        theirs = {item.policy.key for text in others for item in deserialize_policies(text or "")}
         keys = set(redis.scan_iter("trimtab:{*}:*", count=1000))
         for key in keys:
             policy, _, part = key.removeprefix("trimtab:{").partition("}:")
@@ -262,7 +264,7 @@ def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_s
     with redis_errors():
         for queue, names in parts.items():
             if queue and not queues and {key.rpartition(":")[2] for key in names} - HOUSEKEEPING:
-                say(f"Redis: {queue} holds requests or results, and stays; --queues deletes it too")
+                print_safe(f"Redis: {queue} holds requests or results, and stays; --queues deletes it too")
             else:
                 deleted += redis.unlink(*names)
         return deleted if keep_state else deleted + int(redis.unlink(own))

@@ -9,21 +9,21 @@ from pathlib import Path
 
 from trimtab_controller.errors import Fault
 from trimtab_controller.policy.load import load_paths
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 
 def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
     """Print what is wrong or outdated in these files and folders; whether all policies are valid."""
     loaded = load_paths(paths)
     if as_json:
-        say(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(loaded.warnings)}, indent=2))
+        print_safe(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(loaded.warnings)}, indent=2))
         return not loaded.faults
     for warning in loaded.warnings:
-        say(str(warning))
+        print_safe(str(warning))
     for line in dict.fromkeys(map(str, loaded.faults)):  # a YAML fault is recorded for both its file and its policy
-        say(line, sys.stderr)
+        print_safe(line, sys.stderr)
     if not loaded.faults:
-        say(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no faults")
+        print_safe(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no faults")
     return not loaded.faults
 
 

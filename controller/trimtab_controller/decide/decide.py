@@ -11,14 +11,14 @@ from typing import Any
 from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
-from trimtab_controller.decide.slo import unmeasured
+from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import ServiceView, view_of
 from trimtab_controller.model.plan import Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import ServiceSnapshot
 from trimtab_controller.model.state import PolicyState, read_only
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.scrape_defaults import paced
+from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 
 Controller = Callable[[ServiceView, Any, Plan], tuple[Plan, Any]]
 """(view, its state, plan so far) -> the plan with its part, and its next state."""
@@ -44,10 +44,10 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     if memory.at is not None and memory.at > service.at:
         # The clock went back: what it has stamped would lie in the future and hold up everything until then.
         memory = PolicyState()
-    policy = paced(policy, service.scraped_every)
+    policy = adapt_to_scrape_interval(policy, service.scraped_every)
     spec, view = policy.spec, view_of(policy, service, memory)
     publishes = spec.routing is not None or spec.concurrency is not None
-    promises = unmeasured(spec.slo, service).items()
+    promises = unmeasurable_objectives(spec.slo, service).items()
     plan = Plan(
         policy.key,
         service.at,

@@ -15,7 +15,7 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, path_of
+from trimtab_controller.clients.kube import KubeApi, resource_path
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.errors import Conflict, DependencyError, NotFound
 from trimtab_controller.model.fence import Fence
@@ -50,8 +50,8 @@ class LeaseLeader(Leader):
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._kube = kube
-        self._collection = path_of(API, "leases", namespace)
-        self._path = path_of(API, "leases", namespace, name)
+        self._collection = resource_path(API, "leases", namespace)
+        self._path = resource_path(API, "leases", namespace, name)
         self._metadata = {"name": name, "namespace": namespace}
         self._identity = identity
         self._timing = timing or Timing()

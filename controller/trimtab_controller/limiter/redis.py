@@ -10,7 +10,7 @@ import redis
 
 from trimtab.contract import Keys
 from trimtab.queue import inspect_command, parse_inspection
-from trimtab_controller.clients.redis import redis_errors, translate
+from trimtab_controller.clients.redis import redis_errors, translate_redis_error
 from trimtab_controller.errors import DependencyError, LostLease
 from trimtab_controller.limiter.decision import LimitMove, LimitView
 from trimtab_controller.model.fence import Fence
@@ -43,7 +43,7 @@ def read_counters(client: redis.Redis, policies: Sequence[LoadPolicy]) -> dict[s
 def _view(limit: Any, queue: Any) -> Reading[LimitView]:
     for reply in (limit, queue):
         if isinstance(reply, Exception):
-            return Unknown(str(translate(reply)))
+            return Unknown(str(translate_redis_error(reply)))
     try:
         return Known(LimitView(parse_integer(limit), parse_inspection(queue)))
     except Exception as error:  # noqa: BLE001 - workers write there: whatever it is, it is this policy's alone

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, items_at, path_of
+from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.observe.pods import unfinished_pods
@@ -101,7 +101,7 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
     def items(path: str) -> dict[str, Any]:
         """List the objects at an API path; on failure, record the error and return an empty list."""
         try:
-            return {"items": items_at(kube, path, deadline=deadline)["items"]}
+            return {"items": list_or_empty(kube, path, deadline=deadline)["items"]}
         except DependencyError as error:
             cluster.refused.append(str(error))
             return {"items": []}
@@ -123,7 +123,7 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
             if cluster.workloads[pod_key][0] == "Job":
                 cluster.no_traffic_reasons[pod_key] = "a Job works off its own list, and answers no clients"
         for scaler in KINDS.values():  # in this order, as KEDA makes an HPA for each ScaledObject
-            path = path_of(scaler.api, scaler.plural, namespace)
+            path = resource_path(scaler.api, scaler.plural, namespace)
             for live in filter(None, read_all(items(path), scaler)):
                 spec = live.spec
                 autoscaler = AutoscalerInfo(
@@ -136,7 +136,7 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
 def _list_pods(kube: KubeApi, namespace: str, deadline: Deadline, errors: list[str]) -> list[Raw]:
     """List the metadata and spec of a namespace's unfinished pods; on failure, append the error to `errors`."""
     try:
-        pods = unfinished_pods(kube, path_of("v1", "pods", namespace), {}, deadline)
+        pods = unfinished_pods(kube, resource_path("v1", "pods", namespace), {}, deadline)
         return [{"metadata": pod["metadata"], "spec": pod.get("spec")} for pod in pods]
     except DependencyError as error:
         errors.append(str(error))

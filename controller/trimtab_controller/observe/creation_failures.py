@@ -9,7 +9,7 @@ from datetime import datetime
 from pydantic import BaseModel
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, path_of
+from trimtab_controller.clients.kube import KubeApi, resource_path
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.scaler.api_types import Text, listed, parsed
 from trimtab_controller.terminal import printable
@@ -61,7 +61,7 @@ def read_failures(kube: KubeApi, namespace: str, deadline: Deadline) -> list[Fai
     """Return the FailedCreate Events of a namespace; none if they cannot be read, as they only add detail to a hold."""
     if deadline.expired():
         return []
-    path = path_of("events.k8s.io/v1", "events", namespace)
+    path = resource_path("events.k8s.io/v1", "events", namespace)
     try:
         response = kube.get(path, query={"fieldSelector": "reason=FailedCreate"}, deadline=deadline)
         events = listed(response, "Event", lambda item: parsed(FailedCreate, item))

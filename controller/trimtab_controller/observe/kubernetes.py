@@ -8,8 +8,8 @@ from random import sample
 from typing import Any, TypeVar, cast
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, items_at, path_of
-from trimtab_controller.errors import DependencyError, NotFound, Throttled, TimedOut, Unreachable, unreadable
+from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
+from trimtab_controller.errors import DependencyError, NotFound, Throttled, TimedOut, Unreachable, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -226,7 +226,7 @@ def _read_scale(
         return plural
     if not plural.value:
         return Unknown(f"the API server knows no {kind} with a scale subresource in {api}")
-    return calls.read(f"{path_of(api, plural.value, namespace, name)}/scale", parse_scale, missing=nothing)
+    return calls.read(f"{resource_path(api, plural.value, namespace, name)}/scale", parse_scale, missing=nothing)
 
 
 class _TickReader:
@@ -247,12 +247,14 @@ class _TickReader:
 
     def list_autoscalers(self, scaler: ScalerKind, namespace: str) -> Known[list[HpaView | None]] | Unknown:
         """List a namespace's autoscalers of one kind, with None in place of each that cannot be parsed."""
-        path = path_of(scaler.api, scaler.plural, namespace)
-        return self._cached((path, ""), lambda: read_all(items_at(self._kube, path, deadline=self._deadline), scaler))
+        path = resource_path(scaler.api, scaler.plural, namespace)
+        return self._cached(
+            (path, ""), lambda: read_all(list_or_empty(self._kube, path, deadline=self._deadline), scaler)
+        )
 
     def pods(self, namespace: str, selector: str = "", *, all_teams: bool = False) -> Known[tuple[Pod, ...]] | Unknown:
         """List a namespace's unfinished pods, optionally filtered by a label selector."""
-        path, query = path_of("v1", "pods", namespace), {"labelSelector": selector} if selector else {}
+        path, query = resource_path("v1", "pods", namespace), {"labelSelector": selector} if selector else {}
         return self._cached(
             (path, selector), lambda: list_pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
         )
@@ -297,7 +299,7 @@ class _TickReader:
             self._record_failure(error, group)
             return error
         except Exception as error:  # noqa: BLE001 - only the policies that need this object lose data
-            return unreadable(SYSTEM, error)
+            return as_dependency_error(SYSTEM, error)
 
     def _record_failure(self, error: DependencyError, group: str) -> None:
         """Decide whether a failure affects one call, one API group or the whole server."""

@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 import redis
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import Background, Deadline
+from trimtab_controller.clients.deadline import BackgroundCall, Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import SYSTEM as REDIS
-from trimtab_controller.errors import DependencyError, unreadable
+from trimtab_controller.errors import DependencyError, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Sample, Signal
 from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Reading, ServiceSnapshot, Snapshot, Unknown
@@ -47,7 +47,7 @@ from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redi
 from trimtab_controller.observe.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics, classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.sleeping import SleepingServers
-from trimtab_controller.policy.address import is_within
+from trimtab_controller.policy.address import host_matches
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.scaler.api_types import SYSTEM as KUBERNETES
 from trimtab_controller.settings import Settings
@@ -85,10 +85,10 @@ class Observer:
         """The workloads that each policy scales, kept because a tick may cover only some policies."""
         self.own: Collection[str] = ()
         """The policies whose state need not be read, as this replica has written it."""
-        self._metrics_call: Background[MetricsResult] = Background(PROMETHEUS, clock)
-        self._kube_call: Background[Views[KubeView]] = Background(KUBERNETES, clock)
-        self._pods_call: Background[dict[str, Reading[Pods]]] = Background(KUBERNETES, clock)
-        self._redis_call: Background[Views[RedisView]] = Background(REDIS, clock)
+        self._metrics_call: BackgroundCall[MetricsResult] = BackgroundCall(PROMETHEUS, clock)
+        self._kube_call: BackgroundCall[Views[KubeView]] = BackgroundCall(KUBERNETES, clock)
+        self._pods_call: BackgroundCall[dict[str, Reading[Pods]]] = BackgroundCall(KUBERNETES, clock)
+        self._redis_call: BackgroundCall[Views[RedisView]] = BackgroundCall(REDIS, clock)
 
     def observe(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> Snapshot:
         """Read a snapshot of the policies at Unix time `at`. Outages are recorded in the snapshot, not raised."""
@@ -188,7 +188,7 @@ class Observer:
             )
             problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in warnings if text]
         except Exception as error:  # noqa: BLE001 - only this policy loses data
-            instances, complete_list, problem = (), False, unreadable(PROMETHEUS, error).message
+            instances, complete_list, problem = (), False, as_dependency_error(PROMETHEUS, error).message
         canaries = {pod.name for pod in canary_pods or ()}
         return ServiceSnapshot(
             policy=policy.key,
@@ -214,12 +214,12 @@ def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:
     return {key: KubeView(view.hpa, view.scale) for key, view in off}
 
 
-def _result_or_fallback(call: Background[T], deadline: Deadline, fallback: Callable[[DependencyError], T]) -> T:
+def _result_or_fallback(call: BackgroundCall[T], deadline: Deadline, fallback: Callable[[DependencyError], T]) -> T:
     """Wait for a background call and return its result, or `fallback(error)` if it fails or times out."""
     try:
         return call.result(deadline)
     except Exception as error:  # noqa: BLE001 - a malformed response can raise anything
-        return fallback(unreadable(call.system, error))
+        return fallback(as_dependency_error(call.system, error))
 
 
 def _unknown_views(
@@ -338,7 +338,7 @@ def _is_endpoint_allowed(
         return False
     rules = policy.spec.instances
     if rules.allow:
-        return any(is_within(_host_of(endpoint), entry) for entry in rules.allow)
+        return any(host_matches(_host_of(endpoint), entry) for entry in rules.allow)
     for name in template_labels(rules.endpoint):
         checked = name in rules.selector or (name == "pod_ip" and pod and pod.ip)
         if not checked and not (name == rules.key and is_keyed_by_pod(policy)) and not labels.get(name, "").isdigit():
@@ -346,8 +346,8 @@ def _is_endpoint_allowed(
     else:
         return True
     if isinstance(kube.pods, NotAsked):
-        return not is_within(_host_of(endpoint), LINK_LOCAL)
-    return pod is not None and pod.ip is not None and is_within(_host_of(endpoint), pod.ip)
+        return not host_matches(_host_of(endpoint), LINK_LOCAL)
+    return pod is not None and pod.ip is not None and host_matches(_host_of(endpoint), pod.ip)
 
 
 def _host_of(endpoint: str) -> str:

@@ -22,7 +22,13 @@ from requests.auth import HTTPBasicAuth
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.http_limits import Limits, close_connections, failure, refusal, track_connections
+from trimtab_controller.clients.http_limits import (
+    CallLimits,
+    close_connections,
+    error_type_for_status,
+    track_connections,
+    translate_http_error,
+)
 from trimtab_controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, TrimtabError
 from trimtab_controller.observe.prometheus_response import (
     LabelCache,
@@ -31,7 +37,7 @@ from trimtab_controller.observe.prometheus_response import (
     decode_vector,
     parse_response,
 )
-from trimtab_controller.settings import Settings, Url, bare, read_secret
+from trimtab_controller.settings import Settings, Url, read_secret, redact_url
 from trimtab_controller.terminal import printable
 
 SYSTEM = "Prometheus"
@@ -76,7 +82,7 @@ class _Response(requests.Response):
 
 
 class _Adapter(HTTPAdapter):
-    """A transport adapter that enforces the active `Limits`, with or without a proxy."""
+    """A transport adapter that enforces the active `CallLimits`, with or without a proxy."""
 
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
         """Create the connection pool, and track its connections so that a timeout can interrupt them."""
@@ -92,7 +98,7 @@ class _Adapter(HTTPAdapter):
     def build_response(self, req: requests.PreparedRequest, resp: Any) -> requests.Response:
         """Read the whole body within the active time and size limits, and wrap it in a response."""
         response = _Response()
-        response.raw = BytesIO(Limits.active().read(resp))
+        response.raw = BytesIO(CallLimits.active().read(resp))
         response.status_code = resp.status
         response.headers.update(resp.headers)
         response.url = req.url or ""
@@ -273,7 +279,7 @@ class PrometheusServer:
 
     def _call_with_limits(self, call: Callable[[], A], seconds: float) -> A:
         """Run a client call under the time and size limits, translating any failure into a `DependencyError`."""
-        with _PARSE_LOCK, Limits(seconds, BODY_MAX_BYTES, self.clock) as limits:
+        with _PARSE_LOCK, CallLimits(seconds, BODY_MAX_BYTES, self.clock) as limits:
             try:
                 return call()
             except Exception as error:  # a malformed response can raise anything
@@ -310,7 +316,7 @@ class PrometheusServer:
             return {}
         return document if isinstance(document, dict) else {}
 
-    def _translate_error(self, error: Exception, limits: Limits) -> DependencyError:
+    def _translate_error(self, error: Exception, limits: CallLimits) -> DependencyError:
         """Translate an exception from the HTTP client into a `DependencyError` with a readable message."""
         if self._session.last_response is not None:
             return self._error_from_response(
@@ -318,12 +324,12 @@ class PrometheusServer:
             )
         if isinstance(error, requests.exceptions.InvalidURL | requests.exceptions.MissingSchema):
             return self._error(Rejected, "this is no URL")
-        return failure(SYSTEM, self.url, error, limits)
+        return translate_http_error(SYSTEM, self.url, error, limits)
 
     def _error_from_response(self, response: requests.Response, default_reason: str) -> DependencyError:
         """Build the `DependencyError` for a redirect, an HTTP error status, or a body that is not a valid result."""
         if response.is_redirect:
-            location = bare(response.headers["location"])
+            location = redact_url(response.headers["location"])
             return self._error(Rejected, f"redirects to {location}; give the address it redirects to")
         document, body = self._document(), response.content.lstrip()
         plain_text = "" if body.startswith((b"<", b"{")) else body[:300].decode(errors="replace")
@@ -333,7 +339,7 @@ class PrometheusServer:
         reason = " ".join(str(detail).split())[:300]
         if response.status_code != requests.codes.ok:
             timed_out = response.status_code >= requests.codes.server_error and "timed out" in reason
-            error_type = TimedOut if timed_out else refusal(response.status_code)
+            error_type = TimedOut if timed_out else error_type_for_status(response.status_code)
             message = f"HTTP {response.status_code}{': ' + reason if reason else ''}"
             if response.status_code == requests.codes.bad_request:
                 return _BadRequest(SYSTEM, f"{self.url}: {message}", mentions_nocache=b"nocache" in body)

@@ -35,7 +35,7 @@ from trimtab_controller.observe.spelling import ORIGINAL_ONLY, Spelling, in_spel
 from trimtab_controller.policy.presets import Preset, load_preset
 from trimtab_controller.policy.scaling import ScaleTarget
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
-from trimtab_controller.policy.scrape_defaults import SCRAPES
+from trimtab_controller.policy.scrape_defaults import SCRAPES_PER_WINDOW
 from trimtab_controller.scaler.kinds import HPA
 
 MAX_CHUNK_MINUTES = 1440
@@ -139,7 +139,7 @@ def build_history_queries(
     scraping = [
         _detect_scraping_at(server, policy, at) for at in dict.fromkeys((points[0][0] + 4 * MINUTE, points[-1][0]))
     ]
-    scrape_interval = float(round(max(detected.every or 0.0 for detected in scraping))) or MINUTE / SCRAPES
+    scrape_interval = float(round(max(detected.every or 0.0 for detected in scraping))) or MINUTE / SCRAPES_PER_WINDOW
     labels = tuple(sorted({label for detected in scraping for label in detected.labels}))
     spellings = tuple(spelling for spelling in Spelling if any(spelling in detected.spellings for detected in scraping))
     reads_cpu = by_cpu or (preset is not None and Signal.CPU in preset.queries)
@@ -159,7 +159,7 @@ def build_history_queries(
         queries = _HistoryQueryBuilder(windowed_policy, preset, scraped, seen).queries()
         return {c: query for c, query in queries.items() if by_cpu or c is not Column.CPU_USED}
 
-    window = max(float(MINUTE), SCRAPES * scrape_interval)
+    window = max(float(MINUTE), SCRAPES_PER_WINDOW * scrape_interval)
     plain = {
         c: query for c, query in queries_for_window(window, scraped._replace(labels=())).items() if c in SERVER_COLUMNS
     }
@@ -374,7 +374,7 @@ class _HistoryQueryBuilder:
 
     def queries(self) -> dict[Column, str]:
         """Build the PromQL query for each history column."""
-        interval, key = self.scraping.every or MINUTE / SCRAPES, self.policy.spec.instances.key
+        interval, key = self.scraping.every or MINUTE / SCRAPES_PER_WINDOW, self.policy.spec.instances.key
         recent = f"last_over_time({self.seen}[{duration(PRESENCE_INTERVALS * interval)}])"
         answered = " > 0" if self.seen.startswith("up{") else ""
         running = f"count(group by ({key}) ({recent}))"
@@ -493,7 +493,7 @@ class _HistoryQueryBuilder:
             by_column[Column.GPUS] = f"max({of_one} {instance_filter})"
             of_pods = matchers([pod_selector(self.policy)])
             used, of_whole_pods = (
-                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{duration(SCRAPES * MINUTE)}])"
+                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{duration(SCRAPES_PER_WINDOW * MINUTE)}])"
                 for series in (CONTAINERS, POD_CGROUP)
             )
             if self.scraping.pod_cgroups:

@@ -14,9 +14,9 @@ from pydantic_core import from_json
 from trimtab.contract import Keys
 from trimtab.errors import QueueError
 from trimtab.queue import Counters, inspect_command, parse_inspection
-from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate
+from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
 from trimtab_controller.clients.state_codec import MAX_BYTES
-from trimtab_controller.errors import DependencyError, Rejected, unreadable
+from trimtab_controller.errors import DependencyError, Rejected, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, NotAsked, Published, QueueView, Reading, Unknown
 from trimtab_controller.model.state import read_only
@@ -86,7 +86,7 @@ def read_redis(
                 view, waiting, callers, state if isinstance(state, str) else "", client_errors
             )
         except Exception as error:  # noqa: BLE001 - only this policy loses data
-            reason = Problem(SYSTEM, unreadable(SYSTEM, error).message, policy=policy.key)
+            reason = Problem(SYSTEM, as_dependency_error(SYSTEM, error).message, policy=policy.key)
             problems.append(reason)
             views[policy.key] = unknown_redis(policy, reason)
     for key, queue_view in read_due(client, with_deferred_jobs).items():
@@ -203,7 +203,7 @@ def _report_error_reply(policy: str, key: str, reply: Exception, problems: list[
 
     A key of the wrong type is attributed to its policy; other errors, such as denied access, to the server.
     """
-    error = translate(reply)
+    error = translate_redis_error(reply)
     problem = Problem(error.system, error.message)
     if isinstance(error, Rejected):
         problem = Problem(SYSTEM, f"{key}: {error.message}", policy=policy)
@@ -215,7 +215,7 @@ def _parse_callers(wanted: Any, total: Any) -> Reading[Callers]:
     """Parse the clients' wake-up flag and in-flight total for a service that can scale to zero."""
     for reply in (wanted, total):
         if isinstance(reply, Exception):
-            return Unknown(str(translate(reply)))
+            return Unknown(str(translate_redis_error(reply)))
     return Known(Callers(bool(wanted), _sum_in_flight(total or "")))
 
 

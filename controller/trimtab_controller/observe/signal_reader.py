@@ -11,8 +11,8 @@ from functools import partial
 from typing import NamedTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.clients.deadline import Background, Deadline
-from trimtab_controller.errors import DependencyError, unreadable
+from trimtab_controller.clients.deadline import BackgroundCall, Deadline
+from trimtab_controller.errors import DependencyError, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import retain_only
@@ -49,7 +49,7 @@ from trimtab_controller.observe.series_matching import (
 from trimtab_controller.observe.spelling import ORIGINAL_ONLY, respell, spellings_of
 from trimtab_controller.policy.presets import load_preset
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.scrape_defaults import paced
+from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 from trimtab_controller.settings import Settings
 
 SELECTOR_HINT_TTL_SECONDS = 300.0
@@ -97,7 +97,7 @@ class MetricsReader:
         for url, server_policies in by_url.items():
             if url not in self._servers:
                 client = PrometheusServer(url, self._settings, self._clock)
-                self._servers[url] = _ServerReader(client, Background(SYSTEM, self._clock))
+                self._servers[url] = _ServerReader(client, BackgroundCall(SYSTEM, self._clock))
             server = self._servers[url]
             server.call.start(partial(server.read, server_policies, at, deadline))
         for url, server_policies in by_url.items():
@@ -105,7 +105,7 @@ class MetricsReader:
             try:
                 part = server.call.result(deadline)
             except Exception as error:  # noqa: BLE001 - one server's failure must not affect the others
-                failed = unreadable(SYSTEM, error)
+                failed = as_dependency_error(SYSTEM, error)
                 part = failed_metrics(server_policies, type(failed)(SYSTEM, f"{url}: {failed.message}"))
                 for key, metrics in part.policies.items():
                     metrics.every = server.scraping.get(key, _UNKNOWN)[1].every
@@ -149,7 +149,7 @@ class _ServerReader:
     """
 
     client: PrometheusServer
-    call: Background[MetricsResult]
+    call: BackgroundCall[MetricsResult]
     state: ServerState = field(default_factory=ServerState)
     wants: dict[str, tuple[LoadPolicy, ScrapeProfile, tuple[SignalQuery, ...]]] = field(default_factory=dict)
     last_batches: tuple[dict[str, tuple[SignalQuery, ...]], tuple[BatchedQuery, ...]] = ({}, ())
@@ -209,7 +209,7 @@ class _ServerReader:
             self.wants[key] = (
                 policy,
                 scraping,
-                adapt_to_scraping(_default_queries(paced(policy, scraping.every)), scraping),
+                adapt_to_scraping(_default_queries(adapt_to_scrape_interval(policy, scraping.every)), scraping),
             )
         return self.wants[key][2]
 

@@ -12,7 +12,7 @@ _NAME = re.compile(r"\.?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\.?")
 _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[A-Za-z0-9_.-]+):\d+")
 
 
-def endpoint_template(template: str) -> str:
+def validate_endpoint_template(template: str) -> str:
     """Return the template if it expands to an HTTP(S) URL or `host:port`; otherwise raise `ValueError`."""
     for name in _FIELD.findall(template):
         if not _LABEL.fullmatch(name):
@@ -22,11 +22,11 @@ def endpoint_template(template: str) -> str:
         raise ValueError("the braces do not pair up; write for example http://{pod_ip}:8000")
     if bare == "1" or _HOST_PORT.fullmatch(bare):
         return template
-    _split(bare, "must be a URL such as http://{pod_ip}:8000, or host:port such as {pod_ip}:8001")
+    _check_http_url(bare, "must be a URL such as http://{pod_ip}:8000, or host:port such as {pod_ip}:8001")
     return template
 
 
-def allowed_host(entry: str) -> str:
+def validate_allowed_host(entry: str) -> str:
     """Return an allow-list entry if it is an IP network or a DNS suffix; otherwise raise `ValueError`."""
     if not _NAME.fullmatch(entry):
         try:
@@ -38,7 +38,7 @@ def allowed_host(entry: str) -> str:
     return entry
 
 
-def is_within(host: str, entry: str) -> bool:
+def host_matches(host: str, entry: str) -> bool:
     """Return whether a host is in an IP network, or equals or is a subdomain of a DNS name."""
     try:
         network = ip_network(entry)
@@ -50,13 +50,13 @@ def is_within(host: str, entry: str) -> bool:
         return False
 
 
-def server_url(url: str) -> str:
+def validate_server_url(url: str) -> str:
     """Return the URL if it is HTTP(S) without credentials or a query; otherwise raise `ValueError`."""
-    _split(url, "must be a URL such as http://prometheus:9090")
+    _check_http_url(url, "must be a URL such as http://prometheus:9090")
     return url
 
 
-def broker_url(url: str) -> str:
+def validate_broker_url(url: str) -> str:
     """Return a queue broker's URL if it is well-formed and has no credentials; otherwise raise `ValueError`."""
     try:
         parts = urlsplit(url)
@@ -70,18 +70,18 @@ def broker_url(url: str) -> str:
     return url
 
 
-def _split(url: str, wrong: str) -> None:
+def _check_http_url(url: str, message: str) -> None:
     """Raise `ValueError` unless the URL is HTTP(S) with a host, and has no credentials, query or fragment."""
     if re.search(r"[\s\x00-\x1f]", url):
-        raise ValueError(f"{wrong}, without spaces")
+        raise ValueError(f"{message}, without spaces")
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError as error:
-        raise ValueError(f"{wrong} ({error})") from None
+        raise ValueError(f"{message} ({error})") from None
     if parts.scheme not in {"http", "https"} or not parts.hostname or port == 0:
-        raise ValueError(wrong)
+        raise ValueError(message)
     if parts.username is not None or parts.password is not None:
         raise ValueError("must not carry a user or password: it is shown in logs and in Redis")
     if parts.query or parts.fragment:
-        raise ValueError(f"{wrong}, without ? and #")
+        raise ValueError(f"{message}, without ? and #")

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema, model_validator
 
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.address import allowed_host, broker_url, endpoint_template
+from trimtab_controller.policy.address import validate_allowed_host, validate_broker_url, validate_endpoint_template
 from trimtab_controller.policy.quantity import RATIO_PATTERN, Duration, Ratio, at_least, quantile
 
 DNS_NAME = r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$"
@@ -33,17 +33,17 @@ class Instances(Section):
         description="Label matchers (equality) added to every query."
     )
     key: LabelName = Field("pod", description="The label that names an instance.")
-    endpoint: Annotated[str, Field(min_length=1), AfterValidator(endpoint_template)] = Field(
+    endpoint: Annotated[str, Field(min_length=1), AfterValidator(validate_endpoint_template)] = Field(
         "http://{pod_ip}:8000",
         description="How clients reach an instance; default: the preset's port. `{pod_ip}` comes from Kubernetes, or is the host of the label `instance`.",
     )
-    allow: list[Annotated[str, AfterValidator(allowed_host)]] = Field(
+    allow: list[Annotated[str, AfterValidator(validate_allowed_host)]] = Field(
         default_factory=list,
         description="Where instances may be, networks or ends of DNS names; default: the service's pods, where Kubernetes is asked.",
     )
 
 
-Positive = Annotated[Duration, AfterValidator(at_least(0.001))]
+PositiveDuration = Annotated[Duration, AfterValidator(at_least(0.001))]
 """A duration above zero."""
 
 Quantile = Annotated[
@@ -65,11 +65,11 @@ Quantile = Annotated[
 class Slo(Section):
     """The service level objective (SLO): latency and error targets."""
 
-    latency: Positive = Field(0.5, description="Response time to keep.", validate_default=False)
-    ttft: Positive | None = Field(
+    latency: PositiveDuration = Field(0.5, description="Response time to keep.", validate_default=False)
+    ttft: PositiveDuration | None = Field(
         None, description="Time to first token to keep. With it or `itl`, `latency` counts only where it is given."
     )
-    itl: Positive | None = Field(None, description="Time between two tokens to keep.")
+    itl: PositiveDuration | None = Field(None, description="Time between two tokens to keep.")
     quantile: Quantile = Field(0.95, description="Share of requests, or of tokens, that keep it.")
     errors: Ratio = Field(0.01, description="Share of requests that may fail.", validate_default=False)
 
@@ -80,7 +80,7 @@ class Slo(Section):
         return {signal: seconds for signal, seconds in promises.items() if seconds is not None}
 
     @property
-    def most_failed(self) -> float:
+    def max_error_ratio(self) -> float:
         """The error ratio above which the SLO is violated: `errors`, but at least the share that may be slow."""
         return max(self.errors, 1.0 - self.quantile)
 
@@ -92,7 +92,7 @@ class Output(Section):
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
         description="Name of the BullMQ queue."
     )
-    url: Annotated[str, AfterValidator(broker_url)] | None = Field(
+    url: Annotated[str, AfterValidator(validate_broker_url)] | None = Field(
         None, description="Redis of the queue, without a password; default the daemon's own."
     )
     urlFile: Annotated[str, Field(min_length=1)] | None = Field(
@@ -103,7 +103,7 @@ class Output(Section):
     )
 
     @model_validator(mode="after")
-    def _one_url(self) -> Output:
+    def _check_single_url(self) -> Output:
         """Reject a section that sets both `url` and `urlFile`."""
         if self.url is not None and self.urlFile is not None:
             raise ValueError("give url or urlFile, not both")

@@ -17,8 +17,8 @@ WEEKDAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _DAY_NAMES = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 TIME_OF_DAY = r"^(([01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)$"
 CALENDAR_DATE = r"^[0-9]{4}-[0-9]{2}-[0-9]{2}$"
-_NO_PLACE = {"localtime", "posixrules", "Factory"}
-_ZONES = {
+_PSEUDO_ZONES = {"localtime", "posixrules", "Factory"}
+_ZONE_HINTS = {
     "pst": "America/Los_Angeles",
     "pdt": "America/Los_Angeles",
     "cst": "America/Chicago or Asia/Shanghai",
@@ -44,35 +44,37 @@ class Window:
     closes_at: float
 
 
-def known_zone(name: str) -> str:
+def validate_timezone(name: str) -> str:
     """Return the name if it is an IANA time zone.
 
     Raises:
         ValueError: it is not; the message suggests a similar name.
     """
     try:
-        exists = name not in _NO_PLACE and _zone(name) is not None
+        exists = name not in _PSEUDO_ZONES and _zone(name) is not None
     except (KeyError, ValueError, OSError):
         exists = False
     if not exists:
         names = available_timezones()
         if not names:
             raise ValueError("no time zone data on this machine; install the tzdata package")
-        by_end = {zone.rpartition("/")[2].lower(): zone for zone in names}
-        last = name.rpartition("/")[2].lower().replace(" ", "_")
-        near = (
-            _zone_meant(name) or by_end.get(last) or next(iter(difflib.get_close_matches(name, names, 1, 0.75)), None)
+        by_city = {zone.rpartition("/")[2].lower(): zone for zone in names}
+        city = name.rpartition("/")[2].lower().replace(" ", "_")
+        suggestion = (
+            _suggest_zone(name)
+            or by_city.get(city)
+            or next(iter(difflib.get_close_matches(name, names, 1, 0.75)), None)
         )
-        hint = f"; did you mean {near}?" if near else ", such as Europe/Berlin or UTC"
+        hint = f"; did you mean {suggestion}?" if suggestion else ", such as Europe/Berlin or UTC"
         raise ValueError(f"{name!r} is no IANA time zone{hint}")
     return name
 
 
-def _zone_meant(typed: str) -> str | None:
+def _suggest_zone(typed: str) -> str | None:
     """Suggest an IANA zone for an offset or abbreviation: `Etc/GMT-8` for `UTC+8`, `Asia/Kolkata` for `IST`."""
     if offset := _OFFSET.fullmatch(typed.strip()):
         return f"Etc/GMT{'-' if offset[1] == '+' else '+'}{offset[2]}"
-    return _ZONES.get(typed.rpartition("/")[2].lower())
+    return _ZONE_HINTS.get(typed.rpartition("/")[2].lower())
 
 
 def canonical_zone(name: str) -> str:
@@ -120,7 +122,7 @@ def _day_index(name: str) -> int | None:
     return next(matches, None)
 
 
-def known_date(text: str) -> str:
+def validate_date(text: str) -> str:
     """Return the text if it is an existing ISO 8601 date; otherwise raise `ValueError`."""
     try:
         date.fromisoformat(text)
@@ -129,7 +131,7 @@ def known_date(text: str) -> str:
     return text
 
 
-def windows(
+def schedule_windows(
     *, days: Sequence[str], dates: Sequence[str], start: str, end: str, timezone: str, since: float, until: float
 ) -> tuple[Window, ...]:
     """Return the occurrences of a schedule that overlap `since`..`until` (Unix time), in order.
@@ -145,15 +147,15 @@ def windows(
         timezone: an IANA zone name.
     """
     zone = _zone(timezone)
-    opens, closes = _minutes(start), _minutes(end)
+    opens, closes = _minutes_since_midnight(start), _minutes_since_midnight(end)
     if closes <= opens:
         closes += 24 * 60
     openings = []
     # A window of yesterday may still be open, and zones differ from UTC by less than a day.
-    for day in _days(since - 2 * 86400.0, until + 86400.0):
+    for day in _utc_dates(since - 2 * 86400.0, until + 86400.0):
         if WEEKDAYS[day.weekday()] not in days and day.isoformat() not in dates:
             continue
-        window = Window(_instant(zone, day, opens, last=False), _instant(zone, day, closes, last=True))
+        window = Window(_local_to_unix(zone, day, opens, last=False), _local_to_unix(zone, day, closes, last=True))
         if window.closes_at > since and window.opens_at <= until:
             openings.append(window)
     return tuple(openings)
@@ -165,13 +167,13 @@ def _zone(name: str) -> ZoneInfo:
     return ZoneInfo(name)
 
 
-def _minutes(text: str) -> int:
+def _minutes_since_midnight(text: str) -> int:
     """Convert `HH:MM` to minutes since midnight."""
     hour, _, minute = text.partition(":")
     return int(hour) * 60 + int(minute)
 
 
-def _days(since: float, until: float) -> Iterator[date]:
+def _utc_dates(since: float, until: float) -> Iterator[date]:
     """Yield each UTC date between two Unix times, inclusive."""
     day, last = datetime.fromtimestamp(since, UTC).date(), datetime.fromtimestamp(until, UTC).date()
     while day <= last:
@@ -180,7 +182,7 @@ def _days(since: float, until: float) -> Iterator[date]:
 
 
 @lru_cache(maxsize=4096)
-def _instant(zone: ZoneInfo, day: date, minutes: int, *, last: bool) -> float:
+def _local_to_unix(zone: ZoneInfo, day: date, minutes: int, *, last: bool) -> float:
     """Convert minutes after local midnight to Unix time; `last` picks the later instant of an ambiguous time."""
     wall = datetime(day.year, day.month, day.day, tzinfo=zone) + timedelta(minutes=minutes)
     return (max if last else min)(wall.replace(fold=fold).timestamp() for fold in (0, 1))

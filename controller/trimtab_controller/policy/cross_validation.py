@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from trimtab_controller.errors import Fault
 from trimtab_controller.policy.error_messages import did_you_mean
 from trimtab_controller.policy.presets import preset_names
-from trimtab_controller.policy.yaml import Document, Path, dotted, shown
+from trimtab_controller.policy.yaml import Document, Path, dotted, one_line_text
 
-_ORDERED: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
+_MIN_MAX_FIELDS: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
     (("spec", "concurrency"), "min", "max", 1, 200),
     (("spec", "scaling"), "minReplicas", "maxReplicas", 2, None),
 )
@@ -23,7 +23,7 @@ Claim = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class PolicySource:
     """One policy document as read from a file, whether valid or not."""
 
     file: str
@@ -54,36 +54,36 @@ class Source:
         if path in self.document.lookalikes:
             line, description = self.document.lookalikes[path]
             message = f"{message}; {description}"
-        return Fault(self.file, line, dotted(path), message, shown(self.key))
+        return Fault(self.file, line, dotted(path), message, one_line_text(self.key))
 
 
-class Conflict(NamedTuple):
+class PolicyConflict(NamedTuple):
     """A policy that conflicts with another one, and the resulting error."""
 
-    source: Source
+    source: PolicySource
     fault: Fault
 
 
-def ordering_faults(source: Source, already: set[Path]) -> Iterator[Fault]:
+def check_cross_field_rules(source: PolicySource, reported: set[Path]) -> Iterator[Fault]:
     """Yield errors for a minimum above its maximum and for `signals` without a source, except in `reported`
     sections.
     """
-    for section, low_name, high_name, low_default, high_default in _ORDERED:
+    for section, low_name, high_name, low_default, high_default in _MIN_MAX_FIELDS:
         given = source.get(*section)
-        if section in already or not isinstance(given, dict):
+        if section in reported or not isinstance(given, dict):
             continue
-        low, high = _number(given, low_name, low_default), _number(given, high_name, high_default)
+        low, high = _integer_field(given, low_name, low_default), _integer_field(given, high_name, high_default)
         if low is not None and high is not None and low > high:
             yield source.fault(section, f"{low_name} {low} is above {high_name} {high}")
     signals = ("spec", "signals")
     given = source.get(*signals)
-    if signals not in already and isinstance(given, dict) and given.get("preset") is None:
-        knobs = {"preset", "prometheus", "window", "freshFor"}
-        if not given.keys() - knobs:
+    if signals not in reported and isinstance(given, dict) and given.get("preset") is None:
+        non_signal_fields = {"preset", "prometheus", "window", "freshFor"}
+        if not given.keys() - non_signal_fields:
             yield source.fault(signals, "give a preset, or at least one signal with a query")
 
 
-def empty_faults(source: Source) -> Iterator[Fault]:
+def check_empty_targets(source: PolicySource) -> Iterator[Fault]:
     """Yield an error for a blank `cpu:` or `memory:`, which could mean either the default target or no metric."""
     for name in ("cpu", "memory"):
         path = ("spec", "scaling", name)
@@ -92,44 +92,46 @@ def empty_faults(source: Source) -> Iterator[Fault]:
             yield source.fault(path, message)
 
 
-def preset_faults(source: Source) -> Iterator[Fault]:
+def check_preset_exists(source: PolicySource) -> Iterator[Fault]:
     """Yield an error if the policy names an unknown preset."""
     preset = source.get("spec", "signals", "preset")
     names = preset_names()
     if isinstance(preset, str) and preset not in names:
         near = did_you_mean(preset, names)
         listed = near if near.startswith("; known") else f"{near} Known: {', '.join(names)}"
-        yield source.fault(("spec", "signals", "preset"), f"there is no preset {shown(preset)}{listed}")
+        yield source.fault(("spec", "signals", "preset"), f"there is no preset {one_line_text(preset)}{listed}")
 
 
-def clash_faults(sources: Sequence[Source], holders: Mapping[Claim, tuple[str, str]]) -> Iterator[Conflict]:
+def find_conflicts(
+    sources: Sequence[PolicySource], holders: Mapping[Claim, tuple[str, str]]
+) -> Iterator[PolicyConflict]:
     """Yield a conflict for each policy whose name, workload or queue is already claimed by another.
 
     Args:
         holders: the (file, key) of each claim's current holder, which keeps it. Otherwise the first policy wins.
     """
     claims = [(source, path, (what, *identity)) for source in sources for path, what, identity in _claims(source)]
-    first: dict[Claim, Source] = {}
+    first: dict[Claim, PolicySource] = {}
     for source, _, claim in claims:
         if holders.get(claim) == source.place:
             first.setdefault(claim, source)
     for source, path, claim in claims:
         holder = first.setdefault(claim, source)
         if holder is not source:
-            name = "/".join(shown(part) for part in claim[1:])
+            name = "/".join(one_line_text(part) for part in claim[1:])
             message = (
                 f"two policies have one {claim[0]}, {name}: this one in {source.file} and the one at "
                 f"{holder.file}:{holder.document.line_of(path)}"
             )
-            yield Conflict(source, source.fault(path, message))
+            yield PolicyConflict(source, source.fault(path, message))
 
 
-def claims_of(source: Source) -> Iterator[Claim]:
+def claims_of(source: PolicySource) -> Iterator[Claim]:
     """Return the name, workload and queue that a policy claims exclusively."""
     return ((what, *identity) for _, what, identity in _claims(source))
 
 
-def _claims(source: Source) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
+def _claims(source: PolicySource) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
     """Yield the field path, kind and identity of each name, workload or queue that a policy claims."""
     namespace = source.get("metadata", "namespace") or "default"
     workload = ("spec", "scaling", "scaleTargetRef")
@@ -149,7 +151,7 @@ def _claims(source: Source) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
             yield path, what, parts
 
 
-def _number(section: Mapping[str, Any], name: str, default: int | None) -> int | None:
+def _integer_field(section: Mapping[str, Any], name: str, default: int | None) -> int | None:
     """Return a section's field, or its default, if that is an integer; otherwise None."""
     value = section.get(name, default)
     return value if isinstance(value, int) and not isinstance(value, bool) else None

@@ -12,11 +12,11 @@ from pydantic_core import ErrorDetails
 
 from trimtab_controller.policy.base import DNS_NAME, LABEL_NAME, QUEUE_NAME
 from trimtab_controller.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS, expand_days
-from trimtab_controller.policy.scaling import API_VERSION, KIND, NUMBER, RANGE
+from trimtab_controller.policy.scaling import API_VERSION, KIND, NUMBER_TAG, RANGE_TAG
 from trimtab_controller.policy.schema import DNS_LABEL, LoadPolicy
-from trimtab_controller.policy.yaml import Path, shown
+from trimtab_controller.policy.yaml import Path, one_line_text
 
-FIELDS = {
+FOREIGN_SCHEDULE_FIELDS = {
     "start": "from",
     "end": "to",
     "targetSize": "minReplicas",
@@ -28,7 +28,7 @@ FIELDS = {
 }
 """Field names of KEDA's cron trigger and kubernetes-cronhpa, and their equivalents here."""
 _CLOCK = re.compile(r"(\d{1,2})(?::([0-5]\d))?(?::[0-5]\d)?\s*([ap]m)?", re.IGNORECASE)
-_PATTERNS: Mapping[str, str] = {
+_PATTERN_MESSAGES: Mapping[str, str] = {
     DNS_LABEL: "must be lower-case letters, digits and `-`, at most 63 characters, such as model-service",
     DNS_NAME: "must be lower-case letters, digits, `-` and `.`, such as model-service",
     API_VERSION: "must be a group and a version, such as apps/v1",
@@ -38,8 +38,8 @@ _PATTERNS: Mapping[str, str] = {
     CALENDAR_DATE: "must be a date such as 2026-12-24",
     QUEUE_NAME: "must be letters, digits and any of `_ . : -`, such as model_requests",
 }
-_MARKS = ("[key]", NUMBER, RANGE)
-_TYPES: Mapping[str, str] = {
+_PYDANTIC_MARKERS = ("[key]", NUMBER_TAG, RANGE_TAG)
+_TYPE_MESSAGES: Mapping[str, str] = {
     "string_type": "must be text",
     "string_unicode": "must be text",
     "int_type": "must be a whole number",
@@ -55,36 +55,36 @@ _TYPES: Mapping[str, str] = {
 }
 
 
-def field_of(error: ErrorDetails) -> Path:
+def error_path(error: ErrorDetails) -> Path:
     """Return the field path of a validation error, without pydantic's union and key markers."""
-    return tuple(step for step in error["loc"] if step not in _MARKS)
+    return tuple(step for step in error["loc"] if step not in _PYDANTIC_MARKERS)
 
 
-def in_words(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> str:  # noqa: C901, PLR0911, PLR0912 - a table of cases, one return each
+def describe_error(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> str:  # noqa: C901, PLR0911, PLR0912 - a table of cases, one return each
     """Describe a pydantic validation error in one line, without its location."""
     context: Mapping[str, Any] = error.get("ctx", {})
     kind = error["type"]
-    if "schedules" in error["loc"] and (meant := _meant(error)):
+    if "schedules" in error["loc"] and (meant := _schedule_hint(error)):
         return meant
-    if kind in _TYPES:
-        return f"{_TYPES[kind]}, {_not_this(error['input'], kind)}"
+    if kind in _TYPE_MESSAGES:
+        return f"{_TYPE_MESSAGES[kind]}, {_describe_actual(error['input'], kind)}"
     match kind:
         case "missing":
             return "required"
         case "extra_forbidden":
-            path = field_of(error)
+            path = error_path(error)
             return f"unknown field{did_you_mean(str(path[-1]), fields_at(path[:-1], root))}"
         case "value_error":
-            return shown(str(context["error"]), 200)
+            return one_line_text(str(context["error"]), 200)
         case "literal_error" | "enum":
-            return f"must be {str(context['expected']).replace(chr(39), '')}, {_not_this(error['input'], kind)}"
+            return f"must be {str(context['expected']).replace(chr(39), '')}, {_describe_actual(error['input'], kind)}"
         case "string_pattern_mismatch":
-            wanted = _PATTERNS.get(str(context["pattern"]), f"must match {context['pattern']}")
-            return f"{wanted}; not {_quote(error['input'])}"
+            wanted = _PATTERN_MESSAGES.get(str(context["pattern"]), f"must match {context['pattern']}")
+            return f"{wanted}; not {_short_text(error['input'])}"
         case "greater_than_equal" | "greater_than" | "less_than_equal" | "less_than":
             limit = next(iter(context.values()))
             words = {"greater_than_equal": "at least", "greater_than": "above", "less_than_equal": "at most"}
-            return f"must be {words.get(kind, 'below')} {limit}, not {_quote(error['input'])}"
+            return f"must be {words.get(kind, 'below')} {limit}, not {_short_text(error['input'])}"
         case "string_too_short":
             return "must not be empty"
         case "string_too_long":
@@ -94,18 +94,20 @@ def in_words(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> str:  #
         case "too_long":
             return f"must have at most {_entries(context['max_length'])}"
         case _:
-            return shown(error["msg"][:1].lower() + error["msg"][1:], 200)
+            return one_line_text(error["msg"][:1].lower() + error["msg"][1:], 200)
 
 
-def _meant(error: ErrorDetails) -> str | None:
+def _schedule_hint(error: ErrorDetails) -> str | None:
     """Suggest the correct form of a schedule field that was written in another tool's syntax; None if unclear."""
-    field, value = field_of(error)[-1], error["input"]
+    field, value = error_path(error)[-1], error["input"]
     if error["type"] == "extra_forbidden":
-        return f"unknown field; write {FIELDS[str(field)]}" if field in FIELDS else None
-    if field in {"from", "to"} and isinstance(value, str | int) and (time := time_meant(str(value))):
-        return f'{_PATTERNS[TIME_OF_DAY]}; not {value}: write "{time}"'
-    days = days_meant(value) if isinstance(value, str) and "days" in error["loc"] else None
-    return days and f"must be {', '.join(WEEKDAYS[:-1])} or {WEEKDAYS[-1]}, not {_quote(value)}: write [{days}]"
+        return (
+            f"unknown field; write {FOREIGN_SCHEDULE_FIELDS[str(field)]}" if field in FOREIGN_SCHEDULE_FIELDS else None
+        )
+    if field in {"from", "to"} and isinstance(value, str | int) and (time := suggest_time(str(value))):
+        return f'{_PATTERN_MESSAGES[TIME_OF_DAY]}; not {value}: write "{time}"'
+    days = suggest_days(value) if isinstance(value, str) and "days" in error["loc"] else None
+    return days and f"must be {', '.join(WEEKDAYS[:-1])} or {WEEKDAYS[-1]}, not {_short_text(value)}: write [{days}]"
 
 
 def did_you_mean(wrong: str, known: Iterable[str]) -> str:
@@ -125,15 +127,15 @@ def fields_at(path: Path, root: type[BaseModel] = LoadPolicy) -> tuple[str, ...]
         if isinstance(step, int):
             continue
         info = model.model_fields.get(step) if model is not None else None
-        model = _section(info.annotation) if info is not None else None
+        model = _section_model(info.annotation) if info is not None else None
     return tuple(info.alias or name for name, info in model.model_fields.items()) if model is not None else ()
 
 
-def _section(annotation: Any) -> type[BaseModel] | None:
+def _section_model(annotation: Any) -> type[BaseModel] | None:
     """Find the pydantic model within a type annotation, looking inside unions and lists; None if there is none."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
-    sections = (_section(part) for part in get_args(annotation))
+    sections = (_section_model(part) for part in get_args(annotation))
     return next((model for model in sections if model is not None), None)
 
 
@@ -142,12 +144,12 @@ def _entries(count: int) -> str:
     return "1 entry" if count == 1 else f"{count} entries"
 
 
-def _quote(value: object) -> str:
+def _short_text(value: object) -> str:
     """Format a value for an error message, escaped and truncated to 40 characters."""
-    return shown(value if isinstance(value, str) else str(value), 40)
+    return one_line_text(value if isinstance(value, str) else str(value), 40)
 
 
-def _not_this(value: object, kind: str) -> str:  # noqa: PLR0911 - a table of cases
+def _describe_actual(value: object, kind: str) -> str:  # noqa: PLR0911 - a table of cases
     """Describe the rejected value for the end of an error message, such as `not a list`."""
     match value:
         case None:
@@ -159,16 +161,16 @@ def _not_this(value: object, kind: str) -> str:  # noqa: PLR0911 - a table of ca
         case int() | float() if kind == "string_type":
             return f'not a number; write "{value:.15g}" in quotes' if abs(value) < 1e15 else "not a number"
         case str():
-            return f"not the text {_quote(value)}" if kind in _TYPES else f"not {_quote(value)}"
+            return f"not the text {_short_text(value)}" if kind in _TYPE_MESSAGES else f"not {_short_text(value)}"
         case list():
             return "not a list"
         case dict():
             return "not a mapping"
         case _:
-            return f"not {_quote(value)}"
+            return f"not {_short_text(value)}"
 
 
-def time_meant(typed: str) -> str | None:
+def suggest_time(typed: str) -> str | None:
     """Convert a loosely written time such as `8pm`, `8` or `08:00:00` to `HH:MM`; return None if it is not a time."""
     clock = _CLOCK.fullmatch(typed.strip())
     if not clock:
@@ -178,7 +180,7 @@ def time_meant(typed: str) -> str | None:
     return f"{hour:02}:{minute}" if hour < 24 or (hour, minute) == (24, "00") else None
 
 
-def days_meant(typed: str) -> str | None:
+def suggest_days(typed: str) -> str | None:
     """Return the days that the text names as a comma-separated list, or None if any part is not a day."""
     days = expand_days(typed)
     return ", ".join(days) if days else None

@@ -12,9 +12,9 @@ from trimtab_controller.policy.skipped import find_skipped
 from trimtab_controller.policy.yaml import MAX_BYTES
 
 _SUFFIXES = (".yaml", ".yml")
-_NOT_OURS = {"kustomization.yaml", "kustomization.yml"}
+_KUSTOMIZE_FILES = {"kustomization.yaml", "kustomization.yml"}
 """What kustomize reads to put the files beside it into a ConfigMap."""
-_MOUNT = "..data"
+_CONFIGMAP_DATA_LINK = "..data"
 """In a ConfigMap mount, the symlink to the current version's folder. It is swapped atomically."""
 
 
@@ -39,9 +39,9 @@ def read_folder(folder: Path) -> tuple[PolicyFile, ...]:
     returned as files with a `fault`, not raised.
     """
     for _ in range(3):
-        version = _version(folder)
+        version = _configmap_version(folder)
         files = _read_folder(folder, version or folder)
-        if _version(folder) == version:
+        if _configmap_version(folder) == version:
             break
     return files
 
@@ -52,13 +52,13 @@ def read_path(path: Path) -> tuple[PolicyFile, ...]:
         folder = path.is_dir()
     except OSError:
         folder = False
-    return read_folder(path) if folder else (_read(path, str(path)),)
+    return read_folder(path) if folder else (_read_file(path, str(path)),)
 
 
-def _version(folder: Path) -> Path | None:
+def _configmap_version(folder: Path) -> Path | None:
     """Return the folder that a ConfigMap mount's `..data` link points to, or None if this is not such a mount."""
     try:
-        return (folder / _MOUNT).resolve(strict=True)
+        return (folder / _CONFIGMAP_DATA_LINK).resolve(strict=True)
     except (OSError, RuntimeError):
         return None
 
@@ -66,28 +66,28 @@ def _version(folder: Path) -> Path | None:
 def _read_folder(folder: Path, real: Path) -> tuple[PolicyFile, ...]:
     """Read the policy files in `real`, reporting them under the path `folder`, followed by any skipped files."""
     try:
-        names = sorted(entry.name for entry in os.scandir(real) if not _passed_over(entry))
+        names = sorted(entry.name for entry in os.scandir(real) if not _is_ignored(entry))
     except FileNotFoundError:
-        return (_failed(str(folder), "there is no such folder; name another one with --policies=FOLDER"),)
+        return (_failed_file(str(folder), "there is no such folder; name another one with --policies=FOLDER"),)
     except NotADirectoryError:
         why = f"this is a file; name its folder, as in --policies={folder.parent}, or check it alone: trimtab validate {folder}"
-        return (_failed(str(folder), why),)
+        return (_failed_file(str(folder), why),)
     except OSError as error:
-        return (_failed(str(folder), _reason(error)),)
-    skipped = [_skipped(str(folder / path), reason) for path, reason in find_skipped(real, set(names))]
+        return (_failed_file(str(folder), _read_error_message(error)),)
+    skipped = [_skipped_file(str(folder / path), reason) for path, reason in find_skipped(real, set(names))]
     if not names:
-        return (_failed(str(folder), "it has no policy files (*.yaml, *.yml)"), *skipped)
-    return (*(_read(real / name, str(folder / name)) for name in names), *skipped)
+        return (_failed_file(str(folder), "it has no policy files (*.yaml, *.yml)"), *skipped)
+    return (*(_read_file(real / name, str(folder / name)) for name in names), *skipped)
 
 
-def _skipped(name: str, reason: str) -> PolicyFile:
+def _skipped_file(name: str, reason: str) -> PolicyFile:
     """Build the entry for a file that is not loaded, with the reason as a warning."""
     return PolicyFile(name, b"", Suspicious(name, 0, "", f"not loaded: {reason}"))
 
 
-def _passed_over(entry: os.DirEntry[str]) -> bool:
+def _is_ignored(entry: os.DirEntry[str]) -> bool:
     """Return whether a directory entry is hidden, a folder, a kustomization file, or not named as YAML."""
-    if entry.name.startswith(".") or entry.name in _NOT_OURS or not entry.name.endswith(_SUFFIXES):
+    if entry.name.startswith(".") or entry.name in _KUSTOMIZE_FILES or not entry.name.endswith(_SUFFIXES):
         return True
     try:
         return entry.is_dir()
@@ -95,24 +95,24 @@ def _passed_over(entry: os.DirEntry[str]) -> bool:
         return False
 
 
-def _read(path: Path, name: str) -> PolicyFile:
+def _read_file(path: Path, name: str) -> PolicyFile:
     """Read a regular file up to just over the size limit; return an entry with an error if that fails."""
     try:
         # Asked before opening: opening a pipe would wait for its writer.
         if not stat.S_ISREG(path.stat().st_mode):
-            return _failed(name, "not a regular file")
+            return _failed_file(name, "not a regular file")
         with path.open("rb") as file:
             return PolicyFile(name, file.read(MAX_BYTES + 1))
     except (OSError, ValueError) as error:
-        return _failed(name, _reason(error))
+        return _failed_file(name, _read_error_message(error))
 
 
-def _failed(name: str, message: str) -> PolicyFile:
+def _failed_file(name: str, message: str) -> PolicyFile:
     """Build the entry for a file or folder that could not be read."""
     return PolicyFile(name, b"", Fault(name, 0, "", message))
 
 
-def _reason(error: OSError | ValueError) -> str:
+def _read_error_message(error: OSError | ValueError) -> str:
     """Format an exception as a `cannot be read: ...` message."""
     text = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     return f"cannot be read: {text}"

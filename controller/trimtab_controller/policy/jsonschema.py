@@ -25,7 +25,7 @@ _OTHER_SPELLINGS = {
 
 def policy_schema() -> dict[str, Any]:
     """Build the policy's JSON Schema, including the preset names and the alternative spellings that are accepted."""
-    schema = _draft_seven(LoadPolicy.model_json_schema(ref_template="#/definitions/{model}"))
+    schema = _to_draft_seven(LoadPolicy.model_json_schema(ref_template="#/definitions/{model}"))
     definitions: dict[str, Any] = schema.pop("$defs")
     preset = definitions["Signals"]["properties"]["preset"]
     preset["anyOf"] = [{"type": "string", "enum": list(preset_names())}, {"type": "null"}]
@@ -52,13 +52,13 @@ def policy_schema_text() -> str:
     return json.dumps(policy_schema(), indent=2, ensure_ascii=False) + "\n"
 
 
-def _draft_seven(node: Any) -> Any:
+def _to_draft_seven(node: Any) -> Any:
     """Convert a schema to draft 7 by wrapping each `$ref` that has siblings, and format duration defaults as text."""
     if isinstance(node, list):
-        return [_draft_seven(item) for item in node]
+        return [_to_draft_seven(item) for item in node]
     if not isinstance(node, dict):
         return node
-    result = {key: _draft_seven(value) for key, value in node.items()}
+    result = {key: _to_draft_seven(value) for key, value in node.items()}
     if "$ref" in result and len(result) > 1:
         result = {"allOf": [{"$ref": result.pop("$ref")}], **result}
     default = result.get("default")

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator, Mapping
 
 from trimtab_controller.errors import Fault, Suspicious
-from trimtab_controller.policy.cross_validation import Source
+from trimtab_controller.policy.cross_validation import PolicySource
 from trimtab_controller.policy.lookalikes import describe_lookalike
 from trimtab_controller.policy.quantity import duration_seconds, ratio
-from trimtab_controller.policy.yaml import Path, dotted, shown
+from trimtab_controller.policy.yaml import Path, dotted, one_line_text
 
 Finding = tuple[Path, str]
 
@@ -50,42 +50,44 @@ _LOWEST_PLAUSIBLE_QUANTILE = 0.5
 _PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*' | `[^`]*` | \#.* """, re.VERBOSE)
 
 
-def lint(source: Source) -> Iterator[Fault]:
+def lint(source: PolicySource) -> Iterator[Fault]:
     """Yield the warnings for a policy that has passed validation."""
     checks = (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector, _check_queries)
     for check in checks:
         for path, message in check(source):
-            yield Suspicious(source.file, source.document.line_of(path), dotted(path), message, shown(source.key))
+            yield Suspicious(
+                source.file, source.document.line_of(path), dotted(path), message, one_line_text(source.key)
+            )
 
 
-def _path(field: str) -> tuple[str, ...]:
+def _spec_path(field: str) -> tuple[str, ...]:
     """Convert a dotted field name under `spec` to a path tuple."""
     return ("spec", *field.split("."))
 
 
-def _is_null(source: Source, path: tuple[str, ...]) -> bool:
+def _is_null(source: PolicySource, path: tuple[str, ...]) -> bool:
     """Return whether a field is present with a null or blank value."""
     parent = source.get(*path[:-1])
     return isinstance(parent, dict) and path[-1] in parent and parent[path[-1]] is None
 
 
-def _check_sections(source: Source) -> Iterator[Finding]:
+def _check_sections(source: PolicySource) -> Iterator[Finding]:
     """Warn about null or blank sections whose effect is the opposite of what they suggest."""
     for field, message in _NULL_SECTIONS.items():
-        path = _path(field)
+        path = _spec_path(field)
         if _is_null(source, path) and path not in source.document.empty:
             yield path, f"{message}, or write {{}} to keep the defaults"
-    demand = _path("scaling.demand")
+    demand = _spec_path("scaling.demand")
     if _is_null(source, demand) and demand in source.document.empty:
         yield demand, "an empty value disables demand-based scaling; write {} to enable it, or null to keep it disabled"
 
 
-def _check_durations(source: Source) -> Iterator[Finding]:
+def _check_durations(source: PolicySource) -> Iterator[Finding]:
     """Warn about durations that were probably written in the wrong unit."""
     for field in _IMPLAUSIBLE_MINUTES:
-        text = source.get(*_path(field))
+        text = source.get(*_spec_path(field))
         if isinstance(text, str) and (message := _duration_warning(field, text.strip())):
-            yield _path(field), message
+            yield _spec_path(field), message
 
 
 def _duration_warning(field: str, text: str) -> str | None:
@@ -109,31 +111,34 @@ def _duration_warning(field: str, text: str) -> str | None:
     return None
 
 
-def _check_ratios(source: Source) -> Iterator[Finding]:
+def _check_ratios(source: PolicySource) -> Iterator[Finding]:
     """Warn about ratios that were probably meant as percentages, and about an implausibly low SLO quantile."""
     for field, threshold in _IMPLAUSIBLE_RATIOS.items():
-        value = source.get(*_path(field))
+        value = source.get(*_spec_path(field))
         if value is not None and "%" not in str(value) and (share := ratio(value)) >= threshold:
             percentage = f"{100 * share:g}%"
-            yield _path(field), f"{value} means {percentage}; write {share:g}% if that is meant, or else {percentage}"
-    quantile = source.get(*_path("slo.quantile"))
+            yield (
+                _spec_path(field),
+                f"{value} means {percentage}; write {share:g}% if that is meant, or else {percentage}",
+            )
+    quantile = source.get(*_spec_path("slo.quantile"))
     if quantile is not None and "p" not in str(quantile).lower() and ratio(quantile) < _LOWEST_PLAUSIBLE_QUANTILE:
         message = (
             f"{quantile} requires only {100 * ratio(quantile):g}% of requests to meet the SLO; p95 is written 0.95"
         )
-        yield _path("slo.quantile"), message
+        yield _spec_path("slo.quantile"), message
 
 
-def _check_percentages(source: Source) -> Iterator[Finding]:
+def _check_percentages(source: PolicySource) -> Iterator[Finding]:
     """Warn about a CPU or memory target of 1, which means 1% rather than 100%."""
     for field in ("scaling.cpu.target", "scaling.memory.target"):
-        if source.get(*_path(field)) == 1:
-            yield _path(field), "1 means 1% of the request; write 100 for the whole request"
+        if source.get(*_spec_path(field)) == 1:
+            yield _spec_path(field), "1 means 1% of the request; write 100 for the whole request"
 
 
-def _check_selector(source: Source) -> Iterator[Finding]:
+def _check_selector(source: PolicySource) -> Iterator[Finding]:
     """Warn about selector values that begin or end with whitespace or a look-alike Unicode character."""
-    path = _path("instances.selector")
+    path = _spec_path("instances.selector")
     for label, value in source.get(*path).items():
         # Inside a value, such characters may well be part of a name.
         if description := describe_lookalike(value[:1] + value[-1:]):
@@ -142,7 +147,7 @@ def _check_selector(source: Source) -> Iterator[Finding]:
             yield (*path, label), "the value is matched literally, including the whitespace around it"
 
 
-def _check_queries(source: Source) -> Iterator[Finding]:
+def _check_queries(source: PolicySource) -> Iterator[Finding]:
     """Warn about look-alike Unicode characters in the syntax of custom PromQL queries."""
     for signal in source.get("spec", "signals"):
         path = ("spec", "signals", signal, "query")

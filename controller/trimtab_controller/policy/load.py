@@ -12,20 +12,20 @@ from pydantic import ValidationError
 
 from trimtab_controller.errors import Fault, PolicyError
 from trimtab_controller.policy.cross_validation import (
-    Source,
+    PolicySource,
+    check_cross_field_rules,
+    check_empty_targets,
+    check_preset_exists,
     claims_of,
-    clash_faults,
-    empty_faults,
-    ordering_faults,
-    preset_faults,
+    find_conflicts,
 )
-from trimtab_controller.policy.error_messages import field_of, in_words
+from trimtab_controller.policy.error_messages import describe_error, error_path
 from trimtab_controller.policy.files import PolicyFile, read_path
 from trimtab_controller.policy.lint import lint
-from trimtab_controller.policy.migrations import brought_up_to_date
+from trimtab_controller.policy.migrations import migrate
 from trimtab_controller.policy.normalize import normalize
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.policy.yaml import Document, read_documents, shown
+from trimtab_controller.policy.yaml import Document, one_line_text, read_documents
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class LoadedPolicy:
     """A valid policy and its source document."""
 
     policy: LoadPolicy
-    source: Source
+    source: PolicySource
 
     @property
     def file(self) -> str:
@@ -42,7 +42,7 @@ class LoadedPolicy:
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadResult:
     """The usable policies in a set of files, and the errors and warnings.
 
     Args:
@@ -56,90 +56,95 @@ class Loaded:
     warnings: tuple[Fault, ...] = ()
 
 
-def load_paths(paths: Sequence[Path]) -> Loaded:
+def load_paths(paths: Sequence[Path]) -> LoadResult:
     """Load the policies in the given files and folders as one set. Errors are returned, not raised."""
     files: dict[str, PolicyFile] = {}
     for path in paths:
         for file in read_path(path):
             if not file.is_skipped or file.name not in files:  # another argument may name a skipped file
                 files[file.name] = file
-    return settle(tuple(files.values()))
+    return load_files(tuple(files.values()))
 
 
-def parse(files: Sequence[PolicyFile]) -> tuple[LoadedPolicy, ...]:
+def load_strict(files: Sequence[PolicyFile]) -> tuple[LoadedPolicy, ...]:
     """Load the policies in the files, requiring all to be valid.
 
     Raises:
         PolicyError: with every error, ordered by file and line.
     """
-    loaded = settle(files)
+    loaded = load_files(files)
     if loaded.faults:
         raise PolicyError(loaded.faults)
     return loaded.policies
 
 
-def settle(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -> Loaded:
+def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -> LoadResult:
     """Validate the files' policies and resolve conflicts between them. An error affects only its own policy.
 
     Args:
         last: the policies that were active until now. One that has become invalid keeps its last good version, and each
             keeps its name, workload and queue against newcomers.
     """
-    valid, sources, faults, warnings = _read(files)
-    places = {item.source.place for item in valid}
-    chosen = [*valid, *(old for old in last if old.source.place not in places and _is_faulty(old.source, faults))]
+    valid, sources, faults, warnings = _validate_files(files)
+    valid_places = {item.source.place for item in valid}
+    chosen = [
+        *valid,
+        *(old for old in last if old.source.place not in valid_places and _has_errors(old.source, faults)),
+    ]
     holders = {claim: old.source.place for old in last for claim in claims_of(old.source)}
-    read = {id(item.source) for item in valid}
+    valid_ids = {id(item.source) for item in valid}
     # Invalid policies are checked for conflicts too, after the valid ones, so that one pass reports every error.
-    ordered = sorted(sources, key=lambda source: id(source) not in read)
-    faults += [conflict.fault for conflict in clash_faults(ordered, holders)]
-    spare = {old.source.place: old for old in last if old.source.place in places}
-    while conflicts := tuple(clash_faults([item.source for item in chosen], holders)):
-        faults += [conflict.fault for conflict in conflicts if id(conflict.source) in read]
-        stopped = {id(conflict.source): conflict.source.place for conflict in conflicts}
-        back = [spare.pop(place) for place in set(stopped.values()) if place in spare]
-        chosen = [item for item in chosen if id(item.source) not in stopped] + back
+    ordered = sorted(sources, key=lambda source: id(source) not in valid_ids)
+    faults += [conflict.fault for conflict in find_conflicts(ordered, holders)]
+    previous_versions = {old.source.place: old for old in last if old.source.place in valid_places}
+    while conflicts := tuple(find_conflicts([item.source for item in chosen], holders)):
+        faults += [conflict.fault for conflict in conflicts if id(conflict.source) in valid_ids]
+        rejected = {id(conflict.source): conflict.source.place for conflict in conflicts}
+        restored = [previous_versions.pop(place) for place in set(rejected.values()) if place in previous_versions]
+        chosen = [item for item in chosen if id(item.source) not in rejected] + restored
     order = {file.name: place for place, file in enumerate(files)}
-    return Loaded(
+    return LoadResult(
         tuple(sorted(chosen, key=lambda item: (order.get(item.file, -1), item.source.document.line))),
-        _in_order(faults, order),
-        _in_order(warnings, order),
+        _sorted_faults(faults, order),
+        _sorted_faults(warnings, order),
     )
 
 
-def _in_order(faults: Sequence[Fault], order: Mapping[str, int]) -> tuple[Fault, ...]:
+def _sorted_faults(faults: Sequence[Fault], order: Mapping[str, int]) -> tuple[Fault, ...]:
     """Truncate and deduplicate errors, and sort them by file order and line."""
-    unique = dict.fromkeys(replace(fault, message=shown(fault.message, 1000)) for fault in faults)
+    unique = dict.fromkeys(replace(fault, message=one_line_text(fault.message, 1000)) for fault in faults)
     return tuple(sorted(unique, key=lambda fault: (order.get(fault.file, -1), astuple(fault))))
 
 
-def as_text(policies: Sequence[LoadedPolicy]) -> str:
+def serialize_policies(policies: Sequence[LoadedPolicy]) -> str:
     """Serialize the policies' source documents as JSON, for `deserialize_policies`."""
     sources = [item.source for item in policies]
     return json.dumps([[source.file, source.document.line, _without_labels(source)] for source in sources])
 
 
-def _without_labels(source: Source) -> dict[str, object]:
+def _without_labels(source: PolicySource) -> dict[str, object]:
     """Drop labels and annotations, which have no effect and may be large or confidential."""
     metadata = {key: value for key, value in source.get("metadata").items() if key not in {"labels", "annotations"}}
     return {**source.document.value, "metadata": metadata}
 
 
-def from_text(text: str) -> tuple[LoadedPolicy, ...]:
+def deserialize_policies(text: str) -> tuple[LoadedPolicy, ...]:
     """Load and revalidate policies from `serialize_policies`' JSON, silently dropping anything invalid."""
     policies = []
     with contextlib.suppress(Exception):
         for file, line, value in json.loads(text):
             with contextlib.suppress(Exception):
-                item, _ = _load(Source(str(file), Document(value, int(line), {})))
+                item, _ = _load_source(PolicySource(str(file), Document(value, int(line), {})))
                 policies += [] if item is None else [item]
     return tuple(policies)
 
 
-def _read(files: Sequence[PolicyFile]) -> tuple[list[LoadedPolicy], list[Source], list[Fault], list[Fault]]:
+def _validate_files(
+    files: Sequence[PolicyFile],
+) -> tuple[list[LoadedPolicy], list[PolicySource], list[Fault], list[Fault]]:
     """Validate each document on its own; return the valid policies, all policy sources, the errors and the warnings."""
     valid: list[LoadedPolicy] = []
-    sources: list[Source] = []
+    sources: list[PolicySource] = []
     faults: list[Fault] = []
     warnings: list[Fault] = []
     for file in files:
@@ -152,12 +157,12 @@ def _read(files: Sequence[PolicyFile]) -> tuple[list[LoadedPolicy], list[Source]
             faults.append(Fault(file.name, 1, "", "the file holds no policy"))
         for written in documents:
             # The upgrade compares values, so it needs them normalized. The fields that it renames need a second pass.
-            document, outdated = brought_up_to_date(normalize(written), file.name)
-            source = Source(file.name, normalize(document) if outdated else document)
-            warnings += [replace(warning, policy=shown(source.key)) for warning in outdated]
+            document, outdated = migrate(normalize(written), file.name)
+            source = PolicySource(file.name, normalize(document) if outdated else document)
+            warnings += [replace(warning, policy=one_line_text(source.key)) for warning in outdated]
             if source.get("kind") == "Budget":
                 continue
-            item, own_faults = _load(source)
+            item, own_faults = _load_source(source)
             faults += own_faults
             if item is not None:
                 valid.append(item)
@@ -167,36 +172,45 @@ def _read(files: Sequence[PolicyFile]) -> tuple[list[LoadedPolicy], list[Source]
     return valid, sources, faults, warnings
 
 
-def _is_faulty(old: Source, faults: Sequence[Fault]) -> bool:
+def _has_errors(old: PolicySource, faults: Sequence[Fault]) -> bool:
     """Return whether a previously loaded policy, its file or its folder now has an error, as opposed to being
     removed.
     """
     return any(fault.file in (old.file, str(Path(old.file).parent)) or fault.policy == old.key for fault in faults)
 
 
-def _load(source: Source) -> tuple[LoadedPolicy | None, list[Fault]]:
+def _load_source(source: PolicySource) -> tuple[LoadedPolicy | None, list[Fault]]:
     """Validate one policy document; return the policy, or None if it is invalid, and its errors."""
     own_faults, policy = _validate(source)
-    faults = [replace(fault, policy=shown(source.key)) for fault in (*source.document.faults, *own_faults)]
+    faults = [replace(fault, policy=one_line_text(source.key)) for fault in (*source.document.faults, *own_faults)]
     return (LoadedPolicy(policy, source) if policy is not None and not faults else None), faults
 
 
-def _validate(source: Source) -> tuple[list[Fault], LoadPolicy | None]:
+def _validate(source: PolicySource) -> tuple[list[Fault], LoadPolicy | None]:
     """Check a document against the schema and cross-field rules; return the errors, and the model if it parsed."""
     document = source.document
     if not isinstance(document.value, dict):
-        return [Fault(source.file, document.line, "", f"a policy is a mapping of fields, not {_kind(document)}")], None
-    faults = [*preset_faults(source), *empty_faults(source)]
+        return [
+            Fault(
+                source.file,
+                document.line,
+                "",
+                f"a policy is a mapping of fields, not {_describe_non_mapping(document)}",
+            )
+        ], None
+    faults = [*check_preset_exists(source), *check_empty_targets(source)]
     try:
         return faults, LoadPolicy.model_validate(document.value)
     except ValidationError as error:
         details = error.errors(include_url=False)
-    places = {field_of(detail) for detail in details}
-    faults += [source.fault(field_of(one), in_words(one)) for one in details if field_of(one) not in document.faulty]
-    faults += ordering_faults(source, places)
+    reported = {error_path(detail) for detail in details}
+    faults += [
+        source.fault(error_path(one), describe_error(one)) for one in details if error_path(one) not in document.faulty
+    ]
+    faults += check_cross_field_rules(source, reported)
     return faults, None
 
 
-def _kind(document: Document) -> str:
+def _describe_non_mapping(document: Document) -> str:
     """Describe a document that is not a mapping, for an error message."""
-    return "a list" if isinstance(document.value, list) else f"just {shown(str(document.value))}"
+    return "a list" if isinstance(document.value, list) else f"just {one_line_text(str(document.value))}"

@@ -12,12 +12,12 @@ from typing import Any
 
 import yaml
 
-from trimtab_controller.errors import Fault, Outdated
+from trimtab_controller.errors import DeprecatedUsage, Fault
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.quantity import duration_seconds, duration_text
 from trimtab_controller.policy.yaml import Document, Path, dotted
 
-GONE: Mapping[str, str] = {
+REMOVED_FIELDS: Mapping[str, str] = {
     "spec.routing.maxChange": "leave it out; a weight goes where it belongs at once, and `maxShare` bounds it",
     "spec.routing.recover": "leave it out; an ejected instance comes back by itself, after longer each time",
     "spec.scaling.adopt": "leave it out; to keep an HPA as it is, annotate it with `trimtab/paused=true`, or leave out `scaling`",
@@ -32,37 +32,37 @@ GONE: Mapping[str, str] = {
 }
 """Fields that no longer have an effect, each with advice for the warning."""
 
-RENAMED: Mapping[str, str] = {
+RENAMED_FIELDS: Mapping[str, str] = {
     "spec.routing.after": "ejectAfter",
     "spec.routing.threshold": "slowAbove",
     "spec.scaling.max": "maxReplicas",
     "spec.scaling.min": "minReplicas",
     "spec.scaling.target": "scaleTargetRef",
 }
-_RANGE = {"floor": "from", "ceiling": "to"}
-_BOUNDS = {"minReplicas": {"from": 2, "to": 2}, "maxReplicas": {"from": 10, "to": 10}}
+_RENAMED_RANGE_FIELDS = {"floor": "from", "ceiling": "to"}
+_FORMER_DEFAULT_BOUNDS = {"minReplicas": {"from": 2, "to": 2}, "maxReplicas": {"from": 10, "to": 10}}
 """The bounds that earlier releases applied if `min` and `max` were omitted."""
 
 ROUTING, CONCURRENCY, SIGNALS, SCALING = (("spec", name) for name in ("routing", "concurrency", "signals", "scaling"))
 
 
-def brought_up_to_date(document: Document, file: str) -> tuple[Document, tuple[Fault, ...]]:
+def migrate(document: Document, file: str) -> tuple[Document, tuple[Fault, ...]]:
     """Upgrade a policy document to the current schema; return it with a warning for each deprecated field."""
     draft = _Draft(document, file)
     if draft.get("kind") == "Budget":
-        _budget(draft)
-    elif draft.sections("spec"):
-        _routing(draft)
-        _concurrency(draft)
-        _signals(draft)
-        _scaling(draft)
+        _warn_budget_removed(draft)
+    elif draft.section("spec"):
+        _migrate_routing(draft)
+        _migrate_concurrency(draft)
+        _migrate_signals(draft)
+        _migrate_scaling(draft)
     if not draft.warnings:
         return document, document.warnings
-    brought = replace(document, value=draft.value, lines=draft.lines, empty=frozenset(draft.empty))
-    return brought, (*document.warnings, *draft.warnings)
+    migrated = replace(document, value=draft.value, lines=draft.lines, empty=frozenset(draft.empty))
+    return migrated, (*document.warnings, *draft.warnings)
 
 
-def _flow(name: str, value: Any) -> str:
+def _format_field(name: str, value: Any) -> str:
     """Format a field as one line of flow-style YAML, such as `minReplicas: {from: 2, to: 6}`."""
     text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, allow_unicode=True, width=10_000)
     return f"{name}: {text.removesuffix('...' + chr(10)).strip()}"
@@ -87,27 +87,27 @@ class _Draft:
                 value = value[step] if isinstance(value, list) and isinstance(step, int) else None
         return value
 
-    def sections(self, *path: str | int) -> dict[str, Any]:
+    def section(self, *path: str | int) -> dict[str, Any]:
         """Return the mapping at a path, or an empty one if there is none."""
         value = self.get(*path)
         return value if isinstance(value, dict) else {}
 
     def warn(self, path: Path, message: str) -> None:
         """Add a deprecation warning at the field's line."""
-        self.warnings.append(Outdated(self.file, self.document.line_of(path), dotted(path), message))
+        self.warnings.append(DeprecatedUsage(self.file, self.document.line_of(path), dotted(path), message))
 
-    def drop(self, path: Path, instead: str) -> None:
+    def drop(self, path: Path, advice: str) -> None:
         """Remove a field, if present, and warn with the given advice."""
-        section = self.sections(*path[:-1])
+        section = self.section(*path[:-1])
         if path[-1] in section:
             del section[str(path[-1])]
-            self.warn(path, instead)
+            self.warn(path, advice)
 
     def rename(self, path: Path, name: str) -> bool:
         """Rename a field and return whether it was renamed. If the new name is also set, drop the old field and
         warn.
         """
-        section, old = self.sections(*path[:-1]), str(path[-1])
+        section, old = self.section(*path[:-1]), str(path[-1])
         if old not in section:
             return False
         value = section.pop(old)
@@ -121,7 +121,7 @@ class _Draft:
         return True
 
 
-def _budget(draft: _Draft) -> None:
+def _warn_budget_removed(draft: _Draft) -> None:
     """Warn that `kind: Budget` is no longer supported."""
     units = draft.get("spec", "units")
     shared = f"the {units} units that these policies share" if isinstance(units, int) else "what services share"
@@ -131,74 +131,74 @@ def _budget(draft: _Draft) -> None:
     )
 
 
-def _renamed(draft: _Draft, section: Path) -> None:
+def _apply_renames(draft: _Draft, section: Path) -> None:
     """Rename a section's deprecated fields, with a warning for each."""
-    for place, name in RENAMED.items():
-        path = tuple(place.split("."))
+    for dotted_path, name in RENAMED_FIELDS.items():
+        path = tuple(dotted_path.split("."))
         if path[:-1] != section or not draft.rename(path, name):
             continue
-        for old, new in _RANGE.items():
+        for old, new in _RENAMED_RANGE_FIELDS.items():
             draft.rename((*section, name, old), new)
-        value, more = draft.get(*section, name), ""
+        value, note = draft.get(*section, name), ""
         if isinstance(value, dict) and value.get("from") == 0:
             value |= {"from": 1, "to": value.get("to") or 1}
-            more = "; an HPA whose own minReplicas is 0 can still scale to zero"
-        draft.warn(path, f"write `{_flow(name, value)}`{more}")
+            note = "; an HPA whose own minReplicas is 0 can still scale to zero"
+        draft.warn(path, f"write `{_format_field(name, value)}`{note}")
 
 
-def _gone(draft: _Draft, section: Path) -> None:
+def _drop_removed_fields(draft: _Draft, section: Path) -> None:
     """Drop a section's fields that are no longer supported, with a warning for each."""
-    for place, instead in GONE.items():
-        path = tuple(place.split("."))
+    for dotted_path, advice in REMOVED_FIELDS.items():
+        path = tuple(dotted_path.split("."))
         if path[: len(section)] == section:
-            draft.drop(path, instead)
+            draft.drop(path, advice)
 
 
-def _routing(draft: _Draft) -> None:
+def _migrate_routing(draft: _Draft) -> None:
     """Migrate the deprecated fields of `routing`, and raise `validFor` to at least two intervals."""
-    _renamed(draft, ROUTING)
-    _gone(draft, ROUTING)
+    _apply_renames(draft, ROUTING)
+    _drop_removed_fields(draft, ROUTING)
     try:
         seconds = duration_seconds(draft.get(*ROUTING, "validFor"))
-        least = 2.0 * duration_seconds(draft.get("spec", "interval") or "15s")
+        min_seconds = 2.0 * duration_seconds(draft.get("spec", "interval") or "15s")
     except ValueError:
         return
-    if seconds < least:
-        text = duration_text(least)
+    if seconds < min_seconds:
+        text = duration_text(min_seconds)
         draft.warn(
             (*ROUTING, "validFor"), f"write `validFor: {text}`: less than two intervals would end between two publishes"
         )
-        draft.sections(*ROUTING)["validFor"] = text
+        draft.section(*ROUTING)["validFor"] = text
 
 
-def _concurrency(draft: _Draft) -> None:
+def _migrate_concurrency(draft: _Draft) -> None:
     """Drop a Celery output, which is no longer supported, and cap `perInstance` at `max`."""
-    rules = draft.sections(*CONCURRENCY)
-    output = draft.sections(*CONCURRENCY, "output")
+    concurrency = draft.section(*CONCURRENCY)
+    output = draft.section(*CONCURRENCY, "output")
     if output.get("kind") == "celery":
         size = output.get("maxPerWorker", "N")
         draft.drop(
             (*CONCURRENCY, "output"),
             f"leave it out; Celery's workers are no longer resized: start them with a fixed `--concurrency={size}`",
         )
-    each, most = rules.get("perInstance"), rules.get("max", 200)
-    if isinstance(each, int) and isinstance(most, int) and each > most >= 1:
+    per_instance, max_limit = concurrency.get("perInstance"), concurrency.get("max", 200)
+    if isinstance(per_instance, int) and isinstance(max_limit, int) and per_instance > max_limit >= 1:
         draft.warn(
             (*CONCURRENCY, "perInstance"),
-            f"write `perInstance: {most}`, or a larger max, which holds for all instances",
+            f"write `perInstance: {max_limit}`, or a larger max, which holds for all instances",
         )
-        rules["perInstance"] = most
+        concurrency["perInstance"] = max_limit
 
 
-def _signals(draft: _Draft) -> None:
+def _migrate_signals(draft: _Draft) -> None:
     """Drop blank signal fields with a warning, so that the preset's queries apply."""
     for signal in Signal:
         path = (*SIGNALS, signal.value)
-        if path in draft.empty and len(draft.sections(*SIGNALS)) > 1:
+        if path in draft.empty and len(draft.section(*SIGNALS)) > 1:
             draft.drop(path, "empty, so the preset's is used; write {query: PromQL}, or null to do without it")
 
 
-def _scaling(draft: _Draft) -> None:
+def _migrate_scaling(draft: _Draft) -> None:
     """Migrate the deprecated fields of `scaling`, or drop the section if it relies on a removed feature."""
     if draft.get(*SCALING, "adopt") is False:
         message = (
@@ -208,31 +208,33 @@ def _scaling(draft: _Draft) -> None:
         draft.warn((*SCALING, "adopt"), message)
         del draft.value["spec"]["scaling"]
         return
-    old = "target" in draft.sections(*SCALING)
+    is_old_style = "target" in draft.section(*SCALING)
     if draft.get(*SCALING, "target", "kind") == "ReplicaSet":
         message = "ReplicaSets are no longer scaled; write `scaleTargetRef: {kind: Deployment, name: ...}` with the Deployment that owns it"
         draft.warn((*SCALING, "target", "kind"), message)
         del draft.value["spec"]["scaling"]
         return
-    _renamed(draft, SCALING)
-    if behavior := draft.sections(*SCALING).get("behavior"):
-        draft.drop((*SCALING, "behavior"), f"write `{_flow('behavior', behavior)}` into the HPA itself, which keeps it")
+    _apply_renames(draft, SCALING)
+    if behavior := draft.section(*SCALING).get("behavior"):
+        draft.drop(
+            (*SCALING, "behavior"), f"write `{_format_field('behavior', behavior)}` into the HPA itself, which keeps it"
+        )
     schedules = draft.get(*SCALING, "schedules")
     for index in range(len(schedules) if isinstance(schedules, list) else 0):
         path = (*SCALING, "schedules", index)
         if draft.rename((*path, "min"), "minReplicas"):
-            draft.warn((*path, "min"), f"write `{_flow('minReplicas', draft.get(*path, 'minReplicas'))}`")
-    _gone(draft, SCALING)
-    if old:
-        _former_defaults(draft)
+            draft.warn((*path, "min"), f"write `{_format_field('minReplicas', draft.get(*path, 'minReplicas'))}`")
+    _drop_removed_fields(draft, SCALING)
+    if is_old_style:
+        _apply_former_defaults(draft)
 
 
-def _former_defaults(draft: _Draft) -> None:
+def _apply_former_defaults(draft: _Draft) -> None:
     """Fill in the replica bounds and `demand` setting that an old-style `scaling` section implied."""
-    rules = draft.sections(*SCALING)
-    missing = {name: bound for name, bound in _BOUNDS.items() if name not in rules}
+    rules = draft.section(*SCALING)
+    missing = {name: bound for name, bound in _FORMER_DEFAULT_BOUNDS.items() if name not in rules}
     if missing:
-        text = ", ".join(f"`{_flow(name, bound)}`" for name, bound in missing.items())
+        text = ", ".join(f"`{_format_field(name, bound)}`" for name, bound in missing.items())
         draft.warn(SCALING, f"add {text}, as it was by default, or the HPA keeps its own")
         rules |= copy.deepcopy(missing)
     if "demand" in rules and rules["demand"] is None:

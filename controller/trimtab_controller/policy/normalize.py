@@ -55,7 +55,7 @@ def _alternatives(annotation: Any, metadata: tuple[object, ...] = ()) -> Iterato
 
 
 @cache
-def _fields(model: type[BaseModel]) -> Mapping[str, tuple[_Alternative, ...]]:
+def _field_types(model: type[BaseModel]) -> Mapping[str, tuple[_Alternative, ...]]:
     """Return the possible types of each field of a pydantic model, by the field's name in YAML."""
     return {
         field.alias or name: tuple(_alternatives(field.annotation, tuple(field.metadata)))
@@ -76,7 +76,7 @@ def _convert(value: Any, alternatives: Iterable[_Alternative], path: Path, docum
                 return {key: document.literals.get((*path, key), item) for key, item in value.items()}
         elif isinstance(expected, type) and issubclass(expected, BaseModel):
             if isinstance(value, dict):
-                fields = _fields(expected)
+                fields = _field_types(expected)
                 return {key: _convert(item, fields.get(key, ()), (*path, key), document) for key, item in value.items()}
         elif not isinstance(value, dict | list):
             return _convert_scalar(value, alternative, path, document)

@@ -17,7 +17,7 @@ _UNIT_NAMES = {
     604800.0: ("w", "week", "weeks"),
 }
 _UNITS = {name: seconds for seconds, names in _UNIT_NAMES.items() for name in names}
-_LONGEST = 365 * 86400.0
+_MAX_DURATION_SECONDS = 365 * 86400.0
 _NUMBER = r"(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)"
 _DURATION_PART = re.compile(rf"({_NUMBER})\s*([A-Za-z]+)\s*")
 _RATIO = re.compile(rf"({_NUMBER})\s*(%?)")
@@ -53,33 +53,33 @@ def duration_seconds(text: object) -> float:
     position = 0
     while (part := _DURATION_PART.match(written, position)) and part[2].lower() in _UNITS:
         if part[2] == "M":
-            raise ValueError(f"ambiguous duration {_cut(text)}; write m for minutes or ms for milliseconds")
+            raise ValueError(f"ambiguous duration {_quote_truncated(text)}; write m for minutes or ms for milliseconds")
         seconds += float(part[1]) * _UNITS[part[2].lower()]
         position = part.end()
     if not written or position < len(written):
-        raise ValueError(f"invalid duration {_cut(text)}; expected a value such as 500ms, 15s, 2m or 1h")
-    if seconds > _LONGEST:
-        raise ValueError(f"{_cut(text)} is longer than a year")
+        raise ValueError(f"invalid duration {_quote_truncated(text)}; expected a value such as 500ms, 15s, 2m or 1h")
+    if seconds > _MAX_DURATION_SECONDS:
+        raise ValueError(f"{_quote_truncated(text)} is longer than a year")
     return seconds
 
 
-def at_least(lowest: float) -> Callable[[float], float]:
+def at_least(min_seconds: float) -> Callable[[float], float]:
     """Build a validator that rejects durations shorter than the given number of seconds."""
 
     def check(seconds: float) -> float:
-        if seconds < lowest:
-            raise ValueError(f"must be at least {duration_text(lowest)}")
+        if seconds < min_seconds:
+            raise ValueError(f"must be at least {duration_text(min_seconds)}")
         return seconds
 
     return check
 
 
-def at_most(longest: float) -> Callable[[float], float]:
+def at_most(max_seconds: float) -> Callable[[float], float]:
     """Build a validator that rejects durations longer than the given number of seconds."""
 
     def check(seconds: float) -> float:
-        if seconds > longest:
-            raise ValueError(f"must be at most {duration_text(longest)}")
+        if seconds > max_seconds:
+            raise ValueError(f"must be at most {duration_text(max_seconds)}")
         return seconds
 
     return check
@@ -90,7 +90,7 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.15g}s" if seconds >= 1 or seconds == 0 else f"{seconds * 1000:.15g}ms"
 
 
-def _cut(text: str) -> str:
+def _quote_truncated(text: str) -> str:
     """Quote text for an error message, truncated to 40 characters."""
     return repr(text if len(text) <= 40 else f"{text[:37]}...")
 
@@ -120,7 +120,7 @@ def ratio(value: object) -> float:
         raise ValueError("a ratio is a percentage such as 1% or a number between 0 and 1")
     if not 0.0 <= number <= 1.0:
         hint = f"; write {value}% if percent is meant" if "%" not in str(value) and 1 < number <= 100 else ""
-        raise ValueError(f"a ratio lies between 0 and 1 (0% and 100%), not at {_cut(str(value))}{hint}")
+        raise ValueError(f"a ratio lies between 0 and 1 (0% and 100%), not at {_quote_truncated(str(value))}{hint}")
     return float(number)
 
 

@@ -11,15 +11,15 @@ from trimtab_controller.policy.base import DNS_NAME, Section
 from trimtab_controller.policy.quantity import PERCENT_POINTS, Duration
 from trimtab_controller.scaler.kinds import HPA, KINDS
 
-NUMBER, RANGE = "[number]", "[range]"
+NUMBER_TAG, RANGE_TAG = "[number]", "[range]"
 """Union tags, which pydantic inserts into error paths. They cannot collide with field names."""
-UNREACHED = 1000
+UNREACHABLE_CPU_PERCENT = 1000
 """A CPU target that is never reached, for an HPA that must have a metric but should not scale on it."""
-STEP_PERCENT = 20
+DEFAULT_STEP_PERCENT = 20
 """The default step size. At one step per 30 s, a bound triples in three minutes; larger steps risk overshoot."""
 API_VERSION = r"^[a-z0-9.-]+/[a-z0-9]+$"
 KIND = r"^[A-Z][A-Za-z0-9]*$"
-USUAL = {
+COMMON_KINDS = {
     "Deployment": "apps/v1",
     "StatefulSet": "apps/v1",
     "ReplicaSet": "apps/v1",
@@ -29,14 +29,14 @@ USUAL = {
     "VLLMRuntime": "production-stack.vllm.ai/v1alpha1",
 }
 """The workload kinds that editors suggest, with their API versions."""
-APIS = USUAL | {kind: scaler.api for kind, scaler in KINDS.items() if scaler != HPA}
+DEFAULT_API_VERSIONS = COMMON_KINDS | {kind: scaler.api for kind, scaler in KINDS.items() if scaler != HPA}
 """Kinds whose `apiVersion` may be left out."""
-_SPELLED = {kind.lower(): kind for kind in APIS} | {
+_KIND_ALIASES = {kind.lower(): kind for kind in DEFAULT_API_VERSIONS} | {
     "deploy": "Deployment",
     "sts": "StatefulSet",
     "lws": "LeaderWorkerSet",
 }
-_INSTEAD = {
+_UNSUPPORTED_KIND_ADVICE = {
     "HorizontalPodAutoscaler": "name the workload that the HPA scales, and Trimtab finds the HPA",
     "InferenceService": "KServe scales that. Annotate it with serving.kserve.io/autoscalerClass=external, "
     "give its Deployment an HPA of another name, and name that Deployment here (docs/hpa.md)",
@@ -44,7 +44,7 @@ _INSTEAD = {
 
 Replicas = Annotated[int, Field(ge=1, le=100_000)]
 Percent = Annotated[int, Field(ge=1, le=1000), PERCENT_POINTS]
-ReplicasOrNone = Annotated[int, Field(ge=0, le=100_000)]
+ReplicasOrZero = Annotated[int, Field(ge=0, le=100_000)]
 
 
 class ReplicaRange(Section):
@@ -54,7 +54,7 @@ class ReplicaRange(Section):
     to: Replicas = Field(description="The bound never goes above, in replicas.")
 
     @model_validator(mode="after")
-    def _ordered(self) -> ReplicaRange:
+    def _check_order(self) -> ReplicaRange:
         """Reject a range whose `from` is above its `to`."""
         if self.from_ > self.to:
             raise ValueError(f"from {self.from_} is above to {self.to}")
@@ -63,14 +63,15 @@ class ReplicaRange(Section):
 
 def _number_or_range(value: object) -> str:
     """Return the union tag that tells pydantic whether a value is a replica range or a plain number."""
-    return RANGE if isinstance(value, dict | ReplicaRange) else NUMBER
+    return RANGE_TAG if isinstance(value, dict | ReplicaRange) else NUMBER_TAG
 
 
 NumberOrRange = Annotated[
-    Annotated[Replicas, Tag(NUMBER)] | Annotated[ReplicaRange, Tag(RANGE)], Discriminator(_number_or_range)
+    Annotated[Replicas, Tag(NUMBER_TAG)] | Annotated[ReplicaRange, Tag(RANGE_TAG)], Discriminator(_number_or_range)
 ]
 ZeroOrMore = Annotated[
-    Annotated[ReplicasOrNone, Tag(NUMBER)] | Annotated[ReplicaRange, Tag(RANGE)], Discriminator(_number_or_range)
+    Annotated[ReplicasOrZero, Tag(NUMBER_TAG)] | Annotated[ReplicaRange, Tag(RANGE_TAG)],
+    Discriminator(_number_or_range),
 ]
 
 
@@ -92,7 +93,7 @@ class Steps(Section):
         """Return the largest allowed change, in replicas, of a bound whose current value is `bound`."""
         return max(self.replicas, -(-self._percent * bound // 100))
 
-    def under(self, bound: int) -> int:
+    def one_step_below(self, bound: int) -> int:
         """Return the lowest bound, up to rounding and at least 0, from which one step up reaches `bound`."""
         return max(0, min(bound - self.replicas, -(-100 * bound // (100 + self._percent))))
 
@@ -101,7 +102,7 @@ class Steps(Section):
         """The effective step percentage: as configured, else 0 if only `replicas` is set, else the default."""
         if self.percent is not None:
             return self.percent
-        return 0 if "replicas" in self.model_fields_set else STEP_PERCENT
+        return 0 if "replicas" in self.model_fields_set else DEFAULT_STEP_PERCENT
 
 
 class CpuTarget(Section):
@@ -116,7 +117,7 @@ class CpuTarget(Section):
     """Largest raise of a tuned target in a day, percent points."""
 
     @model_validator(mode="after")
-    def _inside(self) -> CpuTarget:
+    def _check_target_in_range(self) -> CpuTarget:
         """Reject a `between` range that is reversed or does not contain `target`."""
         if self.between is not None and self.between[0] > self.between[1]:
             raise ValueError(f"between {self.between} has its larger number first")
@@ -133,7 +134,7 @@ class RequestsTarget(Section):
     )
 
     @model_validator(mode="after")
-    def _ordered(self) -> RequestsTarget:
+    def _check_order(self) -> RequestsTarget:
         """Reject a `between` range that is reversed."""
         if self.between[0] > self.between[1]:
             raise ValueError(f"between {self.between} has its larger number first")
@@ -146,20 +147,20 @@ class MemoryTarget(Section):
     target: Percent = Field(80, description="Average memory use to aim at, percent of the request.")
 
 
-def _kind(typed: object) -> object:
+def _canonical_kind(typed: object) -> object:
     """Convert a spelling such as `deploy` or `deployments` to its Kubernetes kind; reject kinds that cannot scale."""
     if not isinstance(typed, str):
         return typed
     low = typed.lower()
-    kind = _SPELLED.get(low) or _SPELLED.get(low.removesuffix("s")) or typed
-    if kind in _INSTEAD:
-        raise ValueError(_INSTEAD[kind])
+    kind = _KIND_ALIASES.get(low) or _KIND_ALIASES.get(low.removesuffix("s")) or typed
+    if kind in _UNSUPPORTED_KIND_ADVICE:
+        raise ValueError(_UNSUPPORTED_KIND_ADVICE[kind])
     if kind in {"DaemonSet", "Job", "CronJob", "Pod"}:  # they have no scale subresource
         raise ValueError(f"must be Deployment, StatefulSet or ScaledObject, not {kind}")
     return kind
 
 
-def _suggest(pattern: str, *usual: str) -> Callable[[dict[str, Any]], None]:
+def _with_suggestions(pattern: str, *usual: str) -> Callable[[dict[str, Any]], None]:
     """Build a JSON Schema hook that makes editors suggest common values while accepting any that match `pattern`."""
 
     def extend(field: dict[str, Any]) -> None:
@@ -176,24 +177,24 @@ class ScaleTarget(Section):
     apiVersion: Annotated[str, Field(pattern=API_VERSION)] = Field(
         "apps/v1",
         description="As in an HPA. Needed only for a kind that is not among those of `kind`.",
-        json_schema_extra=_suggest(API_VERSION, *dict.fromkeys(USUAL.values())),
+        json_schema_extra=_with_suggestions(API_VERSION, *dict.fromkeys(COMMON_KINDS.values())),
     )
-    kind: Annotated[str, BeforeValidator(_kind), Field(pattern=KIND)] = Field(
+    kind: Annotated[str, BeforeValidator(_canonical_kind), Field(pattern=KIND)] = Field(
         "Deployment",
         description="Anything with a scale subresource; ScaledObject where KEDA scales it.",
-        json_schema_extra=_suggest(KIND, *USUAL),
+        json_schema_extra=_with_suggestions(KIND, *COMMON_KINDS),
     )
     name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Name of the workload, or of the ScaledObject.")
 
     @property
     def api(self) -> str:
         """The target's API group and version: as configured, or the default for its kind."""
-        return self.apiVersion if "apiVersion" in self.model_fields_set else APIS[self.kind]
+        return self.apiVersion if "apiVersion" in self.model_fields_set else DEFAULT_API_VERSIONS[self.kind]
 
     @model_validator(mode="after")
-    def _has_api(self) -> Self:
+    def _check_api_version(self) -> Self:
         """Require `apiVersion` for a kind that has no default."""
-        if "apiVersion" not in self.model_fields_set and self.kind not in APIS:
+        if "apiVersion" not in self.model_fields_set and self.kind not in DEFAULT_API_VERSIONS:
             raise ValueError(
                 f"write the apiVersion of {self.kind} too, as its HPA has it: `kubectl api-resources` lists it"
             )

@@ -9,15 +9,15 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from trimtab_controller.model.snapshot import ScalerKind
-from trimtab_controller.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, Positive, Section, Slo
+from trimtab_controller.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, PositiveDuration, Section, Slo
 from trimtab_controller.policy.calendar import (
     CALENDAR_DATE,
     TIME_OF_DAY,
     WEEKDAYS,
     Window,
-    known_date,
-    known_zone,
-    windows,
+    schedule_windows,
+    validate_date,
+    validate_timezone,
 )
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.policy.quantity import Duration, Interval, Ratio, at_most
@@ -71,7 +71,7 @@ node.
 class Routing(Section):
     """Endpoint weights, published to Redis."""
 
-    slowAbove: Positive | None = Field(
+    slowAbove: PositiveDuration | None = Field(
         None, description="Mean response time above which an instance is slow; default slo.latency."
     )
     ejectAfter: Duration = Field(
@@ -134,11 +134,11 @@ class Schedule(Section):
         None, description="Days on which it opens; default all, or none if `dates` are given."
     )
     dates: Annotated[
-        list[Annotated[str, Field(pattern=CALENDAR_DATE), AfterValidator(known_date)]], Field(min_length=1)
+        list[Annotated[str, Field(pattern=CALENDAR_DATE), AfterValidator(validate_date)]], Field(min_length=1)
     ] = Field(default_factory=list, description="Single dates on which it opens, such as 2026-12-24.")
     from_: TimeOfDay = Field(alias="from", description="Local time at which it opens, such as 08:00.")
     to: TimeOfDay = Field(description="Local time at which it closes; not after `from` means on the next day.")
-    timezone: Annotated[str, AfterValidator(known_zone)] = Field(description="IANA name, such as Europe/Berlin.")
+    timezone: Annotated[str, AfterValidator(validate_timezone)] = Field(description="IANA name, such as Europe/Berlin.")
     minReplicas: Replicas = Field(description="The least minReplicas while it is open.")
 
     @property
@@ -150,7 +150,7 @@ class Schedule(Section):
 
     def windows(self, since: float, until: float) -> tuple[Window, ...]:
         """Return this schedule's occurrences that overlap `since`..`until`, in Unix time."""
-        return windows(
+        return schedule_windows(
             days=self.weekdays,
             dates=self.dates,
             start=self.from_,
@@ -161,7 +161,7 @@ class Schedule(Section):
         )
 
     @model_validator(mode="after")
-    def _not_empty(self) -> Schedule:
+    def _check_not_empty(self) -> Schedule:
         """Reject a window whose `from` equals its `to`."""
         if self.from_ == self.to:
             raise ValueError(f"from and to are both {self.to}; a whole day is from 00:00 to 24:00")
@@ -249,22 +249,22 @@ class Scaling(Section):
     @model_validator(mode="after")
     def _ordered(self) -> Scaling:
         """Reject minimums above maxReplicas, schedules above the minReplicas range, and duplicate schedule names."""
-        least, most = self.min, self.max
-        if least.floor > most.floor:
-            raise ValueError(f"minReplicas {least.floor} is above maxReplicas {most.floor}")
-        if least.ceiling > most.ceiling:
-            raise ValueError(f"minReplicas may go to {least.ceiling}, above maxReplicas {most.ceiling}")
+        min_range, max_range = self.min, self.max
+        if min_range.floor > max_range.floor:
+            raise ValueError(f"minReplicas {min_range.floor} is above maxReplicas {max_range.floor}")
+        if min_range.ceiling > max_range.ceiling:
+            raise ValueError(f"minReplicas may go to {min_range.ceiling}, above maxReplicas {max_range.ceiling}")
         for index, schedule in enumerate(self.schedules):
-            if schedule.minReplicas > least.ceiling:
+            if schedule.minReplicas > min_range.ceiling:
                 raise ValueError(
-                    f"schedule {schedule.name} asks for minReplicas {schedule.minReplicas}, but it may only be raised to {least.ceiling}"
+                    f"schedule {schedule.name} asks for minReplicas {schedule.minReplicas}, but it may only be raised to {min_range.ceiling}"
                 )
             if schedule.name in {other.name for other in self.schedules[:index]}:
                 raise ValueError(f"two schedules are named {schedule.name}")
         return self
 
     @model_validator(mode="after")
-    def _may_sleep(self) -> Scaling:
+    def _check_scale_to_zero(self) -> Scaling:
         """Require `minReplicas: 0` and `idleAfter` to be consistent, and an autoscaler that supports scale to zero."""
         if self.minReplicas == 0 and self.idleAfter is None:
             raise ValueError("minReplicas 0 needs idleAfter, the time without requests, such as `idleAfter: 30m`")
@@ -277,7 +277,7 @@ class Scaling(Section):
         return self
 
     @model_validator(mode="after")
-    def _targets_are_triggers(self) -> Scaling:
+    def _check_resource_targets(self) -> Scaling:
         """Reject `cpu` and `memory` targets for any autoscaler other than a plain HPA."""
         if self.scaler != HPA and any(getattr(self, name) for name in {"cpu", "memory"} & self.model_fields_set):
             raise ValueError(
@@ -286,7 +286,7 @@ class Scaling(Section):
         return self
 
     @model_validator(mode="after")
-    def _may_raise(self) -> Scaling:
+    def _check_min_is_managed(self) -> Scaling:
         """Require an explicit minReplicas with `schedules` or `demand`; otherwise the HPA keeps its own."""
         raises = "schedules" if self.schedules else "demand" if self.demand is not None else None
         if raises is not None and "minReplicas" not in self.model_fields_set:
@@ -330,7 +330,7 @@ class Spec(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _port_of_the_preset(cls, given: Any) -> Any:
+    def _default_endpoint_from_preset(cls, given: Any) -> Any:
         """Default `instances.endpoint` to the pod's IP address and the preset's port."""
         match given:
             case {"instances": dict() as instances, "signals": {"preset": str() as name}} if name in preset_names():
@@ -339,7 +339,7 @@ class Spec(Section):
         return given
 
     @model_validator(mode="after")
-    def _tokens_are_measured(self) -> Spec:
+    def _check_token_slos_have_queries(self) -> Spec:
         """Reject a TTFT or ITL target for which neither the preset nor the policy has a query."""
         name, signals = self.signals.preset, self.signals
         if name is not None and name not in preset_names():  # reported by another check

@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import AfterValidator, Field, model_validator
 
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.policy.address import server_url
+from trimtab_controller.policy.address import validate_server_url
 from trimtab_controller.policy.base import Section
 from trimtab_controller.policy.quantity import Interval
 
@@ -25,7 +25,7 @@ _DOLLAR = re.compile(r"\$(\{\w*\}|\w*)")
 _QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'(?:\\.|[^\'\\])*\'|`[^`]*`')
 
 
-def fill(query: str, **values: str) -> str:
+def fill_placeholders(query: str, **values: str) -> str:
     """Replace a query's `$name` placeholders in a single pass, so that substituted values are not expanded again.
 
     Raises:
@@ -34,7 +34,7 @@ def fill(query: str, **values: str) -> str:
     return re.sub(r"\$([a-z]+)\b", lambda match: values[match.group(1)], query)
 
 
-def checked_query(query: str) -> str:
+def validate_query(query: str) -> str:
     """Return a PromQL template if it is not empty, has balanced brackets and uses only known placeholders.
 
     Quoted strings are not checked, because `$` in them may be part of a regular expression.
@@ -63,7 +63,7 @@ class CustomSignal(Section):
     `$quantile` for the SLO's quantile, `$pods` for the matcher on the namespace alone.
     """
 
-    query: Annotated[str, Field(min_length=1), AfterValidator(checked_query)] = Field(
+    query: Annotated[str, Field(min_length=1), AfterValidator(validate_query)] = Field(
         description="PromQL with one series per instance; group it `by ($by)`."
     )
 
@@ -74,7 +74,7 @@ class Signals(Section):
     preset: str | None = Field(
         None, description="Name of a preset, the queries of a well-known server; docs/presets.md lists them."
     )
-    prometheus: Annotated[str, AfterValidator(server_url)] | None = Field(
+    prometheus: Annotated[str, AfterValidator(validate_server_url)] | None = Field(
         None, description="URL of another Prometheus than the controller's own."
     )
     window: Interval = Field(60.0, description="Rate window; at least four scrape intervals.", validate_default=False)
@@ -105,7 +105,7 @@ class Signals(Section):
         return {signal: custom.query for signal, custom in signals.items() if custom is not None}
 
     @model_validator(mode="after")
-    def _something_to_read(self) -> Signals:
+    def _check_has_source(self) -> Signals:
         """Require a preset or at least one custom query."""
         if self.preset is None and not self.custom():
             raise ValueError("give a preset, or at least one signal with a query")

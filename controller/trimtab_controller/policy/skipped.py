@@ -21,7 +21,7 @@ MAX_SUBFOLDER_ENTRIES = 2000
 def find_skipped(folder: Path, loaded: Collection[str]) -> Iterator[tuple[Path, str]]:
     """Yield the relative path of each policy that is not among the loaded file names, and the reason."""
     subfolders: deque[Path] = deque()
-    for name in _list(folder):
+    for name in _list_names(folder):
         if name in loaded:
             continue
         if os.path.isdir(folder / name):  # noqa: PTH112 - unlike Path.is_dir, it never raises
@@ -37,7 +37,7 @@ def _search_subfolders(folder: Path, pending: deque[Path]) -> Iterator[tuple[Pat
     remaining = MAX_SUBFOLDER_ENTRIES
     while pending:
         subfolder = pending.popleft()
-        for name in _list(folder / subfolder):
+        for name in _list_names(folder / subfolder):
             remaining -= 1
             if remaining < 0:
                 yield subfolder, "subfolders are not read, and they hold too many files to check for policies"
@@ -51,7 +51,7 @@ def _search_subfolders(folder: Path, pending: deque[Path]) -> Iterator[tuple[Pat
                 pending.append(subfolder / name)
 
 
-def _list(folder: Path) -> list[str]:
+def _list_names(folder: Path) -> list[str]:
     """Return the sorted entry names of a folder; empty if it cannot be read."""
     try:
         return sorted(entry.name for entry in os.scandir(folder))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from trimtab_controller.errors import Fault, PolicyError
 from trimtab_controller.policy.files import read_folder
-from trimtab_controller.policy.load import LoadedPolicy, settle
+from trimtab_controller.policy.load import LoadedPolicy, load_files
 from trimtab_controller.policy.schema import LoadPolicy
 
 
@@ -94,7 +94,7 @@ class PolicyStore:
         if content == self.current.hash and self._last is None:
             self.current = replace(self.current, changed=False)
             return self.current
-        loaded = settle(files, self.current.loaded if self._last is None else self._last)
+        loaded = load_files(files, self.current.loaded if self._last is None else self._last)
         self._last = None
         self.current = PolicySet(loaded.policies, content, loaded.faults, loaded.warnings, changed=True)
         return self.current

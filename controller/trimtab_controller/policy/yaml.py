@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from trimtab_controller.errors import Fault, Outdated
+from trimtab_controller.errors import DeprecatedUsage, Fault
 from trimtab_controller.policy.lookalikes import describe_lookalike, find_lookalike_before
 
 Path = tuple[str | int, ...]
@@ -37,7 +37,7 @@ for _kind, _pattern, _first in (
 ):
     _Loader.add_implicit_resolver(_TAG + _kind, re.compile(f"^(?:{_pattern})$"), _first)
 
-_BROKEN = (yaml.YAMLError, ValueError, OverflowError, RecursionError, IndexError, TypeError)
+_PARSE_ERRORS = (yaml.YAMLError, ValueError, OverflowError, RecursionError, IndexError, TypeError)
 """What PyYAML raises on some input: its own errors, and those of `chr` and `int` on absurd escapes and versions."""
 
 
@@ -74,7 +74,7 @@ class Document:
         return self.line
 
 
-def shown(text: str, limit: int = 60) -> str:
+def one_line_text(text: str, limit: int = 60) -> str:
     """Escape control characters and truncate the text, so that it fits in a one-line message."""
     safe = text if text.isprintable() else json.dumps(text)[1:-1]
     return safe if len(safe) <= limit else safe[: limit - 3] + "..."
@@ -84,7 +84,7 @@ def dotted(path: Path) -> str:
     """Format a field path as one line, such as `spec.scaling.cpu.between[0]`."""
     text = ""
     for step in path:
-        text += f"[{step}]" if isinstance(step, int) else f".{shown(step)}"
+        text += f"[{step}]" if isinstance(step, int) else f".{one_line_text(step)}"
     return text.removeprefix(".")
 
 
@@ -96,15 +96,15 @@ def read_documents(data: bytes, file: str) -> tuple[tuple[Document, ...], tuple[
     documents: list[Document] = []
     faults: list[Fault] = []
     try:
-        for loader, node in _nodes(text):
+        for loader, node in _document_nodes(text):
             builder = _Builder(file, loader)
             value = builder.build(node)
             faults += builder.faults
             documents.append(builder.document(value, node.start_mark.line + 1))
-    except _TooMuchError as error:
+    except _LimitExceededError as error:
         faults.append(Fault(file, error.line, "", str(error)))
-    except _BROKEN as error:
-        faults.append(_broken(error, text, file))
+    except _PARSE_ERRORS as error:
+        faults.append(_syntax_fault(error, text, file))
     return tuple(documents), tuple(faults)
 
 
@@ -121,7 +121,7 @@ def _decode(data: bytes, file: str) -> tuple[str, Fault | None]:
         return "", Fault(file, line, "", f"the file is not UTF-8 text (byte 0x{data[error.start]:02x})")
 
 
-def _nodes(text: str) -> Iterator[tuple[_Loader, yaml.Node]]:
+def _document_nodes(text: str) -> Iterator[tuple[_Loader, yaml.Node]]:
     """Yield the root node of each non-empty YAML document, together with the loader."""
     loader = _Loader(text)
     try:
@@ -143,7 +143,7 @@ def _is_merge(key: yaml.Node) -> bool:
     return isinstance(key, yaml.ScalarNode) and key.value == "<<" and key.style is None
 
 
-def _broken(error: BaseException, text: str, file: str) -> Fault:
+def _syntax_fault(error: BaseException, text: str, file: str) -> Fault:
     """Convert an exception from the YAML parser into an error with a line number and a readable message."""
     if isinstance(error, RecursionError):
         return Fault(file, 1, "", f"nested deeper than {MAX_DEPTH} levels")
@@ -157,9 +157,11 @@ def _broken(error: BaseException, text: str, file: str) -> Fault:
             problem = "a tab cannot indent YAML; use spaces"
         line = mark.line + 1 if mark else 1
         if lookalike := find_lookalike_before(text, line):
-            return Fault(file, lookalike[0], "", f"not valid YAML: {lookalike[1]} (line {line}: {shown(problem, 120)})")
-        return Fault(file, line, "", f"not valid YAML: {shown(problem, 120)}")
-    return Fault(file, 1, "", f"not valid YAML: {shown(str(error), 120)}")
+            return Fault(
+                file, lookalike[0], "", f"not valid YAML: {lookalike[1]} (line {line}: {one_line_text(problem, 120)})"
+            )
+        return Fault(file, line, "", f"not valid YAML: {one_line_text(problem, 120)}")
+    return Fault(file, 1, "", f"not valid YAML: {one_line_text(str(error), 120)}")
 
 
 def _codepoint(character: object) -> int:
@@ -167,7 +169,7 @@ def _codepoint(character: object) -> int:
     return character if isinstance(character, int) else ord(str(character)[:1] or "\0")
 
 
-class _TooMuchError(Exception):
+class _LimitExceededError(Exception):
     """A document is nested too deeply or has too many values."""
 
     def __init__(self, line: int, message: str) -> None:
@@ -209,17 +211,19 @@ class _Builder:
         if description := describe_lookalike(node.value):
             self.lookalikes.setdefault(path, (node.start_mark.line + 1, description))
 
-    def _spend(self, node: yaml.Node, depth: int) -> None:
+    def _count_node(self, node: yaml.Node, depth: int) -> None:
         """Count a node, and raise if the document exceeds the limit on depth or on the number of values."""
         self.values += 1
         if depth > MAX_DEPTH:
-            raise _TooMuchError(node.start_mark.line + 1, f"nested deeper than {MAX_DEPTH} levels")
+            raise _LimitExceededError(node.start_mark.line + 1, f"nested deeper than {MAX_DEPTH} levels")
         if self.values > MAX_VALUES:
-            raise _TooMuchError(node.start_mark.line + 1, f"more than {MAX_VALUES} values (with every alias expanded)")
+            raise _LimitExceededError(
+                node.start_mark.line + 1, f"more than {MAX_VALUES} values (with every alias expanded)"
+            )
 
     def build(self, node: yaml.Node, path: Path = (), depth: int = 0) -> Any:
         """Recursively convert a YAML node to a Python value, recording lines and errors along the way."""
-        self._spend(node, depth)
+        self._count_node(node, depth)
         if isinstance(node, yaml.MappingNode) and node.tag == f"{_TAG}map":
             return self._mapping(node, path, depth)
         if isinstance(node, yaml.SequenceNode) and node.tag == f"{_TAG}seq":
@@ -232,7 +236,9 @@ class _Builder:
             "float",
             "str",
         }:
-            self._fault(node, path, f"the tag {shown(node.tag.replace(_TAG, '!!'))} is not supported; leave it out")
+            self._fault(
+                node, path, f"the tag {one_line_text(node.tag.replace(_TAG, '!!'))} is not supported; leave it out"
+            )
             return None
         if _is_blank(node):
             self.empty.add(path)
@@ -269,12 +275,12 @@ class _Builder:
         sources: list[yaml.Node] = []
         for key, value in node.value:
             if merged:
-                self._spend(key, depth)
+                self._count_node(key, depth)
             if not _is_merge(key):
                 yield key, value, merged
                 continue
             message = "write the fields of `<<` here; YAML 1.2 has no merges"
-            self.warnings.append(Outdated(self.file, key.start_mark.line + 1, dotted((*path, "<<")), message))
+            self.warnings.append(DeprecatedUsage(self.file, key.start_mark.line + 1, dotted((*path, "<<")), message))
             sources += value.value if isinstance(value, yaml.SequenceNode) else [value]
         for source in sources:
             if isinstance(source, yaml.MappingNode):

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from math import isnan
 
-from trimtab_controller.decide.replicas.effective_spec import in_force
-from trimtab_controller.decide.replicas.warmup import DEFAULT_SECONDS
+from trimtab_controller.decide.replicas.effective_spec import resolve_scaling
+from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.base import Slo
@@ -105,7 +105,7 @@ def replayed(policy: LoadPolicy, past: MetricHistory, found: HpaView | None = No
     capacity, rules = fit(history), rules_of(policy, history, found)
     warm_up = warm_up_seconds(history) if rules.warmUp is None else rules.warmUp
     if warm_up is None:
-        warm_up = DEFAULT_SECONDS
+        warm_up = DEFAULT_WARM_UP_SECONDS
         notes.append(f"no replica was seen to start: a new one is taken to need {warm_up:.0f} s (`scaling.warmUp`)")
     runs = {"ran": Run(history.ran, tuple(None if isnan(over) else float(over > 1.0) for over in history.over))}
     target, moves = None, tuple[tuple[float, str], ...]()
@@ -172,8 +172,8 @@ def _unjudged(slo: Slo, past: MetricHistory, history: History) -> Iterator[str]:
     for name, (column, _) in promised(past, slo).items():
         if not past.known(column):
             yield f"this history has no figures of `slo.{name}`: the SLO is judged without it"
-    if minutes := sum(share > slo.most_failed for share in history.failed):
-        yield f"in {minutes:,} minutes more than {100.0 * slo.most_failed:.3g}% of the requests failed: they count as over the SLO (`slo.errors`)"
+    if minutes := sum(share > slo.max_error_ratio for share in history.failed):
+        yield f"in {minutes:,} minutes more than {100.0 * slo.max_error_ratio:.3g}% of the requests failed: they count as over the SLO (`slo.errors`)"
 
 
 def rules_of(policy: LoadPolicy, history: History, found: HpaView | None) -> Scaling:
@@ -183,7 +183,7 @@ def rules_of(policy: LoadPolicy, history: History, found: HpaView | None) -> Sca
         most = _most(history)
         given = {"scaleTargetRef": {"name": policy.metadata.name}, "minReplicas": min(2, most), "maxReplicas": most}
         rules = Scaling.model_validate(given)
-    return in_force(rules, found, spins=policy.spec.spins)
+    return resolve_scaling(rules, found, spins=policy.spec.spins)
 
 
 def _most(history: History) -> int:

@@ -8,7 +8,7 @@ from itertools import pairwise
 from math import isnan, nan
 from statistics import median
 
-from trimtab_controller.decide.instances import PROOF
+from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
@@ -92,7 +92,7 @@ def history_of(past: MetricHistory, slo: Slo) -> History:
         tuple(_held(serving)),
         tuple(_held(load)),
         tuple(
-            share / slo.most_failed if known and share > slo.most_failed and not late > 1.0 else late
+            share / slo.max_error_ratio if known and share > slo.max_error_ratio and not late > 1.0 else late
             for late, share, known in zip(over, failed, seen, strict=True)
         ),
         told,
@@ -151,7 +151,7 @@ def _over(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in told if not isnan(ratio := column[minute] / seconds)]
         # Servers that hang finish nothing either.
-        idle = rate == 0.0 and not inside[minute] >= PROOF
+        idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
         worst = max(ratios, default=0.0 if idle else nan)
         partial = rate > 0.0 and any(isnan(column[minute]) for column in lately)
         found.append(nan if partial and worst <= 1.0 else worst)

@@ -10,7 +10,7 @@ from support.eventually import PATIENCE_SECONDS
 from support.scripted_api import Answer, field_conflict, refusal
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import FieldConflict, KubeApi, path_of
+from trimtab_controller.clients.kube import FieldConflict, KubeApi, resource_path
 from trimtab_controller.errors import (
     ConfigError,
     Conflict,
@@ -28,7 +28,7 @@ from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
 
-PATH = path_of("autoscaling/v2", "horizontalpodautoscalers", "models", "hpa")
+PATH = resource_path("autoscaling/v2", "horizontalpodautoscalers", "models", "hpa")
 
 
 def kubeconfig(tmp_path, url, *, user=None):

@@ -14,7 +14,7 @@ from cryptography.x509.oid import NameOID
 from redis_server import free_port, redis_server
 from support.eventually import PATIENCE_SECONDS
 
-from trimtab_controller.clients.redis import connect, redis_errors, translate
+from trimtab_controller.clients.redis import connect, redis_errors, translate_redis_error
 from trimtab_controller.errors import ConfigError, Denied, Rejected, TimedOut, Unreachable
 from trimtab_controller.settings import Settings
 
@@ -133,7 +133,7 @@ IN_SCRIPT_6_2 = "Error running script (call to f_ab): @user_script:15: @user_scr
     ],
 )
 def test_redis_own_words_decide_the_kind(error, kind):
-    translated = translate(error)
+    translated = translate_redis_error(error)
     assert type(translated) is kind
     assert translated.system == "Redis"
 

@@ -168,7 +168,7 @@ def test_no_secret_is_told(add_secrets, house, emulator, capfd, way):
 @pytest.mark.parametrize("way", WAYS)
 def test_the_process_prints_no_secret_from_start_to_stop(add_secrets, process_house, tmp_path, way):
     given = add_secrets(process_house, way, interval="4m")
-    with Daemon(tmp_path, *(f"{settings.flag(name)}={value}" for name, value in given.items())) as daemon:
+    with Daemon(tmp_path, *(f"{settings.flag_name(name)}={value}" for name, value in given.items())) as daemon:
         eventually(daemon.ticks)
         seen = [daemon.get(page)[1] for page in PAGES]
     assert daemon.lines("started")

@@ -138,7 +138,9 @@ def told(backfilled_prometheus, tmp_path_factory):
         (folder / f"{service}.yaml").write_text(policy(service))
     said = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("trimtab_controller.commands.replay.from_prometheus.say", lambda words, *_: said.append(words))
+        patch.setattr(
+            "trimtab_controller.commands.replay.from_prometheus.print_safe", lambda words, *_: said.append(words)
+        )
         look_back(
             Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
             (),

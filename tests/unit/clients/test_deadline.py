@@ -1,4 +1,4 @@
-from trimtab_controller.clients.deadline import FLOOR_SECONDS, Deadline
+from trimtab_controller.clients.deadline import MIN_TIMEOUT_SECONDS, Deadline
 
 
 def test_a_call_gets_the_smaller_of_its_own_timeout_and_what_is_left(clock):
@@ -13,4 +13,4 @@ def test_an_expired_deadline_never_turns_into_no_timeout_at_all(clock):
     clock.advance(10.0)
     assert deadline.expired()
     assert deadline.remaining_seconds() == 0.0
-    assert deadline.cap(3.0) == FLOOR_SECONDS > 0
+    assert deadline.cap(3.0) == MIN_TIMEOUT_SECONDS > 0

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from trimtab_controller.clients.state_codec import MAX_BYTES, as_text, from_text
+from trimtab_controller.clients.state_codec import MAX_BYTES, decode_state, encode_state
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import (
@@ -26,7 +26,7 @@ MEMORY = PolicyState(
         read_only({"pod-1": 1 / 3}), read_only({"pod-1": OutlierRecord(None, InstanceFault.SLOW, 2.5, AT - 1)})
     ),
 )
-TEXT = as_text(KEY, MEMORY)
+TEXT = encode_state(KEY, MEMORY)
 
 
 def changed(**top):
@@ -38,7 +38,7 @@ def remembered(**fields):
 
 
 def test_it_comes_back_as_it_was():
-    assert from_text(TEXT, KEY, AT) == MEMORY
+    assert decode_state(TEXT, KEY, AT) == MEMORY
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_it_comes_back_as_it_was():
     ],
 )
 def test_what_is_no_such_document_counts_as_none(text):
-    assert from_text(text, KEY, AT) is None
+    assert decode_state(text, KEY, AT) is None
 
 
 @pytest.mark.parametrize(
@@ -73,10 +73,10 @@ def test_what_is_no_such_document_counts_as_none(text):
 )
 def test_what_another_version_has_learned_of_replicas_begins_anew(learned):
     replicas = {**json.loads(TEXT)["memory"]["replicas"], "calm_since": AT, **learned}
-    found = from_text(remembered(replicas=replicas), KEY, AT)
+    found = decode_state(remembered(replicas=replicas), KEY, AT)
     assert found == replace(MEMORY, replicas=ReplicasState(calm_since=AT))
 
 
 def test_one_that_is_too_large_is_not_written():
     many = read_only({"x" * 200 + str(n): ONE for n in range(MAX_BYTES // 200)})
-    assert as_text(KEY, replace(MEMORY, instances=many)) == ""
+    assert encode_state(KEY, replace(MEMORY, instances=many)) == ""

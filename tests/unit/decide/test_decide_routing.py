@@ -17,7 +17,7 @@ from decide_world import (
     whole_policy,
 )
 
-from trimtab_controller.clients.state_codec import as_text, from_text
+from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.sample import Absent, Signal, Stale
@@ -150,7 +150,7 @@ def test_no_instance_is_new_after_a_restart():
 def test_no_instance_is_new_when_the_first_tick_had_no_answer():
     unanswered = snapshot([], metrics_problem="no answer", instances_complete=False)
     _, memory = decide(ROUTED, unanswered, NOTHING)
-    memory = from_text(as_text("models/m", memory), "models/m", 2000.0)  # `plan` and a restart go on from there
+    memory = decode_state(encode_state("models/m", memory), "models/m", 2000.0)  # `plan` and a restart go on from there
     slow = [instance("a"), instance("b"), instance("c", **SLOW)]
     plans = run([slow] * 4, memory=memory, at=1015.0)
     assert "slow start" not in row(plans[0], "a").why

@@ -9,7 +9,7 @@ from decide_world import KEY, instance, published, queue, scale, snapshot, whole
 
 from lab.clock import VirtualClock
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.state_codec import as_text
+from trimtab_controller.clients.state_codec import encode_state
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.plan import HpaWrite
@@ -54,7 +54,7 @@ class World:
 
     def act(self, planned, _fence, _deadline, states):
         ((policy, memory),) = states
-        self.state = as_text(policy.key, memory)
+        self.state = encode_state(policy.key, memory)
         for _, plan in planned:
             if isinstance(plan.hpa, HpaWrite):
                 self.hpa = plan.hpa.after
@@ -157,7 +157,7 @@ def test_a_leader_goes_by_what_it_remembers_itself():
     plan(daemon)
     world.turn()
     other = replace(daemon.memories[KEY], at=world.at, instances={"evil": InstanceState()})
-    world.state = as_text(KEY, other)
+    world.state = encode_state(KEY, other)
     plan(daemon)
     assert "evil" not in world.state
 

@@ -5,7 +5,7 @@ import threading
 import pytest
 import redis
 
-from trimtab_controller.clients.deadline import Background, Deadline
+from trimtab_controller.clients.deadline import BackgroundCall, Deadline
 from trimtab_controller.errors import TimedOut, Unreachable
 from trimtab_controller.model.sample import Absent, Signal
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
@@ -150,4 +150,4 @@ def test_a_bug_in_a_reader_is_missing_data_and_the_others_are_read(policy, clock
 
 def test_a_call_that_was_never_started_has_no_result(clock):
     with pytest.raises(TimedOut):
-        Background("x", clock).result(Deadline.after(1, clock))
+        BackgroundCall("x", clock).result(Deadline.after(1, clock))

@@ -7,7 +7,7 @@ from trimtab_controller.observe.scrape_detection import (
     duplicate_scrape_labels,
     use_native_histograms,
 )
-from trimtab_controller.policy.scrape_defaults import paced
+from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 
 JOBS = ("job", "service")
 
@@ -101,6 +101,6 @@ def test_native_histograms(query, asked):
     ],
 )
 def test_window_and_age_follow_the_scrapes(policy, every, window, fresh_for):
-    made = paced(policy(), every)
+    made = adapt_to_scrape_interval(policy(), every)
     assert (made.spec.signals.window, made.spec.signals.freshFor) == (window, fresh_for)
     assert made.key == policy().key

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from trimtab_controller.policy.signals import fill
+from trimtab_controller.policy.signals import fill_placeholders
 
 PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool (Debian package prometheus) is not installed")
@@ -21,7 +21,7 @@ FILLED = {
 def filled(query):
     """As observing does it: series that know no Service are grouped without its label."""
     by = "namespace, pod" if "$pods" in query else "namespace, service, pod"
-    return fill(query, by=by, **FILLED)
+    return fill_placeholders(query, by=by, **FILLED)
 
 
 def promtool(*arguments):

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.policy.calendar import WEEKDAYS, known_date, known_zone, windows
+from trimtab_controller.policy.calendar import WEEKDAYS, schedule_windows, validate_date, validate_timezone
 
 HOUR = 3600.0
 DAY = 24 * HOUR
@@ -16,7 +16,9 @@ def utc(text):
 
 
 def found(since, until, start, end, timezone, *, days=WEEKDAYS, dates=()):
-    rows = windows(days=days, dates=dates, start=start, end=end, timezone=timezone, since=utc(since), until=utc(until))
+    rows = schedule_windows(
+        days=days, dates=dates, start=start, end=end, timezone=timezone, since=utc(since), until=utc(until)
+    )
     return [
         tuple(datetime.fromtimestamp(t, UTC).strftime("%m-%dT%H:%M") for t in (w.opens_at, w.closes_at)) for w in rows
     ]
@@ -91,13 +93,13 @@ def test_a_window_ends_on_its_minute(at):
 )
 def test_unknown_zones_are_refused(name, says):
     with pytest.raises(ValueError, match="is no IANA time zone") as refused:
-        known_zone(name)
+        validate_timezone(name)
     assert says in str(refused.value)
 
 
 def test_a_day_that_never_was_is_refused():
     with pytest.raises(ValueError, match="no day of the calendar"):
-        known_date("2026-02-30")
+        validate_date("2026-02-30")
 
 
 zones = st.sampled_from(
@@ -108,7 +110,9 @@ times = st.integers(0, 24 * 60 - 1).map(lambda m: f"{m // 60:02}:{m % 60:02}")
 
 @given(zones, times, times, st.integers(0, 3 * 365).map(lambda d: utc("2025-01-01T00:00") + d * DAY))
 def test_every_day_has_one_window_about_as_long_as_its_clock_says(timezone, start, end, since):
-    rows = windows(days=WEEKDAYS, dates=(), start=start, end=end, timezone=timezone, since=since, until=since + 7 * DAY)
+    rows = schedule_windows(
+        days=WEEKDAYS, dates=(), start=start, end=end, timezone=timezone, since=since, until=since + 7 * DAY
+    )
     clock = (int(end[:2]) * 60 + int(end[3:]) - int(start[:2]) * 60 - int(start[3:])) % (24 * 60) or 24 * 60
     assert 7 <= len(rows) <= 9
     for row, following in pairwise(rows):

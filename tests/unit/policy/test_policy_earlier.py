@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import load_paths, settle
+from trimtab_controller.policy.load import load_files, load_paths
 from trimtab_controller.policy.schema import Bound
 
 EARLIER = Path(__file__).parent / "earlier"
@@ -72,7 +72,7 @@ def loaded(spec):
         "apiVersion: trimtab/v1\nkind: LoadPolicy\nmetadata: {name: a}\nspec:\n"
         "  instances: {selector: {service: a}}\n  signals: {preset: fastapi}\n"
     )
-    found = settle([PolicyFile("p.yaml", f"{text}  {spec}\n".encode())])
+    found = load_files([PolicyFile("p.yaml", f"{text}  {spec}\n".encode())])
     assert found.faults == ()
     return found.policies[0].policy.spec, [warning.partition(" ")[2] for warning in told(found.warnings)]
 
@@ -169,7 +169,7 @@ def test_an_old_name_beside_the_new_one_does_not_count():
 def test_an_empty_signal_is_the_presets():
     policy = yaml.safe_load((EARLIER / "c0f410a" / "triton.yaml").read_text())
     text = yaml.safe_dump(policy).replace("preset: triton", "preset: triton\n    cpu:")
-    found = settle([PolicyFile("p.yaml", text.encode())])
+    found = load_files([PolicyFile("p.yaml", text.encode())])
     assert found.policies[0].policy.spec.signals.left_out() == frozenset()
     assert "signals.cpu: empty, so the preset's is used" in "\n".join(told(found.warnings))
 
@@ -196,7 +196,7 @@ spec:
 
 
 def test_merges_are_read_and_own_fields_win():
-    found = settle([PolicyFile("p.yaml", MERGED.encode())])
+    found = load_files([PolicyFile("p.yaml", MERGED.encode())])
     assert found.faults == ()
     slo = found.policies[1].policy.spec.slo
     assert (slo.latency, slo.errors, slo.quantile) == (3.0, 0.05, 0.5)
@@ -205,7 +205,7 @@ def test_merges_are_read_and_own_fields_win():
 
 def test_merges_of_merges_end():
     lines = ["a0: &a0 {x: 1}", *(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 9)}]}}" for n in range(1, 12))]
-    (fault,) = settle([PolicyFile("p.yaml", "\n".join(lines).encode())]).faults
+    (fault,) = load_files([PolicyFile("p.yaml", "\n".join(lines).encode())]).faults
     assert "more than" in fault.message
 
 
@@ -213,6 +213,6 @@ def test_a_fault_in_an_old_field_is_told_once_at_its_line():
     policy = yaml.safe_load((EARLIER / "c0f410a" / "vllm.yaml").read_text())
     policy["spec"]["scaling"]["min"] = {"floor": 9, "ceiling": 4}
     text = yaml.safe_dump(policy)
-    (fault,) = settle([PolicyFile("p.yaml", text.encode())]).faults
+    (fault,) = load_files([PolicyFile("p.yaml", text.encode())]).faults
     assert (fault.field, fault.message) == ("spec.scaling.minReplicas", "from 9 is above to 4")
     assert text.splitlines()[fault.line - 1].strip() == "min:"

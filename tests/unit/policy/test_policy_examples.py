@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from trimtab_controller.policy.files import read_folder
-from trimtab_controller.policy.load import load_paths, parse
+from trimtab_controller.policy.load import load_paths, load_strict
 from trimtab_controller.policy.schema import Mode
 
 ROOT = Path(__file__).parents[3]
@@ -19,7 +19,7 @@ def test_examples_stand_alone(name):
 
 
 def test_examples_stand_together_with_the_defaults_that_users_asked_for():
-    loaded = {item.policy.metadata.name: item.policy for item in parse(read_folder(ROOT / "policies"))}
+    loaded = {item.policy.metadata.name: item.policy for item in load_strict(read_folder(ROOT / "policies"))}
     assert len(loaded) == 4
     spec = loaded["model-service"].spec
     assert {policy.spec.mode for policy in loaded.values()} == {Mode.OBSERVE}

@@ -6,7 +6,7 @@ import pytest
 
 from trimtab_controller.errors import PolicyError
 from trimtab_controller.policy.files import read_folder
-from trimtab_controller.policy.load import load_paths, parse
+from trimtab_controller.policy.load import load_paths, load_strict
 
 MINIMAL = """\
 apiVersion: trimtab/v1
@@ -22,22 +22,22 @@ def test_folders(tmp_path):
     with pytest.raises(
         PolicyError, match=r"missing: there is no such folder; name another one with --policies=FOLDER$"
     ):
-        parse(read_folder(tmp_path / "missing"))
+        load_strict(read_folder(tmp_path / "missing"))
     with pytest.raises(PolicyError, match=r": it has no policy files \(\*\.yaml, \*\.yml\)$"):
-        parse(read_folder(tmp_path))
+        load_strict(read_folder(tmp_path))
     (tmp_path / "b.yml").write_text(MINIMAL.replace("name: a", "name: b"))
     (tmp_path / "a.yaml").write_text(MINIMAL)
     (tmp_path / ".hidden.yaml").write_text("[")
     (tmp_path / "kustomization.yaml").write_text("kind: Kustomization")
     (tmp_path / "schema.json").write_text("{")
     (tmp_path / "folder.yaml").mkdir()
-    assert [item.policy.key for item in parse(read_folder(tmp_path))] == ["models/a", "models/b"]
+    assert [item.policy.key for item in load_strict(read_folder(tmp_path))] == ["models/a", "models/b"]
     (tmp_path / "circle.yaml").symlink_to("circle.yaml")
     (tmp_path / "dangling.yaml").symlink_to("nowhere")
     os.mkfifo(tmp_path / "pipe.yaml")
     (tmp_path / "z.yaml").write_text("[")
     with pytest.raises(PolicyError) as raised:
-        parse(read_folder(tmp_path))
+        load_strict(read_folder(tmp_path))
     assert [str(fault).removeprefix(f"{tmp_path}/") for fault in raised.value.faults][:3] == [
         "circle.yaml: cannot be read: Too many levels of symbolic links",
         "dangling.yaml: cannot be read: No such file or directory",
@@ -60,5 +60,5 @@ def test_validate_takes_files_and_folders_as_one_set(tmp_path):
 def test_an_error_reads_as_one_line_per_fault(tmp_path):
     (tmp_path / "a.yaml").write_text("a: 1")
     with pytest.raises(PolicyError) as raised:
-        parse(read_folder(tmp_path))
+        load_strict(read_folder(tmp_path))
     assert str(raised.value).splitlines() == [str(fault) for fault in raised.value.faults]

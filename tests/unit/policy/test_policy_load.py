@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from trimtab_controller.errors import PolicyError
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.load import load_strict
 from trimtab_controller.policy.presets import preset_names
 from trimtab_controller.policy.schema import Concurrency, Routing, Slo
 
@@ -53,7 +53,7 @@ spec:
 
 def faults_of(text: str) -> list[str]:
     try:
-        parse([PolicyFile("p.yaml", text.encode())])
+        load_strict([PolicyFile("p.yaml", text.encode())])
     except PolicyError as error:
         return [str(fault) for fault in error.faults]
     return []
@@ -236,20 +236,20 @@ def test_endpoints(endpoint, ok):
 
 @pytest.mark.parametrize("empty", ["", " {}", " null"])
 def test_an_empty_section_means_its_defaults_and_a_missing_one_means_off(empty):
-    (loaded,) = parse(
+    (loaded,) = load_strict(
         [PolicyFile("p.yaml", with_spec(f"routing:{empty}", f"concurrency:{empty}", f"slo:{empty}").encode())]
     )
     assert loaded.policy.spec.routing == Routing()
     assert loaded.policy.spec.concurrency == Concurrency()
     assert loaded.policy.spec.slo == Slo()
-    (bare,) = parse([PolicyFile("p.yaml", MINIMAL.encode())])
+    (bare,) = load_strict([PolicyFile("p.yaml", MINIMAL.encode())])
     assert (bare.policy.spec.routing, bare.policy.spec.concurrency, bare.policy.spec.scaling) == (None, None, None)
     assert bare.policy.spec.slo == Slo()
 
 
 def test_null_leaves_an_hpa_metric_out():
     text = with_spec("scaling: {scaleTargetRef: {name: t}, memory: null}")
-    (loaded,) = parse([PolicyFile("p.yaml", text.encode())])
+    (loaded,) = load_strict([PolicyFile("p.yaml", text.encode())])
     assert loaded.policy.spec.scaling.memory is None
     assert loaded.policy.spec.scaling.cpu.target == 70
 
@@ -267,7 +267,7 @@ def test_null_leaves_an_hpa_metric_out():
 )
 def test_how_far_the_bounds_may_be_moved(given, least, most):
     text = with_spec(f"scaling: {{scaleTargetRef: {{apiVersion: apps/v1, kind: Deployment, name: t}}, {given}}}")
-    (loaded,) = parse([PolicyFile("p.yaml", text.encode())])
+    (loaded,) = load_strict([PolicyFile("p.yaml", text.encode())])
     rules = loaded.policy.spec.scaling
     assert ((rules.min.floor, rules.min.ceiling), (rules.max.floor, rules.max.ceiling)) == (least, most)
 
@@ -310,7 +310,7 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
 )
 def test_policies_that_would_fight(second, faults):
     try:
-        parse([PolicyFile("a.yaml", SCALED.encode()), PolicyFile("b.yaml", second.encode())])
+        load_strict([PolicyFile("a.yaml", SCALED.encode()), PolicyFile("b.yaml", second.encode())])
         found = []
     except PolicyError as error:
         found = [str(fault) for fault in error.faults]
@@ -322,13 +322,13 @@ def test_several_documents_are_several_policies_with_lines_of_their_own():
     assert faults_of(text) == [
         "p.yaml:17: metadata.name: must be lower-case letters, digits, `-` and `.`, such as model-service; not C"
     ]
-    loaded = parse([PolicyFile("p.yaml", text.rsplit("---", 1)[0].encode())])
+    loaded = load_strict([PolicyFile("p.yaml", text.rsplit("---", 1)[0].encode())])
     assert [(item.policy.key, item.source.document.line) for item in loaded] == [("models/a", 1), ("models/b", 8)]
 
 
 def test_an_anchor_may_be_shared():
     text = MINIMAL.replace("{service: a}", "&s {service: a}") + "  slo: &slo {latency: 2s}\n"
-    (loaded,) = parse([PolicyFile("p.yaml", text.encode())])
+    (loaded,) = load_strict([PolicyFile("p.yaml", text.encode())])
     assert loaded.policy.spec.slo.latency == 2.0
 
 
@@ -368,7 +368,7 @@ def test_any_value_anywhere_gives_a_policy_or_faults(replaced):
             place[last] = node
     data = yaml.safe_dump(value, allow_unicode=True).encode("utf-8", "replace")
     try:
-        parse([PolicyFile("p.yaml", data)])
+        load_strict([PolicyFile("p.yaml", data)])
     except PolicyError as error:
         faults = error.faults
     else:
@@ -381,4 +381,4 @@ def test_any_value_anywhere_gives_a_policy_or_faults(replaced):
 @given(st.binary(max_size=200))
 def test_any_bytes_give_policies_or_faults(data):
     with pytest.raises(PolicyError):
-        parse([PolicyFile("p.yaml", data)])
+        load_strict([PolicyFile("p.yaml", data)])

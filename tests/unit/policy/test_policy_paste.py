@@ -3,7 +3,7 @@
 import pytest
 from pydantic import ValidationError
 
-from trimtab_controller.policy.error_messages import in_words
+from trimtab_controller.policy.error_messages import describe_error
 from trimtab_controller.policy.schema import Scaling
 
 
@@ -12,7 +12,7 @@ def said(**schedule):
     policy = {"scaleTargetRef": {"name": "llm"}, "minReplicas": 2, "schedules": [whole]}
     with pytest.raises(ValidationError) as refused:
         Scaling.model_validate(policy)
-    return " | ".join(in_words(error, Scaling) for error in refused.value.errors())
+    return " | ".join(describe_error(error, Scaling) for error in refused.value.errors())
 
 
 @pytest.mark.parametrize(

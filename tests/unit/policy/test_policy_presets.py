@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from hack.presets_page import presets_page
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.policy.signals import PLACEHOLDERS, checked_query, fill
+from trimtab_controller.policy.signals import PLACEHOLDERS, fill_placeholders, validate_query
 
 ROOT = Path(__file__).parents[3]
 CAPTURED = Path(__file__).parent / "captured"
@@ -56,7 +56,7 @@ def test_presets_are_whole(name):
 
 @pytest.mark.parametrize("query", [pytest.param(query, id=f"{name}-{signal}") for name, signal, query in queries()])
 def test_queries_use_the_known_placeholders_safely(query):
-    assert checked_query(query) == query
+    assert validate_query(query) == query
     assert "by ($by" in query
     assert "$selector" in query or "$pods" in query
     assert set(re.findall(r"\$([a-z]+)", query)) <= PLACEHOLDERS.keys()
@@ -391,14 +391,14 @@ def test_what_a_real_server_printed(tmp_path, name):
 
 
 def test_a_value_that_looks_like_a_placeholder_is_left_alone():
-    assert fill("x{$selector}[$window]", selector='a="$window"', window="60s") == 'x{a="$window"}[60s]'
+    assert fill_placeholders("x{$selector}[$window]", selector='a="$window"', window="60s") == 'x{a="$window"}[60s]'
 
 
 @pytest.mark.parametrize(
     "query", ['x{a=~"b$"}', "x{a=~'b$'}", 'label_replace(x, "a", "$1", "b", "(.+)")', "x{$selector,a=~`b$`}"]
 )
 def test_a_dollar_inside_a_string_is_no_placeholder(query):
-    assert checked_query(query) == query
+    assert validate_query(query) == query
 
 
 def test_an_unknown_preset_is_a_key_error():

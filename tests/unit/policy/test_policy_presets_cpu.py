@@ -12,12 +12,12 @@ from presets_world import filled, needs_promtool, promtool
 
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.presets import load_preset
-from trimtab_controller.policy.signals import fill
+from trimtab_controller.policy.signals import fill_placeholders
 
 STEP = 15
 UNTIL = 900
 CPU = filled(load_preset("kubernetes").queries[Signal.CPU])
-RATE = fill("sum by (namespace, pod) (rate(requests_total[$window]))", window="60s")
+RATE = fill_placeholders("sum by (namespace, pod) (rate(requests_total[$window]))", window="60s")
 CAPACITY = 20.0
 """Ten requests a second on one of two cores."""
 
@@ -185,9 +185,7 @@ class Doubling(Life):
         return None if alone is None else alone + max(0, t - UNTIL // 2)
 
 
-WHOLE_RATE = (
-    f"(({RATE}) + ({fill('sum by (namespace, pod) (rate(requests_total[$window] offset 1m))', window='60s')})) / 2"
-)
+WHOLE_RATE = f"(({RATE}) + ({fill_placeholders('sum by (namespace, pod) (rate(requests_total[$window] offset 1m))', window='60s')})) / 2"
 """The mean rate over what the CPU covers, as decide/windows.py has it from its ticks."""
 
 

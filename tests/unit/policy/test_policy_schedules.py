@@ -6,7 +6,7 @@ import pytest
 
 from trimtab_controller.errors import PolicyError
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.load import load_strict
 
 GOOD = {"name": "office", "from": "08:00", "to": "20:00", "timezone": "Europe/Berlin", "minReplicas": 4}
 
@@ -23,7 +23,7 @@ def faults(*schedules, **scaling):
         },
     }  # fmt: skip
     try:
-        parse([PolicyFile("p.yaml", json.dumps(value).encode())])
+        load_strict([PolicyFile("p.yaml", json.dumps(value).encode())])
     except PolicyError as error:
         return [(fault.field.removeprefix("spec.scaling"), fault.message) for fault in error.faults]
     return []

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ValidationError
 from trimtab_controller.policy import schema
 from trimtab_controller.policy.files import PolicyFile
 from trimtab_controller.policy.jsonschema import policy_schema, policy_schema_text
-from trimtab_controller.policy.load import parse
+from trimtab_controller.policy.load import load_strict
 from trimtab_controller.policy.quantity import duration_seconds, duration_text, ratio
 
 ROOT = Path(__file__).parents[3]
@@ -181,7 +181,7 @@ def test_the_schema_accepts_the_examples(name):
 def test_the_schema_and_the_models_agree(value, good):
     assert accepts(SCHEMA, value) is good
     try:
-        parse([PolicyFile("p.yaml", json.dumps(value).encode())])
+        load_strict([PolicyFile("p.yaml", json.dumps(value).encode())])
         loaded = True
     except Exception:  # noqa: BLE001 - whether it loads is the question
         loaded = False

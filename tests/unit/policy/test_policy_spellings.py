@@ -6,7 +6,7 @@ from test_policy_schema import SCHEMA, accepts
 from trimtab_controller.errors import PolicyError
 from trimtab_controller.policy import skipped
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import as_text, from_text, load_paths, settle
+from trimtab_controller.policy.load import deserialize_policies, load_files, load_paths, serialize_policies
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.policy.yaml import read_documents
 
@@ -28,7 +28,7 @@ def policy(line):
 
 
 def load(text):
-    return settle([PolicyFile("p.yaml", text.encode())])
+    return load_files([PolicyFile("p.yaml", text.encode())])
 
 
 def spelling(template, typed, canonical):
@@ -72,7 +72,7 @@ def test_unambiguous_spellings_are_accepted_by_the_loader_and_the_json_schema(ty
     loaded = load(typed)
     assert (loaded.faults, loaded.warnings) == ((), ())
     assert loaded.policies[0].policy == load(canonical).policies[0].policy
-    assert from_text(as_text(loaded.policies))[0].policy == loaded.policies[0].policy
+    assert deserialize_policies(serialize_policies(loaded.policies))[0].policy == loaded.policies[0].policy
     (document,), _ = read_documents(typed.encode(), "p.yaml")
     assert accepts(SCHEMA, document.value)
 
@@ -105,7 +105,7 @@ def test_the_kind_is_accepted_in_any_case():
 def test_labels_and_annotations_are_accepted_but_not_stored():
     loaded = load(BASE.replace("models}", "models, labels: {app.io/v: 1.2, b: }, annotations: {note: private}}"))
     assert (loaded.faults, loaded.warnings) == ((), ())
-    assert as_text(loaded.policies) == as_text(load(BASE).policies)
+    assert serialize_policies(loaded.policies) == serialize_policies(load(BASE).policies)
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ given_steps = st.builds(
 
 @given(given_steps, st.integers(0, 100_000))
 def test_one_step_from_below_reaches_it(steps, bound):
-    below = steps.under(bound)
+    below = steps.one_step_below(bound)
     assert below >= 0
     assert below < bound or bound == 0
     assert below + steps.of(below) >= bound

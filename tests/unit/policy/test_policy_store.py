@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from trimtab_controller.errors import PolicyError
-from trimtab_controller.policy.load import as_text, from_text
+from trimtab_controller.policy.load import deserialize_policies, serialize_policies
 from trimtab_controller.policy.store import PolicyStore
 
 POLICY = """\
@@ -99,7 +99,7 @@ def restarted(store, folder):
     """Another process on the same folder, told what the first one had in force."""
     other = PolicyStore(folder)
     other.refresh()
-    other.recall(from_text(as_text(store.current.loaded)))
+    other.recall(deserialize_policies(serialize_policies(store.current.loaded)))
     return other
 
 
@@ -133,7 +133,7 @@ def test_what_is_recalled_counts_as_nothing_unless_it_is_good(tmp_path, text):
     write(tmp_path, a="[", b=POLICY.format(name="b"))
     store = PolicyStore(tmp_path)
     store.refresh()
-    store.recall(from_text(text))
+    store.recall(deserialize_policies(text))
     assert names(store.refresh()) == ["b"]
 
 

@@ -21,10 +21,10 @@ from lab.clock import VirtualClock
 from lab.ports import free_port
 from trimtab import RequestCancelled, RequestDead, RequestExpired, RequestQueue
 from trimtab.contract import Keys, parse_ranking
-from trimtab.queue.notifier import Waker
+from trimtab.queue.notifier import WorkNotifier
 from trimtab_controller.app import build
 from trimtab_controller.cli import main
-from trimtab_controller.clients.state_codec import as_text, from_text
+from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.settings import Settings
 
 FOLDER = Path(__file__).parent / "864f028"
@@ -84,7 +84,7 @@ def stored_document(key):
 
 @pytest.fixture
 def queue(redis, virtual_redis, clock, monkeypatch):  # noqa: ARG001 - the keys must be loaded first
-    monkeypatch.setattr(Waker, "listen", lambda _: None)  # its subscriber polls in real time
+    monkeypatch.setattr(WorkNotifier, "listen", lambda _: None)  # its subscriber polls in real time
     with RequestQueue(POLICY, redis=virtual_redis.url, name="chat", _clock=clock) as opened:
         yield opened
 
@@ -163,10 +163,10 @@ def leaves(document, path=""):
     ],
 )
 def test_every_field_of_the_stored_state_is_read_and_written_back_under_its_name(document):
-    memory = from_text(json.dumps(document), POLICY, DUMP["recorded_at"])
+    memory = decode_state(json.dumps(document), POLICY, DUMP["recorded_at"])
     assert memory is not None, "the whole state was dropped"
     stored = leaves(document)
-    rewritten = leaves(json.loads(as_text(POLICY, memory)))
+    rewritten = leaves(json.loads(encode_state(POLICY, memory)))
     assert {path: rewritten.get(path, "dropped") for path in stored} == stored
 
 

@@ -8,11 +8,11 @@ import pytest
 from support.scripted_api import STALLS, Answer
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.clients.kube import KubeApi, path_of
+from trimtab_controller.clients.kube import KubeApi, resource_path
 from trimtab_controller.errors import TimedOut
 from trimtab_controller.settings import Settings
 
-PATH = path_of("autoscaling/v2", "horizontalpodautoscalers", "models", "hpa")
+PATH = resource_path("autoscaling/v2", "horizontalpodautoscalers", "models", "hpa")
 TIMEOUT_SECONDS = 7.0
 LIMITS = [
     pytest.param(1000.0, TIMEOUT_SECONDS, id="configured timeout"),

@@ -24,8 +24,8 @@ from trimtab_controller.errors import ConfigError, DependencyError
 from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort, read_cluster
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.policy.load import load_paths
-from trimtab_controller.settings import Settings, Url, flag
-from trimtab_controller.terminal import say
+from trimtab_controller.settings import Settings, Url, flag_name
+from trimtab_controller.terminal import print_safe
 
 PATIENCE_SECONDS = 60.0
 MANIFESTS = Path("manifests")
@@ -91,13 +91,13 @@ def init(
     advice = templates.manifest_advice(fleet)
     if as_json:
         document = {"services": rows, "files": [str(folder / name) for name in new], "problems": problems}
-        say(json.dumps({**document, "advice": advice}, indent=2, ensure_ascii=False))
+        print_safe(json.dumps({**document, "advice": advice}, indent=2, ensure_ascii=False))
     elif rows:
-        say(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
+        print_safe(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
     for problem in problems:
-        say(f"trimtab: {problem}", sys.stderr)
+        print_safe(f"trimtab: {problem}", sys.stderr)
     if fleet and not as_json:
-        say(
+        print_safe(
             f"\nWrote {len(new)} of {len(files)} files into {folder}, and changed nothing else. To see what Trimtab would do:"
         )
         _print_next_steps(folder, given, advice, can_install=templates.KUSTOMIZATION in files)
@@ -126,12 +126,12 @@ def _check_folder(folder: Path, fleet: Sequence[Service], kept: set[str]) -> lis
 
 def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[str], *, can_install: bool) -> None:
     """Print the commands that plan and install, and the advice on the user's own manifests."""
-    flags = [f"{flag(name)}={value}" for name, value in given.items() if value is not None]
-    say(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
+    flags = [f"{flag_name(name)}={value}" for name, value in given.items() if value is not None]
+    print_safe(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
     if can_install:
-        say(f"To install it, only observing at first:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
+        print_safe(f"To install it, only observing at first:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
     for sentence in advice:
-        say(sentence)
+        print_safe(sentence)
 
 
 def look(settings: Settings, only: Sequence[str], at: float) -> tuple[ClusterInventory, list[Service], list[str]]:

@@ -16,7 +16,7 @@ from trimtab_controller.observe.prometheus_response import Labels, QueryResult
 from trimtab_controller.observe.promql import MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.spelling import respelled_preset, spellings_of
 from trimtab_controller.policy.presets import Preset, load_preset, preset_names
-from trimtab_controller.policy.signals import fill
+from trimtab_controller.policy.signals import fill_placeholders
 
 Ask = Callable[[str], QueryResult[Labels]]
 KEYS = ("pod", "kubernetes_pod_name", "instance")
@@ -249,7 +249,7 @@ def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, s
     }
     response_times: dict[Signal, list[float]] = {}
     for signal in (Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.ITL):
-        query = fill(preset.queries.get(signal, ""), **placeholders)
+        query = fill_placeholders(preset.queries.get(signal, ""), **placeholders)
         response_times[signal] = [series.value for series in (ask(query).series if query else ())]
     slow = response_times.pop(Signal.LATENCY_QUANTILE)
     key, endpoint = _address(group, cluster)

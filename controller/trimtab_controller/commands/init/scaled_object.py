@@ -9,7 +9,7 @@ from trimtab_controller.commands.init.discovery import Service
 from trimtab_controller.commands.init.naming import file_name
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
 from trimtab_controller.observe.promql import matchers
-from trimtab_controller.policy.scaling import APIS
+from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
 from trimtab_controller.scaler.triggers import target_of
 
@@ -44,7 +44,7 @@ def _refusal(service: Service) -> str:
     """Empty when there is no reason."""
     if service.scalers:
         return " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers) + " scales it"
-    if service.workload is None or service.workload[0] not in APIS:
+    if service.workload is None or service.workload[0] not in DEFAULT_API_VERSIONS:
         return "Kubernetes tells of nothing that runs it and can be scaled"
     return "" if _metric(service) else f"{service.target.preset.name} has no metric that counts running requests"
 
@@ -58,7 +58,7 @@ apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata: {{name: {templates.scalar(name)}, namespace: {templates.scalar(service.namespace)}}}
 spec:
-  scaleTargetRef: {{apiVersion: {APIS[kind]}, kind: {kind}, name: {templates.scalar(name)}}}
+  scaleTargetRef: {{apiVersion: {DEFAULT_API_VERSIONS[kind]}, kind: {kind}, name: {templates.scalar(name)}}}
   minReplicaCount: {service.instances}  # as many as run now; Trimtab raises it when load needs it
   maxReplicaCount: {2 * service.instances}  # set as many as you have GPUs for
   triggers:

@@ -11,7 +11,7 @@ from trimtab_controller.commands.init.discovery import Service
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
-from trimtab_controller.policy.scaling import APIS
+from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 KUSTOMIZATION = "kustomization.yaml"
@@ -84,7 +84,7 @@ def _scaling(service: Service, *, asked: bool) -> str:
     if autoscaler.owner:
         return f"  # no `scaling`: {autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}\n"
     kind, name = service.workload if autoscaler.scaler == HPA else (autoscaler.scaler.kind, autoscaler.name)
-    api = "" if kind in APIS else f"apiVersion: {autoscaler.api}, "
+    api = "" if kind in DEFAULT_API_VERSIONS else f"apiVersion: {autoscaler.api}, "
     text = f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {scalar(name)}}}  # scaled by {autoscaler.scaler.word} {autoscaler.name}\n"
     if autoscaler.low:
         text += f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, up to its {autoscaler.high}\n"

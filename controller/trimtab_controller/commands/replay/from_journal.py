@@ -17,7 +17,7 @@ from trimtab_controller.journal.read import after
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.replay.journal_replay import Replayed, has_inputs, replay
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 MOST_SHOWN = 40
 
@@ -51,9 +51,9 @@ def run(settings: Settings, policy: str, *, since: str | None, as_json: bool, no
         )
     found = [(step, step.differences()) for step in replayed]
     if as_json:
-        say(json.dumps(_shown(key, records, found), indent=2, ensure_ascii=False))
+        print_safe(json.dumps(_shown(key, records, found), indent=2, ensure_ascii=False))
     else:
-        say(_text(key, records, found))
+        print_safe(_text(key, records, found))
     return 0
 
 

@@ -23,10 +23,10 @@ from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.range_queries import explain_short_history
 from trimtab_controller.policy.files import PolicyFile
-from trimtab_controller.policy.load import LoadedPolicy, parse
+from trimtab_controller.policy.load import LoadedPolicy, load_strict
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import say
+from trimtab_controller.terminal import print_safe
 
 DAYS = "10d"
 """What Prometheus keeps as people install it."""
@@ -82,21 +82,21 @@ def look_back(settings: Settings, names: Sequence[str], wanted: Wanted, now: dat
             if wanted.write and verdict.change is not None:
                 text += write(known[one.policy.key].source, verdict.change)
             if not wanted.as_json:
-                say(("\n" if documents else "") + text)
+                print_safe(("\n" if documents else "") + text)
             documents.append(verdict.document if wanted.as_json else "")
             parts.append(verdict.part if wanted.html else "")
         for problem in one.problems:
-            say(f"trimtab: {one.policy.key}: {problem}", sys.stderr)
+            print_safe(f"trimtab: {one.policy.key}: {problem}", sys.stderr)
     for problem in store.problems:
-        say(f"trimtab: {problem}", sys.stderr)
+        print_safe(f"trimtab: {problem}", sys.stderr)
     if documents and not (wanted.as_json or changes):
-        say(
+        print_safe(
             "\nNext: --suggest tries changes of the policy on the same history; --html FILE shows each move with its reason."
         )
     if wanted.html:
         _write_page(Path(wanted.html), page(parts))
     if wanted.as_json:
-        say(f'{{"services": [{", ".join(documents)}]}}')
+        print_safe(f'{{"services": [{", ".join(documents)}]}}')
     return 1 if failed or not documents else 0
 
 
@@ -142,7 +142,7 @@ def _written(told: str | None) -> tuple[LoadedPolicy, ...]:
         return ()
     found = PolicyStore(folder).load()
     for line in (*found.warnings, *found.faults):
-        say(str(line), sys.stderr)
+        print_safe(str(line), sys.stderr)
     return found.loaded
 
 
@@ -160,12 +160,12 @@ def _found(settings: Settings, begins: int, at: int) -> list[LoadedPolicy]:
     server.close()
     cluster, fleet, problems = look(settings, (), last)
     for problem in [young, *problems] if young and not fleet else problems:
-        say(f"trimtab: {problem}", sys.stderr)
+        print_safe(f"trimtab: {problem}", sys.stderr)
     files = [
         PolicyFile(f"{one.namespace}.{one.name}.yaml", templates.policy(one, asked=bool(cluster.ports)).encode())
         for one in fleet
     ]
-    return list(parse(files)) if files else []
+    return list(load_strict(files)) if files else []
 
 
 def _chosen(known: Collection[str], names: Sequence[str]) -> list[str]:

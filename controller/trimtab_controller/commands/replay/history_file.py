@@ -21,13 +21,13 @@ from trimtab_controller.observe.kubernetes import read_kubernetes
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.promql import matchers
 from trimtab_controller.observe.range_queries import build_history_queries, explain_short_history, read_history
-from trimtab_controller.policy.load import LoadedPolicy, as_text, from_text
+from trimtab_controller.policy.load import LoadedPolicy, deserialize_policies, serialize_policies
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.hpa_metrics import triggers_of
 from trimtab_controller.scaler.kinds import KINDS
 from trimtab_controller.scaler.triggers import CPU
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import printable, say
+from trimtab_controller.terminal import print_safe, printable
 
 DAY_SECONDS = 86400
 PATIENCE_SECONDS = 30.0
@@ -93,8 +93,10 @@ class Store:
 
     def add_policy(self, item: LoadedPolicy) -> None:
         """Keep the policy, so that the file is enough by itself."""
-        if as_text([item]) != as_text([self.policies[item.policy.key]] if item.policy.key in self.policies else []):
-            self._write({"policy": as_text([item])})
+        if serialize_policies([item]) != serialize_policies(
+            [self.policies[item.policy.key]] if item.policy.key in self.policies else []
+        ):
+            self._write({"policy": serialize_policies([item])})
 
     def add_scaler(self, policy: str, found: HpaView) -> None:
         """Keep what scales the service, as far as replay plays it."""
@@ -136,7 +138,7 @@ class Store:
 
     def _take(self, line: dict[str, Any]) -> None:
         if "policy" in line:
-            for item in from_text(line["policy"]):
+            for item in deserialize_policies(line["policy"]):
                 self.policies[item.policy.key] = item
             return
         if "scaler_of" in line:
@@ -188,7 +190,7 @@ def from_prometheus(
     policies, servers = list(policies), dict[str, PrometheusServer]()
     scalers, problems = _scalers(settings, [item.policy for item in policies])
     for problem in problems:
-        say(f"trimtab: {problem}", sys.stderr)
+        print_safe(f"trimtab: {problem}", sys.stderr)
     try:
         for item in policies:
             policy = item.policy
@@ -268,4 +270,4 @@ def _progress(policy: str, done: int, days: int) -> None:
         sys.stderr.write(f"\r{printable(policy)}  [{bar:<30}] {done} of {days} days{end}")
         sys.stderr.flush()
     elif done == 0:
-        say(f"trimtab: reading {days} days of {policy}", sys.stderr)
+        print_safe(f"trimtab: reading {days} days of {policy}", sys.stderr)

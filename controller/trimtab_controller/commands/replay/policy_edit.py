@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from trimtab_controller.errors import ConfigError
-from trimtab_controller.policy.cross_validation import Source
+from trimtab_controller.policy.cross_validation import PolicySource
 from trimtab_controller.replay.backtest import Replayed
 from trimtab_controller.replay.suggest import Change
 
@@ -38,7 +38,7 @@ def suggested(verdict: Replayed, change: Change | None) -> str:
     return f"Suggested: {change.field} {change.before} -> {change.after}. It would have meant {hours}, and {over}."
 
 
-def write(source: Source, change: Change) -> str:
+def write(source: PolicySource, change: Change) -> str:
     """Make the change in the policy's file, and say so. Nothing else in it is touched.
 
     Raises:

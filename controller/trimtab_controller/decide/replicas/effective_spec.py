@@ -10,37 +10,40 @@ from typing import Any
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.scaling import UNREACHED, CpuTarget, ReplicaRange
+from trimtab_controller.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget, ReplicaRange
 from trimtab_controller.policy.schema import Demand, Scaling
 
 
-def rules_of(view: ServiceView) -> Scaling | None:
+def effective_scaling(view: ServiceView) -> Scaling | None:
     """The rules of this tick; None where the policy scales nothing."""
     spec = view.policy.spec
-    return None if spec.scaling is None else in_force(spec.scaling, view.hpa, spins=spec.spins)
+    return None if spec.scaling is None else resolve_scaling(spec.scaling, view.hpa, spins=spec.spins)
 
 
-def in_force(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scaling:
+def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scaling:
     """The policy's rules for the HPA that was found; None for one to create.
 
     Args:
         spins: the CPU of these servers says nothing about their load, so it scales them only where the policy says so.
     """
-    given, created = rules.model_fields_set, hpa is None or hpa.created
-    kept: dict[str, Any] = {}
+    named, created = rules.model_fields_set, hpa is None or hpa.created
+    overrides: dict[str, Any] = {}
     if spins and created:
-        kept |= {"cpu": CpuTarget(target=UNREACHED), "memory": None}
-    if spins and (created or "minReplicas" in given):
-        kept["demand"] = Demand()
+        overrides |= {"cpu": CpuTarget(target=UNREACHABLE_CPU_PERCENT), "memory": None}
+    if spins and (created or "minReplicas" in named):
+        overrides["demand"] = Demand()
     if hpa is not None and not created:
-        kept |= {"minReplicas": _fixed(hpa.spec.min_replicas), "maxReplicas": _fixed(hpa.spec.max_replicas)}
-    kept = {field: rule for field, rule in kept.items() if field not in given}
-    if hpa is not None and hpa.least is not None and "minReplicas" not in kept:
+        overrides |= {
+            "minReplicas": _fixed_range(hpa.spec.min_replicas),
+            "maxReplicas": _fixed_range(hpa.spec.max_replicas),
+        }
+    overrides = {field: rule for field, rule in overrides.items() if field not in named}
+    if hpa is not None and hpa.least is not None and "minReplicas" not in overrides:
         least = hpa.least and max(hpa.least, rules.min.floor)  # 0 lets it scale to zero whatever the policy names
-        kept["minReplicas"] = ReplicaRange.model_construct(from_=least, to=max(least, rules.min.ceiling))
-    return rules.model_copy(update=kept)
+        overrides["minReplicas"] = ReplicaRange.model_construct(from_=least, to=max(least, rules.min.ceiling))
+    return rules.model_copy(update=overrides)
 
 
-def _fixed(replicas: int) -> ReplicaRange:
+def _fixed_range(replicas: int) -> ReplicaRange:
     """Not checked as a policy: the HPA may have a minReplicas of 0."""
     return ReplicaRange.model_construct(from_=replicas, to=replicas)

@@ -1,9 +1,11 @@
-"""What one replica should be given: learned from how its token time rises with company, before anything is overloaded.
+"""Estimate the throughput that one replica sustains within the SLO, without having to overload it first.
 
-The more answers a server writes at once, the longer each token takes, in a nearly straight line: the one of the last hour, as a server with much room
-bends it downwards. At first, a token may take half as long again as alone: a third of what the server would write if company had no end. While the
-SLO has room, more than was ever served is tried, until a token takes three times as long. Where the SLO breaks is remembered,
-by slow answers or by requests that a full server refuses; and where requests begin to wait.
+Throughput is in output tokens/s for LLM servers, and in requests/s for others. The estimate has three parts:
+
+- A first estimate. Inter-token latency (ITL) rises almost linearly with batch size, so a regression gives the
+  throughput at which tokens take 1.5 times as long as on an idle server. Other servers are filled to 70 % utilisation.
+- A safe throughput, which is probed upwards while the SLO has headroom. The higher of these two is used.
+- A ceiling on both, which backs off when the SLO is violated, requests are refused, or requests begin to queue.
 """
 
 from __future__ import annotations
@@ -11,165 +13,281 @@ from __future__ import annotations
 from dataclasses import replace
 from math import fsum, inf
 from statistics import median_low
+from typing import NamedTuple
 
 from trimtab_controller.decide.outliers import SLOW_TIMES_USUAL
-from trimtab_controller.decide.replicas.arrival_rate import RATE_SECONDS
-from trimtab_controller.decide.stats import highest_of_late, rising, with_point
+from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
+from trimtab_controller.decide.stats import add_regression_point, fit_rising_line, sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal, fresh_value
 
-SLOWER, MOST_SLOWER = 1.5, 3.0
-"""Times as long as alone that a token takes at the first target; and from where on more company hardly brings more work, whatever the SLO says."""
-FARTHEST = 1.25
-"""Past so many times the most that was served within the SLO, the line is not followed."""
-FULL, BROKE = 0.7, 0.85
-"""How full a replica may be: of what its utilisation says, and of what it served when the SLO broke."""
-WAITED, SOME = 0.95, 0.1
-"""Likewise, of what it served when requests began to wait at this share of the replicas."""
-ROOM, TRIED_SECONDS = 0.9, 300.0
-"""While the response time is below this share of the SLO, more is tried, within as long."""
-TRIED, WARNED, NEAR = 1.15, 1.4, 0.5
-"""So much more; and where the response time is near enough to the SLO to tell how far away that is."""
-FADES_SECONDS, LINE_SECONDS = 6 * 3600.0, 3600.0
-"""Servers and requests change; and the line is that of the company that replicas have now."""
-OF_FULLNESS = frozenset({Signal.CPU, Signal.UTILISATION})
-LEAST_PART = 0.5
-"""Of the usual work. A fleet that is slow with less does not answer to its load."""
+ITL_SLOWDOWN_TARGET = 1.5
+"""The first estimate lets ITL reach this multiple of an idle server's. Higher saves replicas, but risks the SLO."""
+MAX_ITL_SLOWDOWN = 3.0
+"""Probing stops at this multiple, whatever the SLO allows, because larger batches then add little throughput."""
+MAX_EXTRAPOLATION = 1.25
+"""The regression is trusted up to this multiple of the highest throughput that was seen within the SLO."""
+UTILISATION_TARGET = 0.7
+"""The first estimate for servers that report their utilisation. The rest is headroom for bursts."""
+BACKOFF_FACTOR = 0.85
+"""After an SLO violation, the ceiling is this share of the throughput at which it happened."""
+QUEUEING_BACKOFF_FACTOR = 0.95
+"""The milder backoff when requests only begin to queue."""
+QUEUEING_REPLICA_SHARE = 0.1
+"""Queueing counts once it shows on this share of the replicas."""
+PROBE_BELOW_SLO_SHARE = 0.9
+"""Probing needs a latency below this share of the SLO."""
+PROBE_SECONDS = 300.0
+"""The time constant with which the safe throughput follows a probe. Shorter learns faster, but overshoots."""
+MIN_PROBE_FACTOR = 1.15
+"""A probe aims at this multiple of the recent peak throughput."""
+MAX_PROBE_FACTOR = 1.4
+"""The most that it aims at when the latency shows how much headroom is left."""
+INFORMATIVE_SLO_SHARE = 0.5
+"""A latency below this share of the SLO says little about how far away saturation is."""
+BASELINE_HALF_LIFE_SECONDS = 6 * 3600.0
+"""How fast the typical throughput, the typical error ratio and the ceiling are forgotten, as workloads change."""
+REGRESSION_HALF_LIFE_SECONDS = 3600.0
+"""The regression favours recent batch sizes, because the line is not quite straight."""
+MIN_CEILING_SHARE = 0.5
+"""The ceiling stays above this share of the typical throughput. A fleet that is slow below it has another problem."""
+UTILISATION_SIGNALS = frozenset({Signal.CPU, Signal.UTILISATION})
 
 
-def learn(view: ServiceView, before: CapacityState | None, full_at: float, *, helps: bool) -> CapacityState | None:
-    """With this tick in it.
+class _Load(NamedTuple):
+    """The mean load on one replica. Without token metrics, each request counts as one token."""
+
+    batch_size: float
+    throughput: float
+    tokens_per_request: float
+
+    @property
+    def itl_seconds(self) -> float:
+        """Return the mean inter-token latency, by Little's law."""
+        return self.batch_size / self.throughput
+
+
+def target_rps_per_replica(state: CapacityState | None, view: ServiceView) -> float | None:
+    """Return the requests/s that one replica should be given, or None if nothing is known yet."""
+    first_estimate = _first_estimate(state, view)
+    if state is None:
+        return first_estimate or None
+    throughput = max(first_estimate, state.safe_throughput)
+    throughput = min(throughput, state.throughput_ceiling or throughput)
+    return throughput / state.tokens_per_request or None
+
+
+def learn_capacity(
+    view: ServiceView, state: CapacityState | None, rates_valid_at: float, *, replicas_would_help: bool
+) -> CapacityState | None:
+    """Return the capacity state, updated with this tick's load and latency.
 
     Args:
-        full_at: from when on rates cover their whole window; before that they are too low.
-        helps: whether more replicas would, so that a slow fleet is one under load.
+        rates_valid_at: before this time, rates cover only part of their window and are too low.
+        replicas_would_help: whether an SLO violation is due to load, rather than to a fault.
     """
-    at, window, found = view.now, view.policy.spec.signals.window, _work(view, before)
-    if found is None or view.level.latency is None or at < full_at:
-        return before
-    company, work, length = found
-    slo = view.policy.spec.slo
-    over = view.level.latency / slo.latency
-    if before is None:
-        # Of a fleet that is over its SLO from the first, less than it is given is taken to hold.
-        held = work if over <= 1.0 else BROKE * work if helps else 0.0
-        return CapacityState(at, length=length, held=held, usual=work)
-    if before.length == 1.0 != length:  # it was learned where only answers were counted, as in Prometheus' history
-        before = _in_tokens(before, length)
-    elapsed = min(at - before.at, window)
-    if elapsed <= 0.0:
-        return before
-    kept, soon, seconds = 0.5 ** (elapsed / FADES_SECONDS), min(elapsed / TRIED_SECONDS, 1.0), company / work
-    line = before.line
-    if over <= 1.0 and not _fullness(view):  # a full server bends it
-        line = with_point(line, company, seconds, weight=elapsed, kept=0.5 ** (elapsed / LINE_SECONDS))
-    # At least as long as arrivals are a mean: a load that ends shows in the work first.
-    lately, more_errors = max(2.0 * window, window + RATE_SECONDS), (view.level.errors or 0.0) - before.errors
-    after = CapacityState(
-        at,
-        line,
-        length=before.length + soon * (length - before.length),
-        held=before.held,
-        usual=kept * before.usual + (1.0 - kept) * work,
-        cliff=before.cliff and before.cliff * (2.0 - kept),  # it may have had another cause
-        recent=highest_of_late(before.recent, work, at, lately),
-        errors=before.errors + (1.0 - kept) * more_errors,
-        broken_at=at if over > 1.0 else before.broken_at,
-    )
-    busy, alone = work >= before.usual, rising(line)  # a broken server serves less than usual, a full one more
-    room = over <= ROOM and more_errors <= slo.errors and (alone is None or seconds <= MOST_SLOWER * alone[0])
-    if busy and more_errors > slo.most_failed and WARNED * work >= before.held:  # far below what held, it is not full
-        after = _broken(after, BROKE * work)
-    elif room and _recovered(after, lately):
-        after = _tried(after, over, soon)
-    elif over > 1.0 and helps and before.recent and work <= before.recent[0][1]:  # else the load still rises
-        after = _broken(after, max(BROKE * after.recent[0][1], LEAST_PART * after.usual))
-    if busy and _some_wait(view):
-        # Not far below what held: one replica that is always slow would take the target down with it, a little each time.
-        return replace(after, cliff=min(after.cliff or inf, max(WAITED * after.recent[0][1], BROKE * after.held)))
-    return after
-
-
-def _recovered(state: CapacityState, seconds: float) -> bool:
-    """Whether the SLO has held for so long: what a replica does to clear a backlog is more than it serves in time."""
-    return state.at - state.broken_at >= seconds
-
-
-def _broken(state: CapacityState, most: float) -> CapacityState:
-    """The state after the SLO broke: a replica gets at most this work."""
-    return replace(state, held=min(state.held or inf, most), cliff=min(state.cliff or inf, most))
-
-
-def _tried(state: CapacityState, over: float, share: float) -> CapacityState:
-    """The state that tries more than was served lately. It moves by this share of the way."""
-    served, more = state.recent[0][1], TRIED if over < NEAR else max(TRIED, min(ROOM / over, WARNED))
-    held = state.held + share * max(more * served - state.held, 0.0)
-    return replace(state, held=held, cliff=_lifted(state.cliff, min(TRIED * served, state.usual), share))
-
-
-def _lifted(cliff: float | None, to: float, share: float) -> float | None:
-    """A cliff below the usual work had a cause that may be over, such as an hour of long prompts."""
-    return cliff and cliff + share * max(to - cliff, 0.0)
-
-
-def _some_wait(view: ServiceView) -> bool:
-    """Whether requests wait long for their first token at some replicas, and not at the others: with few slots, that is the only warning."""
-    told = (fresh_value(m.seen.signal(Signal.TTFT)) for m in view.serving if m.seen)
-    seconds, slo = [value for value in told if value is not None], view.policy.spec.slo.ttft
-    if slo is None or not seconds:
-        return False
-    long = max(NEAR * slo, SLOW_TIMES_USUAL * median_low(seconds))
-    return sum(value > long for value in seconds) >= SOME * len(seconds)
-
-
-def _in_tokens(state: CapacityState, length: float) -> CapacityState:
-    """What is known of answers/s, as tokens/s; a line of answers says nothing of tokens."""
-    cliff, recent = state.cliff and state.cliff * length, tuple((at, work * length) for at, work in state.recent)
-    held, usual = state.held * length, state.usual * length
-    return replace(
-        state, line=(0.0, 0.0, 0.0, 0.0, 0.0), length=length, held=held, usual=usual, cliff=cliff, recent=recent
-    )
-
-
-def answers(state: CapacityState | None, view: ServiceView) -> float | None:
-    """Requests/s that one replica answers at its target; None when nothing is known."""
-    if told := _fullness(view):
-        start = FULL * fsum(rate for rate, _ in told) / fsum(full for _, full in told)
-    else:
-        line = None if state is None else rising(state.line)
-        most = 0.0 if state is None else state.held / TRIED
-        start = 0.0 if line is None else min((1.0 - 1.0 / SLOWER) / line[1], FARTHEST * most)
+    load = _measure_load(view, state)
+    if load is None or view.level.latency is None or view.now < rates_valid_at:
+        return state
+    slo_share = view.level.latency / view.policy.spec.slo.latency
     if state is None:
-        return start or None
-    best = max(start, state.held)
-    return min(best, state.cliff or best) / state.length or None
+        return _initial_state(view.now, load, slo_share, replicas_would_help=replicas_would_help)
+    if state.tokens_per_request == 1.0 and load.tokens_per_request != 1.0:
+        state = _convert_to_tokens(state, load.tokens_per_request)  # a warm start counts only requests
+    elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
+    if elapsed_seconds <= 0.0:
+        return state
+    updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
+
+    slo = view.policy.spec.slo
+    excess_errors = (view.level.errors or 0.0) - state.errors
+    is_busy = load.throughput >= state.typical_throughput  # a broken server serves less than usual, a full one more
+    is_near_capacity = is_busy and MAX_PROBE_FACTOR * load.throughput >= state.safe_throughput
+    has_headroom = slo_share <= PROBE_BELOW_SLO_SHARE and excess_errors <= slo.errors
+    is_load_rising = not state.recent or load.throughput > state.recent[0][1]
+    if is_near_capacity and excess_errors > slo.max_error_ratio:  # the servers refuse requests
+        updated = _back_off(updated, BACKOFF_FACTOR * load.throughput)
+    elif has_headroom and _batching_still_pays(updated, load) and _has_recovered(updated, _peak_window_seconds(view)):
+        updated = _probe_upwards(updated, slo_share, _probe_weight(elapsed_seconds))
+    elif slo_share > 1.0 and replicas_would_help and not is_load_rising:
+        ceiling = max(BACKOFF_FACTOR * _peak_throughput(updated), MIN_CEILING_SHARE * updated.typical_throughput)
+        updated = _back_off(updated, ceiling)
+    if is_busy and _requests_begin_to_queue(view):
+        updated = _back_off_for_queueing(updated)
+    return updated
 
 
-def _fullness(view: ServiceView) -> list[tuple[float, float]]:
-    """(requests/s, how full) of each server that says so itself; none where tokens tell more."""
-    if any(m.seen and Signal.TOKENS in m.seen.signals for m in view.serving):
+def _first_estimate(state: CapacityState | None, view: ServiceView) -> float:
+    """Return the throughput per replica that utilisation or the ITL regression suggests; 0 if neither is known."""
+    if samples := _utilisation_samples(view):
+        total_rps = fsum(rps for rps, _ in samples)
+        return UTILISATION_TARGET * total_rps / fsum(utilisation for _, utilisation in samples)
+    line = None if state is None else fit_rising_line(state.itl_regression)
+    if state is None or line is None:
+        return 0.0
+    # With ITL = intercept + slope * batch size, the throughput (batch size / ITL) tends to 1 / slope.
+    _, slope = line
+    at_target_slowdown = (1.0 - 1.0 / ITL_SLOWDOWN_TARGET) / slope
+    highest_seen = state.safe_throughput / MIN_PROBE_FACTOR
+    return min(at_target_slowdown, MAX_EXTRAPOLATION * highest_seen)
+
+
+def _initial_state(now: float, load: _Load, slo_share: float, *, replicas_would_help: bool) -> CapacityState:
+    """Return the capacity state after the very first measurement."""
+    if slo_share <= 1.0:
+        safe_throughput = load.throughput
+    elif replicas_would_help:
+        safe_throughput = BACKOFF_FACTOR * load.throughput
+    else:
+        safe_throughput = 0.0
+    return CapacityState(
+        now,
+        tokens_per_request=load.tokens_per_request,
+        safe_throughput=safe_throughput,
+        typical_throughput=load.throughput,
+    )
+
+
+def _update_averages(
+    view: ServiceView, state: CapacityState, load: _Load, slo_share: float, elapsed_seconds: float
+) -> CapacityState:
+    """Add this tick's load to the regression, the moving averages and the recent peak, and relax the ceiling a little."""
+    regression = state.itl_regression
+    if slo_share <= 1.0 and not _utilisation_samples(view):  # a saturated server would bend the line
+        regression_decay = 0.5 ** (elapsed_seconds / REGRESSION_HALF_LIFE_SECONDS)
+        regression = add_regression_point(
+            regression, load.batch_size, load.itl_seconds, weight=elapsed_seconds, decay=regression_decay
+        )
+    decay = 0.5 ** (elapsed_seconds / BASELINE_HALF_LIFE_SECONDS)
+    length_change = load.tokens_per_request - state.tokens_per_request
+    excess_errors = (view.level.errors or 0.0) - state.errors
+    return replace(
+        state,
+        at=view.now,
+        itl_regression=regression,
+        tokens_per_request=state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change,
+        typical_throughput=decay * state.typical_throughput + (1.0 - decay) * load.throughput,
+        # The violation that set the ceiling may have had another cause.
+        throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * (2.0 - decay),
+        recent=sliding_window_max(state.recent, load.throughput, view.now, _peak_window_seconds(view)),
+        errors=state.errors + (1.0 - decay) * excess_errors,
+        violated_at=view.now if slo_share > 1.0 else state.violated_at,
+    )
+
+
+def _probe_weight(elapsed_seconds: float) -> float:
+    """Return the weight of one tick in an average with the time constant `PROBE_SECONDS`."""
+    return min(elapsed_seconds / PROBE_SECONDS, 1.0)
+
+
+def _peak_window_seconds(view: ServiceView) -> float:
+    """Return how long a peak throughput counts. It outlasts the arrival rate's mean, which sees a drop in load later."""
+    window_seconds = view.policy.spec.signals.window
+    return max(2.0 * window_seconds, window_seconds + RATE_WINDOW_SECONDS)
+
+
+def _peak_throughput(state: CapacityState) -> float:
+    """Return the highest throughput per replica within the peak window."""
+    return state.recent[0][1]
+
+
+def _batching_still_pays(state: CapacityState, load: _Load) -> bool:
+    """Return whether inter-token latency is low enough that a larger batch would still add throughput."""
+    line = fit_rising_line(state.itl_regression)
+    return line is None or load.itl_seconds <= MAX_ITL_SLOWDOWN * line[0]
+
+
+def _has_recovered(state: CapacityState, seconds: float) -> bool:
+    """Return whether the SLO has been met for `seconds`. Throughput while clearing a backlog is not sustainable."""
+    return state.at - state.violated_at >= seconds
+
+
+def _back_off(state: CapacityState, throughput: float) -> CapacityState:
+    """Limit both the safe throughput and the ceiling to `throughput`, after an SLO violation."""
+    return replace(
+        state,
+        safe_throughput=min(state.safe_throughput or inf, throughput),
+        throughput_ceiling=min(state.throughput_ceiling or inf, throughput),
+    )
+
+
+def _back_off_for_queueing(state: CapacityState) -> CapacityState:
+    """Lower the ceiling to just below the throughput at which requests began to queue."""
+    # The second term keeps one permanently slow replica from lowering the ceiling a little on every tick.
+    ceiling = max(QUEUEING_BACKOFF_FACTOR * _peak_throughput(state), BACKOFF_FACTOR * state.safe_throughput)
+    return replace(state, throughput_ceiling=min(state.throughput_ceiling or inf, ceiling))
+
+
+def _probe_upwards(state: CapacityState, slo_share: float, weight: float) -> CapacityState:
+    """Move the safe throughput, by the fraction `weight`, towards somewhat more than the recent peak."""
+    peak = _peak_throughput(state)
+    factor = MIN_PROBE_FACTOR
+    if slo_share >= INFORMATIVE_SLO_SHARE:
+        factor = max(MIN_PROBE_FACTOR, min(PROBE_BELOW_SLO_SHARE / slo_share, MAX_PROBE_FACTOR))
+    safe_throughput = state.safe_throughput + weight * max(factor * peak - state.safe_throughput, 0.0)
+    ceiling_goal = min(MIN_PROBE_FACTOR * peak, state.typical_throughput)
+    ceiling = _lift_ceiling(state.throughput_ceiling, ceiling_goal, weight)
+    return replace(state, safe_throughput=safe_throughput, throughput_ceiling=ceiling)
+
+
+def _lift_ceiling(ceiling: float | None, goal: float, weight: float) -> float | None:
+    """Move a ceiling up towards `goal`. One below the typical throughput had a passing cause, such as long prompts."""
+    return ceiling and ceiling + weight * max(goal - ceiling, 0.0)
+
+
+def _requests_begin_to_queue(view: ServiceView) -> bool:
+    """Return whether time to first token is high on some replicas only: the sole warning on servers with few slots."""
+    samples = (fresh_value(member.seen.signal(Signal.TTFT)) for member in view.serving if member.seen)
+    ttft_seconds = [value for value in samples if value is not None]
+    slo_seconds = view.policy.spec.slo.ttft
+    if slo_seconds is None or not ttft_seconds:
+        return False
+    threshold_seconds = max(INFORMATIVE_SLO_SHARE * slo_seconds, SLOW_TIMES_USUAL * median_low(ttft_seconds))
+    queueing_replicas = sum(value > threshold_seconds for value in ttft_seconds)
+    return queueing_replicas >= QUEUEING_REPLICA_SHARE * len(ttft_seconds)
+
+
+def _convert_to_tokens(state: CapacityState, tokens_per_request: float) -> CapacityState:
+    """Convert a state that was learned in requests/s to tokens/s. The regression cannot be converted, and restarts."""
+    return replace(
+        state,
+        itl_regression=(0.0, 0.0, 0.0, 0.0, 0.0),
+        tokens_per_request=tokens_per_request,
+        safe_throughput=state.safe_throughput * tokens_per_request,
+        typical_throughput=state.typical_throughput * tokens_per_request,
+        throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * tokens_per_request,
+        recent=tuple((at, throughput * tokens_per_request) for at, throughput in state.recent),
+    )
+
+
+def _utilisation_samples(view: ServiceView) -> list[tuple[float, float]]:
+    """Return (requests/s, utilisation) of each server that reports both; nothing where token metrics are defined."""
+    if any(member.seen and Signal.TOKENS in member.seen.signals for member in view.serving):
         return []
     return [
-        (m.facts.served, m.facts.utilisation)
-        for m in view.serving
-        if m.facts.utilisation and not OF_FULLNESS.isdisjoint(m.facts.fresh)
+        (member.facts.served, member.facts.utilisation)
+        for member in view.serving
+        if member.facts.utilisation and not UTILISATION_SIGNALS.isdisjoint(member.facts.fresh)
     ]
 
 
-def _work(view: ServiceView, before: CapacityState | None) -> tuple[float, float, float] | None:
-    """Return the mean batch size, throughput and work per request of the replicas whose rate window is full.
+def _measure_load(view: ServiceView, state: CapacityState | None) -> _Load | None:
+    """Return the mean load on the replicas whose rate window is full, or None if none of them serves requests.
 
     Work is counted in output tokens. Where there are none, as with embeddings, reranking or one-token answers, it is
     counted in requests, unless the state is already in tokens: a gap in the token metrics must not change its unit.
     """
-    window = view.policy.spec.signals.window
-    is_learned_in_tokens = before is not None and before.length != 1.0
-    in_tokens, in_requests = [], []
+    window_seconds = view.policy.spec.signals.window
+    is_learned_in_tokens = state is not None and state.tokens_per_request != 1.0
+    in_tokens = []
+    in_requests = []
     for member in view.serving:
         instance = member.seen
         rps = member.facts.served
-        if instance is None or not rps or (instance.ready_at is not None and view.now - instance.ready_at < window):
+        if instance is None or not rps:
+            continue
+        if instance.ready_at is not None and view.now - instance.ready_at < window_seconds:
             continue
         tokens_per_second = fresh_value(instance.signal(Signal.TOKENS))
         itl_seconds = fresh_value(instance.signal(Signal.ITL_MEAN))
@@ -181,4 +299,4 @@ def _work(view: ServiceView, before: CapacityState | None) -> tuple[float, float
     if not samples:
         return None
     batch_size, throughput, total_rps = (fsum(column) for column in zip(*samples, strict=True))
-    return batch_size / len(samples), throughput / len(samples), throughput / total_rps
+    return _Load(batch_size / len(samples), throughput / len(samples), throughput / total_rps)

@@ -15,52 +15,62 @@ from trimtab_controller.model.reason import Code
 from trimtab_controller.policy.scaling import Steps
 from trimtab_controller.policy.schema import Scaling, Schedule
 
-LONGEST_AHEAD_SECONDS = 86400.0
+MAX_RAMP_SECONDS = 86400.0
 """No ramp begins earlier than this before its window, however many steps it would take."""
 
 
-def floor(rules: Scaling, at: float, interval_seconds: float, warm_up: float) -> Floor | None:
+def schedule_floor(rules: Scaling, at: float, interval_seconds: float, warm_up_seconds: float) -> Floor | None:
     """The largest floor of all schedules at that instant; None when none is open or near."""
     return highest_floor(
-        f for schedule in rules.schedules for f in _floors(rules, schedule, at, interval_seconds, warm_up)
+        f
+        for schedule in rules.schedules
+        for f in _window_floors(rules, schedule, at, interval_seconds, warm_up_seconds)
     )
 
 
-def _floors(rules: Scaling, schedule: Schedule, at: float, interval_seconds: float, warm_up: float) -> Iterator[Floor]:
+def _window_floors(
+    rules: Scaling, schedule: Schedule, at: float, interval_seconds: float, warm_up_seconds: float
+) -> Iterator[Floor]:
     # Steps land on ticks, and the first tick of the ramp may come one interval late.
-    pace = max(1, ceil(rules.steps.every / interval_seconds)) * interval_seconds
-    full_before = warm_up + interval_seconds
-    ahead = min(LONGEST_AHEAD_SECONDS, full_before + pace * _steps_to(rules.steps, schedule.minReplicas))
-    for window in schedule.windows(at, at + ahead):
-        why = Code.Schedule(
+    step_seconds = max(1, ceil(rules.steps.every / interval_seconds)) * interval_seconds
+    lead_seconds = warm_up_seconds + interval_seconds
+    lookahead_seconds = min(
+        MAX_RAMP_SECONDS, lead_seconds + step_seconds * _count_ramp_steps(rules.steps, schedule.minReplicas)
+    )
+    for window in schedule.windows(at, at + lookahead_seconds):
+        reason = Code.Schedule(
             name=schedule.name,
             opens=schedule.from_,
             closes=schedule.to,
             timezone=schedule.timezone,
             replicas=schedule.minReplicas,
         )
-        wait = window.opens_at - at
-        if wait <= 0.0:
-            yield Floor(schedule.minReplicas, why)
+        opens_in_seconds = window.opens_at - at
+        if opens_in_seconds <= 0.0:
+            yield Floor(schedule.minReplicas, reason)
             continue
-        due = _under(rules.steps, schedule.minReplicas, max(0, ceil((wait - full_before) / pace)))
-        if due > 0:
-            yield Floor(due, why.and_(Code.OpensSoon(seconds=wait), Code.WarmUp(seconds=warm_up)))
+        replicas = _ramp_replicas(
+            rules.steps, schedule.minReplicas, max(0, ceil((opens_in_seconds - lead_seconds) / step_seconds))
+        )
+        if replicas > 0:
+            yield Floor(
+                replicas, reason.and_(Code.OpensSoon(seconds=opens_in_seconds), Code.WarmUp(seconds=warm_up_seconds))
+            )
 
 
-def _under(steps: Steps, top: int, count: int) -> int:
+def _ramp_replicas(steps: Steps, target_replicas: int, steps_before: int) -> int:
     """Where a ramp stands so many steps before its top; 0 where it has not begun."""
-    for left in range(count, 0, -1):
-        below = steps.under(top)
-        if top - below <= steps.replicas:  # and so it is all the way down
-            return max(0, top - left * steps.replicas)
-        top = below
-    return top
+    for steps_left in range(steps_before, 0, -1):
+        below = steps.one_step_below(target_replicas)
+        if target_replicas - below <= steps.replicas:  # and so it is all the way down
+            return max(0, target_replicas - steps_left * steps.replicas)
+        target_replicas = below
+    return target_replicas
 
 
-def _steps_to(steps: Steps, top: int) -> int:
+def _count_ramp_steps(steps: Steps, target_replicas: int) -> int:
     """How many steps there are from nothing to the top."""
     count = 0
-    while top - (below := steps.under(top)) > steps.replicas:
-        top, count = below, count + 1
-    return count + ceil(top / steps.replicas)
+    while target_replicas - (below := steps.one_step_below(target_replicas)) > steps.replicas:
+        target_replicas, count = below, count + 1
+    return count + ceil(target_replicas / steps.replicas)

@@ -62,7 +62,7 @@ def load_preset(name: str) -> Preset:
     """
     if name not in preset_names():
         raise KeyError(name)
-    raw = _read(name)
+    raw = _read_preset_file(name)
     extends = tuple(raw.get("extends", ()))
     queries: dict[Signal, str | None] = {}
     for base in extends:
@@ -83,7 +83,7 @@ def load_preset(name: str) -> Preset:
     )
 
 
-def _read(name: str) -> dict[str, Any]:
+def _read_preset_file(name: str) -> dict[str, Any]:
     """Parse a bundled preset's YAML file."""
     raw: dict[str, Any] = yaml.safe_load((files(__name__) / f"{name}.yaml").read_text(encoding="utf-8"))
     return raw
