@@ -45,7 +45,7 @@ __all__ = [
     "__version__",
 ]
 
-_HOMES = {
+_LAZY_MODULES = {
     "AsyncBalancer": "trimtab.balancer",
     "AsyncRequestQueue": "trimtab.queue",
     "Balancer": "trimtab.balancer",
@@ -58,6 +58,6 @@ def __getattr__(name: str) -> Any:
     """Import a public name's home when it is first used, so that `import trimtab` costs nothing."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES.get(name, "trimtab.errors")), name)
+    value = getattr(import_module(_LAZY_MODULES.get(name, "trimtab.errors")), name)
     globals()[name] = value
     return value

@@ -10,12 +10,12 @@ from typing import Any
 from redis.exceptions import RedisError
 
 
-async def close(one: Any) -> None:
+async def close(resource: Any) -> None:
     """Close what was made for one loop."""
-    await one.aclose()
+    await resource.aclose()
 
 
-async def let_go(client: Any) -> None:
+async def disconnect_idle(client: Any) -> None:
     """Close the idle connections of a caller's client, which opens others when it is used again."""
     await client.connection_pool.disconnect(inuse_connections=False)
 
@@ -23,50 +23,50 @@ async def let_go(client: Any) -> None:
 class PerLoop:
     """What is made at its first use in each event loop, and closed with it."""
 
-    def __init__(self, make: Callable[[], Any], close: Callable[[Any], Awaitable[None]] = close) -> None:
-        self._make = make
+    def __init__(self, factory: Callable[[], Any], close: Callable[[Any], Awaitable[None]] = close) -> None:
+        self._factory = factory
         self._close = close
-        self._made: dict[asyncio.AbstractEventLoop, tuple[Any, AsyncGenerator[None]]] = {}
+        self._by_loop: dict[asyncio.AbstractEventLoop, tuple[Any, AsyncGenerator[None]]] = {}
         self._last: tuple[Any, Any] = (None, None)
 
     def get(self) -> Any:
         """The one of the running loop."""
         loop = asyncio.get_running_loop()
-        last, one = self._last
-        if last is loop:
-            return one
-        if loop not in self._made:
+        last_loop, resource = self._last
+        if last_loop is loop:
+            return resource
+        if loop not in self._by_loop:
             self._forget_closed()
-            one = self._make()
+            resource = self._factory()
             # What ends a loop, such as asyncio.run, first closes the asynchronous generators that have begun in it.
-            closing = self._until_the_end(one)
+            closing = self._close_at_loop_shutdown(resource)
             with contextlib.suppress(StopIteration):
                 closing.__anext__().send(None)
-            self._made[loop] = one, closing
-        one = self._made[loop][0]
-        self._last = loop, one
-        return one
+            self._by_loop[loop] = resource, closing
+        resource = self._by_loop[loop][0]
+        self._last = loop, resource
+        return resource
 
     async def aclose(self) -> None:
         """Close that of the running loop. The next use makes another."""
         self._last = (None, None)
-        _, closing = self._made.pop(asyncio.get_running_loop(), (None, None))
+        _, closing = self._by_loop.pop(asyncio.get_running_loop(), (None, None))
         if closing is not None:
             await closing.aclose()
 
-    async def _until_the_end(self, one: Any) -> AsyncGenerator[None]:
+    async def _close_at_loop_shutdown(self, resource: Any) -> AsyncGenerator[None]:
         try:
             yield
         finally:
             with contextlib.suppress(
                 RedisError, OSError
             ):  # a server that is gone, or does not answer the goodbye of TLS
-                await self._close(one)
+                await self._close(resource)
 
     def _forget_closed(self) -> None:
-        for loop in list(self._made):
+        for loop in list(self._by_loop):
             if loop.is_closed():
-                one, _ = self._made.pop(loop, (None, None))
-                pool = getattr(one, "connection_pool", None)
+                resource, _ = self._by_loop.pop(loop, (None, None))
+                pool = getattr(resource, "connection_pool", None)
                 if pool is not None:  # its connections have ended with the loop
                     pool.reset()

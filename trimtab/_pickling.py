@@ -6,17 +6,17 @@ from functools import partial
 from typing import Any, Self
 
 
-class Remade:
+class PickledByArguments:
     """Pickles as the call that made it."""
 
-    _remake: partial[Self]
+    _constructor_call: partial[Self]
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
         """Keep how it was made."""
-        made = super().__new__(cls)
-        made._remake = partial(cls, *args, **options)
-        return made
+        instance = super().__new__(cls)
+        instance._constructor_call = partial(cls, *args, **options)
+        return instance
 
     def __reduce__(self) -> tuple[partial[Self], tuple[()]]:
         """One of its own, with the same settings."""
-        return self._remake, ()
+        return self._constructor_call, ()

@@ -27,31 +27,31 @@ Address = tuple[str, int]
 
 SLOTS = 16384
 PORT, SENTINEL_PORT = 6379, 26379
-FORMS = "redis://HOST:6379/0, rediss:// for TLS, unix://PATH, redis+sentinel://HOST:26379/MASTER/0"
+URL_FORMATS = "redis://HOST:6379/0, rediss:// for TLS, unix://PATH, redis+sentinel://HOST:26379/MASTER/0"
 
 _SCHEME = re.compile(r"(?:(?:redis|valkey)(s?)(?:[+-](?:(sentinel)|cluster))?|(sentinel)(s?))://", re.IGNORECASE)
 _PARTS = re.compile(r"([^/?#]*)([^?#]*)(?:\?([^#]*))?(?:#(.*))?", re.DOTALL)
-_REPEATED = re.compile(r"(?:/\d*)?\s*[,;]\s*(?:[a-z+-]+://(?:[^@/,;]*@)?)?", re.IGNORECASE)
+_HOST_SEPARATOR = re.compile(r"(?:/\d*)?\s*[,;]\s*(?:[a-z+-]+://(?:[^@/,;]*@)?)?", re.IGNORECASE)
 """Between two hosts. Some people write each as a URL of its own."""
-_MASTER = {"master", "mastername", "servicename", "sentinelmasterid"}
+_MASTER_OPTION_NAMES = {"master", "mastername", "servicename", "sentinelmasterid"}
 """What others call the option that names a Sentinel's master."""
-_MOVED = ("-READONLY ", "-MASTERDOWN ")
+_READ_ONLY_MARKERS = ("-READONLY ", "-MASTERDOWN ")
 """How Redis 6.2 says it from inside a script: behind `Error running script`, so that redis-py sees no kind."""
-_LOOK_SECONDS = 2.0
+_DISCOVERY_LOCK_SECONDS = 2.0
 """How long to wait for another thread that looks already. In the child of a fork it may never end."""
 
 
-def read_only(error: Exception) -> bool:
+def is_read_only_error(error: Exception) -> bool:
     """Whether a master that has become a replica answered: another one is wanted, over another connection."""
-    return isinstance(error, exceptions.ReadOnlyError) or any(word in str(error) for word in _MOVED)
+    return isinstance(error, exceptions.ReadOnlyError) or any(word in str(error) for word in _READ_ONLY_MARKERS)
 
 
-def elsewhere(error: Exception) -> bool:
+def is_wrong_server_error(error: Exception) -> bool:
     """Whether the server that answered so does not, or no longer, take writes for the key."""
-    return isinstance(error, exceptions.MovedError | exceptions.AskError) or read_only(error)
+    return isinstance(error, exceptions.MovedError | exceptions.AskError) or is_read_only_error(error)
 
 
-def words(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """What redis-py says, and where that is not enough, what to do."""
     text = " ".join(str(error).split())
     if isinstance(error, exceptions.MovedError | exceptions.AskError):
@@ -66,7 +66,7 @@ def words(error: Exception) -> str:
     return text
 
 
-class Place:
+class RedisTopology:
     """One URL, and what was found there. Safe to share between threads, event loops and forks.
 
     Args:
@@ -84,31 +84,31 @@ class Place:
         self._sentinel = False
         self.master = ""
         self._sentinel_login = {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
-        self._looking = threading.Lock()
+        self._discovery_lock = threading.Lock()
         self.url = re.sub(r"^(unix|redis[+-]socket)://", "unix://", url, flags=re.IGNORECASE)
         if self.url.startswith("unix://"):
             self._shards = ((SLOTS, ("", 0)),)
         else:
-            self._read(url)
+            self._parse_url(url)
         self._certificate_names = CertificateNames(self.hosts)
         self.options: dict[str, Any] = {"retry": Retry(NoBackoff(), 0), "health_check_interval": 0} | options
         self.clustered = False
         """Whether it was a cluster when it was last asked."""
         ConnectionPool.from_url(self.url)  # refuses what redis-py cannot read
 
-    def _read(self, url: str) -> None:
+    def _parse_url(self, url: str) -> None:
         scheme = _SCHEME.match(url)
         if scheme is None:
-            raise ValueError(f"a Redis URL has one of these forms: {FORMS}")
+            raise ValueError(f"a Redis URL has one of these forms: {URL_FORMATS}")
         tls, *sentinel, tls_too = scheme.groups()
         self._sentinel = any(sentinel)
-        netloc, path, query, fragment = _PARTS.fullmatch(_REPEATED.sub(",", url[scheme.end() :])).groups()  # type: ignore[union-attr]
+        netloc, path, query, fragment = _PARTS.fullmatch(_HOST_SEPARATOR.sub(",", url[scheme.end() :])).groups()  # type: ignore[union-attr]
         userinfo, at, hosts = netloc.rpartition("@")
         port = SENTINEL_PORT if self._sentinel else PORT
-        self.hosts = tuple(_address(host, port) for host in hosts.split(",") if host) or (("localhost", port),)
+        self.hosts = tuple(_parse_address(host, port) for host in hosts.split(",") if host) or (("localhost", port),)
         options = dict(parse_qsl(query or "", keep_blank_values=True))
         for name in list(options):
-            if name.lower().replace("_", "") in _MASTER:
+            if name.lower().replace("_", "") in _MASTER_OPTION_NAMES:
                 self.master = options.pop(name)
             elif name in ("sentinel_username", "sentinel_password"):
                 self._sentinel_login[name.removeprefix("sentinel_")] = options.pop(name)
@@ -122,24 +122,26 @@ class Place:
 
     def client(self, key: str | bytes, **options: Any) -> Redis:
         """A client for the keys in this key's slot."""
-        made = Redis.from_url(self.url, **self.options | options)
-        self.guide(made.connection_pool, slot_of(key))
-        return made
+        client = Redis.from_url(self.url, **self.options | options)
+        self.route_pool(client.connection_pool, slot_of(key))
+        return client
 
     def asyncio_client(self, key: str | bytes, **options: Any) -> redis.asyncio.Redis:
         """The same for asyncio, and for one event loop."""
-        made = redis.asyncio.Redis.from_url(self.url, **self.options | {"retry": AsyncRetry(NoBackoff(), 0)} | options)
+        client = redis.asyncio.Redis.from_url(
+            self.url, **self.options | {"retry": AsyncRetry(NoBackoff(), 0)} | options
+        )
         if self.hosts:
-            pool = made.connection_pool
+            pool = client.connection_pool
             verify_against(pool, self._certificate_names)
-            pool.connection_class = _async_connection(pool.connection_class, self, slot_of(key))
-        return made
+            pool.connection_class = _async_routed_connection_class(pool.connection_class, self, slot_of(key))
+        return client
 
-    def guide(self, pool: ConnectionPool, slot: int) -> None:
+    def route_pool(self, pool: ConnectionPool, slot: int) -> None:
         """Let the connections of a pool go to the server that has the slot."""
         if self.hosts:
             verify_against(pool, self._certificate_names)
-            pool.connection_class = _connection(pool.connection_class, self, slot)
+            pool.connection_class = _routed_connection_class(pool.connection_class, self, slot)
 
     def find(self, slot: int) -> tuple[int, Address]:
         """The last slot of this slot's shard, and who takes writes for it. Asks only when it is not known.
@@ -147,44 +149,44 @@ class Place:
         Raises:
             RedisError: nobody answers, or something has to be changed; the message says what.
         """
-        for last, address in self._shards or self._look_once():
+        for last, address in self._shards or self._discover_once():
             if slot <= last:
                 return last, address
         raise exceptions.ClusterDownError(f"no node of the Redis Cluster has slot {slot}")
 
     def shards(self) -> list[int]:
         """The last slot of each shard. Raises as `find` does."""
-        return [last for last, _ in self._shards or self._look_once()]
+        return [last for last, _ in self._shards or self._discover_once()]
 
-    def known(self) -> bool:
+    def is_discovered(self) -> bool:
         """Whether `find` answers at once."""
         return bool(self._shards)
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Look anew before the next connection. A single server stays where it is."""
         if self.clustered or self._sentinel or len(self.hosts) > 1:
             self._shards = ()
 
-    def misled(self) -> None:
+    def rotate_hosts(self) -> None:
         """Nobody answered at the address: it may come from an old view, so another host is asked first."""
         self.hosts = (*self.hosts[1:], *self.hosts[:1])
-        self.forget()
+        self.invalidate()
 
-    def _look_once(self) -> Sequence[tuple[int, Address]]:
-        mine = self._looking
-        if not mine.acquire(timeout=_LOOK_SECONDS):
-            mine = self._looking = threading.Lock()
-            mine.acquire()
+    def _discover_once(self) -> Sequence[tuple[int, Address]]:
+        lock = self._discovery_lock
+        if not lock.acquire(timeout=_DISCOVERY_LOCK_SECONDS):
+            lock = self._discovery_lock = threading.Lock()
+            lock.acquire()
         try:
-            return self._shards or self._look()
+            return self._shards or self._discover()
         finally:
-            mine.release()
+            lock.release()
 
-    def _look(self) -> Sequence[tuple[int, Address]]:
+    def _discover(self) -> Sequence[tuple[int, Address]]:
         errors: list[Exception] = []
         for host in self.hosts:
             try:
-                self._shards = shards = self._ask(host)
+                self._shards = shards = self._discover_from(host)
             except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
                 errors.append(error)
                 self.hosts = (*(other for other in self.hosts if other != host), host)
@@ -192,73 +194,73 @@ class Place:
                 return shards
         raise errors[0]
 
-    def _ask(self, host: Address) -> Sequence[tuple[int, Address]]:
-        refused: list[Exception] = []
+    def _discover_from(self, host: Address) -> Sequence[tuple[int, Address]]:
+        auth_errors: list[Exception] = []
         # A Sentinel often has no password where its master has one.
-        own = [self._sentinel_login] if any(self._sentinel_login.values()) else []
-        for login in (*own, {}, {"username": None, "password": None, "credential_provider": None}):
+        sentinel_logins = [self._sentinel_login] if any(self._sentinel_login.values()) else []
+        for login in (*sentinel_logins, {}, {"username": None, "password": None, "credential_provider": None}):
             try:
-                with self._talk(host, login) as say:
-                    return self._judge(host, say)
+                with self._command_session(host, login) as execute:
+                    return self._query_topology(host, execute)
             except exceptions.AuthenticationError as error:
-                refused.append(error)
-        raise refused[0]
+                auth_errors.append(error)
+        raise auth_errors[0]
 
     @contextmanager
-    def _talk(self, host: Address, login: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
+    def _command_session(self, host: Address, login: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
         """A connection of its own. Replies are text and lists."""
         pool = ConnectionPool.from_url(self.url, **self.options | {"protocol": 2, "retry": Retry(NoBackoff(), 0)})
         pool.connection_kwargs.update(login, host=host[0], port=host[1], db=0, protocol=2, decode_responses=True)
         verify_against(pool, self._certificate_names)
         connection: Any = pool.make_connection()
 
-        def say(*command: str) -> Any:
+        def execute(*command: str) -> Any:
             connection.send_command(*command)
             return connection.read_response()
 
         try:
             connection.connect()
-            yield say
+            yield execute
         finally:
             connection.disconnect()
 
-    def _judge(self, host: Address, say: Callable[..., Any]) -> Sequence[tuple[int, Address]]:
+    def _query_topology(self, host: Address, execute: Callable[..., Any]) -> Sequence[tuple[int, Address]]:
         try:
-            about = _pairs(say("HELLO"))  # allowed for each user, also where INFO is not
+            hello = _pairs_to_dict(execute("HELLO"))  # allowed for each user, also where INFO is not
         except exceptions.AuthenticationError:
             raise
         except exceptions.ResponseError:
-            about = {}  # a proxy, which is all that one needs to know
-        mode = about.get("mode")
+            hello = {}  # a proxy, which is all that one needs to know
+        mode = hello.get("mode")
         if mode == "sentinel":
-            return ((SLOTS, self._from_sentinel(say)),)
+            return ((SLOTS, self._from_sentinel(execute)),)
         if self._sentinel:
             raise exceptions.RedisError(
                 f"{host[0]}:{host[1]} is no Sentinel (they usually listen on port {SENTINEL_PORT}): for a server, write redis://"
             )
-        if (mode == "cluster" or self.clustered) and (shards := self._from_cluster(host, say)):
+        if (mode == "cluster" or self.clustered) and (shards := self._from_cluster(host, execute)):
             return shards
-        if len(self.hosts) > 1 and about.get("role") in ("slave", "replica"):
+        if len(self.hosts) > 1 and hello.get("role") in ("slave", "replica"):
             raise exceptions.ConnectionError(f"{host[0]}:{host[1]} is a replica")
         return ((SLOTS, host),)
 
-    def _from_sentinel(self, say: Callable[..., Any]) -> Address:
-        names = sorted(_pairs(master)["name"] for master in say("SENTINEL", "MASTERS"))
+    def _from_sentinel(self, execute: Callable[..., Any]) -> Address:
+        names = sorted(_pairs_to_dict(master)["name"] for master in execute("SENTINEL", "MASTERS"))
         name = self.master or (names[0] if len(names) == 1 else "")
         if name not in names:
             known = f"the Sentinel watches {', '.join(names) or 'no master'}"
             raise exceptions.RedisError(
                 f"{known}: write one of these behind the hosts, as in redis+sentinel://HOST:26379/{names[0] if names else 'MASTER'}/0"
             )
-        others = [_pairs(other) for other in say("SENTINEL", "SENTINELS", name)]
+        others = [_pairs_to_dict(other) for other in execute("SENTINEL", "SENTINELS", name)]
         self._sentinel = True
-        self._learn((other["ip"], int(other["port"])) for other in others)
-        host, port = say("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
+        self._add_hosts((other["ip"], int(other["port"])) for other in others)
+        host, port = execute("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
         return host, int(port)
 
-    def _from_cluster(self, host: Address, say: Callable[..., Any]) -> Sequence[tuple[int, Address]]:
+    def _from_cluster(self, host: Address, execute: Callable[..., Any]) -> Sequence[tuple[int, Address]]:
         try:
-            ranges = say("CLUSTER", "SLOTS")
+            ranges = execute("CLUSTER", "SLOTS")
         except exceptions.NoPermissionError as error:
             raise exceptions.RedisError(
                 "this is a Redis Cluster, and the Redis user may not ask where its keys are: add +cluster|slots to its rights"
@@ -271,10 +273,10 @@ class Place:
             for row in ranges
         ]
         self.clustered = True
-        self._learn(node for row in nodes for node in row)
+        self._add_hosts(node for row in nodes for node in row)
         return sorted((int(row[1]), owners[0]) for row, owners in zip(ranges, nodes, strict=True))
 
-    def _learn(self, hosts: Iterator[Address]) -> None:
+    def _add_hosts(self, hosts: Iterator[Address]) -> None:
         self.hosts = tuple(dict.fromkeys((*self.hosts, *hosts)))
 
 
@@ -283,96 +285,98 @@ def slot_of(key: str | bytes) -> int:
     return int(key_slot(key.encode() if isinstance(key, str) else key))
 
 
-def _address(text: str, default_port: int) -> Address:
+def _parse_address(text: str, default_port: int) -> Address:
     host, _, port = text.rpartition(":") if re.search(r":\d+$", text) and not text.endswith("]") else (text, "", "")
     if not host or host.count(":") == 1 or not 0 < int(port or default_port) < 65536:
         raise ValueError(f"{text!r} is no HOST:PORT")
     return host.strip("[]"), int(port or default_port)
 
 
-def _pairs(flat: Sequence[Any]) -> dict[str, Any]:
+def _pairs_to_dict(flat: Sequence[Any]) -> dict[str, Any]:
     return dict(zip(flat[::2], flat[1::2], strict=True))
 
 
-def _gone(place: Place, error: Exception) -> exceptions.ConnectionError:
+def _redirection_error(topology: RedisTopology, error: Exception) -> exceptions.ConnectionError:
     if isinstance(error, exceptions.MovedError):  # also where nothing else says that it is a cluster
-        place.clustered = True
+        topology.clustered = True
     return exceptions.ConnectionError(f"another server has the key now ({error}): asking again where")
 
 
-def _cause(error: Exception) -> Exception:
+def _unwrap_redis_error(error: Exception) -> Exception:
     """For asyncio, redis-py makes one kind of all that goes wrong before a socket is there."""
     return error.__cause__ if isinstance(error.__cause__, exceptions.RedisError) else error
 
 
-def _connection(base: Any, place: Place, slot: int) -> Any:
-    class Guided(base):  # type: ignore[misc]
+def _routed_connection_class(base: Any, topology: RedisTopology, slot: int) -> Any:
+    class RoutedConnection(base):  # type: ignore[misc]
         read_reply = base.read_response
-        """For who looks for `elsewhere` himself: each call costs."""
+        """For who looks for `is_wrong_server_error` himself: each call costs."""
 
         def _connect(self) -> Any:
-            _, (self.host, self.port) = place.find(slot)
+            _, (self.host, self.port) = topology.find(slot)
             try:
                 return super()._connect()
             except OSError:
-                place.misled()
+                topology.rotate_hosts()
                 raise
 
         def disconnect(self, *args: Any, **options: Any) -> None:
-            place.forget()
+            topology.invalidate()
             super().disconnect(*args, **options)
 
         def read_response(self, *args: Any, **options: Any) -> Any:
             try:
                 return super().read_response(*args, **options)
             except exceptions.ResponseError as error:
-                if not elsewhere(error):
+                if not is_wrong_server_error(error):
                     raise
-                raise self.leave(error) from error
+                raise self.abandon_server(error) from error
 
-        def leave(self, error: Exception) -> Exception:
-            """Close it, as the server said `elsewhere`, and go to the right one next. Returns what to raise."""
-            gone = _gone(place, error)
+        def abandon_server(self, error: Exception) -> Exception:
+            """Close it, as the server said `is_wrong_server_error`, and go to the right one next. Returns what to raise."""
+            retry_error = _redirection_error(topology, error)
             self.disconnect()
-            return gone
+            return retry_error
 
-    return Guided
+    return RoutedConnection
 
 
-def _async_connection(base: Any, place: Place, slot: int) -> Any:
-    class Guided(base):  # type: ignore[misc]
+def _async_routed_connection_class(base: Any, topology: RedisTopology, slot: int) -> Any:
+    class RoutedConnection(base):  # type: ignore[misc]
         read_reply = base.read_response
 
         async def connect(self) -> None:
             try:
                 await super().connect()
             except exceptions.ConnectionError as error:
-                raise _cause(error) from None
+                raise _unwrap_redis_error(error) from None
 
         async def _connect(self) -> None:
             # In a thread, as asyncio looks up names, too.
-            _, (self.host, self.port) = place.find(slot) if place.known() else await asyncio.to_thread(place.find, slot)
+            _, (self.host, self.port) = (
+                topology.find(slot) if topology.is_discovered() else await asyncio.to_thread(topology.find, slot)
+            )
             try:
                 await super()._connect()
             except OSError:
-                place.misled()
+                topology.rotate_hosts()
                 raise
 
         async def disconnect(self, *args: Any, **options: Any) -> None:
-            place.forget()
+            topology.invalidate()
             await super().disconnect(*args, **options)
 
         async def read_response(self, *args: Any, **options: Any) -> Any:
             try:
                 return await super().read_response(*args, **options)
             except exceptions.ResponseError as error:
-                if not elsewhere(error):
+                if not is_wrong_server_error(error):
                     raise
-                raise await self.leave(error) from error
+                raise await self.abandon_server(error) from error
 
-        async def leave(self, error: Exception) -> Exception:
-            gone = _gone(place, error)
+        async def abandon_server(self, error: Exception) -> Exception:
+            retry_error = _redirection_error(topology, error)
             await self.disconnect(nowait=True)
-            return gone
+            return retry_error
 
-    return Guided
+    return RoutedConnection

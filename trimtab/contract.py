@@ -96,18 +96,18 @@ class QueueKeys:
 
     prefix: str
 
-    def _own(self, suffix: str) -> str:
+    def _versioned_key(self, suffix: str) -> str:
         return f"{self.prefix}:{FORM}:{suffix}"
 
     @property
     def waiting(self) -> str:
         """Sorted set: request id -> its place: enqueued_us less the priority's head start. Its size is the backlog."""
-        return self._own("waiting")
+        return self._versioned_key("waiting")
 
     @property
     def leases(self) -> str:
         """Sorted set: lease -> its expiry, ms. Its size is the number of requests in flight."""
-        return self._own("leases")
+        return self._versioned_key("leases")
 
     @property
     def requests(self) -> str:
@@ -124,27 +124,27 @@ class QueueKeys:
     @property
     def wake(self) -> str:
         """List of at most one element: an idle worker blocks on it."""
-        return self._own("wake")
+        return self._versioned_key("wake")
 
     @property
     def delayed(self) -> str:
         """Sorted set: request id -> when it may be tried again, ms."""
-        return self._own("delayed")
+        return self._versioned_key("delayed")
 
     @property
     def deadlines(self) -> str:
         """Sorted set: request id -> deadline, ms; only requests that wait and have one."""
-        return self._own("deadlines")
+        return self._versioned_key("deadlines")
 
     @property
     def records(self) -> str:
         """Hash: id of a request in line -> what is known of it; none for a plain one, whose place says all."""
-        return self._own("records")
+        return self._versioned_key("records")
 
     @property
     def due(self) -> str:
         """Sorted set: request id -> by when its result is wanted, ms; the line of work that can wait."""
-        return self._own("due")
+        return self._versioned_key("due")
 
     @property
     def dead(self) -> str:
@@ -159,24 +159,24 @@ class QueueKeys:
     @property
     def places(self) -> str:
         """Hash with the field `places`: how the limit is shared with workers of earlier releases. For the scripts only."""
-        return self._own("places")
+        return self._versioned_key("places")
 
     @property
     def waited(self) -> str:
         """Set: ids that a caller waits for."""
-        return self._own("waited")
+        return self._versioned_key("waited")
 
     @property
     def called_off(self) -> str:
         """Set: leases whose requests were called off."""
-        return self._own("called_off")
+        return self._versioned_key("called_off")
 
     @property
     def results(self) -> str:
         """Set: names of hashes, which are kept under `results` and `:name`: request id -> `state digest stamp`, a line feed, and the
         result or the reason. A name is `ttl_ms:0` or `ttl_ms:1`: results that are kept for the same time share two hashes that take turns.
         """
-        return self._own("results")
+        return self._versioned_key("results")
 
     @property
     def waiters(self) -> str:
@@ -330,50 +330,50 @@ def parse_ranking(text: str | bytes) -> Ranking:
     rows = document.get("endpoints")
     if not isinstance(rows, list):
         raise InvalidDocument("endpoints is no list")
-    limit = _number(document, "limit", optional=True)
+    limit = _number_field(document, "limit", optional=True)
     return Ranking(
-        policy=_text(document, "policy"),
-        seq=int(_number(document, "seq") or 0),
-        published_at=_number(document, "published_at") or 0.0,
-        valid_for=_number(document, "valid_for") or 0.0,
+        policy=_string_field(document, "policy"),
+        seq=int(_number_field(document, "seq") or 0),
+        published_at=_number_field(document, "published_at") or 0.0,
+        valid_for=_number_field(document, "valid_for") or 0.0,
         limit=None if limit is None else int(limit),
         panic=document.get("panic") is True,
-        endpoints=tuple(_endpoint(row) for row in rows),
-        retry_after=_number(document, "retry_after", optional=True),
+        endpoints=tuple(_parse_endpoint(row) for row in rows),
+        retry_after=_number_field(document, "retry_after", optional=True),
         asleep=document.get("asleep") is True,
-        wake_seconds=_number(document, "wake_seconds", optional=True),
-        utilisation=_number(document, "utilisation", optional=True),
+        wake_seconds=_number_field(document, "wake_seconds", optional=True),
+        utilisation=_number_field(document, "utilisation", optional=True),
     )
 
 
-def _endpoint(row: Any) -> Endpoint:
+def _parse_endpoint(row: Any) -> Endpoint:
     if not isinstance(row, dict):
         raise InvalidDocument("an endpoint is no object")
-    weight = _number(row, "weight") or 0.0
+    weight = _number_field(row, "weight") or 0.0
     if weight < 0:
         raise InvalidDocument(f"weight {weight} is negative")
     return Endpoint(
-        endpoint=_text(row, "endpoint"),
-        instance=_text(row, "instance"),
-        rank=int(_number(row, "rank") or 0),
+        endpoint=_string_field(row, "endpoint"),
+        instance=_string_field(row, "instance"),
+        rank=int(_number_field(row, "rank") or 0),
         weight=weight,
-        state=_text(row, "state"),
-        age=_number(row, "age", optional=True),
-        latency=_number(row, "latency", optional=True),
-        cpu=_number(row, "cpu", optional=True),
-        memory=_number(row, "memory", optional=True),
-        why=_text(row, "why") if "why" in row else "",
+        state=_string_field(row, "state"),
+        age=_number_field(row, "age", optional=True),
+        latency=_number_field(row, "latency", optional=True),
+        cpu=_number_field(row, "cpu", optional=True),
+        memory=_number_field(row, "memory", optional=True),
+        why=_string_field(row, "why") if "why" in row else "",
     )
 
 
-def _text(mapping: Mapping[str, Any], name: str) -> str:
+def _string_field(mapping: Mapping[str, Any], name: str) -> str:
     value = mapping.get(name)
     if not isinstance(value, str):
         raise InvalidDocument(f"{name} is no text")
     return value
 
 
-def _number(mapping: Mapping[str, Any], name: str, *, optional: bool = False) -> float | None:
+def _number_field(mapping: Mapping[str, Any], name: str, *, optional: bool = False) -> float | None:
     value = mapping.get(name)
     if value is None and optional:
         return None

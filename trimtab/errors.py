@@ -27,10 +27,10 @@ class TrimtabError(Exception):
 
     def __reduce__(self) -> tuple[Callable[..., TrimtabError], tuple[Any, ...]]:
         """Python's own way gives `__init__` the finished text, which most errors here make from other arguments."""
-        return _as_raised, (type(self), self.args, vars(self))
+        return _restore_error, (type(self), self.args, vars(self))
 
 
-def _as_raised(kind: type[TrimtabError], args: tuple[Any, ...], attributes: dict[str, Any]) -> TrimtabError:
+def _restore_error(kind: type[TrimtabError], args: tuple[Any, ...], attributes: dict[str, Any]) -> TrimtabError:
     error = kind.__new__(kind, *args)
     error.args = args
     vars(error).update(attributes)

@@ -14,7 +14,7 @@ from bench.balancer.leaks import tasks, threads_and_forks
 from bench.balancer.simulation import ALIKE, SPEEDS, Alone, Fleet, Rare, Shared, simulate
 from bench.report import Report
 from trimtab.balancer import AsyncBalancer, Balancer
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 
 TARGETS_MICROSECONDS = {20: 8.0, 1000: 15.0}
 SEEDS = range(3)
@@ -68,7 +68,7 @@ def picking(report: Report) -> None:
 
 def shares(report: Report, picks: int = 200_000) -> None:
     for count in (5, 20):
-        core = Core(random=random.Random(1).random)
+        core = Selector(random=random.Random(1).random)
         weights = dict(unequal(count))
         core.install(weights.items())
         seen = dict.fromkeys(weights, 0)

@@ -1,4 +1,4 @@
-"""Trimtab itself: `decide()` on small snapshots, and the client library's own `Core`, with virtual time for a clock."""
+"""Trimtab itself: `decide()` on small snapshots, and the client library's own `Selector`, with virtual time for a clock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bench.routing.peers import Chooser, weighted_draw
 from bench.routing.servers import Job
 from bench.routing.sharing import Sharing
 from trimtab.balancer.heartbeat import Heartbeat
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 from trimtab.balancer.ticket import Ticket
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import Plan
@@ -142,7 +142,7 @@ class Trimtab(Published):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.cores = [
-            Core(clock=lambda: self.world.now, random=Random(self.rng.random()).random) for _ in range(self.clients)
+            Selector(clock=lambda: self.world.now, random=Random(self.rng.random()).random) for _ in range(self.clients)
         ]
         for core in self.cores:
             core.install((self.servers[i].name, 1.0 / len(self.active)) for i in self.active)

@@ -16,9 +16,9 @@ from random import Random
 
 from bench.routing.world import World
 from trimtab.balancer.health import FAILURE_TAU_SECONDS
-from trimtab.balancer.heartbeat import ANEW_ROWS, LIFE_SECONDS
-from trimtab.balancer.selector import Core
-from trimtab.balancer.service_time import LEAST, TAU_SECONDS
+from trimtab.balancer.heartbeat import RECOMPUTE_ROWS_PER_SECOND, ROW_TTL_SECONDS
+from trimtab.balancer.selector import Selector
+from trimtab.balancer.service_time import MIN_SAMPLE_COUNT, TAU_SECONDS
 
 _FORGOTTEN = 0.05
 
@@ -47,7 +47,9 @@ class _Sum:
 class Sharing:
     """Clients that beat every `period` seconds, each at a phase of its own."""
 
-    def __init__(self, world: World, cores: Sequence[Core], names: Sequence[str], period: float, rng: Random) -> None:
+    def __init__(
+        self, world: World, cores: Sequence[Selector], names: Sequence[str], period: float, rng: Random
+    ) -> None:
         self._world = world
         self._cores = cores
         self._names = names
@@ -62,7 +64,7 @@ class Sharing:
         self._failures: dict[int, tuple[float, dict[str, float]]] = {}
         self._read_at = [-1.0] * len(cores)
         self._heard_at = [0.0] * len(cores)
-        self._anew, self._summed = min(LIFE_SECONDS, max(period, len(cores) / ANEW_ROWS)), 0
+        self._anew, self._summed = min(ROW_TTL_SECONDS, max(period, len(cores) / RECOMPUTE_ROWS_PER_SECOND)), 0
         self._then: dict[int | None, dict[str, _Sum]] = {}
         """Rows, and for None the total, as they were when all was last summed anew: those that were written since."""
 
@@ -78,8 +80,8 @@ class Sharing:
         now, core = self._world.now, self._cores[client]
         at = self._last_beat(client)
         if not self.up:
-            if now - self._heard_at[client] > LIFE_SECONDS:
-                core.alone()
+            if now - self._heard_at[client] > ROW_TTL_SECONDS:
+                core.clear_peer_load()
             return
         if at <= self._read_at[client]:
             return
@@ -87,7 +89,7 @@ class Sharing:
         counts, failed = self._counts(client, at), self._failed(client)
         for name, value in failed.items():
             counts[name] += value
-        core.share(counts, self._served(client), self.period, failed)
+        core.set_peer_load(counts, self._served(client), self.period, failed)
 
     def _counts(self, client: int, at: float) -> dict[str, float]:
         """What the others had in flight at that time."""
@@ -111,7 +113,7 @@ class Sharing:
         own = then.get(client, self._own[client])
         for name, total in then.get(None, self._total).items():
             (count, work), (own_count, own_work) = total.served(now), own[name].served(now)
-            if count - own_count >= LEAST:
+            if count - own_count >= MIN_SAMPLE_COUNT:
                 found[name] = (count - own_count, max(0.0, work - own_work))
         return found
 

@@ -5,7 +5,7 @@ import re
 import pytest
 from redis import exceptions
 
-from trimtab._redis_topology import Place, words
+from trimtab._redis_topology import RedisTopology, describe_error
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ from trimtab._redis_topology import Place, words
     ],
 )
 def test_each_usual_form_is_understood(url, hosts, master, read):
-    place = Place(url)
+    place = RedisTopology(url)
     assert (list(place.hosts), place.master, place.url) == (hosts, master, read)
 
 
@@ -40,7 +40,7 @@ def test_each_usual_form_is_understood(url, hosts, master, read):
 )
 def test_what_is_no_url_of_a_redis_is_refused_at_once(url):
     with pytest.raises(ValueError, match=r"one of these forms|no HOST:PORT|'db'"):
-        Place(url)
+        RedisTopology(url)
 
 
 @pytest.mark.parametrize(
@@ -53,4 +53,4 @@ def test_what_is_no_url_of_a_redis_is_refused_at_once(url):
     ],
 )
 def test_what_redis_says_is_told_with_what_to_do(error, said):
-    assert re.search(said, words(error))
+    assert re.search(said, describe_error(error))

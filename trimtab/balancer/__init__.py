@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncBalancer", "Balancer", "State", "Status", "Ticket"]
 
-_HOMES = {"Balancer": "trimtab.balancer.synchronous", "AsyncBalancer": "trimtab.balancer.asynchronous"}
+_LAZY_MODULES = {"Balancer": "trimtab.balancer.synchronous", "AsyncBalancer": "trimtab.balancer.asynchronous"}
 
 
 def __getattr__(name: str) -> Any:
     """Import the one form that is used: redis.asyncio is not for those who need threads only."""
-    if name not in _HOMES:
+    if name not in _LAZY_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name]), name)
+    value = getattr(import_module(_LAZY_MODULES[name]), name)
     globals()[name] = value
     return value

@@ -12,13 +12,13 @@ from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from trimtab._redis_topology import Place
+from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import AsyncSubscription
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.heartbeat import SCRIPT, SHA
-from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, log, place_of
+from trimtab.balancer.session import CALL_SECONDS, MAX_BLOCK_SECONDS, READ_SCRIPT, Session, log, resolve_redis
 from trimtab.balancer.ticket import Ticket
-from trimtab.balancer.waiting import Pending, wait_async
+from trimtab.balancer.waiting import PendingPick, wait_async
 from trimtab.contract import WANTED_SECONDS
 
 RedisLike = Redis | RedisCluster | str
@@ -54,12 +54,12 @@ class AsyncBalancer(BalancerBase):
             share_inflight=share_inflight,
             last_good_seconds=last_good_seconds,
         )
-        self._redis = place_of(redis)
+        self._redis = resolve_redis(redis)
         self._wait_seconds = wait_seconds
         self._poll_seconds = poll_seconds
         self._task: asyncio.Task[None] | None = None
-        self._known = asyncio.Event()
-        self._dormant = redis is not None
+        self._ready = asyncio.Event()
+        self._needs_start = redis is not None
 
     @overload
     def pick(self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket: ...
@@ -67,7 +67,7 @@ class AsyncBalancer(BalancerBase):
     @overload
     def pick(
         self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1, wait_seconds: float
-    ) -> Pending: ...
+    ) -> PendingPick: ...
 
     def pick(
         self,
@@ -76,7 +76,7 @@ class AsyncBalancer(BalancerBase):
         key: str | None = None,
         cost: float = 1,
         wait_seconds: float | None = None,
-    ) -> Ticket | Pending:
+    ) -> Ticket | PendingPick:
         """As `Balancer.pick`. With `wait_seconds` it is to be awaited: `async with balancer.pick(wait_seconds=300) as endpoint`."""
         choose = super().pick
         if wait_seconds is None:
@@ -86,22 +86,22 @@ class AsyncBalancer(BalancerBase):
             await wait_async(self, wait_seconds)
             return choose(exclude=exclude, key=key, cost=cost)
 
-        return Pending(pick)
+        return PendingPick(pick)
 
     async def start(self) -> Self:
         """Follow Redis from now on; waits up to `wait_seconds` for the first ranking. Never raises for want of one."""
-        self._look_after()
+        self._check_liveness()
         if self._redis is not None and self._task is None:
-            self._wake()
+            self._start_sync()
         if self._task is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._wait_seconds):
-                    await self._known.wait()
+                    await self._ready.wait()
         return self
 
     async def close(self) -> None:
         """Stop following Redis and take back this client's counts; takes a few seconds at most. Picks still work."""
-        task, self._task, self._dormant = self._task, None, False
+        task, self._task, self._needs_start = self._task, None, False
         if task is None:
             return
         task.cancel()
@@ -115,77 +115,77 @@ class AsyncBalancer(BalancerBase):
     ) -> None:
         await self.close()
 
-    def _wake(self) -> None:
+    def _start_sync(self) -> None:
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             # What is known must do.
             self._session.error = "no event loop of asyncio runs here; `Balancer` needs none, also under trio"
             return
-        self._dormant = False
-        self._known = asyncio.Event()
-        follower = _Follower(self._session, self._redis, self._poll_seconds, self._known)
+        self._needs_start = False
+        self._ready = asyncio.Event()
+        follower = _RedisSync(self._session, self._redis, self._poll_seconds, self._ready)
         self._task = loop.create_task(follower.run(), name=f"trimtab {self.policy}")
         # Its loop may end before the balancer does; the next pick, in another loop, starts anew.
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_task_done)
 
-    def _follows(self) -> bool:
+    def _is_syncing(self) -> bool:
         return self._task is not None
 
-    def _look_after(self) -> None:
+    def _check_liveness(self) -> None:
         """Notice a loop that ended without ending its tasks, too: the next pick, in another loop, starts anew."""
-        super()._look_after()
+        super()._check_liveness()
         task = self._task
         if task is not None and task.get_loop().is_closed():
-            self._ended(task)
+            self._on_task_done(task)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if task is self._task:
             self._task = None
-            self._dormant = True
+            self._needs_start = True
 
     def _after_fork(self) -> None:
         super()._after_fork()
         self._task = None
-        self._dormant = self._redis is not None
+        self._needs_start = self._redis is not None
 
 
-def _wanted() -> bool:
+def _should_continue() -> bool:
     """Whether this task was not cancelled. A cancellation that meets a timeout half-way is lost inside redis-py, so it is asked for."""
     task = asyncio.current_task()
     return task is not None and not task.cancelling()
 
 
-class _Follower:
+class _RedisSync:
     """The background task's work: read the ranking, listen for changes, beat. Never dies of an error."""
 
-    def __init__(self, session: Session, redis: Any, poll_seconds: float, known: asyncio.Event) -> None:
+    def __init__(self, session: Session, redis: Any, poll_seconds: float, ready: asyncio.Event) -> None:
         self._session = session
-        self._owned = isinstance(redis, Place)
+        self._owned = isinstance(redis, RedisTopology)
         # Made here, inside the loop that it is bound to.
-        self._client: Any = redis.asyncio_client(session.keys.ranking) if isinstance(redis, Place) else redis
+        self._client: Any = redis.asyncio_client(session.keys.ranking) if isinstance(redis, RedisTopology) else redis
         self._poll_seconds = poll_seconds
         self._plain_get = False
-        self._beats = session.share
-        self._sha = True
-        self._known = known
+        self._sends_heartbeats = session.share
+        self._use_evalsha = True
+        self._ready = ready
 
     async def run(self) -> None:
         try:
-            while _wanted():
+            while _should_continue():
                 try:
-                    await self._follow()
+                    await self._sync()
                 except Exception as error:  # noqa: BLE001 - whatever it was, requests go on and it is tried again
-                    wait = self._session.failed(error)
-                    self._tell()
+                    wait = self._session.on_error(error)
+                    self._signal_if_ready()
                     await asyncio.sleep(wait)
         finally:
-            await self._leave()
+            await self._shut_down()
 
-    async def _follow(self) -> None:
+    async def _sync(self) -> None:
         clock = self._session.core.clock
         channel = self._session.keys.changed
-        await self._read()
+        await self._read_ranking()
         async with aclosing(AsyncSubscription(self._client, channel, log, clock)) as subscription:
             try:
                 await self._poll(subscription)
@@ -196,31 +196,31 @@ class _Follower:
     async def _poll(self, subscription: AsyncSubscription) -> None:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
         clock = self._session.core.clock
-        listening = await self._listen(subscription)
+        listening = await self._try_subscribe(subscription)
         read_at = clock()  # again: a change may have come between the first read and the subscription
         beat_at = clock()
-        while _wanted():
-            if clock() >= beat_at or self._session.stirs():
-                await self._beat()
+        while _should_continue():
+            if clock() >= beat_at or self._session.needs_heartbeat():
+                await self._send_heartbeat()
                 beat_at = clock() + self._session.next_beat_seconds()
             if clock() >= read_at:
                 read_at = clock() + self._poll_seconds
-                await self._read()
-            await self._say()
-            wait = max(0.0, min(SLICE_SECONDS, beat_at - clock(), read_at - clock()))
+                await self._read_ranking()
+            await self._send_wake_request()
+            wait = max(0.0, min(MAX_BLOCK_SECONDS, beat_at - clock(), read_at - clock()))
             if not listening:
                 await asyncio.sleep(wait)
             elif await subscription.receive(wait) is not None:  # a confirmation too: it may follow a reconnect
                 read_at = clock()
 
-    async def _listen(self, subscription: AsyncSubscription) -> bool:
+    async def _try_subscribe(self, subscription: AsyncSubscription) -> bool:
         try:
             await subscription.receive(CALL_SECONDS)
         except NoPermissionError:
             return False  # polling will do
         return True
 
-    async def _read(self) -> None:
+    async def _read_ranking(self) -> None:
         key = self._session.keys.ranking
         if not self._plain_get:
             try:
@@ -229,46 +229,46 @@ class _Follower:
                 self._plain_get = True
         if self._plain_get:
             reply = (await self._client.get(key), None)
-        self._session.read(reply)
-        self._tell()
+        self._session.on_ranking_reply(reply)
+        self._signal_if_ready()
 
-    async def _beat(self) -> None:
-        if self._beats and not self._session.resting():
+    async def _send_heartbeat(self) -> None:
+        if self._sends_heartbeats and not self._session.is_suspended():
             try:
-                if self._session.unchanged():
+                if self._session.is_row_current():
                     total = await self._client.hget(self._session.keys.inflight, "total")
-                    if self._session.glanced(total):
+                    if self._session.on_total_reply(total):
                         return
-                self._session.beaten(await self._evaluate(*self._session.beat()))
+                self._session.on_heartbeat_reply(await self._run_heartbeat_script(*self._session.heartbeat_arguments()))
             except NoPermissionError:
-                self._beats = False
+                self._sends_heartbeats = False
 
-    async def _say(self) -> None:
-        if (since := self._session.wanted()) is not None:
+    async def _send_wake_request(self) -> None:
+        if (since := self._session.next_wake_request()) is not None:
             try:
                 await self._client.set(self._session.keys.wanted, since, ex=WANTED_SECONDS)
             except NoPermissionError as error:
-                self._session.cannot_say(error)
+                self._session.disable_wake_requests(error)
 
-    async def _evaluate(self, *arguments: Any) -> Any:
+    async def _run_heartbeat_script(self, *arguments: Any) -> Any:
         key = self._session.keys.inflight
-        if self._sha:
+        if self._use_evalsha:
             try:
                 return await self._client.evalsha(SHA, 1, key, *arguments)
             except NoScriptError:
                 pass  # EVAL brings it along, and the server keeps it
             except NoPermissionError:
-                self._sha = False
+                self._use_evalsha = False
         return await self._client.eval(SCRIPT, 1, key, *arguments)
 
-    def _tell(self) -> None:
+    def _signal_if_ready(self) -> None:
         if self._session.core.names():
-            self._known.set()
+            self._ready.set()
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
             async with asyncio.timeout(CALL_SECONDS):
-                if self._beats:
-                    await self._evaluate(*self._session.heartbeat.farewell())
+                if self._sends_heartbeats:
+                    await self._run_heartbeat_script(*self._session.heartbeat.removal_arguments())
                 if self._owned:
                     await self._client.aclose()

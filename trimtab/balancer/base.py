@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from threading import Lock
 from weakref import WeakMethod, WeakSet
 
-from trimtab._pickling import Remade
+from trimtab._pickling import PickledByArguments
 from trimtab.balancer import uwsgi
-from trimtab.balancer.ranking_cache import Feed, State
+from trimtab.balancer.ranking_cache import RankingCache, State
 from trimtab.balancer.retries import RetryBudget
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 from trimtab.balancer.session import Session
 from trimtab.balancer.ticket import Ticket
-from trimtab.balancer.waiting import Waiting
+from trimtab.balancer.waiting import ServerWaiters
 from trimtab.contract import Keys
 from trimtab.errors import NoEndpoints
 
@@ -54,7 +54,7 @@ class Status:
     wake_seconds: float | None = None
 
 
-class BalancerBase(Remade):
+class BalancerBase(PickledByArguments):
     """What `Balancer` and `AsyncBalancer` have in common; see there."""
 
     def __init__(
@@ -65,12 +65,12 @@ class BalancerBase(Remade):
         if policy.count("/") != 1 or not all(policy.split("/")):
             raise ValueError(f"policy is {policy!r}; it must be 'namespace/name', as in the policy's metadata")
         self.policy = policy
-        self._core = Core(choices=choices)
-        self._feed = Feed(self._core, policy, fallback, last_good_seconds)
-        self._session = self._begin(Keys(policy), share=share_inflight)
-        self._process = os.getpid()
-        self._dormant = self._warned = False
-        _all.add(self)
+        self._core = Selector(choices=choices)
+        self._feed = RankingCache(self._core, policy, fallback, last_good_seconds)
+        self._session = self._new_session(Keys(policy), share=share_inflight)
+        self._pid = os.getpid()
+        self._needs_start = self._warned = False
+        _balancers.add(self)
 
     def pick(self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket:
         """Choose an endpoint for one request and count the request on it until the ticket is released.
@@ -87,12 +87,12 @@ class BalancerBase(Remade):
             NoEndpoints: none is known, or all are excluded.
             ValueError: `cost` is not a finite number above 0.
         """
-        if self._dormant:
-            self._follow()
+        if self._needs_start:
+            self._ensure_syncing()
         try:
             return self._core.take(exclude, key, cost)
         except NoEndpoints as error:
-            raise self._explained(error) from None
+            raise self._with_cause(error) from None
 
     def best(self) -> str:
         """The endpoint with the best rank. For a look, not for traffic: when all clients take the best, it is soon the worst.
@@ -100,12 +100,12 @@ class BalancerBase(Remade):
         Raises:
             NoEndpoints: none is known.
         """
-        if self._dormant:
-            self._follow()
+        if self._needs_start:
+            self._ensure_syncing()
         try:
             return self._core.best()
         except NoEndpoints as error:
-            raise self._explained(error) from None
+            raise self._with_cause(error) from None
 
     def record(self, endpoint: str, seconds: float, ok: bool | None = True) -> None:
         """Teach the balancer of a request that it did not see, such as one sent to `best()`.
@@ -122,20 +122,20 @@ class BalancerBase(Remade):
 
     def status(self) -> Status:
         """What the balancer knows now."""
-        self._follow()
+        self._ensure_syncing()
         now = self._core.clock()
         self._feed.advance(now)
         ranking, state = self._feed.ranking, self._feed.state
-        unread = "" if ranking is None else self._unread(now)
+        stall_reason = "" if ranking is None else self._stall_reason(now)
         return Status(
-            state=State.LAST_GOOD if unread and state is State.FRESH else state,
+            state=State.LAST_GOOD if stall_reason and state is State.FRESH else state,
             seq=None if ranking is None else ranking.seq,
             age_seconds=self._feed.age_seconds(now),
             endpoints=self._core.names(),
             serving=self._core.serving(),
             in_flight=self._core.in_flight(),
             clients=self._session.heartbeat.clients,
-            fault=unread or self._session.error or self._feed.fault,
+            fault=stall_reason or self._session.error or self._feed.fault,
             asleep=self.asleep,
             wake_seconds=ranking.wake_seconds if ranking is not None and self.asleep else None,
         )
@@ -146,81 +146,83 @@ class BalancerBase(Remade):
         return self._feed.asleep
 
     @property
-    def waiting(self) -> Waiting:
+    def waiting(self) -> ServerWaiters:
         """Those who wait for a server. While there are any, Redis is told."""
         return self._core.waiting
 
     def ask_for_servers(self) -> None:
         """Tell Trimtab that somebody waits for a server, so that it wakes a service that sleeps. Waits for nothing; may be called often."""
-        self._session.missed()
+        self._session.request_wake()
 
     def lacks_servers(self) -> bool:
         """Whether there is none now, and something follows Redis that would tell of one."""
-        if self._dormant:
-            self._follow()
-        return self._core.empty() and self._follows()
+        if self._needs_start:
+            self._ensure_syncing()
+        return self._core.is_empty() and self._is_syncing()
 
-    def _explained(self, error: NoEndpoints) -> NoEndpoints:
+    def _with_cause(self, error: NoEndpoints) -> NoEndpoints:
         """With the reason, as a traceback in a log is all that some people have."""
         if self.asleep and not error.excluded:
-            self._session.missed()
+            self._session.request_wake()
             return NoEndpoints("the service sleeps, and is being woken: `pick(wait_seconds=300)` waits for it")
         fault = self._session.error or self._feed.fault
         return error if error.excluded or not fault else NoEndpoints(f"no endpoint is known: {fault}")
 
-    def _follow(self) -> None:
+    def _ensure_syncing(self) -> None:
         """Follow Redis, if this process does not yet."""
-        self._look_after()
-        if self._dormant:
-            self._wake()
+        self._check_liveness()
+        if self._needs_start:
+            self._start_sync()
 
-    def _wake(self) -> None:
+    def _start_sync(self) -> None:
         """Start following Redis (again, after a fork)."""
         raise NotImplementedError
 
-    def _follows(self) -> bool:
+    def _is_syncing(self) -> bool:
         """Whether something was started that reads the ranking."""
         raise NotImplementedError
 
-    def _unread(self, now: float) -> str:
+    def _stall_reason(self, now: float) -> str:
         """Why the ranking may have changed unseen, one line; empty while it is read."""
-        if not self._follows():
+        if not self._is_syncing():
             return "the ranking is not read: the balancer was closed, or its event loop has ended"
-        silent = now - self._session.turned_at
-        if silent < UNREAD_SECONDS:
+        silent_seconds = now - self._session.last_active_at
+        if silent_seconds < UNREAD_SECONDS:
             return ""
-        why = uwsgi.advice() or "the program leaves it no time, or its Redis client has no `socket_timeout`"
-        return f"the ranking has not been read for {silent:.0f} s: {why}"
+        reason = (
+            uwsgi.threading_advice() or "the program leaves it no time, or its Redis client has no `socket_timeout`"
+        )
+        return f"the ranking has not been read for {silent_seconds:.0f} s: {reason}"
 
-    def _look_after(self) -> None:
+    def _check_liveness(self) -> None:
         """A few times a second while endpoints are picked: notice a fork that called none of Python's hooks, and a thread that gets no time."""
-        if self._process != os.getpid():
-            with _noticing:
-                if self._process != os.getpid():
+        if self._pid != os.getpid():
+            with _fork_lock:
+                if self._pid != os.getpid():
                     self._after_fork()
-        if not self._warned and self._follows() and (why := self._unread(self._core.clock())):
+        if not self._warned and self._is_syncing() and (reason := self._stall_reason(self._core.clock())):
             self._warned = True
-            log.warning("%s: requests may go to old addresses: %s", self.policy, why)
+            log.warning("%s: requests may go to old addresses: %s", self.policy, reason)
 
     def _after_fork(self) -> None:
         """In the child of a fork: zero counts, its own client id, and its own connection at the first pick."""
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._feed.after_fork()
         old = self._session
-        self._session = self._begin(old.keys, share=old.share)
+        self._session = self._new_session(old.keys, share=old.share)
 
-    def _begin(self, keys: Keys, *, share: bool) -> Session:
+    def _new_session(self, keys: Keys, *, share: bool) -> Session:
         # The thread holds the session, and must not keep a balancer that nobody uses.
-        mine = WeakMethod(self._look_after)
+        weak_check = WeakMethod(self._check_liveness)
 
-        def look_after() -> None:
-            if method := mine():
+        def check_liveness() -> None:
+            if method := weak_check():
                 method()
 
-        return Session(self._core, self._feed, keys, share=share, look_after=look_after)
+        return Session(self._core, self._feed, keys, share=share, check_liveness=check_liveness)
 
 
-def others(balancer: BalancerBase, tried: Collection[str] = ()) -> bool:
+def has_untried_endpoint(balancer: BalancerBase, tried: Collection[str] = ()) -> bool:
     """Whether a request that is on its way, and failed at `tried` before, could still go to another endpoint."""
     return len(balancer._core.names()) > len(tried) + 1  # noqa: SLF001 - the same module
 
@@ -235,14 +237,14 @@ def retry_budget(balancer: BalancerBase) -> RetryBudget:
     return balancer._core.retry_budget  # noqa: SLF001 - the same module
 
 
-_noticing = Lock()
-_all: WeakSet[BalancerBase] = WeakSet()
+_fork_lock = Lock()
+_balancers: WeakSet[BalancerBase] = WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    global _noticing  # noqa: PLW0603 - a thread that is gone may have held it
-    _noticing = Lock()
-    for balancer in list(_all):
+    global _fork_lock  # noqa: PLW0603 - a thread that is gone may have held it
+    _fork_lock = Lock()
+    for balancer in list(_balancers):
         balancer._after_fork()  # noqa: SLF001 - the same class
 
 

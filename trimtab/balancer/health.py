@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from math import exp, inf
 
-from trimtab.balancer.service_time import Speed
+from trimtab.balancer.service_time import ServiceTimeStats
 
 LATENCY_TAU_SECONDS = 10.0
 FAILURE_TAU_SECONDS = 30.0
@@ -22,7 +22,7 @@ FAILURES_MAX = 5.0
 FAILURE_FACTOR = 4.0
 NOISE_SECONDS = 0.02
 """Added to both sides of a comparison of latencies: below this, the client's own hiccups are all that differs."""
-KEEP_MAX = 0.9
+MAX_PEAK_RETENTION = 0.9
 """How much of a peak the next faster sample leaves at most, so that one hiccup among thousands of samples is soon over."""
 SAMPLE_WEIGHT = 0.1
 """The weight of one response in an endpoint's ratios of 4xx responses and of failures: they cover about ten responses."""
@@ -36,7 +36,7 @@ class Endpoint:
     Attributes:
         name: how to reach it, as published: `http://10.0.0.7:8000`.
         weight: published share of requests, 0 to 1; 0 while it is ejected or warming.
-        inverse: 1 / weight, or 1 when the weight is 0 (such endpoints compete with each other only).
+        inverse_weight: 1 / weight, or 1 when the weight is 0 (such endpoints compete with each other only).
         in_flight: requests of this process that have not been released, each as its cost.
         shared: requests in flight from all other clients, as the last heartbeat told; 0 when nothing is known.
         failed: recent failures that all other clients saw, which are part of `shared`.
@@ -45,26 +45,26 @@ class Endpoint:
         latency: seconds, at the moment `latency_at`; None until the first sample.
         mean_duration: seconds from pick to release, whatever the outcome; None until the first request has ended.
         rejection_ratio: the recent share of responses with a 4xx status.
-        blamed: how many of `failures` are 4xx responses, which are forgiven if the other endpoints come to have as many.
+        rejections_counted: how many of `failures` are 4xx responses, which are forgiven if the other endpoints come to have as many.
         failed_requests: recent failures among `finished_requests`, for the controller. Both fade with each request.
         last_failure_at: when a request last failed.
     """
 
     __slots__ = (
-        "blamed",
         "failed",
         "failed_requests",
         "failures",
         "failures_at",
         "finished_requests",
         "in_flight",
-        "inverse",
+        "inverse_weight",
         "last_failure_at",
         "latency",
         "latency_at",
         "mean_duration",
         "name",
         "rejection_ratio",
+        "rejections_counted",
         "scale",
         "seen_at",
         "shared",
@@ -75,12 +75,12 @@ class Endpoint:
     def __init__(self, name: str) -> None:
         self.name = name
         self.weight = 0.0
-        self.inverse = 1.0
+        self.inverse_weight = 1.0
         self.in_flight: float = 0
         self.shared = 0.0
         self.failed = 0.0
         self.scale = 1.0
-        self.speed = Speed()
+        self.speed = ServiceTimeStats()
         self.latency: float | None = None
         self.latency_at = 0.0
         self.failures = 0.0
@@ -88,17 +88,17 @@ class Endpoint:
         self.seen_at = 0.0
         self.mean_duration: float | None = None
         self.rejection_ratio = 0.0
-        self.blamed = 0.0
+        self.rejections_counted = 0.0
         self.failed_requests = 0.0
         self.finished_requests = 0.0
         self.last_failure_at = -inf
 
     def forgive_rejections(self, now: float) -> None:
         """Take back the failures that were counted for 4xx responses."""
-        self.failures = max(0.0, self.recent_failures(now) - self.blamed)
+        self.failures = max(0.0, self.recent_failures(now) - self.rejections_counted)
         self.failures_at = now
-        self.failed_requests = max(0.0, self.failed_requests - self.blamed)
-        self.blamed = 0.0
+        self.failed_requests = max(0.0, self.failed_requests - self.rejections_counted)
+        self.rejections_counted = 0.0
 
     def expected_seconds(self, now: float, base: float) -> float:
         """Seconds that a request is expected to take: the last estimate, forgotten towards `base`."""
@@ -133,13 +133,13 @@ class Endpoint:
         if ok is not None:
             self.failed_requests = (1.0 - SAMPLE_WEIGHT) * self.failed_requests + (not ok)
             self.finished_requests = (1.0 - SAMPLE_WEIGHT) * self.finished_requests + 1.0
-        known = self.latency is not None
+        has_sample = self.latency is not None
         expected = self.expected_seconds(now, base)
         if ok is False:
             self.failures = min(FAILURES_MAX, self.recent_failures(now) + 1.0)
             self.failures_at = self.last_failure_at = now
             # A failure is quick or slow for reasons of its own: it may make an endpoint look slower, never faster.
-            if seconds <= expected and not known:
+            if seconds <= expected and not has_sample:
                 return
             seconds = max(seconds, expected)
         elif ok is None:
@@ -150,8 +150,8 @@ class Endpoint:
             self.failures_at = now
             if self.failures < 0.01:
                 self.failures = 0.0
-        if known and seconds < expected:
-            keep = min(KEEP_MAX, exp((self.latency_at - now) / LATENCY_TAU_SECONDS))
-            seconds += (expected - seconds) * keep
+        if has_sample and seconds < expected:
+            retention = min(MAX_PEAK_RETENTION, exp((self.latency_at - now) / LATENCY_TAU_SECONDS))
+            seconds += (expected - seconds) * retention
         self.latency = seconds
         self.latency_at = now

@@ -20,20 +20,20 @@ from importlib.resources import files
 from typing import Any
 from uuid import uuid4
 
-from trimtab.balancer.service_time import LEAST
+from trimtab.balancer.service_time import MIN_SAMPLE_COUNT
 
 PERIOD_SECONDS = (0.025, 1.25)
 """The least and the most between two heartbeats of one client; the most also while it has nothing to do."""
 BEATS_PER_SECOND = 800.0
-"""Of all clients together, for up to `ENDPOINTS` endpoints; with more of them, in proportion fewer."""
-ENDPOINTS = 20.0
-WRITE_SECONDS = 1.0
+"""Of all clients together, for up to `REFERENCE_ENDPOINTS` endpoints; with more of them, in proportion fewer."""
+REFERENCE_ENDPOINTS = 20.0
+REWRITE_SECONDS = 1.0
 """A row that nothing changed is written again after this, so that it lives on and fades; a beat in between only reads the sum."""
 JITTER = 0.1
 """Share of the period by which a beat is early or late, so that clients do not keep step."""
-LIFE_SECONDS = 3.0
+ROW_TTL_SECONDS = 3.0
 """How long a row outlives its last heartbeat: a dead client's requests are forgotten after this."""
-ANEW_ROWS = 300.0
+RECOMPUTE_ROWS_PER_SECOND = 300.0
 """Rows a second that Redis reads to sum all anew. Only then it sums what was served, and drops who is gone; in between it adds what a row changes
 in the counts."""
 
@@ -58,14 +58,16 @@ class Heartbeat:
 
     def period_seconds(self, endpoints: int) -> float:
         """Seconds from one beat to the next, for a client that has requests to send to so many endpoints."""
-        least, most = PERIOD_SECONDS
+        min_seconds, max_seconds = PERIOD_SECONDS
         if not self.clients:
-            return most
-        return min(most, max(least, self.clients * max(1.0, endpoints / ENDPOINTS) / BEATS_PER_SECOND))
+            return max_seconds
+        return min(
+            max_seconds, max(min_seconds, self.clients * max(1.0, endpoints / REFERENCE_ENDPOINTS) / BEATS_PER_SECOND)
+        )
 
-    def anew_seconds(self) -> float:
+    def max_total_age_seconds(self) -> float:
         """How old a sum may be. A client that knows of no others yet asks for no new one: a thousand may start at once."""
-        return min(LIFE_SECONDS, self.clients / ANEW_ROWS or LIFE_SECONDS)
+        return min(ROW_TTL_SECONDS, self.clients / RECOMPUTE_ROWS_PER_SECOND or ROW_TTL_SECONDS)
 
     def arguments(
         self,
@@ -81,13 +83,13 @@ class Heartbeat:
         if failure_report:  # last, because the script does not parse what follows "w" on most beats
             self._sent["e"] = {name: (round(bad, 2), round(total, 2)) for name, (bad, total) in failure_report.items()}
         row = json.dumps(self._sent, separators=(",", ":"))
-        return self.client, row, int(LIFE_SECONDS * 1000), int(self.anew_seconds() * 1000)
+        return self.client, row, int(ROW_TTL_SECONDS * 1000), int(self.max_total_age_seconds() * 1000)
 
-    def farewell(self) -> tuple[str, str, int, int]:
+    def removal_arguments(self) -> tuple[str, str, int, int]:
         """ARGV that removes this client's row at once."""
-        return self.client, "", int(LIFE_SECONDS * 1000), int(LIFE_SECONDS * 1000)
+        return self.client, "", int(ROW_TTL_SECONDS * 1000), int(ROW_TTL_SECONDS * 1000)
 
-    def others(self, reply: Any) -> dict[str, float]:
+    def parse_reply(self, reply: Any) -> dict[str, float]:
         """Requests in flight from all other clients by endpoint, each recent failure counted as one request.
 
         Raises ValueError when the reply is not the script's.
@@ -95,11 +97,11 @@ class Heartbeat:
         try:
             now_ms, at_ms, text = reply
             self._rows.append((float(now_ms), self._sent))
-            return self._without(float(at_ms), text)
+            return self._subtract_own_row(float(at_ms), text)
         except (AttributeError, TypeError) as error:
             raise ValueError(f"not a heartbeat's reply: {error}") from error
 
-    def glance(self, total: str | bytes | None) -> dict[str, float] | None:
+    def parse_total(self, total: str | bytes | None) -> dict[str, float] | None:
         """The same from the field `total` as it stands, if this client's row did not change since it was written.
 
         None if there is none, or nonsense, which any client may write: the next heartbeat sums anew.
@@ -108,14 +110,14 @@ class Heartbeat:
             return None
         try:
             at_ms, _, text = (total.decode() if isinstance(total, bytes) else total).partition(" ")
-            return self._without(float(at_ms), text)
+            return self._subtract_own_row(float(at_ms), text)
         except ValueError:
             return None
 
-    def _without(self, at_ms: float, text: str | bytes) -> dict[str, float]:
+    def _subtract_own_row(self, at_ms: float, text: str | bytes) -> dict[str, float]:
         """The sum without this client's part. What was served is the sum of `at_ms`, so there the row of that time is taken off."""
         own, summed = self._sent, [row for written, row in self._rows if written <= at_ms]
-        mine = summed[-1].get("w", {}) if summed else {}
+        own_served = summed[-1].get("w", {}) if summed else {}
         try:
             total = json.loads(text)
             counts, failed = (
@@ -126,9 +128,9 @@ class Heartbeat:
                 counts[name] = counts.get(name, 0.0) + value
             served = {}
             for name, (count, work) in (total.get("w") or {}).items():
-                less = mine.get(name, (0.0, 0.0))
-                if count - less[0] >= LEAST:
-                    served[name] = (float(count - less[0]), max(0.0, float(work - less[1])))
+                own_part = own_served.get(name, (0.0, 0.0))
+                if count - own_part[0] >= MIN_SAMPLE_COUNT:
+                    served[name] = (float(count - own_part[0]), max(0.0, float(work - own_part[1])))
             clients = int(total.get("clients", 0))
             if not all(0.0 <= value < math.inf for pair in (counts.values(), *served.values()) for value in pair):
                 raise ValueError("a count is no finite number")

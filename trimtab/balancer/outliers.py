@@ -11,7 +11,7 @@ from statistics import median_high, median_low
 
 from trimtab.balancer.health import NOISE_SECONDS, SAMPLE_WEIGHT, Endpoint
 
-LEAST_REJECTION_RATIO = 0.3
+MIN_REJECTION_RATIO = 0.3
 """No endpoint is blamed for a lower share of 4xx responses. Four in a row reach it; fewer can come from one bad caller."""
 REJECTION_MARGIN = 0.1
 REJECTION_DEVIATIONS = 4.0
@@ -27,14 +27,14 @@ _DEVIATION_SCALE = sqrt(SAMPLE_WEIGHT / (2.0 - SAMPLE_WEIGHT))
 
 def is_rejection_outlier(endpoint: Endpoint, fleet: Sequence[Endpoint]) -> bool:
     """Return whether an endpoint answers 4xx so much more often than the others that the callers cannot be the cause."""
-    if endpoint.rejection_ratio < LEAST_REJECTION_RATIO:
+    if endpoint.rejection_ratio < MIN_REJECTION_RATIO:
         return False
     ratios = [other.rejection_ratio for other in fleet if other is not endpoint]
     if not ratios:
         return False
-    usual = sum(ratios) / len(ratios)
-    deviation = _DEVIATION_SCALE * sqrt(max(0.0, usual * (1.0 - usual)))
-    return endpoint.rejection_ratio > usual + REJECTION_MARGIN + REJECTION_DEVIATIONS * deviation
+    mean_ratio = sum(ratios) / len(ratios)
+    deviation = _DEVIATION_SCALE * sqrt(max(0.0, mean_ratio * (1.0 - mean_ratio)))
+    return endpoint.rejection_ratio > mean_ratio + REJECTION_MARGIN + REJECTION_DEVIATIONS * deviation
 
 
 def implausibly_fast(fleet: Sequence[Endpoint]) -> tuple[Endpoint, ...]:

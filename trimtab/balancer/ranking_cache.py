@@ -17,7 +17,7 @@ from enum import StrEnum
 from math import inf
 from threading import RLock
 
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 from trimtab.contract import InvalidDocument, Ranking, parse_ranking
 
 
@@ -31,7 +31,7 @@ class State(StrEnum):
     NONE = "none"
 
 
-class Feed:
+class RankingCache:
     """Keeps `core` on the best knowledge there is.
 
     Args:
@@ -40,13 +40,15 @@ class Feed:
         last_good_seconds: how long a ranking's weights are followed after it was published, at the least its `valid_for`.
     """
 
-    def __init__(self, core: Core, policy: str, fallback: Sequence[str] = (), last_good_seconds: float = 600.0) -> None:
+    def __init__(
+        self, core: Selector, policy: str, fallback: Sequence[str] = (), last_good_seconds: float = 600.0
+    ) -> None:
         self._core = core
         self._policy = policy
         self._last_good_seconds = last_good_seconds
         self._lock = RLock()
         self._fallback = tuple(dict.fromkeys(fallback))
-        self._born = 0.0
+        self._published_monotonic = 0.0
         self._published_at = 0.0
         self._read_at: float | None = None
         self.ranking: Ranking | None = None
@@ -63,7 +65,7 @@ class Feed:
             server_now: Unix time by the server's clock when it was read, so that a client's wrong clock does not matter.
         """
         now = self._core.clock()
-        before, self._read_at = self._read_at, now
+        previous_read_at, self._read_at = self._read_at, now
         if document is None:
             self.fault = "no ranking is published: check the policy's name, and that it has `mode: enforce`"
             return False
@@ -76,7 +78,7 @@ class Feed:
             self.advance(now)
             # No ranking comes from the future: one that says so would be the newest for ever.
             published_at = min(ranking.published_at, server_now)
-            self.fault = self._objection(ranking, published_at)
+            self.fault = self._rejection_reason(ranking, published_at)
             if self.fault:
                 return False
             current = self.ranking
@@ -84,16 +86,16 @@ class Feed:
                 return True
             self.ranking, self._published_at = ranking, published_at
             age = max(0.0, server_now - ranking.published_at)
-            if before is not None:
+            if previous_read_at is not None:
                 # It was not there at the last look, so it is no older than that, however wrong the publisher's clock is.
-                age = min(age, now - before)
+                age = min(age, now - previous_read_at)
             # From here on its age runs on the monotonic clock: steps of the wall clock do not age it.
-            self._born = now - age
+            self._published_monotonic = now - age
             self.state = self._state(now)
             self._install()
         return True
 
-    def _objection(self, ranking: Ranking, published_at: float) -> str:
+    def _rejection_reason(self, ranking: Ranking, published_at: float) -> str:
         if ranking.policy != self._policy:
             return f"ranking: it is of policy {ranking.policy}, not {self._policy}"
         if len({row.endpoint for row in ranking.endpoints}) < len(ranking.endpoints):
@@ -112,14 +114,14 @@ class Feed:
         with self._lock:
             state = self._state(now)
             if state is not self.state:
-                leaves = State.UNIFORM in (state, self.state)
+                weights_change = State.UNIFORM in (state, self.state)
                 self.state = state
-                if leaves:
+                if weights_change:
                     self._install()
 
     def age_seconds(self, now: float) -> float | None:
         """Seconds since the ranking in use was published; None without one."""
-        return None if self.ranking is None else max(0.0, now - self._born)
+        return None if self.ranking is None else max(0.0, now - self._published_monotonic)
 
     def _state(self, now: float) -> State:
         age = self.age_seconds(now)

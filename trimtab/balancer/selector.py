@@ -32,34 +32,34 @@ from statistics import median_low
 from threading import RLock
 
 from trimtab.balancer import service_time
-from trimtab.balancer.affinity import keeper, order, units
+from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvous_order
 from trimtab.balancer.health import FAILURE_FACTOR, SAMPLE_WEIGHT, Endpoint
 from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
-from trimtab.balancer.peer_load import AGE_SECONDS, Others
+from trimtab.balancer.peer_load import DEFAULT_AGE_SECONDS, PeerLoad
 from trimtab.balancer.retries import RetryBudget
 from trimtab.balancer.ticket import Ticket
-from trimtab.balancer.waiting import Waiting
-from trimtab.balancer.weighted_table import Table
+from trimtab.balancer.waiting import ServerWaiters
+from trimtab.balancer.weighted_table import WeightedTable
 from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab.errors import NoEndpoints
 
-WELL = 2.0
+HEALTHY_PENALTY = 2.0
 """The penalty up to which an idle endpoint is taken without looking at others: latencies within 2 x are noise.
 
-Above it, with probability `WELL` / penalty, so that its share fades rather than ends."""
-UNWELL = 12.0
+Above it, with probability `HEALTHY_PENALTY` / penalty, so that its share fades rather than ends."""
+UNHEALTHY_PENALTY = 12.0
 """The penalty above which more endpoints are looked at: two recent failures, or twelve times as slow as is typical."""
-WIDE = 32
+WIDE_SEARCH_SIZE = 32
 """How many more are looked at, so that a fleet in trouble costs microseconds, not milliseconds."""
-BASE_EVERY_SECONDS = 0.25
+REFRESH_SECONDS = 0.25
 FORGET_SECONDS = 600.0
 """How long an endpoint that left the ranking is remembered, so that flapping does not wash its record clean."""
-_IDLE = 0.5
+_IDLE_IN_FLIGHT = 0.5
 """Fewer requests in flight in the whole fleet than this are none."""
-_NOBODY: frozenset[str] = frozenset()
+_NO_EXCLUSIONS: frozenset[str] = frozenset()
 
 
-class Core:
+class Selector:
     """Chooses, counts and learns. Safe to use from threads, from signal handlers and from finalizers.
 
     Args:
@@ -82,10 +82,10 @@ class Core:
         self._random = random
         self._lock = RLock()
         self._known: dict[str, Endpoint] = {}
-        self._table = Table(())
-        self._base = 1.0
-        self._base_due = 0.0
-        self._others = Others()
+        self._table = WeightedTable(())
+        self._median_latency = 1.0
+        self._refresh_at = 0.0
+        self._peer_load = PeerLoad()
         self._too_fast: tuple[Endpoint, ...] = ()
         self.retry_budget = RetryBudget()
         self.held = 0.0
@@ -93,7 +93,7 @@ class Core:
         self.picks = 0
         """Requests that were ever counted."""
         self._dropped: deque[Ticket] = deque()
-        self.waiting = Waiting()
+        self.waiting = ServerWaiters()
         self.generation = 0
         self.on_refresh: Callable[[float], None] | None = None
         """Called a few times a second with the time, while endpoints are being picked."""
@@ -102,61 +102,61 @@ class Core:
         """Replace the table: (endpoint, weight) pairs, best first, and how full they are. What is known of each endpoint is kept."""
         now = self.clock()
         with self._lock:
-            for endpoint in self._table.everyone:
+            for endpoint in self._table.endpoints:
                 endpoint.seen_at = now
             members = []
             for name, weight in weights:
                 endpoint = self._known.get(name) or Endpoint(name)
                 endpoint.weight = weight
-                endpoint.inverse = 1.0 / weight if weight > 0.0 else 1.0
+                endpoint.inverse_weight = 1.0 / weight if weight > 0.0 else 1.0
                 endpoint.seen_at = now
                 self._known[name] = endpoint
                 members.append(endpoint)
             kept = {e.name: e for e in self._known.values() if e.in_flight or now - e.seen_at < FORGET_SECONDS}
             self._known = kept
-            self._table = Table(members, utilisation)
-            self._base_due = 0.0
+            self._table = WeightedTable(members, utilisation)
+            self._refresh_at = 0.0
             self._too_fast = ()
-            self._others.judge(self._table, now)
+            self._peer_load.recompute(self._table, now)
         if members:
             self.waiting.arrived()
 
     def names(self) -> tuple[str, ...]:
         """The endpoints of the table, best first."""
-        return tuple(e.name for e in self._table.everyone)
+        return tuple(e.name for e in self._table.endpoints)
 
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether there is no endpoint."""
-        return not self._table.everyone
+        return not self._table.endpoints
 
     def serving(self) -> tuple[str, ...]:
         """Those that requests go to, best first: with weight, or all when none has any."""
-        return tuple(e.name for e in self._table.serving or self._table.idle)
+        return tuple(e.name for e in self._table.serving or self._table.unweighted)
 
     def serving_count(self) -> int:
         """Return how many endpoints requests go to."""
-        return len(self._table.serving or self._table.idle)
+        return len(self._table.serving or self._table.unweighted)
 
     def best(self) -> str:
         """The endpoint that is ranked first among those with weight, else first of all. Raises `NoEndpoints`."""
         table = self._table
-        for endpoint in table.serving or table.idle:
+        for endpoint in table.serving or table.unweighted:
             return endpoint.name
         raise NoEndpoints
 
     def take(self, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket:
         """Choose an endpoint and count one request on it. Raises `NoEndpoints` when there is none that is not excluded."""
         if cost != 1:
-            cost = units(cost)
+            cost = quantize_cost(cost)
         now = self.clock()
-        if now >= self._base_due:
+        if now >= self._refresh_at:
             self._refresh(now)
         if self._dropped:
-            self.collect()
+            self.release_dropped()
         if self._too_fast:
             endpoint = self._choose_limiting_fast(exclude, key, cost, now)
         else:
-            endpoint = (self._keeper(key, exclude, cost, now) if key else None) or self.choose(now, exclude)
+            endpoint = (self._choose_by_affinity(key, exclude, cost, now) if key else None) or self.choose(now, exclude)
         ticket = Ticket(self, endpoint, now, cost)
         with self._lock:
             endpoint.in_flight += cost
@@ -171,11 +171,11 @@ class Core:
         too_fast = [endpoint for endpoint in self._too_fast if not endpoint.failures]
         candidates = [endpoint for endpoint in self._table.serving if endpoint.name not in excluded]
         if candidates:
-            first = order(key, candidates)[0] if key else self._draw_by_weight(candidates)
+            first = rendezvous_order(key, candidates)[0] if key else self._draw_by_weight(candidates)
             if first in too_fast:
                 return first
             excluded.update(endpoint.name for endpoint in too_fast)
-        return (self._keeper(key, excluded, cost, now) if key else None) or self.choose(now, excluded)
+        return (self._choose_by_affinity(key, excluded, cost, now) if key else None) or self.choose(now, excluded)
 
     def _draw_by_weight(self, endpoints: Sequence[Endpoint]) -> Endpoint:
         bounds = list(accumulate(endpoint.weight for endpoint in endpoints))
@@ -184,82 +184,86 @@ class Core:
     def choose(self, now: float, exclude: Collection[str] = ()) -> Endpoint:
         """The choice alone, nothing counted."""
         table = self._table
-        base = self._base
+        base = self._median_latency
         draw = self._random
-        belief = self._others.belief
-        together = belief > 0.0 and draw() < belief
-        serving, cumulative, total = table.level
+        confidence = self._peer_load.confidence
+        use_peer_load = confidence > 0.0 and draw() < confidence
+        serving, cumulative, total = table.by_weight
         if exclude or not serving:
             excluded = frozenset((exclude,) if isinstance(exclude, str) else exclude)
-            return self._choose_besides(excluded, now, together)
-        if together:
-            return self._choose_together(now)
+            return self._choose_excluding(excluded, now, use_peer_load)
+        if use_peer_load:
+            return self._choose_with_peer_load(now)
         best = serving[bisect(cumulative, draw() * total)]
-        waiting = best.in_flight + best.failed
+        load = best.in_flight + best.failed
         penalty = best.penalty(now, base)
-        if waiting < _IDLE and (penalty <= WELL or self._bears(best, now)):
+        if load < _IDLE_IN_FLIGHT and (penalty <= HEALTHY_PENALTY or self._accepts_idle(best, now)):
             return best
-        cost = (waiting + 1) * penalty * best.inverse
+        cost = (load + 1) * penalty * best.inverse_weight
         for _ in self._more_draws:
             other = serving[bisect(cumulative, draw() * total)]
             if other is best:
                 continue
-            others = other.penalty(now, base)
-            others_cost = (other.in_flight + other.failed + 1) * others * other.inverse
-            if others_cost < cost:
-                best, cost, penalty = other, others_cost, others
-        if penalty > UNWELL:
-            return self._cheapest([best, *table.remaining(_NOBODY, draw, WIDE)], now, together=False)
+            other_penalty = other.penalty(now, base)
+            other_cost = (other.in_flight + other.failed + 1) * other_penalty * other.inverse_weight
+            if other_cost < cost:
+                best, cost, penalty = other, other_cost, other_penalty
+        if penalty > UNHEALTHY_PENALTY:
+            return self._cheapest(
+                [best, *table.sample_excluding(_NO_EXCLUSIONS, draw, WIDE_SEARCH_SIZE)], now, use_peer_load=False
+            )
         return best
 
-    def _choose_together(self, now: float) -> Endpoint:
+    def _choose_with_peer_load(self, now: float) -> Endpoint:
         """The choice that believes the shared counts."""
         table = self._table
         draw = self._random
-        if self.held + self._others.met < _IDLE:
-            serving, cumulative, total = table.level
+        if self.held + self._peer_load.in_flight < _IDLE_IN_FLIGHT:
+            serving, cumulative, total = table.by_weight
             best = serving[bisect(cumulative, draw() * total)]
             if not best.failures:
                 return best
-        serving, cumulative, total = table.drawing
+        serving, cumulative, total = table.by_cost
         best = serving[bisect(cumulative, draw() * total)]
-        front = table.front
-        cost = (best.in_flight + best.shared + front) * best.scale
+        queue_offset = table.queue_offset
+        cost = (best.in_flight + best.shared + queue_offset) * best.scale
         if best.failures:
             cost *= FAILURE_FACTOR ** best.recent_failures(now)
         for _ in self._more_draws:
             other = serving[bisect(cumulative, draw() * total)]
             if other is best:
                 continue
-            others_cost = (other.in_flight + other.shared + front) * other.scale
+            other_cost = (other.in_flight + other.shared + queue_offset) * other.scale
             if other.failures:
-                others_cost *= FAILURE_FACTOR ** other.recent_failures(now)
-            if others_cost < cost:
-                best, cost = other, others_cost
-        if best.failures and FAILURE_FACTOR ** best.recent_failures(now) > UNWELL:
-            return self._cheapest([best, *table.remaining(_NOBODY, draw, WIDE)], now, together=True)
+                other_cost *= FAILURE_FACTOR ** other.recent_failures(now)
+            if other_cost < cost:
+                best, cost = other, other_cost
+        if best.failures and FAILURE_FACTOR ** best.recent_failures(now) > UNHEALTHY_PENALTY:
+            return self._cheapest(
+                [best, *table.sample_excluding(_NO_EXCLUSIONS, draw, WIDE_SEARCH_SIZE)], now, use_peer_load=True
+            )
         return best
 
-    def _bears(self, idle: Endpoint, now: float) -> bool:
+    def _accepts_idle(self, idle: Endpoint, now: float) -> bool:
         """Whether an idle endpoint is taken without looking at others, though it was slow: the slower, the less likely."""
         if idle.failures and idle.recent_failures(now) > 0.5:
             return False
-        return self._random() * idle.penalty(now, self._base) <= WELL
+        return self._random() * idle.penalty(now, self._median_latency) <= HEALTHY_PENALTY
 
-    def _keeper(self, key: str, exclude: Collection[str], cost: float, now: float) -> Endpoint | None:
+    def _choose_by_affinity(self, key: str, exclude: Collection[str], cost: float, now: float) -> Endpoint | None:
         """The endpoint that keeps this key; None when all are excluded, ejected or failing. One that has just failed has to serve something first."""
         excluded = (exclude,) if isinstance(exclude, str) else exclude
-        well = [
+        healthy = [
             e
             for e in self._table.serving
-            if e.name not in excluded and FAILURE_FACTOR ** e.recent_failures(now) <= WELL
+            if e.name not in excluded and FAILURE_FACTOR ** e.recent_failures(now) <= HEALTHY_PENALTY
         ]
-        return keeper(key, well, cost)
+        return endpoint_for_key(key, healthy, cost)
 
-    def _choose_besides(self, excluded: frozenset[str], now: float, together: bool) -> Endpoint:
+    def _choose_excluding(self, excluded: frozenset[str], now: float, use_peer_load: bool) -> Endpoint:
         """The same choice among those that are not excluded; the rare case, so clear rather than quick."""
         table = self._table
-        serving, cumulative, total = table.drawing if together else table.level
+        serving, cumulative, total = table.by_cost if use_peer_load else table.by_weight
         wanted = len(self._more_draws) + 1
         drawn: list[Endpoint] = []
         for _ in range(4 * wanted if serving else 0):
@@ -268,25 +272,29 @@ class Core:
                 drawn.append(endpoint)
                 if len(drawn) == wanted:
                     break
-        found = drawn or table.remaining(excluded, self._random, WIDE)
+        found = drawn or table.sample_excluding(excluded, self._random, WIDE_SEARCH_SIZE)
         if not found:
-            raise NoEndpoints(excluded=excluded if table.everyone else ())
+            raise NoEndpoints(excluded=excluded if table.endpoints else ())
         first = found[0]
-        waiting = self.held + self._others.met if together else first.in_flight + first.failed
-        if drawn and waiting < _IDLE and self._bears(first, now):
+        load = self.held + self._peer_load.in_flight if use_peer_load else first.in_flight + first.failed
+        if drawn and load < _IDLE_IN_FLIGHT and self._accepts_idle(first, now):
             return first
-        return self._cheapest(found, now, together=together)
+        return self._cheapest(found, now, use_peer_load=use_peer_load)
 
-    def _cheapest(self, endpoints: Sequence[Endpoint], now: float, *, together: bool) -> Endpoint:
+    def _cheapest(self, endpoints: Sequence[Endpoint], now: float, *, use_peer_load: bool) -> Endpoint:
         draw = self._random
         # The draw breaks ties: without it, the first of equals would take every request.
-        return min(endpoints, key=lambda e: (self._cost(e, now, together), draw()))
+        return min(endpoints, key=lambda e: (self._cost(e, now, use_peer_load), draw()))
 
-    def _cost(self, endpoint: Endpoint, now: float, together: bool) -> float:
-        if together:
+    def _cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
+        if use_peer_load:
             failing: float = FAILURE_FACTOR ** endpoint.recent_failures(now)
-            return (endpoint.in_flight + endpoint.shared + self._table.front) * endpoint.scale * failing
-        return (endpoint.in_flight + endpoint.failed + 1) * endpoint.penalty(now, self._base) * endpoint.inverse
+            return (endpoint.in_flight + endpoint.shared + self._table.queue_offset) * endpoint.scale * failing
+        return (
+            (endpoint.in_flight + endpoint.failed + 1)
+            * endpoint.penalty(now, self._median_latency)
+            * endpoint.inverse_weight
+        )
 
     def release(self, ticket: Ticket, ok: bool | None, seconds: float | None) -> None:
         """Uncount a request and learn from it. The first call for a ticket counts; later ones do nothing."""
@@ -300,12 +308,14 @@ class Core:
                 return  # taken before a fork: the parent counts it
             endpoint.in_flight -= ticket.cost
             self.held -= ticket.cost
-            took = now - ticket.started if seconds is None else seconds
-            self._observe(endpoint, took, ok, now)
-            if ok and 0.0 <= took < inf:
-                work = took / (ticket.met + ticket.cost + service_time.LEAD)
-                if self._others.unit is not None:
-                    work = min(work, service_time.SLOWEST * self._others.unit * endpoint.inverse)
+            elapsed = now - ticket.started if seconds is None else seconds
+            self._observe(endpoint, elapsed, ok, now)
+            if ok and 0.0 <= elapsed < inf:
+                work = elapsed / (ticket.met + ticket.cost + service_time.QUEUE_OFFSET)
+                if self._peer_load.fleet_service_time is not None:
+                    work = min(
+                        work, service_time.MAX_SLOWDOWN * self._peer_load.fleet_service_time * endpoint.inverse_weight
+                    )
                 endpoint.speed.observe(work, now)
 
     def release_with_status(self, ticket: Ticket, status: int) -> None:
@@ -326,7 +336,7 @@ class Core:
             if not is_rejection:
                 self.release(ticket, True, None)
             elif is_rejection_outlier(endpoint, self._table.serving):
-                endpoint.blamed += 1.0
+                endpoint.rejections_counted += 1.0
                 self.release(ticket, False, None)
             else:
                 self.release(ticket, None, None)
@@ -343,32 +353,34 @@ class Core:
 
     def _observe(self, endpoint: Endpoint, seconds: float, ok: bool | None, now: float) -> None:
         first = endpoint.latency is None
-        endpoint.observe(seconds, ok, now, self._base)
+        endpoint.observe(seconds, ok, now, self._median_latency)
         if first and endpoint.latency is not None:
-            self._base_due = 0.0
+            self._refresh_at = 0.0
 
     def _refresh(self, now: float) -> None:
         """Take the fleet's median latency anew: what an endpoint without recent samples is believed to take."""
         if self.on_refresh is not None:
             self.on_refresh(now)
         with self._lock:
-            self._base_due = now + BASE_EVERY_SECONDS
+            self._refresh_at = now + REFRESH_SECONDS
             table = self._table
-            latencies = [e.expected_seconds(now, self._base) for e in table.everyone if e.latency is not None]
-            self._others.older(table, now)
+            latencies = [
+                e.expected_seconds(now, self._median_latency) for e in table.endpoints if e.latency is not None
+            ]
+            self._peer_load.decay(table, now)
             self._too_fast = implausibly_fast(table.serving)
             for endpoint in table.serving:
-                if endpoint.blamed and not is_rejection_outlier(endpoint, table.serving):
+                if endpoint.rejections_counted and not is_rejection_outlier(endpoint, table.serving):
                     endpoint.forgive_rejections(now)
             if latencies:
                 # The lower one of an even number: of two endpoints, the quick one is what is typical.
-                self._base = max(median_low(latencies), 1e-9)
+                self._median_latency = max(median_low(latencies), 1e-9)
 
     def drop(self, ticket: Ticket) -> None:
         """A ticket was garbage-collected unreleased. Takes no lock: a finalizer may run in the middle of anything."""
         self._dropped.append(ticket)
 
-    def collect(self) -> None:
+    def release_dropped(self) -> None:
         """Release what `drop` was told of."""
         while self._dropped:
             try:
@@ -379,7 +391,7 @@ class Core:
 
     def in_flight(self) -> dict[str, float]:
         """Requests of this process that have not been released, each as its cost, by endpoint; only those that are not zero."""
-        self.collect()
+        self.release_dropped()
         with self._lock:
             return {name: e.in_flight for name, e in self._known.items() if e.in_flight}
 
@@ -402,13 +414,15 @@ class Core:
         now = self.clock()
         with self._lock:
             found = {name: e.speed.evidence(now) for name, e in self._known.items() if e.speed.served}
-        return {name: (served, work) for name, (served, work) in found.items() if served >= service_time.LEAST}
+        return {
+            name: (served, work) for name, (served, work) in found.items() if served >= service_time.MIN_SAMPLE_COUNT
+        }
 
-    def share(
+    def set_peer_load(
         self,
         counts: Mapping[str, float],
         served: Mapping[str, tuple[float, float]] | None = None,
-        age_seconds: float = AGE_SECONDS,
+        age_seconds: float = DEFAULT_AGE_SECONDS,
         failed: Mapping[str, float] | None = None,
     ) -> None:
         """Set what all other clients have in flight, and what they saw served, by endpoint; absent means 0.
@@ -423,22 +437,22 @@ class Core:
             for endpoint in self._known.values():
                 endpoint.shared = counts.get(endpoint.name, 0.0)
                 endpoint.failed = min(endpoint.shared, (failed or {}).get(endpoint.name, 0.0))
-            self._others.told(self._table, served or {}, age_seconds, self.clock())
+            self._peer_load.update(self._table, served or {}, age_seconds, self.clock())
 
-    def alone(self) -> None:
+    def clear_peer_load(self) -> None:
         """Nothing is known of the other clients any more."""
         with self._lock:
             for endpoint in self._known.values():
                 endpoint.shared = endpoint.failed = 0.0
-            self._others.forget()
+            self._peer_load.reset()
 
     def after_fork(self) -> None:
         """In the child of a fork: nothing is in flight here, and the lock may have been held by a thread that is gone."""
         self._lock = RLock()
         self.generation += 1
         self._dropped.clear()
-        self.waiting = Waiting()
+        self.waiting = ServerWaiters()
         self.held = 0
         for endpoint in self._known.values():
             endpoint.in_flight = 0
-        self.alone()
+        self.clear_peer_load()

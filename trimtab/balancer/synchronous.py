@@ -13,12 +13,12 @@ from redis import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from trimtab._redis_topology import Place
+from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import Subscription
 from trimtab.balancer import uwsgi
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.heartbeat import SCRIPT, SHA
-from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, SLICE_SECONDS, Session, log, place_of
+from trimtab.balancer.session import CALL_SECONDS, MAX_BLOCK_SECONDS, READ_SCRIPT, Session, log, resolve_redis
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.contract import WANTED_SECONDS
@@ -66,16 +66,16 @@ class Balancer(BalancerBase):
             share_inflight=share_inflight,
             last_good_seconds=last_good_seconds,
         )
-        self._redis = place_of(redis)
+        self._redis = resolve_redis(redis)
         self._wait_seconds = wait_seconds
         self._poll_seconds = poll_seconds
         self._starting = threading.Lock()
-        self._follower: _Follower | None = None
+        self._follower: _RedisSync | None = None
         self._stop: weakref.finalize[Any, Any] | None = None
         if redis is not None:
-            self._dormant = True
-            if not uwsgi.loading():
-                self._wake()
+            self._needs_start = True
+            if not uwsgi.is_preforking():
+                self._start_sync()
 
     def pick(
         self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1, wait_seconds: float = 0.0
@@ -96,27 +96,27 @@ class Balancer(BalancerBase):
             wait(self, wait_seconds)
         return super().pick(exclude=exclude, key=key, cost=cost)
 
-    def _start(self) -> _Follower:
-        follower = _Follower(self._session, self._redis, self._poll_seconds)
+    def _start_thread(self) -> _RedisSync:
+        follower = _RedisSync(self._session, self._redis, self._poll_seconds)
         # The thread knows the follower only, so that a balancer that is not used any more is collected, and stops it.
         self._stop = weakref.finalize(self, follower.stopping.set)
         self._follower = follower
         threading.Thread(target=follower.run, name=f"trimtab {self.policy}", daemon=True).start()
         return follower
 
-    def _wake(self) -> None:
-        old = self._feed.unread_seconds(self._core.clock()) > 2.0 * self._poll_seconds
-        if uwsgi.loading():
-            if old:
-                _Follower(self._session, self._redis, self._poll_seconds).look()
+    def _start_sync(self) -> None:
+        is_stale = self._feed.unread_seconds(self._core.clock()) > 2.0 * self._poll_seconds
+        if uwsgi.is_preforking():
+            if is_stale:
+                _RedisSync(self._session, self._redis, self._poll_seconds).read_once()
             return
         with self._starting:
-            follower = self._follower or self._start()
-        if old:  # not after a fork of a process that follows
-            follower.known.wait(self._wait_seconds)
-        self._dormant = False
+            follower = self._follower or self._start_thread()
+        if is_stale:  # not after a fork of a process that follows
+            follower.ready.wait(self._wait_seconds)
+        self._needs_start = False
 
-    def _follows(self) -> bool:
+    def _is_syncing(self) -> bool:
         return self._follower is not None
 
     def _after_fork(self) -> None:
@@ -126,18 +126,18 @@ class Balancer(BalancerBase):
             self._stop.detach()
         if self._follower is not None:
             self._follower = None
-            self._dormant = True
+            self._needs_start = True
 
     def close(self, timeout_seconds: float = 2.0) -> None:
         """Stop following Redis and take back this client's counts; waits at most `timeout_seconds`. Picks still work."""
-        follower, self._follower, self._dormant = self._follower, None, False
+        follower, self._follower, self._needs_start = self._follower, None, False
         if follower is not None:
             follower.stopping.set()
             follower.stopped.wait(timeout_seconds)
 
     def __enter__(self) -> Self:
         if self._follower is None and self._redis is not None:  # after close(): the next pick starts to follow again
-            self._dormant = True
+            self._needs_start = True
         return self
 
     def __exit__(
@@ -146,49 +146,49 @@ class Balancer(BalancerBase):
         self.close()
 
 
-class _Follower:
+class _RedisSync:
     """The background thread's work: read the ranking, listen for changes, beat. Never dies of an error."""
 
     def __init__(self, session: Session, redis: Any, poll_seconds: float) -> None:
         self._session = session
-        self._owned = isinstance(redis, Place)
-        self._client: Any = redis.client(session.keys.ranking) if isinstance(redis, Place) else redis
+        self._owned = isinstance(redis, RedisTopology)
+        self._client: Any = redis.client(session.keys.ranking) if isinstance(redis, RedisTopology) else redis
         self._poll_seconds = poll_seconds
         self._plain_get = False
-        self._beats = session.share
-        self._sha = True
+        self._sends_heartbeats = session.share
+        self._use_evalsha = True
         self.stopping = threading.Event()
         self.stopped = threading.Event()
-        self.known = threading.Event()
+        self.ready = threading.Event()
         """Set once a ranking is in use, or once Redis had its chance and there is a fallback."""
 
     def run(self) -> None:
         try:
             while not self.stopping.is_set():
                 try:
-                    self._follow()
+                    self._sync()
                 except Exception as error:  # noqa: BLE001 - whatever it was, requests go on and it is tried again
-                    wait = self._session.failed(error)
-                    self._tell()
+                    wait = self._session.on_error(error)
+                    self._signal_if_ready()
                     self.stopping.wait(wait)
-            self._leave()
+            self._shut_down()
         finally:
             self.stopped.set()
 
-    def look(self) -> None:
+    def read_once(self) -> None:
         """Read the ranking once, without a thread."""
         try:
-            self._read()
+            self._read_ranking()
         except Exception as error:  # noqa: BLE001 - as in `run`
-            self._session.failed(error)
+            self._session.on_error(error)
         finally:
             if self._owned:
                 self._client.close()
 
-    def _follow(self) -> None:
+    def _sync(self) -> None:
         clock = self._session.core.clock
         channel = self._session.keys.changed
-        self._read()
+        self._read_ranking()
         with closing(Subscription(self._client, [channel], log, clock)) as subscription:
             try:
                 self._poll(subscription)
@@ -199,31 +199,31 @@ class _Follower:
     def _poll(self, subscription: Subscription) -> None:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
         clock = self._session.core.clock
-        listening = self._listen(subscription)
+        listening = self._try_subscribe(subscription)
         read_at = clock()  # again: a change may have come between the first read and the subscription
         beat_at = clock()
         while not self.stopping.is_set():
-            if clock() >= beat_at or self._session.stirs():
-                self._beat()
+            if clock() >= beat_at or self._session.needs_heartbeat():
+                self._send_heartbeat()
                 beat_at = clock() + self._session.next_beat_seconds()
             if clock() >= read_at:
                 read_at = clock() + self._poll_seconds
-                self._read()
-            self._say()
-            wait = max(0.0, min(SLICE_SECONDS, beat_at - clock(), read_at - clock()))
+                self._read_ranking()
+            self._send_wake_request()
+            wait = max(0.0, min(MAX_BLOCK_SECONDS, beat_at - clock(), read_at - clock()))
             if not listening:
                 self.stopping.wait(wait)
             elif subscription.receive(wait) is not None:  # a confirmation too: it may follow a reconnect
                 read_at = clock()
 
-    def _listen(self, subscription: Subscription) -> bool:
+    def _try_subscribe(self, subscription: Subscription) -> bool:
         try:
             subscription.receive(CALL_SECONDS)
         except NoPermissionError:
             return False  # polling will do
         return True
 
-    def _read(self) -> None:
+    def _read_ranking(self) -> None:
         key = self._session.keys.ranking
         if not self._plain_get:
             try:
@@ -232,45 +232,45 @@ class _Follower:
                 self._plain_get = True
         if self._plain_get:
             reply = (self._client.get(key), None)
-        self._session.read(reply)
-        self._tell()
+        self._session.on_ranking_reply(reply)
+        self._signal_if_ready()
 
-    def _beat(self) -> None:
-        if self._beats and not self._session.resting():
+    def _send_heartbeat(self) -> None:
+        if self._sends_heartbeats and not self._session.is_suspended():
             try:
-                if self._session.unchanged():
+                if self._session.is_row_current():
                     total = self._client.hget(self._session.keys.inflight, "total")
-                    if self._session.glanced(total):
+                    if self._session.on_total_reply(total):
                         return
-                self._session.beaten(self._evaluate(*self._session.beat()))
+                self._session.on_heartbeat_reply(self._run_heartbeat_script(*self._session.heartbeat_arguments()))
             except NoPermissionError:
-                self._beats = False
+                self._sends_heartbeats = False
 
-    def _say(self) -> None:
-        if (since := self._session.wanted()) is not None:
+    def _send_wake_request(self) -> None:
+        if (since := self._session.next_wake_request()) is not None:
             try:
                 self._client.set(self._session.keys.wanted, since, ex=WANTED_SECONDS)
             except NoPermissionError as error:
-                self._session.cannot_say(error)
+                self._session.disable_wake_requests(error)
 
-    def _evaluate(self, *arguments: Any) -> Any:
+    def _run_heartbeat_script(self, *arguments: Any) -> Any:
         key = self._session.keys.inflight
-        if self._sha:
+        if self._use_evalsha:
             try:
                 return self._client.evalsha(SHA, 1, key, *arguments)
             except NoScriptError:
                 pass  # EVAL brings it along, and the server keeps it
             except NoPermissionError:
-                self._sha = False
+                self._use_evalsha = False
         return self._client.eval(SCRIPT, 1, key, *arguments)
 
-    def _tell(self) -> None:
+    def _signal_if_ready(self) -> None:
         if self._session.core.names():
-            self.known.set()
+            self.ready.set()
 
-    def _leave(self) -> None:
+    def _shut_down(self) -> None:
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
-            if self._beats:
-                self._evaluate(*self._session.heartbeat.farewell())
+            if self._sends_heartbeats:
+                self._run_heartbeat_script(*self._session.heartbeat.removal_arguments())
             if self._owned:
                 self._client.close()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trimtab.balancer.health import Endpoint
-    from trimtab.balancer.selector import Core
+    from trimtab.balancer.selector import Selector
 
 
 class Ticket:
@@ -27,7 +27,7 @@ class Ticket:
 
     __slots__ = ("_core", "cost", "endpoint", "generation", "met", "open", "slot", "started")
 
-    def __init__(self, core: Core, slot: Endpoint, started: float, cost: float = 1) -> None:
+    def __init__(self, core: Selector, slot: Endpoint, started: float, cost: float = 1) -> None:
         self._core = core
         self.slot = slot
         self.endpoint = slot.name
@@ -60,7 +60,7 @@ class Ticket:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._core.release(self, verdict(kind), None)
+        self._core.release(self, outcome_of_exception(kind), None)
 
     async def __aenter__(self) -> str:
         return self.endpoint
@@ -68,7 +68,7 @@ class Ticket:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._core.release(self, verdict(kind), None)
+        self._core.release(self, outcome_of_exception(kind), None)
 
     def __del__(self) -> None:
         if self.open:
@@ -78,7 +78,7 @@ class Ticket:
         return f"<Ticket {self.endpoint} {'open' if self.open else 'released'}>"
 
 
-def verdict(kind: type[BaseException] | None) -> bool | None:
+def outcome_of_exception(kind: type[BaseException] | None) -> bool | None:
     """What leaving a block with this exception type says of the endpoint: True, False, or None for neither."""
     if kind is None:
         return True

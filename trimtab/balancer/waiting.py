@@ -16,37 +16,37 @@ from trimtab.balancer.ticket import Ticket
 if TYPE_CHECKING:
     from trimtab.balancer.base import BalancerBase
 
-LONGEST_SECONDS = 3600.0
+MAX_BLOCK_SECONDS = 3600.0
 """What threads can be told to sleep for has an end."""
 
 
-class Waiting:
+class ServerWaiters:
     """Those who wait, each as what to call when there are servers."""
 
     def __init__(self) -> None:
-        self._calls: dict[object, Callable[[], object]] = {}
+        self._callbacks: dict[object, Callable[[], object]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._calls)
+        return bool(self._callbacks)
 
     @contextmanager
-    def one(self, call: Callable[[], object]) -> Iterator[None]:
+    def one(self, callback: Callable[[], object]) -> Iterator[None]:
         """One more, for as long as the block lasts. Any thread may call it."""
-        name = object()
-        self._calls[name] = call
+        token = object()
+        self._callbacks[token] = callback
         try:
             yield
         finally:
-            self._calls.pop(name, None)
+            self._callbacks.pop(token, None)
 
     def arrived(self) -> None:
         """There are servers."""
-        for call in list(self._calls.values()):
+        for callback in list(self._callbacks.values()):
             with suppress(RuntimeError):  # its event loop was closed
-                call()
+                callback()
 
 
-class Pending:
+class PendingPick:
     """What `AsyncBalancer.pick(wait_seconds=...)` returns: `await` it for the ticket, or use it in `async with`, which gives the endpoint."""
 
     __slots__ = ("_pick", "_ticket")
@@ -75,31 +75,31 @@ def wait(balancer: BalancerBase, seconds: float) -> None:
     Raises:
         ValueError: `seconds` is negative or not finite.
     """
-    until = _until(seconds)
+    deadline = _deadline(seconds)
     if not seconds or not balancer.lacks_servers():
         return
-    there = threading.Event()
-    with balancer.waiting.one(there.set):
-        while balancer.lacks_servers() and (left := until - time.monotonic()) > 0:
-            there.wait(min(left, LONGEST_SECONDS))
-            there.clear()
+    available = threading.Event()
+    with balancer.waiting.one(available.set):
+        while balancer.lacks_servers() and (remaining := deadline - time.monotonic()) > 0:
+            available.wait(min(remaining, MAX_BLOCK_SECONDS))
+            available.clear()
 
 
 async def wait_async(balancer: BalancerBase, seconds: float) -> None:
     """The same for asyncio, with either form of balancer."""
-    until = _until(seconds)
+    deadline = _deadline(seconds)
     if not seconds or not balancer.lacks_servers():
         return
-    there, loop = asyncio.Event(), asyncio.get_running_loop()
-    with balancer.waiting.one(lambda: loop.call_soon_threadsafe(there.set)):
-        while balancer.lacks_servers() and (left := until - time.monotonic()) > 0:
+    available, loop = asyncio.Event(), asyncio.get_running_loop()
+    with balancer.waiting.one(lambda: loop.call_soon_threadsafe(available.set)):
+        while balancer.lacks_servers() and (remaining := deadline - time.monotonic()) > 0:
             with suppress(TimeoutError):
-                async with asyncio.timeout(left):
-                    await there.wait()
-            there.clear()
+                async with asyncio.timeout(remaining):
+                    await available.wait()
+            available.clear()
 
 
-def _until(seconds: float) -> float:
+def _deadline(seconds: float) -> float:
     if not 0 <= seconds < math.inf:
         raise ValueError(f"wait_seconds is {seconds}; it must be a finite number, 0 or more")
     return time.monotonic() + seconds

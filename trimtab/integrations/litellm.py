@@ -24,12 +24,12 @@ from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait_async
 from trimtab.errors import NoEndpoints, TrimtabError
-from trimtab.integrations.target import SESSION_HEADER, base_of
+from trimtab.integrations.target import SESSION_HEADER, parse_endpoint
 
-_MARK = "trimtab"
+_METADATA_KEY = "trimtab"
 
 
-class _Mark(str):
+class _TicketCarrier(str):
     """Carries a ticket in a request's metadata, where logs show the endpoint. A request that ends unreported takes it along, and is uncounted.
 
     Attributes:
@@ -43,7 +43,7 @@ class _Mark(str):
     request: str | None
     tried: frozenset[str]
 
-    def __deepcopy__(self, _: Any) -> _Mark:
+    def __deepcopy__(self, _: Any) -> _TicketCarrier:
         return self
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
@@ -71,8 +71,8 @@ class Routing(CustomLogger):  # type: ignore[misc]
         """Warn once that a synchronous call was not balanced. LiteLLM calls this hook for those only, after its own choice."""
         if self._has_warned:
             return
-        ranked = {_address(endpoint) for endpoint in self._balancer.status().endpoints} - {None}
-        if _address(deployment.get("litellm_params", {}).get("api_base")) in ranked:
+        ranked = {_host_and_port(endpoint) for endpoint in self._balancer.status().endpoints} - {None}
+        if _host_and_port(deployment.get("litellm_params", {}).get("api_base")) in ranked:
             self._has_warned = True
             logging.getLogger("trimtab.balancer").warning(
                 "%s: LiteLLM's synchronous calls, such as Router.completion(), bypass Trimtab; "
@@ -91,38 +91,38 @@ class Routing(CustomLogger):  # type: ignore[misc]
         """LiteLLM asks before each attempt which of a model group's deployments may take it."""
         request = request_kwargs or {}
         metadata = _metadata(request)
-        tried = _attempts_before(request, metadata)
+        tried = _fail_previous_attempt(request, metadata)
         await wait_async(self._balancer, self._wait_seconds)
-        known = {_address(endpoint): endpoint for endpoint in self._balancer.status().endpoints}
+        known = {_host_and_port(endpoint): endpoint for endpoint in self._balancer.status().endpoints}
         known.pop(None, None)
-        places = [(known.get(_address(d["litellm_params"].get("api_base"))), d) for d in healthy_deployments]
-        ranked = {endpoint for endpoint, _ in places if endpoint is not None}
-        others = [d for endpoint, d in places if endpoint is None]
-        if not ranked or random.random() * len(places) < len(others):  # noqa: S311 - nothing to guess
-            return others
+        candidates = [(known.get(_host_and_port(d["litellm_params"].get("api_base"))), d) for d in healthy_deployments]
+        ranked = {endpoint for endpoint, _ in candidates if endpoint is not None}
+        unranked = [d for endpoint, d in candidates if endpoint is None]
+        if not ranked or random.random() * len(candidates) < len(unranked):  # noqa: S311 - nothing to guess
+            return unranked
         try:
             ticket = self._balancer.pick(
-                exclude=set(known.values()) - (ranked - tried or ranked), key=_session(request, metadata)
+                exclude=set(known.values()) - (ranked - tried or ranked), key=_session_key(request, metadata)
             )
         except NoEndpoints:  # the ranking changed in between
             return healthy_deployments
-        mark = metadata[_MARK] = _Mark(ticket.endpoint)
-        mark.ticket, mark.request, mark.tried = ticket, request.get("litellm_trace_id"), tried
-        return [d for endpoint, d in places if endpoint == ticket.endpoint]
+        carrier = metadata[_METADATA_KEY] = _TicketCarrier(ticket.endpoint)
+        carrier.ticket, carrier.request, carrier.tried = ticket, request.get("litellm_trace_id"), tried
+        return [d for endpoint, d in candidates if endpoint == ticket.endpoint]
 
     async def async_log_success_event(self, kwargs: Mapping[str, Any], *_: Any, **__: Any) -> None:
         """An answer is complete; a streamed one, too."""
-        _release(_metadata(kwargs.get("litellm_params") or {}), HTTPStatus.OK)
+        _release_ticket(_metadata(kwargs.get("litellm_params") or {}), HTTPStatus.OK)
 
     async def async_log_failure_event(self, kwargs: Mapping[str, Any], *_: Any, **__: Any) -> None:
         """An attempt failed."""
-        _release(_metadata(kwargs.get("litellm_params") or {}), _status_of(kwargs.get("exception")))
+        _release_ticket(_metadata(kwargs.get("litellm_params") or {}), _status_of(kwargs.get("exception")))
 
     async def async_post_call_failure_hook(
         self, request_data: Mapping[str, Any], original_exception: BaseException, *_: Any, **__: Any
     ) -> None:
         """The proxy gives a request up. Of its attempts, LiteLLM may have reported the first one only."""
-        _release(_metadata(request_data), _status_of(original_exception))
+        _release_ticket(_metadata(request_data), _status_of(original_exception))
 
 
 def _status_of(error: object) -> int:
@@ -131,36 +131,40 @@ def _status_of(error: object) -> int:
     return status if isinstance(status, int) and status >= HTTPStatus.BAD_REQUEST else HTTPStatus.INTERNAL_SERVER_ERROR
 
 
-def _attempts_before(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> frozenset[str]:
+def _fail_previous_attempt(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> frozenset[str]:
     """The endpoints where this request failed before. What LiteLLM did not report of that ends here."""
-    mark = metadata.get(_MARK)
-    if not isinstance(mark, _Mark) or mark.request is None or mark.request != request.get("litellm_trace_id"):
+    carrier = metadata.get(_METADATA_KEY)
+    if (
+        not isinstance(carrier, _TicketCarrier)
+        or carrier.request is None
+        or carrier.request != request.get("litellm_trace_id")
+    ):
         return frozenset()
-    mark.ticket.release(ok=False)
-    return mark.tried | {mark.ticket.endpoint}
+    carrier.ticket.release(ok=False)
+    return carrier.tried | {carrier.ticket.endpoint}
 
 
-def _release(metadata: Mapping[str, Any], status: int) -> None:
-    mark = metadata.get(_MARK)
-    if isinstance(mark, _Mark):
-        mark.ticket.release_with_status(status)
+def _release_ticket(metadata: Mapping[str, Any], status: int) -> None:
+    carrier = metadata.get(_METADATA_KEY)
+    if isinstance(carrier, _TicketCarrier):
+        carrier.ticket.release_with_status(status)
 
 
 def _metadata(request: Mapping[str, Any]) -> dict[str, Any]:
     """What LiteLLM keeps with a request from its choice to its end."""
-    found = [request.get(name) for name in ("litellm_metadata", "metadata")]
-    return next((metadata for metadata in found if metadata), {})
+    candidates = [request.get(name) for name in ("litellm_metadata", "metadata")]
+    return next((metadata for metadata in candidates if metadata), {})
 
 
-def _session(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> str | None:
+def _session_key(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> str | None:
     headers = (request.get("proxy_server_request") or {}).get("headers") or {}
     return headers.get(SESSION_HEADER) or metadata.get("session_id")
 
 
-def _address(url: str | None) -> tuple[str | None, int | None] | None:
+def _host_and_port(url: str | None) -> tuple[str | None, int | None] | None:
     """Host and port; None for what is no address."""
     try:
-        parts = base_of(url or "")
+        parts = parse_endpoint(url or "")
         port = parts.port
     except (TrimtabError, ValueError):
         return None
@@ -182,5 +186,5 @@ def __getattr__(name: str) -> Any:
     """`routing` is made when LiteLLM asks for it: a program that makes its own needs no settings."""
     if name != "routing":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = made = _from_environment()
-    return made
+    globals()[name] = callback = _from_environment()
+    return callback

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from trimtab.balancer.base import BalancerBase, retry_budget
 from trimtab.balancer.retries import REFUSAL_STATUSES
-from trimtab.balancer.ticket import Ticket, verdict
+from trimtab.balancer.ticket import Ticket, outcome_of_exception
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 
@@ -26,7 +26,7 @@ class ResponseOutcome:
 
     def interrupted(self, error: BaseException) -> None:
         """Record that reading ended with an exception: a failure, unless the caller gave up."""
-        self._ticket.release(verdict(type(error)))
+        self._ticket.release(outcome_of_exception(type(error)))
 
     def ended(self) -> None:
         """Record that the body was read to its end, or closed."""

@@ -20,12 +20,19 @@ from requests.utils import should_bypass_proxies
 from urllib3.exceptions import EmptyPoolError, HTTPError, MaxRetryError, NewConnectionError
 from urllib3.util import Retry, Timeout
 
-from trimtab.balancer.base import BalancerBase, others
+from trimtab.balancer.base import BalancerBase, has_untried_endpoint
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
-from trimtab.integrations.target import CONNECT_SECONDS, IDEMPOTENT, SESSION_HEADER, base_of, join_path, relocated
+from trimtab.integrations.target import (
+    CONNECT_SECONDS,
+    IDEMPOTENT,
+    SESSION_HEADER,
+    join_path,
+    parse_endpoint,
+    rewrite_redirect,
+)
 
 
 class BalancedAdapter(HTTPAdapter):
@@ -50,8 +57,8 @@ class BalancedAdapter(HTTPAdapter):
         self._retries = retries
         self._wait_seconds = wait_seconds
         # urllib3 would repeat a request where it failed.
-        self._rule, self.max_retries = self.max_retries, Retry(0, read=False)
-        self._room: int = options.get("pool_connections", 10)
+        self._retry_policy, self.max_retries = self.max_retries, Retry(0, read=False)
+        self._max_pools: int = options.get("pool_connections", 10)
         self._hosts: set[str] = set()
         self._resizing = Lock()
 
@@ -66,57 +73,63 @@ class BalancedAdapter(HTTPAdapter):
     ) -> requests.Response:
         """One request, to as many endpoints as it takes, `retries` + 1 at most."""
         wait(self._balancer, self._wait_seconds)
-        course = _Course(request, self._balancer, self._retries, self._rule)
+        attempts = _Attempts(request, self._balancer, self._retries, self._retry_policy)
         while True:
-            ticket = course.pick()
+            ticket = attempts.pick()
             try:
-                self._make_room(ticket.endpoint)
-                sent = _rewritten(request, ticket.endpoint)
+                self._ensure_pool_capacity(ticket.endpoint)
+                sent = _rewrite_for_endpoint(request, ticket.endpoint)
                 # Requests has looked for the service's name in NO_PROXY, not for the endpoint.
-                direct = should_bypass_proxies(str(sent.url), (proxies or {}).get("no_proxy"))
-                by, in_time = {} if direct else proxies, course.in_time(timeout)
-                response = super().send(sent, stream=stream, timeout=in_time, verify=verify, cert=cert, proxies=by)
-                if course.repeats(ticket.endpoint, response):
+                bypass_proxy = should_bypass_proxies(str(sent.url), (proxies or {}).get("no_proxy"))
+                used_proxies, attempt_timeout = {} if bypass_proxy else proxies, attempts.attempt_timeout(timeout)
+                response = super().send(
+                    sent, stream=stream, timeout=attempt_timeout, verify=verify, cert=cert, proxies=used_proxies
+                )
+                if attempts.retries_response(ticket.endpoint, response):
                     ticket.release_with_status(response.status_code)
                     continue
             except BaseException as error:
-                ticket.release(_verdict(error))
-                if not course.goes_on(ticket.endpoint, error):
+                ticket.release(_outcome_of_error(error))
+                if not attempts.retries_error(ticket.endpoint, error):
                     raise
                 continue
             # Redirects and cookies belong to the service's name, not to one endpoint of it.
             response.url = str(request.url)
             if location := response.headers.get("location"):
                 url = urlsplit(response.url)
-                response.headers["location"] = relocated(location, ticket.endpoint, f"{url.scheme}://{url.netloc}")
+                response.headers["location"] = rewrite_redirect(
+                    location, ticket.endpoint, f"{url.scheme}://{url.netloc}"
+                )
             response.request = request
             outcome = ResponseOutcome(ticket, response.status_code, response.headers.get("content-type"))
             response.raw = _Body(response.raw, outcome)
             return response
 
-    def _make_room(self, endpoint: str) -> None:
+    def _ensure_pool_capacity(self, endpoint: str) -> None:
         """urllib3 keeps the pools of so many hosts only, and before a balancer each endpoint is a host."""
         if endpoint in self._hosts:
             return
         with self._resizing:
-            if not self._hosts or len(self._hosts) >= self._room:
-                self._room = max(self._room, 2 * len(self._balancer.status().endpoints))
+            if not self._hosts or len(self._hosts) >= self._max_pools:
+                self._max_pools = max(self._max_pools, 2 * len(self._balancer.status().endpoints))
                 self._hosts.clear()  # with the pools of those that have left
-                self.init_poolmanager(self._room, **self._pools)
+                self.init_poolmanager(self._max_pools, **self._pools)
             self._hosts.add(endpoint)
 
 
-class _Course:
+class _Attempts:
     """The attempts of one request: where each may go, and whether there is another one.
 
-    `rule` is urllib3's own, which repeats a request where it failed; here it goes elsewhere.
+    `retry_policy` is urllib3's own, which repeats a request where it failed; here it goes elsewhere.
     """
 
-    def __init__(self, request: requests.PreparedRequest, balancer: BalancerBase, retries: int, rule: Retry) -> None:
-        self._request, self._balancer, self._left, self._rule = request, balancer, retries, rule
+    def __init__(
+        self, request: requests.PreparedRequest, balancer: BalancerBase, retries: int, retry_policy: Retry
+    ) -> None:
+        self._request, self._balancer, self._retries_left, self._retry_policy = request, balancer, retries, retry_policy
         self._tried: list[str] = []
-        self._last: Exception | None = None
-        self._pause: Callable[[], None] | None = None
+        self._last_error: Exception | None = None
+        self._backoff: Callable[[], None] | None = None
         self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER))
         self._retry_ticket: Ticket | None = None
 
@@ -125,92 +138,100 @@ class _Course:
         if (ticket := self._retry_ticket) is not None:
             self._retry_ticket = None
             return ticket
-        if self._pause is not None:
-            self._pause()
-            self._pause = None
+        if self._backoff is not None:
+            self._backoff()
+            self._backoff = None
         try:
             return self._balancer.pick(exclude=self._tried, key=self._request.headers.get(SESSION_HEADER))
         except NoEndpoints as error:
-            if self._last is not None:
-                raise self._last from None
+            if self._last_error is not None:
+                raise self._last_error from None
             raise requests.ConnectionError(str(error), request=self._request) from error
 
-    def in_time(self, timeout: Any) -> Any:
+    def attempt_timeout(self, timeout: Any) -> Any:
         """The caller's timeout, with less time to connect while there is another endpoint: a number stands for connecting, too."""
-        if not self._left or not others(self._balancer, self._tried) or isinstance(timeout, Timeout):
+        if (
+            not self._retries_left
+            or not has_untried_endpoint(self._balancer, self._tried)
+            or isinstance(timeout, Timeout)
+        ):
             return timeout
         connect, read = timeout if isinstance(timeout, tuple) else (timeout, timeout)
         return CONNECT_SECONDS if connect is None else min(connect, CONNECT_SECONDS), read
 
-    def goes_on(self, endpoint: str, error: BaseException) -> bool:
+    def retries_error(self, endpoint: str, error: BaseException) -> bool:
         """Whether the request may be sent again after this error."""
-        if self._left and _may_go_elsewhere(self._request, error):
-            self._left -= 1
+        if self._retries_left and _is_safe_to_retry(self._request, error):
+            self._retries_left -= 1
             self._tried.append(endpoint)
-            self._last = error if isinstance(error, Exception) else None
+            self._last_error = error if isinstance(error, Exception) else None
             return True
-        return isinstance(reason := _reason(error), HTTPError) and self._again(endpoint, error=reason)
+        return isinstance(reason := _urllib3_cause(error), HTTPError) and self._consume_retry(endpoint, error=reason)
 
-    def repeats(self, endpoint: str, response: requests.Response) -> bool:
+    def retries_response(self, endpoint: str, response: requests.Response) -> bool:
         """Return whether the request is sent again: by the caller's `max_retries`, or else once after a refusal."""
-        wanted = self._rule.is_retry(str(self._request.method), response.status_code, "retry-after" in response.headers)
+        wanted = self._retry_policy.is_retry(
+            str(self._request.method), response.status_code, "retry-after" in response.headers
+        )
         if not wanted:
             return self._retries_refusal(endpoint, response)
-        if self._again(endpoint, response=response.raw):
+        if self._consume_retry(endpoint, response=response.raw):
             response.raw.drain_conn()
             return True
-        if self._rule.raise_on_status:
+        if self._retry_policy.raise_on_status:
             raise requests.exceptions.RetryError(f"too many {response.status_code} error responses", response=response)
         return False
 
     def _retries_refusal(self, endpoint: str, response: requests.Response) -> bool:
-        if not self._left or not isinstance(self._request.body, bytes | str | None):
+        if not self._retries_left or not isinstance(self._request.body, bytes | str | None):
             return False
         self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, endpoint])
         if self._retry_ticket is None:
             return False
-        self._left -= 1
+        self._retries_left -= 1
         self._tried.append(endpoint)
         response.close()
         return True
 
-    def _again(self, endpoint: str, **why: Any) -> bool:
+    def _consume_retry(self, endpoint: str, **cause: Any) -> bool:
         if not isinstance(self._request.body, bytes | str | None):
             return False  # it must be at hand to be sent again
         try:
-            self._rule = self._rule.increment(self._request.method, self._request.url, **why)
+            self._retry_policy = self._retry_policy.increment(self._request.method, self._request.url, **cause)
         except HTTPError:
             return False
-        self._tried = [endpoint] if others(self._balancer) else []
-        self._pause = partial(self._rule.sleep, None if self._tried else why.get("response"))
+        self._tried = [endpoint] if has_untried_endpoint(self._balancer) else []
+        self._backoff = partial(self._retry_policy.sleep, None if self._tried else cause.get("response"))
         return True
 
 
-def _reason(error: BaseException) -> Any:
+def _urllib3_cause(error: BaseException) -> Any:
     """What urllib3 said."""
     cause = error.args[0] if error.args else None
     return cause.reason if isinstance(cause, MaxRetryError) else cause
 
 
-def _verdict(error: BaseException) -> bool | None:
+def _outcome_of_error(error: BaseException) -> bool | None:
     """Whether the endpoint failed. It did not when the pool was full, the proxy was at fault, or the request itself."""
-    own = isinstance(error, requests.exceptions.ProxyError | ValueError) or isinstance(_reason(error), EmptyPoolError)
-    return False if isinstance(error, OSError) and not own else None
+    is_client_side = isinstance(error, requests.exceptions.ProxyError | ValueError) or isinstance(
+        _urllib3_cause(error), EmptyPoolError
+    )
+    return False if isinstance(error, OSError) and not is_client_side else None
 
 
-def _rewritten(request: requests.PreparedRequest, endpoint: str) -> requests.PreparedRequest:
-    base, parts = base_of(endpoint), urlsplit(str(request.url))
+def _rewrite_for_endpoint(request: requests.PreparedRequest, endpoint: str) -> requests.PreparedRequest:
+    base, parts = parse_endpoint(endpoint), urlsplit(str(request.url))
     copy = request.copy()
     copy.url = urlunsplit((base.scheme, base.netloc, join_path(base.path, parts.path), parts.query, parts.fragment))
     return copy
 
 
-def _may_go_elsewhere(request: requests.PreparedRequest, error: BaseException) -> bool:
+def _is_safe_to_retry(request: requests.PreparedRequest, error: BaseException) -> bool:
     if isinstance(error, requests.ConnectTimeout):
         return True
     if not isinstance(error, requests.ConnectionError) or isinstance(error, requests.Timeout):
         return False
-    if isinstance(_reason(error), NewConnectionError):
+    if isinstance(_urllib3_cause(error), NewConnectionError):
         return True
     # The connection broke: perhaps the request arrived. Its body must be at hand to be sent again.
     return str(request.method) in IDEMPOTENT and isinstance(request.body, bytes | str | None)

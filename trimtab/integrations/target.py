@@ -17,7 +17,7 @@ CONNECT_SECONDS = 1.0
 """How long connecting may take while there is another endpoint to try: a node that is gone does not answer. The last one has the caller's own time."""
 
 
-def base_of(endpoint: str) -> SplitResult:
+def parse_endpoint(endpoint: str) -> SplitResult:
     """The parts of a published endpoint. `10.0.0.7:8000` is taken for http. Raises `TrimtabError` when it is no address."""
     parts = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
     if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -30,7 +30,7 @@ def join_path(base: str, path: str) -> str:
     return base.rstrip("/") + path
 
 
-def relocated(location: str, endpoint: str, service: str) -> str:
+def rewrite_redirect(location: str, endpoint: str, service: str) -> str:
     """Where a redirect leads. One that names the endpoint names the service instead: clients send credentials to that only."""
-    base = base_of(endpoint).geturl().rstrip("/")
+    base = parse_endpoint(endpoint).geturl().rstrip("/")
     return service + location.removeprefix(base) if location.startswith(f"{base}/") else location

@@ -6,13 +6,20 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from types import TracebackType
 from typing import Any, Self
 
-from trimtab.balancer.base import BalancerBase, others
+from trimtab.balancer.base import BalancerBase, has_untried_endpoint
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait, wait_async
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
 from trimtab.integrations.pools import Pools
-from trimtab.integrations.target import CONNECT_SECONDS, IDEMPOTENT, SESSION_HEADER, base_of, join_path, relocated
+from trimtab.integrations.target import (
+    CONNECT_SECONDS,
+    IDEMPOTENT,
+    SESSION_HEADER,
+    join_path,
+    parse_endpoint,
+    rewrite_redirect,
+)
 
 
 class Attempts:
@@ -22,14 +29,14 @@ class Attempts:
         self._http = http
         self._balancer = balancer
         self._request = request
-        self._left = retries
+        self._retries_left = retries
         self._tried: list[str] = []
         self._error: Exception | None = None
         self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER))
         self._retry_ticket: Ticket | None = None
         self.ticket: Ticket
 
-    def next(self) -> Any:
+    def next_request(self) -> Any:
         """The request, rewritten for a newly picked endpoint. Raises the last error when there is no other endpoint."""
         request = self._request
         key = request.headers.get(SESSION_HEADER)
@@ -40,7 +47,7 @@ class Attempts:
                 raise self._error from None
             raise self._http.ConnectError(str(error), request=request) from error
         self._retry_ticket = None
-        base = base_of(self.ticket.endpoint)
+        base = parse_endpoint(self.ticket.endpoint)
         raw_path = join_path(base.path, request.url.raw_path.decode("ascii")).encode("ascii")
         url = request.url.copy_with(scheme=base.scheme, host=base.hostname, port=base.port, raw_path=raw_path)
         headers = request.headers.copy()
@@ -52,52 +59,52 @@ class Attempts:
     def _extensions(self) -> dict[str, Any]:
         """The request's own, with less time to connect while there is another endpoint: `timeout=8` for a request replaces the client's `connect=1`."""
         extensions: dict[str, Any] = self._request.extensions
-        if not self._left or not others(self._balancer, self._tried):
+        if not self._retries_left or not has_untried_endpoint(self._balancer, self._tried):
             return extensions
         timeout = extensions.get("timeout") or {}
         connect = timeout.get("connect")
-        hurried = CONNECT_SECONDS if connect is None else min(connect, CONNECT_SECONDS)
-        return {**extensions, "timeout": {**timeout, "connect": hurried}}
+        connect_seconds = CONNECT_SECONDS if connect is None else min(connect, CONNECT_SECONDS)
+        return {**extensions, "timeout": {**timeout, "connect": connect_seconds}}
 
     def retries_refusal(self, response: Any) -> bool:
         """Return whether the response is a refusal that the next attempt replaces. The caller then closes it."""
-        if not self._left or not isinstance(self._request.stream, self._http.ByteStream):
+        if not self._retries_left or not isinstance(self._request.stream, self._http.ByteStream):
             return False
         self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, self.ticket.endpoint])
         if self._retry_ticket is None:
             return False
-        self._left -= 1
+        self._retries_left -= 1
         self._tried.append(self.ticket.endpoint)
         self.ticket.release_with_status(response.status_code)
         return True
 
-    def answered(self, response: Any, body: Callable[..., Any]) -> Any:
+    def wrap_response(self, response: Any, body: Callable[..., Any]) -> Any:
         """The response, whose body releases the ticket."""
         if location := response.headers.get("location"):
             url = self._request.url
             service = f"{url.scheme}://{url.netloc.decode('ascii')}"
-            response.headers["location"] = relocated(location, self.ticket.endpoint, service)
+            response.headers["location"] = rewrite_redirect(location, self.ticket.endpoint, service)
         outcome = ResponseOutcome(self.ticket, response.status_code, response.headers.get("content-type"))
         response.stream = body(response.stream, outcome)
         return response
 
-    def failed(self, error: BaseException) -> None:
+    def on_error(self, error: BaseException) -> None:
         """Release the ticket; raise `error` unless the request may be sent to another endpoint."""
-        self.ticket.release(self._verdict(error))
-        if not self._left or not isinstance(error, Exception) or not self._may_go_elsewhere(error):
+        self.ticket.release(self._outcome_of_error(error))
+        if not self._retries_left or not isinstance(error, Exception) or not self._is_safe_to_retry(error):
             raise error
-        self._left -= 1
+        self._retries_left -= 1
         self._tried.append(self.ticket.endpoint)
         self._error = error
 
-    def _verdict(self, error: BaseException) -> bool | None:
+    def _outcome_of_error(self, error: BaseException) -> bool | None:
         """Whether the endpoint failed. It did not when the pool was full, the proxy was at fault, or the request itself."""
         http = self._http
-        own = (http.PoolTimeout, http.ProxyError, http.LocalProtocolError, http.UnsupportedProtocol)
-        failed = isinstance(error, (http.TransportError, OSError)) and not isinstance(error, own)
+        client_side_errors = (http.PoolTimeout, http.ProxyError, http.LocalProtocolError, http.UnsupportedProtocol)
+        failed = isinstance(error, (http.TransportError, OSError)) and not isinstance(error, client_side_errors)
         return False if failed else None
 
-    def _may_go_elsewhere(self, error: Exception) -> bool:
+    def _is_safe_to_retry(self, error: Exception) -> bool:
         http = self._http
         if isinstance(error, (http.ConnectError, http.ConnectTimeout)):
             return True  # no connection was made
@@ -185,14 +192,14 @@ class Transport:
         wait(self._balancer, self._wait_seconds)
         attempts = Attempts(self.http, self._balancer, request, self._retries)
         while True:
-            sent = attempts.next()
+            sent = attempts.next_request()
             try:
                 response = self._pools.of(attempts.ticket.endpoint).handle_request(sent)
             except BaseException as error:  # noqa: BLE001 - raised again in there, unless it may be retried
-                attempts.failed(error)
+                attempts.on_error(error)
             else:
                 if not attempts.retries_refusal(response):
-                    return attempts.answered(response, self.body)
+                    return attempts.wrap_response(response, self.body)
                 response.close()
             finally:
                 for pool in self._pools.left():
@@ -237,14 +244,14 @@ class AsyncTransport:
         await wait_async(self._balancer, self._wait_seconds)
         attempts = Attempts(self.http, self._balancer, request, self._retries)
         while True:
-            sent = attempts.next()
+            sent = attempts.next_request()
             try:
                 response = await self._pools.of(attempts.ticket.endpoint).handle_async_request(sent)
             except BaseException as error:  # noqa: BLE001 - raised again in there, unless it may be retried
-                attempts.failed(error)
+                attempts.on_error(error)
             else:
                 if not attempts.retries_refusal(response):
-                    return attempts.answered(response, self.body)
+                    return attempts.wrap_response(response, self.body)
                 await response.aclose()
             finally:
                 for pool in self._pools.left():

@@ -45,7 +45,7 @@ __all__ = [
     "to_json",
 ]
 
-_HOMES = {
+_LAZY_MODULES = {
     "AsyncRequestQueue": "trimtab.queue.asynchronous",
     "Request": "trimtab.queue.protocol",
     "RequestQueue": "trimtab.queue.synchronous",
@@ -54,8 +54,8 @@ _HOMES = {
 
 def __getattr__(name: str) -> Any:
     """Import the one form that is used: redis.asyncio is not for those who need threads only."""
-    if name not in _HOMES:
+    if name not in _LAZY_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name]), name)
+    value = getattr(import_module(_LAZY_MODULES[name]), name)
     globals()[name] = value
     return value

@@ -15,11 +15,11 @@ from redis import exceptions as redis_errors
 from redis.asyncio import Redis, RedisCluster
 from redis.client import NEVER_DECODE
 
-from trimtab._event_loops import PerLoop, let_go
-from trimtab._redis_topology import Place, elsewhere, read_only, words
+from trimtab._event_loops import PerLoop, disconnect_idle
+from trimtab._redis_topology import RedisTopology, describe_error, is_read_only_error, is_wrong_server_error
 from trimtab._subscription import Message, Watchdog, log_dead_connection
 from trimtab.queue.protocol import Script
-from trimtab.queue.transport import CALL_SECONDS, FAILED, command, evaluation, pause_after, routing_errors
+from trimtab.queue.transport import CALL_SECONDS, REDIS_ERRORS, pack_command, pack_evalsha, retry_delay, routing_errors
 
 log = logging.getLogger("trimtab.queue")
 
@@ -29,7 +29,7 @@ RECONNECT_SECONDS = 0.5
 """Pause of the result listener after an error."""
 
 
-class _Client:
+class _LoopClient:
     """One event loop's, with the connection that was used last: its pool takes as long as a call to give one.
 
     A client of the caller's gets all connections back at once.
@@ -56,7 +56,7 @@ class _Client:
             await self.connection_pool.release(connection)
 
     async def aclose(self) -> None:
-        await (self.client.aclose() if self._owned else let_go(self.client))
+        await (self.client.aclose() if self._owned else disconnect_idle(self.client))
 
 
 class DirectLink:
@@ -65,7 +65,7 @@ class DirectLink:
     def __init__(self, clients: PerLoop, keys: Sequence[bytes]) -> None:
         self._clients = clients
         self._keys = [b"%d" % len(keys), *keys]
-        self._heads: dict[tuple[bytes, int], bytes] = {}
+        self._prefixes: dict[tuple[bytes, int], bytes] = {}
 
     @property
     def client(self) -> Any:
@@ -73,7 +73,7 @@ class DirectLink:
         return self._clients.get().client
 
     async def _exchange(self, packed: bytes) -> Any:
-        client: _Client = self._clients.get()
+        client: _LoopClient = self._clients.get()
         task = asyncio.current_task()
         cancels = task.cancelling() if task is not None else 0
         connection = None
@@ -87,16 +87,16 @@ class DirectLink:
                 read = getattr(connection, "read_reply", connection.read_response)
                 reply = await read(disable_decoding=True, timeout=math.inf)
         except redis_errors.ResponseError as error:
-            if connection is not None and hasattr(connection, "leave") and elsewhere(error):
-                gone = await connection.leave(error)
+            if connection is not None and hasattr(connection, "abandon_server") and is_wrong_server_error(error):
+                retry_error = await connection.abandon_server(error)
                 await client.release(connection)
-                raise gone from error
-            if read_only(error):
+                raise retry_error from error
+            if is_read_only_error(error):
                 await client.drop(connection)  # so that Sentinel is asked again
             elif connection is not None:
                 await client.release(connection)
             if isinstance(error, redis_errors.MovedError | redis_errors.AskError):
-                raise redis_errors.RedisError(words(error)) from error
+                raise redis_errors.RedisError(describe_error(error)) from error
             raise
         except BaseException as error:  # cancelled too: a reply may still come, so this connection is spent
             await client.drop(connection)
@@ -109,9 +109,9 @@ class DirectLink:
     async def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
         """Run a script with the queue's keys."""
         try:
-            return await self._exchange(evaluation(self._heads, script, self._keys, arguments))
+            return await self._exchange(pack_evalsha(self._prefixes, script, self._keys, arguments))
         except redis_errors.NoScriptError:
-            return await self._exchange(command([b"EVAL", script.text, *self._keys, *arguments]))
+            return await self._exchange(pack_command([b"EVAL", script.text, *self._keys, *arguments]))
 
     async def close(self) -> None:
         """Close the connections. A client of the caller's opens others when it is used."""
@@ -141,17 +141,17 @@ class ClusterLink:
 def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes]) -> DirectLink | ClusterLink:
     """A link over an URL or a client of the caller's."""
     if isinstance(redis, str):
-        place = Place(redis, socket_timeout=CALL_SECONDS, socket_connect_timeout=CALL_SECONDS, protocol=2)
+        topology = RedisTopology(redis, socket_timeout=CALL_SECONDS, socket_connect_timeout=CALL_SECONDS, protocol=2)
         # The link bounds each exchange as a whole.
         return DirectLink(
-            PerLoop(lambda: _Client(place.asyncio_client(keys[0], socket_timeout=None), owned=True)), keys
+            PerLoop(lambda: _LoopClient(topology.asyncio_client(keys[0], socket_timeout=None), owned=True)), keys
         )
     if isinstance(redis, RedisCluster):
         if not hasattr(redis, "pubsub"):
             raise TypeError("redis.asyncio.RedisCluster cannot listen for results before redis-py 8: upgrade redis")
         return ClusterLink(redis, keys)
     if isinstance(redis, Redis):
-        return DirectLink(PerLoop(lambda: _Client(redis, owned=False)), keys)
+        return DirectLink(PerLoop(lambda: _LoopClient(redis, owned=False)), keys)
     raise TypeError(f"redis must be an URL or a client of redis.asyncio, not {type(redis).__name__}")
 
 
@@ -159,37 +159,37 @@ async def persist(
     call: Callable[[bool], Awaitable[Any]], timeout_seconds: float, clock: Callable[[], float] = time.monotonic
 ) -> Any:
     """Make a call until it is answered; see link.persist."""
-    end, tries = clock() + timeout_seconds, 0
+    deadline, tries = clock() + timeout_seconds, 0
     while True:
         try:
             return await call(tries > 0)
-        except FAILED as error:
-            pause = pause_after(error, tries, end - clock())
+        except REDIS_ERRORS as error:
+            pause = retry_delay(error, tries, deadline - clock())
         tries += 1
         await asyncio.sleep(pause)
 
 
-class Ears:
+class ResultSubscriber:
     """One subscription connection for all who wait for results in one event loop."""
 
     def __init__(self, link: DirectLink | ClusterLink, prefix: str, timeout_seconds: float) -> None:
-        self._ears = PerLoop(lambda: _Ears(link.client, prefix, timeout_seconds))
+        self._subscribers = PerLoop(lambda: _LoopSubscriber(link.client, prefix, timeout_seconds))
 
-    def on(self, request_id: str) -> AbstractAsyncContextManager[asyncio.Event]:
+    def subscription(self, request_id: str) -> AbstractAsyncContextManager[asyncio.Event]:
         """Listen for the end of a request; the event is set when it is heard, or may have been missed.
 
         Raises:
             QueueUnavailable: subscribing failed for `timeout_seconds`.
         """
-        heard: AbstractAsyncContextManager[asyncio.Event] = self._ears.get().on(request_id)
-        return heard
+        notified: AbstractAsyncContextManager[asyncio.Event] = self._subscribers.get().subscription(request_id)
+        return notified
 
     async def close(self) -> None:
         """Stop listening."""
-        await self._ears.aclose()
+        await self._subscribers.aclose()
 
 
-class _Ears:
+class _LoopSubscriber:
     def __init__(self, client: Any, prefix: str, timeout_seconds: float) -> None:
         self._client = client
         self._timeout_seconds = timeout_seconds
@@ -200,17 +200,17 @@ class _Ears:
         """Channels for which SUBSCRIBE was sent."""
         self._subscribing = asyncio.Lock()
         """Without it, redis-py opens a connection for each concurrent first SUBSCRIBE, and reads only from the last."""
-        self._channel: Any = client.pubsub()
+        self._pubsub: Any = client.pubsub()
         self._watchdog = Watchdog(asyncio.get_running_loop().time)
         self._must_resubscribe = False
         self._task: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
-    async def on(self, request_id: str) -> AsyncIterator[asyncio.Event]:
-        heard = asyncio.Event()
+    async def subscription(self, request_id: str) -> AsyncIterator[asyncio.Event]:
+        notified = asyncio.Event()
         name = self._prefix + request_id
         waiting = self._waiting.setdefault(name, [])
-        waiting.append(heard)
+        waiting.append(notified)
         try:
             confirmed = self._subscribed.setdefault(name, asyncio.Event())
             await persist(lambda _: self._subscribe_waiter(name), self._timeout_seconds)
@@ -219,9 +219,9 @@ class _Ears:
             with contextlib.suppress(TimeoutError):  # then looking again every few seconds has to do
                 async with asyncio.timeout(CALL_SECONDS):
                     await confirmed.wait()
-            yield heard
+            yield notified
         finally:
-            waiting.remove(heard)
+            waiting.remove(notified)
             if not waiting:
                 self._waiting.pop(name, None)
                 self._subscribed.pop(name, None)
@@ -233,7 +233,7 @@ class _Ears:
     async def _subscribe_waiter(self, name: str) -> None:
         try:
             await self._subscribe([name])
-        except FAILED:
+        except REDIS_ERRORS:
             # A cluster client's subscription is tied to one node, which may be gone. A listener replaces it itself.
             if not self._is_listening() and not self._requested and not self._subscribing.locked():
                 await self._replace_connection()
@@ -251,7 +251,7 @@ class _Ears:
                 self._requested |= added  # before sending, so that a waiter that leaves meanwhile unsubscribes
                 try:
                     with routing_errors(self._client):
-                        await self._channel.subscribe(*to_send)
+                        await self._pubsub.subscribe(*to_send)
                 except BaseException:
                     self._requested -= added
                     raise
@@ -263,22 +263,22 @@ class _Ears:
         if name not in self._requested:
             return
         self._requested.remove(name)
-        channel = self._channel
-        with contextlib.suppress(*FAILED, TimeoutError):
+        channel = self._pubsub
+        with contextlib.suppress(*REDIS_ERRORS, TimeoutError):
             async with asyncio.timeout(CALL_SECONDS), self._subscribing:
-                if channel is self._channel:
+                if channel is self._pubsub:
                     with routing_errors(self._client):
                         await channel.unsubscribe(name)
 
     async def _replace_connection(self) -> None:
         """Close the connection. The next SUBSCRIBE opens another one."""
         async with self._subscribing:
-            previous = self._channel
-            self._channel = self._client.pubsub()
+            previous = self._pubsub
+            self._pubsub = self._client.pubsub()
             self._watchdog = Watchdog(asyncio.get_running_loop().time)
             self._requested.clear()
             self._must_resubscribe = True
-            with contextlib.suppress(*FAILED, OSError):
+            with contextlib.suppress(*REDIS_ERRORS, OSError):
                 await previous.aclose()
 
     async def _listen(self) -> None:
@@ -300,7 +300,7 @@ class _Ears:
             return
         if self._watchdog.is_probe_due():
             await self._subscribe([next(iter(self._waiting))], repeat=True)
-        message = await self._channel.get_message(timeout=self._watchdog.read_timeout(READ_SECONDS))
+        message = await self._pubsub.get_message(timeout=self._watchdog.read_timeout(READ_SECONDS))
         if not self._watchdog.record_read(message):
             log_dead_connection(log, f"{self._prefix}*")
             await self._replace_connection()
@@ -313,12 +313,12 @@ class _Ears:
         if message["type"] == "subscribe" and name in self._subscribed:
             self._subscribed[name].set()
         if message["type"] in ("message", "subscribe"):  # after a reconnect, a message may have been missed
-            for heard in self._waiting.get(name, ()):
-                heard.set()
+            for notified in self._waiting.get(name, ()):
+                notified.set()
 
     async def aclose(self) -> None:
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
-        await self._channel.aclose()
+        await self._pubsub.aclose()

@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any
 
 from trimtab.errors import LeaseLost, QueueUnavailable
 from trimtab.queue.job import Job
-from trimtab.queue.protocol import MAX_BATCH, Settlement, done
+from trimtab.queue.protocol import MAX_BATCH, Settlement, completion
 from trimtab.queue.worker import (
-    DOWN_PAUSE_SECONDS,
     MAX_HANGING,
-    NAP_SECONDS,
+    STOP_CHECK_SECONDS,
+    UNAVAILABLE_RETRY_SECONDS,
     check_timeout,
-    failed,
-    told_to_stop,
-    too_many_hang,
+    is_shutdown_request,
+    log_failure,
+    too_many_hung_error,
 )
 
 if TYPE_CHECKING:
@@ -38,40 +38,40 @@ AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _workers: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
 """Those that a signal stops."""
-_before: dict[int, Any] = {}
+_previous_handlers: dict[int, Any] = {}
 """The handlers that were there before the first worker."""
 
 
 @contextlib.contextmanager
-def stopped_by_signals(stop: asyncio.Event, wanted: bool) -> Iterator[None]:
+def stopped_by_signals(stop: asyncio.Event, enabled: bool) -> Iterator[None]:
     """SIGTERM and SIGINT set `stop` while this lasts. What listened before, such as a web server, still hears them.
 
     Only the main thread may ask for that.
     """
-    if not wanted or threading.current_thread() is not threading.main_thread():
+    if not enabled or threading.current_thread() is not threading.main_thread():
         yield
         return
     worker = (asyncio.get_running_loop(), stop)
     if not _workers:
-        _before.update({number: signal.signal(number, _hear) for number in SIGNALS})
+        _previous_handlers.update({number: signal.signal(number, _on_signal) for number in SIGNALS})
     _workers.append(worker)
     try:
         yield
     finally:
         _workers.remove(worker)
-        for number, theirs in _before.items() if not _workers else ():
-            if signal.getsignal(number) is _hear:
-                signal.signal(number, theirs or signal.SIG_DFL)
+        for number, previous in _previous_handlers.items() if not _workers else ():
+            if signal.getsignal(number) is _on_signal:
+                signal.signal(number, previous or signal.SIG_DFL)
 
 
-def _hear(number: int, frame: FrameType | None) -> None:
+def _on_signal(number: int, frame: FrameType | None) -> None:
     for loop, stop in _workers:
         loop.call_soon_threadsafe(stop.set)
-    theirs = _before[number]
+    previous = _previous_handlers[number]
     # For SIGINT, Python's own handler and that of asyncio.run would cut the workers off.
-    runs = isinstance(getattr(getattr(theirs, "func", None), "__self__", None), asyncio.Runner)
-    if callable(theirs) and theirs is not signal.default_int_handler and not runs:
-        theirs(number, frame)
+    is_asyncio_handler = isinstance(getattr(getattr(previous, "func", None), "__self__", None), asyncio.Runner)
+    if callable(previous) and previous is not signal.default_int_handler and not is_asyncio_handler:
+        previous(number, frame)
 
 
 async def work(
@@ -88,16 +88,16 @@ async def work(
         raise ValueError(f"concurrency is {concurrency}; it must be 1 to {MAX_BATCH}")
     check_timeout(timeout_seconds)
     with stopped_by_signals(stop, signals):
-        await _Crew(queue, handler, concurrency, stop, timeout_seconds).run()
+        await _WorkerPool(queue, handler, concurrency, stop, timeout_seconds).run()
 
 
-def _awaitable(answer: Awaitable[bytes | None]) -> Awaitable[bytes | None]:
-    if not isawaitable(answer):
+def _require_awaitable(result: Awaitable[bytes | None]) -> Awaitable[bytes | None]:
+    if not isawaitable(result):
         raise TypeError("the handler is no coroutine function; write `async def`, or use RequestQueue.work")
-    return answer
+    return result
 
 
-class _Crew:
+class _WorkerPool:
     def __init__(
         self,
         queue: AsyncRequestQueue,
@@ -125,12 +125,12 @@ class _Crew:
         idle: asyncio.Task[None] | None = None
         try:
             while not self.stop.is_set():
-                took = await self._trip(self.concurrency - len(self.running))
-                if self.stop.is_set() or took or self.settled:
+                can_continue = await self._settle_and_take(self.concurrency - len(self.running))
+                if self.stop.is_set() or can_continue or self.settled:
                     continue
                 if len(self.running) < self.concurrency and (idle is None or idle.done()):
-                    idle = asyncio.create_task(self._idle())
-                    idle.add_done_callback(self._rested)
+                    idle = asyncio.create_task(self._wait_for_work())
+                    idle.add_done_callback(self._on_work_available)
                 await self.changed.wait()
                 await asyncio.sleep(0)  # whoever ends now gives its place back first
         finally:
@@ -140,26 +140,26 @@ class _Crew:
                 await asyncio.gather(idle, return_exceptions=True)
             await self._finish()
         if len(self.hanging) >= self.concurrency + MAX_HANGING:
-            raise too_many_hang(len(self.hanging))
+            raise too_many_hung_error(len(self.hanging))
 
-    async def _idle(self) -> None:
-        while not await self.queue.idle(NAP_SECONDS):
+    async def _wait_for_work(self) -> None:
+        while not await self.queue.idle(STOP_CHECK_SECONDS):
             pass
 
-    def _rested(self, _: asyncio.Task[None]) -> None:
+    def _on_work_available(self, _: asyncio.Task[None]) -> None:
         if len(self.running) < self.concurrency:
             self.changed.set()
 
-    async def _trip(self, free: int) -> bool:
+    async def _settle_and_take(self, free_slots: int) -> bool:
         """Settle and take. Returns whether the next trip may be made at once."""
         self.changed.clear()
         sending = self.settled[:MAX_BATCH]
         try:
-            _, jobs, lost = await self.queue.step(sending, free)
+            _, jobs, lost = await self.queue.step(sending, free_slots)
         except QueueUnavailable as error:
             # The settlements are kept and tried again: only Redis knows whether the leases are still ours.
             log.warning("queue unavailable, trying again: %s", error)
-            await asyncio.sleep(DOWN_PAUSE_SECONDS)
+            await asyncio.sleep(UNAVAILABLE_RETRY_SECONDS)
             return True
         del self.settled[: len(sending)]
         if lost:
@@ -177,14 +177,14 @@ class _Crew:
     async def _handle(self, job: Job) -> None:
         """Whatever the handler raises is its request's failure alone, a cancellation too: what runs here ends with it."""
         try:
-            outcome = done(job, await _awaitable(self.handler(job)))
+            outcome = completion(job, await _require_awaitable(self.handler(job)))
         except BaseException as error:
-            if self.interrupted or told_to_stop(error):
+            if self.interrupted or is_shutdown_request(error):
                 self.settled.append(self.queue.protocol.failure(job, "the worker was interrupted", True, 0.0))
                 raise
             if job.timed_out:
                 return
-            outcome = failed(self.queue.protocol, job, error)
+            outcome = log_failure(self.queue.protocol, job, error)
         finally:
             job.ends_at, job.interrupt = math.inf, None
             self.changed.set()

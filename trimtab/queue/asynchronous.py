@@ -15,23 +15,23 @@ from redis.asyncio import Redis as AsyncRedis
 from redis.asyncio import RedisCluster as AsyncRedisCluster
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab._pickling import Remade
+from trimtab._pickling import PickledByArguments
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
-from trimtab.queue.async_transport import ClusterLink, Ears, connect, persist
+from trimtab.queue.async_transport import ClusterLink, ResultSubscriber, connect, persist
 from trimtab.queue.async_worker import AsyncHandler, work
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
-from trimtab.queue.lease_renewer import Keeper, Turn
+from trimtab.queue.lease_renewer import LeaseRenewer, TakePlan
 from trimtab.queue.notifier import ALONE_PAUSE_SECONDS
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
 from trimtab.queue.transport import CALL_SECONDS, routing_errors
 
-LOOK_AGAIN_SECONDS = 5.0
+RESULT_POLL_SECONDS = 5.0
 """A waiter is told by a message; should that get lost with a connection, it looks by itself."""
 
 
-class AsyncRequestQueue(Remade):
+class AsyncRequestQueue(PickledByArguments):
     """`RequestQueue` for asyncio; see there for the arguments that are not listed. It may be used in many event loops.
 
     Args:
@@ -78,8 +78,8 @@ class AsyncRequestQueue(Remade):
         self._clock = _clock
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
-        self._keeper = Keeper(self.protocol, keeper if keeper is not None else str(redis), _clock)
-        self._ears = Ears(self._link, f"{self.protocol.keys.waiters}:", timeout_seconds)
+        self._keeper = LeaseRenewer(self.protocol, keeper if keeper is not None else str(redis), _clock)
+        self._subscriber = ResultSubscriber(self._link, f"{self.protocol.keys.waiters}:", timeout_seconds)
         self._cancels: set[asyncio.Task[bool]] = set()
 
     # Producers
@@ -104,45 +104,47 @@ class AsyncRequestQueue(Remade):
             return []
         arguments, ids = self.protocol.enqueue(batch)
         if isinstance(self._link, ClusterLink):  # redis-py repeats a cluster's calls by itself
-            wire.repeat(arguments)
-        self.protocol.check_accepted(await self._call(script("enqueue"), arguments, told=True))
+            wire.mark_repeated(arguments)
+        self.protocol.check_accepted(await self._run_script(script("enqueue"), arguments, mark_repeats=True))
         return ids
 
     async def wait(self, id: str, timeout_seconds: float | None = None) -> bytes:  # noqa: A002 - the public word for it
         """The result of a request, as soon as it is there; raises as `RequestQueue.wait`. All waiters share one connection."""
-        result = await self._look(id, register=False)
+        result = await self._fetch_result(id, register=False)
         if result is not None:
             return result
         try:
             async with asyncio.timeout(timeout_seconds):
-                async with self._ears.on(id) as heard:
+                async with self._subscriber.subscription(id) as notified:
                     # Subscribed; now register, and look: whatever ends the request from here on is heard.
                     while True:
-                        heard.clear()
-                        result = await self._look(id, register=True)
+                        notified.clear()
+                        result = await self._fetch_result(id, register=True)
                         if result is not None:
                             return result
                         try:
-                            async with asyncio.timeout(LOOK_AGAIN_SECONDS):
-                                await heard.wait()
+                            async with asyncio.timeout(RESULT_POLL_SECONDS):
+                                await notified.wait()
                         except TimeoutError:
                             await self.step([], 0)  # see RequestQueue.wait
         except TimeoutError:
-            result = await self._sweep_and_look(id) if timeout_seconds else None
+            result = await self._sweep_and_fetch_result(id) if timeout_seconds else None
         if result is None:
             raise WaitTimedOut(id, timeout_seconds or 0.0)
         return result
 
-    async def _sweep_and_look(self, name: str) -> bytes | None:
-        """Check once more before a timeout. Without workers, waits shorter than LOOK_AGAIN_SECONDS would never see an expiry."""
+    async def _sweep_and_fetch_result(self, name: str) -> bytes | None:
+        """Check once more before a timeout. Without workers, waits shorter than RESULT_POLL_SECONDS would never see an expiry."""
         with contextlib.suppress(TimeoutError, QueueUnavailable):
             async with asyncio.timeout(CALL_SECONDS):
                 await self.step([], 0)
-                return await self._look(name, register=False)
+                return await self._fetch_result(name, register=False)
         return None
 
-    async def _look(self, name: str, *, register: bool) -> bytes | None:
-        return wire.final(name, await self._call(script("look"), [name.encode(), b"1" if register else b"0"]))
+    async def _fetch_result(self, name: str, *, register: bool) -> bytes | None:
+        return wire.parse_result(
+            name, await self._run_script(script("look"), [name.encode(), b"1" if register else b"0"])
+        )
 
     async def cancel(self, id: str) -> bool:  # noqa: A002 - the public word for it
         """Call a request off; see `RequestQueue.cancel`. An asyncio handler that has it is cancelled as a task is.
@@ -155,10 +157,10 @@ class AsyncRequestQueue(Remade):
         return await asyncio.shield(call)
 
     async def _cancel(self, id: str) -> bool:  # noqa: A002 - as above
-        if await self._call(script("cancel"), [id.encode()]) != b"0":
+        if await self._run_script(script("cancel"), [id.encode()]) != b"0":
             return True
         try:
-            await self._look(id, register=False)
+            await self._fetch_result(id, register=False)
         except RequestCancelled:
             return True
         except QueueUnavailable:
@@ -171,15 +173,15 @@ class AsyncRequestQueue(Remade):
 
     async def take(self, n: int = 1, wait_seconds: float = 0.0) -> list[Job]:
         """Lease up to `n` requests, at most 500, waiting up to `wait_seconds` for the first. Renewed until settled."""
-        end = self._clock.monotonic() + wait_seconds
-        ask = wait_seconds <= 0 or not self._keeper.waker.quiet
+        deadline = self._clock.monotonic() + wait_seconds
+        should_poll = wait_seconds <= 0 or not self._keeper.notifier.is_known_empty
         while True:
-            jobs = (await self.step([], n))[1] if ask else []
-            began = self._clock.monotonic()
-            if jobs or began >= end:
+            jobs = (await self.step([], n))[1] if should_poll else []
+            idle_since = self._clock.monotonic()
+            if jobs or idle_since >= deadline:
                 return jobs
-            ask = await self.idle(end - began)
-            self._keeper.doubt(sys._getframe(1), self._clock.monotonic() - began)  # noqa: SLF001 - the caller's frame
+            should_poll = await self.idle(deadline - idle_since)
+            self._keeper.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
 
     async def idle(self, seconds: float) -> bool:
         """Wait until there may be something to take; at most `seconds`. Returns whether to ask for it now."""
@@ -187,17 +189,17 @@ class AsyncRequestQueue(Remade):
         if self._keeper.alone:  # a wake-up would be for others
             await asyncio.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        waker, rung = self._keeper.waker, asyncio.Event()
-        ring = partial(asyncio.get_running_loop().call_soon_threadsafe, rung.set)
+        notifier, woken = self._keeper.notifier, asyncio.Event()
+        wake = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
         try:
-            async with asyncio.timeout(min(seconds, waker.sleep(ring))):
-                await rung.wait()
+            async with asyncio.timeout(min(seconds, notifier.register_waiter(wake))):
+                await woken.wait()
         except TimeoutError:
             pass
         except BaseException:
-            waker.pass_on(ring)
+            notifier.hand_over_wakeup(wake)
             raise
-        return waker.get_up(ring)
+        return notifier.unregister_waiter(wake)
 
     def time_out(self, job: Job, seconds: float) -> None:
         """Count this attempt as failed unless it is settled within so many seconds. For loops of your own; `work` does it too."""
@@ -205,11 +207,11 @@ class AsyncRequestQueue(Remade):
 
     async def complete(self, job: Job, result: bytes = b"", *, take: int = 0) -> list[Job]:
         """Settle a job with its result and, in the same round trip, take the next ones. Raises LeaseLost."""
-        return await self.settle([wire.done(job, result)], take=take)
+        return await self.settle([wire.completion(job, result)], take=take)
 
     async def complete_many(self, results: Iterable[tuple[Job, bytes]], *, take: int = 0) -> list[Job]:
         """The same for several jobs. LeaseLost names the lost ones; the others are settled all the same."""
-        return await self.settle([wire.done(job, result) for job, result in results], take=take)
+        return await self.settle([wire.completion(job, result) for job, result in results], take=take)
 
     async def fail(
         self, job: Job, reason: str = "failed", *, retry: bool = True, after_seconds: float | None = None
@@ -226,7 +228,7 @@ class AsyncRequestQueue(Remade):
         try:
             _, jobs, lost = await self.step(settlements, take)
         except BaseException:  # renew no longer: should the caller not try again, another worker gets the request
-            self._keeper.end(Turn(0), settlements, [])
+            self._keeper.end(TakePlan(0), settlements, [])
             raise
         if lost:
             if jobs:
@@ -239,15 +241,15 @@ class AsyncRequestQueue(Remade):
         turn = self._keeper.begin(take, settlements)
         if take and not turn.take and not settlements:
             return ALONE_PAUSE_SECONDS, [], ()
-        arguments = self.protocol.next(turn.take, settlements, turn.back, turn.alone)
+        arguments = self.protocol.next(turn.take, settlements, turn.to_release, turn.alone)
         jobs: list[Job] | None = None
         pause = 0.0
         try:
-            reply = await self._call(script("next"), arguments, told=True)
-            pause, jobs = reply[0] / 1000, wire.jobs(reply) if len(reply) > 2 else []
+            reply = await self._run_script(script("next"), arguments, mark_repeats=True)
+            pause, jobs = reply[0] / 1000, wire.parse_jobs(reply) if len(reply) > 2 else []
         finally:
             started = self._keeper.end(turn, settlements, jobs, pause)
-        lost = wire.lost(reply, settlements)
+        lost = wire.lost_ids(reply, settlements)
         if len(started) < len(jobs):  # one that may not start beside others: it may now, when there are none
             pause, started, _ = await self.step([], take)
         return pause, started, lost
@@ -297,40 +299,40 @@ class AsyncRequestQueue(Remade):
                 await client.set(self.protocol.limit, limit, px=expiry)
 
         await persist(write, self.settings.timeout_seconds)
-        await self._call(script("poke"), [self.protocol.default_limit])
+        await self._run_script(script("poke"), [self.protocol.default_limit])
 
     async def inspect(self) -> Inspection:
         """What the queue holds and has counted, at one instant."""
-        return inspection(await self._call(script("inspect"), [self.protocol.default_limit, b"100"]))
+        return inspection(await self._run_script(script("inspect"), [self.protocol.default_limit, b"100"]))
 
     async def dead_letters(self, offset: int = 0, count: int = 100) -> list[DeadLetter]:
         """Requests that were given up, the oldest first."""
         letters: list[DeadLetter] = []
         for page in wire.pages(offset, count):
-            letters += wire.dead_letters(
-                await self._call(script("dead"), [b"list", *(b"%d" % number for number in page)])
+            letters += wire.parse_dead_letters(
+                await self._run_script(script("dead"), [b"list", *(b"%d" % number for number in page)])
             )
         return letters
 
     async def requeue(self, ids: Iterable[str]) -> int:
         """Give dead letters a new life, with all attempts and no deadline. Returns how many."""
-        return await self._each(b"requeue", ids)
+        return await self._apply_to_dead_letters(b"requeue", ids)
 
     async def purge(self, ids: Iterable[str]) -> int:
         """Forget dead letters for ever. Returns how many."""
-        return await self._each(b"purge", ids)
+        return await self._apply_to_dead_letters(b"purge", ids)
 
-    async def _each(self, verb: bytes, ids: Iterable[str]) -> int:
+    async def _apply_to_dead_letters(self, verb: bytes, ids: Iterable[str]) -> int:
         count = 0
-        for part in wire.slices(ids):
+        for part in wire.id_batches(ids):
             arguments = [verb, self.protocol.nonce(), self.protocol.aging_us, *part]
-            count += int(await self._call(script("dead"), arguments))
+            count += int(await self._run_script(script("dead"), arguments))
         return count
 
     async def close(self) -> None:
         """Stop renewing and close the connections. Jobs in hand are not settled: their leases run out."""
         self._keeper.close()
-        await self._ears.close()
+        await self._subscriber.close()
         await self._link.close()
 
     async def __aenter__(self) -> Self:
@@ -341,12 +343,12 @@ class AsyncRequestQueue(Remade):
     ) -> None:
         await self.close()
 
-    async def _call(self, lua: wire.Script, arguments: list[bytes], *, told: bool = False) -> Any:
-        """`told`: the script wants to know whether an earlier try may have been carried out."""
+    async def _run_script(self, lua: wire.Script, arguments: list[bytes], *, mark_repeats: bool = False) -> Any:
+        """`mark_repeats`: the script wants to know whether an earlier try may have been carried out."""
 
         def call(repeated: bool) -> Awaitable[Any]:
-            if repeated and told:
-                wire.repeat(arguments)
+            if repeated and mark_repeats:
+                wire.mark_repeated(arguments)
             return self._link.evaluate(lua, arguments)
 
         return await persist(call, self.settings.timeout_seconds, self._clock.monotonic)

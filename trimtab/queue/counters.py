@@ -91,10 +91,10 @@ class Counters:
         """
         text: dict[str, str] = {}
         for key, value in fields.items():
-            if _text(key) == "totals" and isinstance(value, bytes):
+            if _decode(key) == "totals" and isinstance(value, bytes):
                 text.update(unpack_totals(value))
             else:
-                text[_text(key)] = _text(value)
+                text[_decode(key)] = _decode(value)
 
         def number(name: str) -> float:
             return float(text.get(name, 0))
@@ -106,7 +106,7 @@ class Counters:
                 bucket = int(key[len(prefix) :])
                 service[bucket] = service.get(bucket, 0) + int(value)
         return cls(
-            **{name: int(number(name)) for name in _WHOLE},
+            **{name: int(number(name)) for name in _INTEGER_FIELDS},
             inflight_seconds=number("inflight_ms") / 1000,
             slots_seconds=(number("inflight_ms") + number("extra_ms")) / 1000,
             waited_seconds=number("waited_us") / 1e6,
@@ -133,10 +133,10 @@ MONOTONIC = (
     *("dead", "requeued", "expired", "cancelled", "refused"),
 )
 """Fields of `Counters` that only grow."""
-_WHOLE = (*MONOTONIC, "due_starts", "due_done", "extra")
+_INTEGER_FIELDS = (*MONOTONIC, "due_starts", "due_done", "extra")
 
 
-def _text(value: bytes | str) -> str:
+def _decode(value: bytes | str) -> str:
     return value.decode() if isinstance(value, bytes) else value
 
 
@@ -195,7 +195,7 @@ class Inspection:
     due: tuple[Due, ...] = ()
 
 
-def _running(lease: bytes | str, now: float) -> Running:
+def _parse_running(lease: bytes | str, now: float) -> Running:
     """What a lease says about its request."""
     job = Job(lease.encode() if isinstance(lease, str) else lease, b"")
     worker = re.fullmatch(rb"\d+:\w+\.([0-9a-f]+)\.[0-9a-f]+\.([^:]*):.*", job.lease, re.DOTALL)
@@ -203,24 +203,26 @@ def _running(lease: bytes | str, now: float) -> Running:
     return Running(job.id, host, pid, job.attempt, max(0.0, now - job.started_at))
 
 
-def _due(text: bytes | str, now: float, limit: int, counters: Counters) -> tuple[Due, ...]:
+def _parse_due(text: bytes | str, now: float, limit: int, counters: Counters) -> tuple[Due, ...]:
     """`due_ms:requests` of each step, and whether it is in time when the one before has been done."""
-    takes = counters.service_seconds / counters.completions / limit if counters.completions and limit else None
-    found, before = [], 0
+    seconds_per_request = (
+        counters.service_seconds / counters.completions / limit if counters.completions and limit else None
+    )
+    groups, cumulative_requests = [], 0
     for step in (text.decode() if isinstance(text, bytes) else text).split():
         at, requests = (int(number) for number in step.split(":"))
-        before += requests
-        in_time = None if takes is None else now + before * takes <= at / 1000
-        found.append(Due(at / 1000, requests, in_time))
-    return tuple(found)
+        cumulative_requests += requests
+        in_time = None if seconds_per_request is None else now + cumulative_requests * seconds_per_request <= at / 1000
+        groups.append(Due(at / 1000, requests, in_time))
+    return tuple(groups)
 
 
 def inspection(reply: Any) -> Inspection:
     """The reply of `inspect`, decoded or not, with the integrals brought up to its instant: in flight has not changed since."""
     now, limit, waiting, delayed, leases, dead, oldest_us = (int(value) for value in reply[:7])
-    named: Any = ()
+    running_leases: Any = ()
     if len(reply) > 7 and reply[-2] in (b"running", "running"):
-        named, reply = reply[-1], reply[:-2]
+        running_leases, reply = reply[-1], reply[:-2]
     fields = dict(zip(reply[7::2], reply[8::2], strict=True))
     counters = Counters.parse(fields)
     extra = counters.extra if leases else 0
@@ -241,7 +243,7 @@ def inspection(reply: Any) -> Inspection:
         slots_in_use=leases + extra,
         dead=dead,
         oldest_seconds=max(0.0, now / 1000 - oldest_us / 1e6) if oldest_us else 0.0,
-        running=tuple(_running(lease, now / 1000) for lease in named),
-        due=_due(fields.get(b"due") or fields.get("due") or b"", now / 1000, limit, counters),
+        running=tuple(_parse_running(lease, now / 1000) for lease in running_leases),
+        due=_parse_due(fields.get(b"due") or fields.get("due") or b"", now / 1000, limit, counters),
         counters=counters,
     )

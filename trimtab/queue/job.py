@@ -67,54 +67,54 @@ class Job:
         """For another process, which may settle the job."""
         return Job, (self.lease, self.payload)
 
-    def _part(self, index: int) -> bytes:
+    def _lease_field(self, index: int) -> bytes:
         return self.key.split(b":", min(index + 1, 13))[index]  # an id may have colons
 
     @property
     def id(self) -> str:
         """The request's id."""
-        return self._part(13).decode()
+        return self._lease_field(13).decode()
 
     @property
     def attempt(self) -> int:
         """1 at first, counted up by each failure and each lost worker."""
-        return int(self._part(5))
+        return int(self._lease_field(5))
 
     @property
     def alone(self) -> int:
         """Above 0: it was in hand when several workers were lost. 1: it must not start beside others; 2: it has this one alone."""
-        return int(self._part(3))
+        return int(self._lease_field(3))
 
     @property
     def cost(self) -> int:
         """Slots asked for. `charged` is what it occupies: never more than the limit was when it started."""
-        return int(self._part(7))
+        return int(self._lease_field(7))
 
     @property
     def charged(self) -> int:
         """Slots occupied."""
-        return int(self._part(2))
+        return int(self._lease_field(2))
 
     @property
     def priority(self) -> int:
         """As enqueued."""
-        return int(self._part(8))
+        return int(self._lease_field(8))
 
     @property
     def deadline_at(self) -> float | None:
         """Unix time, seconds, of the server's clock; None without a deadline."""
-        milliseconds = int(self._part(9))
+        milliseconds = int(self._lease_field(9))
         return milliseconds / 1000 if milliseconds else None
 
     @property
     def enqueued_at(self) -> float:
         """Unix time, seconds, of the server's clock."""
-        return int(self._part(10)) / 1e6
+        return int(self._lease_field(10)) / 1e6
 
     @property
     def started_at(self) -> float:
         """Unix time, seconds, of the server's clock."""
-        return int(self._part(0)) / 1e6
+        return int(self._lease_field(0)) / 1e6
 
     def json(self) -> Any:
         """The payload, parsed as JSON."""

@@ -21,43 +21,47 @@ from weakref import ref
 
 from trimtab.queue.job import Job
 
-DEPTH = 3
+MAX_CALLER_DEPTH = 3
 """The program may ask through a function or two of its own."""
 
-Hold = Callable[[], Job | None]
+JobRef = Callable[[], Job | None]
 
 
-def left_behind(holds: Iterable[Hold], asks: FrameType) -> list[Job]:
+def find_leaked_jobs(job_refs: Iterable[JobRef], waiting_frame: FrameType) -> list[Job]:
     """The jobs to which nothing refers but a variable of the frame that waits for more, or of one that called it."""
-    alone = [hold for hold in holds if isinstance(hold, ref) and _references(hold) == _ONE]
-    if not alone:
+    singly_referenced = [
+        job_ref
+        for job_ref in job_refs
+        if isinstance(job_ref, ref) and _reference_count(job_ref) == _SINGLE_REFERENCE_COUNT
+    ]
+    if not singly_referenced:
         return []
-    named = _named(asks)
-    return [job for hold in alone if (job := hold()) is not None and id(job) in named]
+    local_ids = _local_variable_ids(waiting_frame)
+    return [job for job_ref in singly_referenced if (job := job_ref()) is not None and id(job) in local_ids]
 
 
-def _references(hold: Hold) -> int:
-    job = hold()
+def _reference_count(job_ref: JobRef) -> int:
+    job = job_ref()
     return sys.getrefcount(job)
 
 
-def _count_one() -> int:
+def _measure_single_reference() -> int:
     job = Job(b"", b"")
-    return _references(ref(job))
+    return _reference_count(ref(job))
 
 
-_ONE = _count_one()
+_SINGLE_REFERENCE_COUNT = _measure_single_reference()
 
 
-def _named(asks: FrameType) -> set[int]:
-    found: set[int] = set()
-    frame: FrameType | None = asks
-    for _ in range(DEPTH):
+def _local_variable_ids(waiting_frame: FrameType) -> set[int]:
+    ids: set[int] = set()
+    frame: FrameType | None = waiting_frame
+    for _ in range(MAX_CALLER_DEPTH):
         if frame is None:
             break
         names = frame.f_locals
-        found.update(map(id, names.values()))
+        ids.update(map(id, names.values()))
         if type(names) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
             names.clear()  # before Python 3.13 it is a copy, which would keep all of that for as long as the frame lives
         frame = frame.f_back
-    return found
+    return ids

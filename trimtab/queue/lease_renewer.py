@@ -22,28 +22,28 @@ from redis import exceptions as redis_errors
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.queue.job import Job
-from trimtab.queue.leak_detection import left_behind
-from trimtab.queue.notifier import Waker
+from trimtab.queue.leak_detection import find_leaked_jobs
+from trimtab.queue.notifier import WorkNotifier
 from trimtab.queue.protocol import MAX_BATCH, Protocol, Settlement, script
 from trimtab.queue.transport import CALL_SECONDS, connect
 
 log = logging.getLogger("trimtab.queue")
 
 RENEWALS_PER_LEASE = 3
-FORGOTTEN = "the worker forgot it: its program neither completed, failed nor released the job"
+LEAKED_REASON = "the worker forgot it: its program neither completed, failed nor released the job"
 
 
-class Turn(NamedTuple):
+class TakePlan(NamedTuple):
     """What one call of the script `next` may ask for, beside settling what the caller settles."""
 
     take: int
-    back: Sequence[Settlement] = ()
+    to_release: Sequence[Settlement] = ()
     alone: bool = False
     """Nothing else is in hand, and nothing will be until what this call brings is settled."""
     changes: int = 0
 
 
-class Keeper:
+class LeaseRenewer:
     """Renews the leases of the jobs in hand three times per lease, for as long as somebody has the job and it is not settled.
 
     A job that was in hand when several workers were lost may be what ends them. It waits here until the others are settled,
@@ -60,144 +60,155 @@ class Keeper:
         self._redis = redis
         self._held: dict[bytes, Callable[[], Job | None]] = {}
         """Weak: a job that the program has let go of is gone from here too."""
-        self._gone: set[bytes] = set()
-        self._ended: list[Settlement] = []
-        self._takes = 0
+        self._unreferenced: set[bytes] = set()
+        self._pending_failures: list[Settlement] = []
+        self._takes_in_progress = 0
         self._changes = 0
-        self._kept: list[Job] = []
+        self._awaiting_isolation: list[Job] = []
         self.alone = False
         """Nothing may be taken until what is in hand is settled."""
-        self._turns = threading.Lock()
-        self._start = threading.Lock()
-        self._process = 0
+        self._state_lock = threading.Lock()
+        self._start_lock = threading.Lock()
+        self._pid = 0
         self._stop = self._clock.event()
-        self._stir = self._clock.event()
-        self._look_at = math.inf
+        self._wakeup = self._clock.event()
+        self._wake_at = math.inf
         self._renew_now = False
-        self.waker = self._make_waker()
+        self.notifier = self._make_notifier()
 
-    def _make_waker(self) -> Waker:
-        return Waker(self._protocol, self._redis, self._cancel, lambda: self.alone, self._clock)
+    def _make_notifier(self) -> WorkNotifier:
+        return WorkNotifier(self._protocol, self._redis, self._on_cancelled, lambda: self.alone, self._clock)
 
-    def begin(self, take: int, settlements: Sequence[Settlement]) -> Turn:
+    def begin(self, take: int, settlements: Sequence[Settlement]) -> TakePlan:
         """Before each call of `next`; `end` must follow."""
         for _, job, _ in settlements:
             job.settling = True
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             if not take:
-                return Turn(0)
+                return TakePlan(0)
             self.listen()
-        with self._turns:
-            back: list[Settlement] = [(b"back", job, b"") for job in self._kept] if self._kept else []
+        with self._state_lock:
+            to_release: list[Settlement] = (
+                [(b"back", job, b"") for job in self._awaiting_isolation] if self._awaiting_isolation else []
+            )
             if self.alone and take:
-                settled = {job.key for _, job, _ in (*settlements, *back)}
-                if self._takes or self._held.keys() - settled or (back and settlements):
-                    return Turn(0)
-                self.alone = bool(back)
-                take = 1 if back else take
+                settled = {job.key for _, job, _ in (*settlements, *to_release)}
+                if self._takes_in_progress or self._held.keys() - settled or (to_release and settlements):
+                    return TakePlan(0)
+                self.alone = bool(to_release)
+                take = 1 if to_release else take
             if take:
-                self._takes += 1
-            return Turn(take, back, self.alone and bool(back), self._changes)
+                self._takes_in_progress += 1
+            return TakePlan(take, to_release, self.alone and bool(to_release), self._changes)
 
     def end(
-        self, turn: Turn, settlements: Sequence[Settlement], jobs: list[Job] | None, pause_seconds: float = 0.0
+        self, plan: TakePlan, settlements: Sequence[Settlement], jobs: list[Job] | None, pause_seconds: float = 0.0
     ) -> list[Job]:
         """After it, with the jobs that it brought, or None when it failed. Returns those to start now.
 
         Args:
             pause_seconds: when it brought none, how long nothing will be there, as far as Redis knows.
         """
-        if not turn.take and self._process != os.getpid():  # forked: a thread that is not here may have the lock
+        if not plan.take and self._pid != os.getpid():  # forked: a thread that is not here may have the lock
             return jobs or []
-        with self._turns:
-            if turn.take:
-                self._takes -= 1
+        with self._state_lock:
+            if plan.take:
+                self._takes_in_progress -= 1
             if jobs is None:
                 return []
-            again = self._let_go((*settlements, *turn.back) if turn.back else settlements)
-            if jobs or settlements or turn.take:
-                self._tell_waker(turn, bool(jobs or settlements), again, None if jobs else pause_seconds)
+            will_return = self._stop_renewing((*settlements, *plan.to_release) if plan.to_release else settlements)
+            if jobs or settlements or plan.take:
+                self._update_notifier(plan, bool(jobs or settlements), will_return, None if jobs else pause_seconds)
             for job in jobs:
                 self._held[job.key] = ref(job)
                 job.held = self._held
-            if turn.back:
-                self._kept = [job for job in self._kept if job.key in self._held]
-                self.alone = bool(self._kept)
+            if plan.to_release:
+                self._awaiting_isolation = [job for job in self._awaiting_isolation if job.key in self._held]
+                self.alone = bool(self._awaiting_isolation)
             if len(jobs) == 1 and jobs[0].alone:
                 self.alone = True
                 if jobs[0].alone == 1:
-                    self._kept.append(jobs[0])
+                    self._awaiting_isolation.append(jobs[0])
                     return []
             return jobs
 
-    def _let_go(self, settlements: Sequence[Settlement]) -> bool:
+    def _stop_renewing(self, settlements: Sequence[Settlement]) -> bool:
         """Returns whether any of them comes back."""
-        again = False
+        will_return = False
         for verb, job, _ in settlements:
             self._held.pop(job.key, None)
-            again = again or verb != b"done"
-        return again
+            will_return = will_return or verb != b"done"
+        return will_return
 
-    def _tell_waker(self, turn: Turn, changed: bool, again: bool, pause_seconds: float | None) -> None:
+    def _update_notifier(self, plan: TakePlan, changed: bool, will_return: bool, pause_seconds: float | None) -> None:
         # What another call has changed since this one began, it could not know.
-        if turn.take and pause_seconds is not None and turn.changes == self._changes:
-            self.waker.rest(pause_seconds)
+        if plan.take and pause_seconds is not None and plan.changes == self._changes:
+            self.notifier.record_empty(pause_seconds)
         elif changed:
-            self.waker.stir(again)
+            self.notifier.record_activity(will_return)
         self._changes += changed
 
     def time_out(self, job: Job, seconds: float) -> None:
         """Count this attempt as failed unless it is settled within so many seconds."""
         job.allowed_seconds = seconds
         job.ends_at = self._clock.monotonic() + seconds
-        if job.ends_at < self._look_at:
-            self._stir.set()
+        if job.ends_at < self._wake_at:
+            self._wakeup.set()
 
-    def doubt(self, asks: FrameType, seconds: float) -> None:
+    def expire_leaked_jobs(self, waiting_frame: FrameType, seconds: float) -> None:
         """This frame has waited so long for more work, in vain. What it has forgotten ends within a lease."""
-        for job in left_behind(list(self._held.values()), asks) if self._held else ():
+        for job in find_leaked_jobs(list(self._held.values()), waiting_frame) if self._held else ():
             job.left_seconds += seconds
-            if job.left_seconds >= self._protocol.settings.lease_seconds * 2 / 3 and self._end(job.key, job, FORGOTTEN):
+            if job.left_seconds >= self._protocol.settings.lease_seconds * 2 / 3 and self._fail_attempt(
+                job.key, job, LEAKED_REASON
+            ):
                 job.lost = True
-                self._stir.set()
+                self._wakeup.set()
 
     def listen(self) -> None:
         """Start the threads: at the first job, and after a fork, which copies the jobs in hand but not the threads."""
-        if self._process == os.getpid():
+        if self._pid == os.getpid():
             return
-        with self._start:
-            if self._process == os.getpid():
+        with self._start_lock:
+            if self._pid == os.getpid():
                 return
-            self._turns = threading.Lock()
-            self._held, self._gone, self._ended, self._kept, self._takes, self.alone = {}, set(), [], [], 0, False
-            self._stop, self._stir = self._clock.event(), self._clock.event()
-            self.waker = self._make_waker()
-            self._process = os.getpid()
-            self._clock.start_thread(partial(self._watch, self._stop, self._stir), "trimtab-leases")
-            self.waker.listen()
+            self._state_lock = threading.Lock()
+            (
+                self._held,
+                self._unreferenced,
+                self._pending_failures,
+                self._awaiting_isolation,
+                self._takes_in_progress,
+                self.alone,
+            ) = {}, set(), [], [], 0, False
+            self._stop, self._wakeup = self._clock.event(), self._clock.event()
+            self.notifier = self._make_notifier()
+            self._pid = os.getpid()
+            self._clock.start_thread(partial(self._run, self._stop, self._wakeup), "trimtab-leases")
+            self.notifier.listen()
 
-    def _watch(self, stop: threading.Event, stir: threading.Event) -> None:
+    def _run(self, stop: threading.Event, wakeup: threading.Event) -> None:
         interval = self._protocol.settings.lease_seconds / RENEWALS_PER_LEASE
         link = connect(self._redis, self._protocol.all_keys, min(CALL_SECONDS, interval))
         renew_at = self._clock.monotonic() + interval
         while True:
-            self._look_at = math.inf  # a time-out that is set from here on stirs
-            stir.clear()
-            self._look_at = min(renew_at, self._first_end())
+            self._wake_at = math.inf  # a time-out that is set from here on stirs
+            wakeup.clear()
+            self._wake_at = min(renew_at, self._earliest_timeout())
             if not stop.is_set():
-                stir.wait(max(0.0, self._look_at - self._clock.monotonic()))
+                wakeup.wait(max(0.0, self._wake_at - self._clock.monotonic()))
             if stop.is_set():
                 break
             try:
-                self._end_late()
+                self._fail_timed_out()
                 if self._clock.monotonic() >= renew_at:
-                    self._end_forgotten()
+                    self._fail_unreferenced()
                     self._renew_now = True
                 if self._renew_now:
                     self._renew_now = False
                     self._renew_once(link)
                     renew_at = self._clock.monotonic() + interval
-                self._settle_ended(link)
+                self._send_pending_failures(link)
             except redis_errors.RedisError as error:
                 renew_at = self._clock.monotonic() + interval / 10  # the lease is running out: ask again soon
                 log.warning("leases not renewed, trying again: %s", error)
@@ -206,41 +217,41 @@ class Keeper:
                 log.exception("leases not renewed, trying again")
         link.close()
 
-    def _first_end(self) -> float:
-        jobs = [hold() for hold in list(self._held.values())]
+    def _earliest_timeout(self) -> float:
+        jobs = [job_ref() for job_ref in list(self._held.values())]
         return min((job.ends_at for job in jobs if job is not None and not job.settling), default=math.inf)
 
-    def _end_late(self) -> None:
+    def _fail_timed_out(self) -> None:
         now = self._clock.monotonic()
-        for key, hold in list(self._held.items()):
-            job = hold()
+        for key, job_ref in list(self._held.items()):
+            job = job_ref()
             if job is None or job.settling or now < job.ends_at:
                 continue
-            if self._end(key, job, f"timed out after {job.allowed_seconds:g} s"):
+            if self._fail_attempt(key, job, f"timed out after {job.allowed_seconds:g} s"):
                 job.timed_out = job.lost = True
                 _interrupt(job)
 
-    def _end_forgotten(self) -> None:
+    def _fail_unreferenced(self) -> None:
         """Those that nobody had at the last renewal either."""
-        gone = {key for key, hold in list(self._held.items()) if hold() is None}
-        for key in gone & self._gone:
-            self._end(key, Job(key, b""), FORGOTTEN)
-        self._gone = gone
+        unreferenced = {key for key, job_ref in list(self._held.items()) if job_ref() is None}
+        for key in unreferenced & self._unreferenced:
+            self._fail_attempt(key, Job(key, b""), LEAKED_REASON)
+        self._unreferenced = unreferenced
 
-    def _end(self, key: bytes, job: Job, reason: str) -> bool:
+    def _fail_attempt(self, key: bytes, job: Job, reason: str) -> bool:
         if self._held.pop(key, None) is None:
             return False  # settled just now
         log.warning("request %s, attempt %d: %s", job.id, job.attempt, reason)
-        self._ended.append(self._protocol.failure(job, reason, True, None))
+        self._pending_failures.append(self._protocol.failure(job, reason, True, None))
         return True
 
-    def _settle_ended(self, link: Any) -> None:
-        while self._ended:
-            link.evaluate(script("next"), self._protocol.next(0, self._ended[:MAX_BATCH]))
-            del self._ended[:MAX_BATCH]
-            with self._turns:
+    def _send_pending_failures(self, link: Any) -> None:
+        while self._pending_failures:
+            link.evaluate(script("next"), self._protocol.next(0, self._pending_failures[:MAX_BATCH]))
+            del self._pending_failures[:MAX_BATCH]
+            with self._state_lock:
                 self._changes += 1
-                self.waker.stir(again=True)
+                self.notifier.record_activity(will_return=True)
 
     def _renew_once(self, link: Any) -> None:
         held = list(self._held)
@@ -248,39 +259,39 @@ class Keeper:
             keys = held[first : first + MAX_BATCH]
             flags = link.evaluate(script("renew"), [self._protocol.lease_ms, *keys])
             for key, flag in zip(keys, flags, strict=True):
-                job = self._held.get(key, _nobody)() if flag != ord("1") else None
+                job = self._held.get(key, _no_job)() if flag != ord("1") else None
                 if job is None or job.settling:
                     continue
                 if flag == ord("2"):
-                    _call_off(job)
+                    _mark_cancelled(job)
                 else:
                     job.lost = True
                     self._held.pop(key, None)
                     log.warning("lease lost: %s", job)
 
-    def _cancel(self, name: str | None) -> None:
+    def _on_cancelled(self, name: str | None) -> None:
         if name is None:
             self._renew_now = True  # the reply tells which are cancelled
-            self._stir.set()
-        for hold in list(self._held.values()):
-            job = hold()
+            self._wakeup.set()
+        for job_ref in list(self._held.values()):
+            job = job_ref()
             if job is not None and job.id == name:
-                _call_off(job)
+                _mark_cancelled(job)
 
     def close(self) -> None:
         """End the threads. Leases still in hand run out by themselves."""
         self._stop.set()
-        self._stir.set()
-        self.waker.close()
+        self._wakeup.set()
+        self.notifier.close()
         self._held.clear()
-        self._process = 0
+        self._pid = 0
 
 
-def _nobody() -> None:
+def _no_job() -> None:
     return None
 
 
-def _call_off(job: Job) -> None:
+def _mark_cancelled(job: Job) -> None:
     if not job.cancelled:
         job.cancelled = True
         _interrupt(job)

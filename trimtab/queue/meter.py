@@ -118,14 +118,14 @@ class Window:
         seen = 0.0
         for bucket, count in sorted(self.service.items()):
             if count and seen + count >= rank:
-                low, high = (0.0, bucket_bound_seconds(0)) if bucket == 0 else _bounds(bucket)
+                low, high = (0.0, bucket_bound_seconds(0)) if bucket == 0 else _bucket_bounds(bucket)
                 part = (rank - seen) / count
                 return high * part if bucket == 0 else low * (high / low) ** part
             seen += count
         return None
 
 
-def _bounds(bucket: int) -> tuple[float, float]:
+def _bucket_bounds(bucket: int) -> tuple[float, float]:
     return bucket_bound_seconds(bucket - 1), bucket_bound_seconds(bucket)
 
 

@@ -31,32 +31,32 @@ from trimtab.queue.transport import CALL_SECONDS, Link, connect
 log = logging.getLogger("trimtab.queue")
 
 BLOCK_SECONDS = 3.0
-IDLE_SECONDS = 4.0
+IDLE_POLL_SECONDS = 4.0
 """So long one sleeper asks for all of them. Above BLOCK_SECONDS: an empty queue is seen before anybody asks it."""
 POKE_SECONDS = 2.0
 ALONE_PAUSE_SECONDS = 0.05
 """How long to wait before asking again whether a job that runs alone has been settled."""
 RECONNECT_SECONDS = 0.5
 
-Ring = Callable[[], object]
+WakeCallback = Callable[[], object]
 
 
-def warn_of_loss(client: Any) -> None:
+def warn_if_not_durable(client: Any) -> None:
     """Say once what this Redis does with requests when it is full or restarts. Silent where INFO is not allowed."""
     try:
         memory, disk = client.info("memory"), client.info("persistence")
     except Exception:  # noqa: BLE001 - who needs to know what is wrong with Redis learns it from his own calls
         return
-    faults = []
+    risks = []
     if (policy := memory.get("maxmemory_policy", "noeviction")) != "noeviction":
-        faults.append(f"evicts keys when it is full (maxmemory-policy is {policy}; set it to noeviction)")
+        risks.append(f"evicts keys when it is full (maxmemory-policy is {policy}; set it to noeviction)")
     if disk.get("aof_enabled") == 0:
-        faults.append("loses what came after its last snapshot when it restarts (set appendonly to yes)")
-    if faults:
-        log.warning("requests can be lost: this Redis %s", " and ".join(faults))
+        risks.append("loses what came after its last snapshot when it restarts (set appendonly to yes)")
+    if risks:
+        log.warning("requests can be lost: this Redis %s", " and ".join(risks))
 
 
-class Waker:
+class WorkNotifier:
     """For one queue in one process.
 
     Args:
@@ -75,71 +75,73 @@ class Waker:
     ) -> None:
         self._protocol = protocol
         self._redis = redis
-        self._cancelled = cancelled
+        self._on_cancelled = cancelled
         self._alone = alone
         self._clock = clock
-        self._ask_at = 0.0
+        self._poll_at = 0.0
         """When to poll for work even without a wake-up, by `Clock.monotonic`."""
-        self._asked = False
+        self._polled_on_timer = False
         self._empty = False
-        self._asleep: dict[Ring, None] = {}
+        self._waiters: dict[WakeCallback, None] = {}
         self._changed = threading.Condition()
-        self._waits: threading.Thread | None = None
-        self._listens: threading.Thread | None = None
+        self._wait_thread: threading.Thread | None = None
+        self._listen_thread: threading.Thread | None = None
         self._stop = threading.Event()
 
     @property
-    def quiet(self) -> bool:
+    def is_known_empty(self) -> bool:
         """Whether there is nothing to take, as far as this process knows: `sleep` at once."""
-        return self._empty and self._clock.monotonic() < self._ask_at
+        return self._empty and self._clock.monotonic() < self._poll_at
 
-    def rest(self, seconds: float) -> None:
+    def record_empty(self, seconds: float) -> None:
         """The script `next` brought nothing, and for so long it will not, unless somebody is woken."""
-        self._empty, self._asked = True, False
-        self._ask_at = self._clock.monotonic() + seconds
+        self._empty, self._polled_on_timer = True, False
+        self._poll_at = self._clock.monotonic() + seconds
 
-    def stir(self, again: bool) -> None:
-        """Something was taken or settled. `again`: it will come back, and nobody will be woken for it."""
+    def record_activity(self, will_return: bool) -> None:
+        """Something was taken or settled. `will_return`: it will come back, and nobody will be woken for it."""
         self._empty = False
-        if again or self._asked:  # what was taken because its time had come may not have been the only one
-            self._ask_at, self._asked = 0.0, False
+        if (
+            will_return or self._polled_on_timer
+        ):  # what was taken because its time had come may not have been the only one
+            self._poll_at, self._polled_on_timer = 0.0, False
 
-    def sleep(self, ring: Ring) -> float:
-        """`ring` will be called when there may be something to take. Returns after how many seconds to get up without it."""
+    def register_waiter(self, wake: WakeCallback) -> float:
+        """`wake` will be called when there may be something to take. Returns after how many seconds to get up without it."""
         with self._changed:
-            self._asleep[ring] = None
+            self._waiters[wake] = None
             self._changed.notify()
-            if self._waits is None:
-                self._waits = threading.Thread(target=self._wait, name="trimtab-wake", daemon=True)
-                self._waits.start()
-        return max(0.0, self._ask_at - self._clock.monotonic())
+            if self._wait_thread is None:
+                self._wait_thread = threading.Thread(target=self._wait, name="trimtab-wake", daemon=True)
+                self._wait_thread.start()
+        return max(0.0, self._poll_at - self._clock.monotonic())
 
-    def get_up(self, ring: Ring) -> bool:
+    def unregister_waiter(self, wake: WakeCallback) -> bool:
         """After each `sleep`, however it ended. Returns whether to ask for work now."""
         with self._changed:
-            if ring not in self._asleep:
+            if wake not in self._waiters:
                 return True
-            del self._asleep[ring]
+            del self._waiters[wake]
             now = self._clock.monotonic()
-            if now < self._ask_at:
+            if now < self._poll_at:
                 return False
-            self._ask_at, self._asked = now + IDLE_SECONDS, True  # one asks for all
+            self._poll_at, self._polled_on_timer = now + IDLE_POLL_SECONDS, True  # one asks for all
             return True
 
-    def pass_on(self, ring: Ring) -> None:
+    def hand_over_wakeup(self, wake: WakeCallback) -> None:
         """Instead of `get_up`, by who will not ask for work."""
-        if self.get_up(ring):
-            self._ask_at = 0.0
+        if self.unregister_waiter(wake):
+            self._poll_at = 0.0
             self._wake_one()
 
     def _wake_one(self) -> bool:
         while not self._alone():
             with self._changed:
-                if not self._asleep:
+                if not self._waiters:
                     return False
-                ring, _ = self._asleep.popitem()
+                wake, _ = self._waiters.popitem()
             with contextlib.suppress(RuntimeError):  # its event loop was closed
-                ring()
+                wake()
                 return True
         return False
 
@@ -147,7 +149,7 @@ class Waker:
         link = connect(self._redis, self._protocol.all_keys, BLOCK_SECONDS + CALL_SECONDS)
         while not self._stop.is_set():
             with self._changed:
-                if not self._asleep:
+                if not self._waiters:
                     if not self._stop.is_set():  # `close` may have notified before this thread took the lock
                         self._changed.wait()
                     continue
@@ -158,7 +160,7 @@ class Waker:
                 self._wait_once(link)
             except Exception as error:  # noqa: BLE001 - whatever it is: those who sleep depend on this thread
                 log.info("not waiting for work, trying again: %s", error)
-                self._ask_at = 0.0  # they see for themselves, and say what is wrong
+                self._poll_at = 0.0  # they see for themselves, and say what is wrong
                 self._stop.wait(RECONNECT_SECONDS)
         link.close()
 
@@ -168,26 +170,26 @@ class Waker:
             if not self._wake_one():
                 link.evaluate(script("poke"), [self._protocol.default_limit])  # somebody else may need it
             return
-        ask_at = self._ask_at
-        if ask_at and not link.client.exists(*keys.busy) and self._ask_at == ask_at:
-            self._ask_at = self._clock.monotonic() + IDLE_SECONDS  # what comes from here on wakes
+        poll_at = self._poll_at
+        if poll_at and not link.client.exists(*keys.busy) and self._poll_at == poll_at:
+            self._poll_at = self._clock.monotonic() + IDLE_POLL_SECONDS  # what comes from here on wakes
 
     def listen(self) -> None:
         """Hear of cancelled requests, and wake workers as soon as the limit is raised."""
         with self._changed:
-            if self._listens is None:
-                self._listens = threading.Thread(target=self._listen, name="trimtab-limit", daemon=True)
-                self._listens.start()
+            if self._listen_thread is None:
+                self._listen_thread = threading.Thread(target=self._listen, name="trimtab-limit", daemon=True)
+                self._listen_thread.start()
 
     def _listen(self) -> None:
         link = connect(self._redis, self._protocol.all_keys)
         client: Any = link.client
-        warn_of_loss(client)
+        warn_if_not_durable(client)
         channels = [self._protocol.changed, self._protocol.keys.cancelled]
         while not self._stop.is_set():
             try:
                 with contextlib.closing(Subscription(client, channels, log, self._clock.monotonic)) as subscription:
-                    self._hear(link, subscription)
+                    self._dispatch_messages(link, subscription)
             except redis_errors.NoPermissionError as error:
                 if len(channels) == 1:
                     log.warning("not allowed to listen, so a raised limit is noticed within seconds only: %s", error)
@@ -198,7 +200,7 @@ class Waker:
                 self._stop.wait(RECONNECT_SECONDS)
         link.close()
 
-    def _hear(self, link: Any, subscription: Subscription) -> None:
+    def _dispatch_messages(self, link: Any, subscription: Subscription) -> None:
         poke_at, poked_at = math.inf, -math.inf
         while not self._stop.is_set():
             now = self._clock.monotonic()
@@ -213,11 +215,11 @@ class Waker:
                 for part in (message["channel"], message["data"])
             )
             if message["type"] == "subscribe":
-                self._cancelled(None)
+                self._on_cancelled(None)
             elif name == self._protocol.changed:
                 poke_at = max(self._clock.monotonic(), poked_at + POKE_SECONDS)
             else:
-                self._cancelled(data)
+                self._on_cancelled(data)
 
     def close(self) -> None:
         """End both threads."""

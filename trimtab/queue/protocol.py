@@ -40,7 +40,7 @@ MAX_ID_BYTES = 200
 MAX_PRIORITY = 1000
 MAX_COST = 1_000_000
 
-LONGEST_DUE_SECONDS = 366 * 86_400.0
+MAX_DUE_SECONDS = 366 * 86_400.0
 Time = float | str | timedelta | datetime
 """A moment as people say it: seconds from now, also as `8h`, a timedelta, or a date."""
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -99,14 +99,14 @@ class Settings:
 
     def __post_init__(self) -> None:
         """Refuse what cannot work, by name."""
-        for name, least in (
+        for name, minimum in (
             *(("default_limit", 0), ("lease_seconds", 0.1), ("max_attempts", 1), ("result_ttl_seconds", 1)),
             *(("priority_seconds", 0), ("backoff_seconds", 0), ("timeout_seconds", 0.01)),
             *(("max_dead_letters", 0), ("dead_letter_ttl_seconds", 1)),
         ):
             value = getattr(self, name)
-            if not least <= value < math.inf:
-                raise ValueError(f"{name} is {value}; it must be at least {least}")
+            if not minimum <= value < math.inf:
+                raise ValueError(f"{name} is {value}; it must be at least {minimum}")
         if self.max_length is not None and self.max_length < 1:
             raise ValueError(f"max_length is {self.max_length}; it must be at least 1, or None for no bound")
 
@@ -115,11 +115,11 @@ class Settings:
         return min(60.0, self.backoff_seconds * 2.0 ** min(attempt - 1, 99)) * random.uniform(0.5, 1.5)  # noqa: S311 - no secret
 
 
-def _number(value: float) -> bytes:
+def _encode_int(value: float) -> bytes:
     return b"%d" % value
 
 
-def _about(request: Request) -> bytes:
+def _encode_attributes(request: Request) -> bytes:
     """What a plain request has no need to say."""
     if not 1 <= request.cost <= MAX_COST:
         raise ValueError(f"cost is {request.cost}; it must be 1 to {MAX_COST}")
@@ -131,15 +131,15 @@ def _about(request: Request) -> bytes:
             raise ValueError(f"deadline is {request.deadline}; it is in seconds from now, above 0")
         wait_ms = max(1, math.ceil(request.deadline * 1000))
     digest = b"0" if request.id is None else hashlib.sha256(request.payload).hexdigest()[:16].encode()
-    about = b"%d %d %d %b" % (request.priority, wait_ms, request.cost, digest)
+    attributes = b"%d %d %d %b" % (request.priority, wait_ms, request.cost, digest)
     if request.due is None:
-        return about
-    due = seconds(request.due)
-    if due is None or due > LONGEST_DUE_SECONDS:
+        return attributes
+    due = parse_delay_seconds(request.due)
+    if due is None or due > MAX_DUE_SECONDS:
         raise ValueError(
             f"due is {request.due!r}; it is seconds from now, such as 3600 or '8h', a timedelta or a datetime, at most a year ahead"
         )
-    return b"%b %d" % (about, math.ceil(due * 1000))
+    return b"%b %d" % (attributes, math.ceil(due * 1000))
 
 
 class Protocol:
@@ -155,16 +155,18 @@ class Protocol:
         self.limit = keys.limit
         self.changed = keys.changed
         self.all_keys = tuple(key.encode() for key in self.keys.script_keys(keys.limit))
-        self.default_limit = _number(settings.default_limit)
-        self.lease_ms = _number(settings.lease_seconds * 1000)
-        self.aging_us = _number(settings.priority_seconds * 1e6)
+        self.default_limit = _encode_int(settings.default_limit)
+        self.lease_ms = _encode_int(settings.lease_seconds * 1000)
+        self.aging_us = _encode_int(settings.priority_seconds * 1e6)
         # The settings are one argument: each one costs Redis as much as a third of a command.
-        self._enqueue_settings = b" ".join((b"0", self.default_limit, _number(settings.max_length or 0), self.aging_us))
+        self._enqueue_settings = b" ".join(
+            (b"0", self.default_limit, _encode_int(settings.max_length or 0), self.aging_us)
+        )
         self._next_settings = b" ".join(
             (
-                *(self.lease_ms, self.default_limit, _number(settings.result_ttl_seconds * 1000)),
-                *(_number(settings.max_attempts), self.aging_us, _number(settings.max_dead_letters)),
-                _number(settings.dead_letter_ttl_seconds * 1000),
+                *(self.lease_ms, self.default_limit, _encode_int(settings.result_ttl_seconds * 1000)),
+                *(_encode_int(settings.max_attempts), self.aging_us, _encode_int(settings.max_dead_letters)),
+                _encode_int(settings.dead_letter_ttl_seconds * 1000),
             )
         )
         self._prefix = secrets.token_hex(4).encode() + b"."
@@ -178,21 +180,21 @@ class Protocol:
         arguments = [self._enqueue_settings]
         ids = []
         for request in requests:
-            given = request.id
-            if given is not None and not isinstance(given, str):
-                raise TypeError(f"id {given!r} must be a text, not {type(given).__name__}")
-            raw = os.urandom(16).hex().encode() if given is None else given.encode()
-            if given is not None and not (0 < len(raw) <= MAX_ID_BYTES and given.isprintable()):
-                raise ValueError(f"id {given!r} must be 1 to {MAX_ID_BYTES} bytes of printable text")
+            given_id = request.id
+            if given_id is not None and not isinstance(given_id, str):
+                raise TypeError(f"id {given_id!r} must be a text, not {type(given_id).__name__}")
+            raw = os.urandom(16).hex().encode() if given_id is None else given_id.encode()
+            if given_id is not None and not (0 < len(raw) <= MAX_ID_BYTES and given_id.isprintable()):
+                raise ValueError(f"id {given_id!r} must be 1 to {MAX_ID_BYTES} bytes of printable text")
             if not isinstance(request.payload, bytes):
                 raise TypeError(f"payload must be bytes, not {type(request.payload).__name__}; to_json() makes some")
-            about = b""
+            attributes = b""
             plain = request.deadline is None and request.due is None
-            if given is not None or request.priority or request.cost != 1 or not plain:
-                about = _about(request)
-                if given is not None:
-                    repeat(arguments)
-            arguments += (raw, request.payload, about)
+            if given_id is not None or request.priority or request.cost != 1 or not plain:
+                attributes = _encode_attributes(request)
+                if given_id is not None:
+                    mark_repeated(arguments)
+            arguments += (raw, request.payload, attributes)
             ids.append(raw.decode())
         return arguments, ids
 
@@ -212,7 +214,7 @@ class Protocol:
     def next(
         self, n: int, settlements: Sequence[Settlement], back: Sequence[Settlement] = (), alone: bool = False
     ) -> list[bytes]:
-        """Arguments of the script `next`. `repeat` them before the same call goes out again."""
+        """Arguments of the script `next`. `mark_repeated` them before the same call goes out again."""
         if not 0 <= n <= MAX_BATCH or len(settlements) > MAX_BATCH:
             raise ValueError(f"{n} to take and {len(settlements)} to settle; each must be 0 to {MAX_BATCH}")
         arguments = [b"0 %d %d %b" % (n, alone, self._next_settings), self.nonce()]
@@ -222,31 +224,31 @@ class Protocol:
 
     def failure(self, job: Job, reason: object, retry: bool, after_seconds: object) -> Settlement:
         """How to settle an attempt that failed. Never raises: what cannot be used is said in the reason."""
-        said = text(reason)
+        message = safe_str(reason)
         if not retry:
-            return b"dead", job, said.encode(errors="replace")
-        delay = None if after_seconds is None else seconds(after_seconds)
+            return b"dead", job, message.encode(errors="replace")
+        delay = None if after_seconds is None else parse_delay_seconds(after_seconds)
         if delay is None:
             delay = self.settings.backoff(job.attempt)
             if after_seconds is not None:
-                said += f" (after_seconds is {text(after_seconds)[:100]!r}, no number of seconds: the queue's own back-off was used)"
-        return b"retry", job, f"{math.ceil(delay * 1000)}:{said}".encode(errors="replace")
+                message += f" (after_seconds is {safe_str(after_seconds)[:100]!r}, no number of seconds: the queue's own back-off was used)"
+        return b"retry", job, f"{math.ceil(delay * 1000)}:{message}".encode(errors="replace")
 
     def outcome(self, job: Job, error: BaseException) -> Settlement:
         """How to settle a request whose handler raised. Never raises itself, whatever the error is."""
-        said = text(error)
+        message = safe_str(error)
         if isinstance(error, Reject):
-            return self.failure(job, said or "rejected", retry=False, after_seconds=None)
+            return self.failure(job, message or "rejected", retry=False, after_seconds=None)
         if isinstance(error, Retry):
-            return self.failure(job, said, retry=True, after_seconds=getattr(error, "after_seconds", None))
-        return self.failure(job, f"{type(error).__name__}: {said}", retry=True, after_seconds=None)
+            return self.failure(job, message, retry=True, after_seconds=getattr(error, "after_seconds", None))
+        return self.failure(job, f"{type(error).__name__}: {message}", retry=True, after_seconds=None)
 
 
-LONGEST_DELAY_SECONDS = 1e10
+MAX_DELAY_SECONDS = 1e10
 """Some 300 years: beyond, a number is no time."""
 
 
-def text(value: object) -> str:
+def safe_str(value: object) -> str:
     """`str(value)`, also of an object that raises when asked for it."""
     try:
         return str(value)
@@ -254,7 +256,7 @@ def text(value: object) -> str:
         return f"a {type(value).__name__} without a text: its __str__ raised {type(error).__name__}"
 
 
-def seconds(value: Any) -> float | None:
+def parse_delay_seconds(value: Any) -> float | None:
     """A time from now as people have it: a number, also as text, a timedelta, or a date, such as that of a Retry-After header. None if it is none.
 
     What has passed is 0: at once.
@@ -276,15 +278,15 @@ def seconds(value: Any) -> float | None:
         number = float(value)
     except Exception:  # noqa: BLE001 - a handler's own class may raise anything
         return None
-    return max(0.0, number) if number < LONGEST_DELAY_SECONDS and number != -math.inf else None
+    return max(0.0, number) if number < MAX_DELAY_SECONDS and number != -math.inf else None
 
 
-def repeat(arguments: list[bytes]) -> None:
+def mark_repeated(arguments: list[bytes]) -> None:
     """Say to `enqueue` that its ids may be known, or to `next` that the reply to the same call was lost."""
     arguments[0] = b"1" + arguments[0][1:]
 
 
-def done(job: Job, result: bytes | None) -> Settlement:
+def completion(job: Job, result: bytes | None) -> Settlement:
     """How to settle a request with its result.
 
     Raises:
@@ -295,12 +297,12 @@ def done(job: Job, result: bytes | None) -> Settlement:
     return b"done", job, result or b""
 
 
-def jobs(reply: Any) -> list[Job]:
+def parse_jobs(reply: Any) -> list[Job]:
     """The jobs in a reply of `next`."""
     return [Job(reply[i], reply[i + 1]) for i in range(2, len(reply), 2)]
 
 
-def lost(reply: Any, settlements: Sequence[Settlement]) -> tuple[str, ...]:
+def lost_ids(reply: Any, settlements: Sequence[Settlement]) -> tuple[str, ...]:
     """Ids of the settled jobs whose lease had gone."""
     flags = reply[1]
     if 48 not in flags:  # ord("0")
@@ -308,7 +310,7 @@ def lost(reply: Any, settlements: Sequence[Settlement]) -> tuple[str, ...]:
     return tuple(job.id for flag, (_, job, _) in zip(flags, settlements, strict=False) if flag == 48)
 
 
-def final(request_id: str, reply: Any) -> bytes | None:
+def parse_result(request_id: str, reply: Any) -> bytes | None:
     """The result in a reply of `look`; None while the request is pending.
 
     Raises:
@@ -332,7 +334,7 @@ def final(request_id: str, reply: Any) -> bytes | None:
     )
 
 
-def slices(ids: Iterable[str]) -> Iterator[list[bytes]]:
+def id_batches(ids: Iterable[str]) -> Iterator[list[bytes]]:
     """As many ids as one call may carry, again and again."""
     named = (name.encode() for name in ids)
     while part := list(itertools.islice(named, MAX_BATCH)):
@@ -345,7 +347,7 @@ def pages(offset: int, count: int) -> Iterator[tuple[int, int]]:
         yield first, min(MAX_BATCH, offset + count - first)
 
 
-def dead_letters(reply: Any) -> list[DeadLetter]:
+def parse_dead_letters(reply: Any) -> list[DeadLetter]:
     """The dead letters in a reply of `dead list`."""
     rows: Iterable[Any] = zip(*[iter(reply)] * 5, strict=True)
     return [

@@ -15,25 +15,25 @@ from typing import Any, Self
 from redis import Redis, RedisCluster
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab._pickling import Remade
+from trimtab._pickling import PickledByArguments
 from trimtab._subscription import Message, Subscription
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
-from trimtab.queue.lease_renewer import Keeper, Turn
+from trimtab.queue.lease_renewer import LeaseRenewer, TakePlan
 from trimtab.queue.notifier import ALONE_PAUSE_SECONDS
 from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, script
-from trimtab.queue.transport import ClusterLink, connect, persist, routing_errors
+from trimtab.queue.transport import ClusterLink, call_with_retry, connect, routing_errors
 from trimtab.queue.worker import Handler, work
 
 log = logging.getLogger("trimtab.queue")
 
-LOOK_AGAIN_SECONDS = 5.0
+RESULT_POLL_SECONDS = 5.0
 """A waiter is told by a message; should that get lost with a connection, it looks by itself."""
 
 
-class RequestQueue(Remade):
+class RequestQueue(PickledByArguments):
     """At most `limit` requests in flight, fleet-wide, and none lost. Safe to share between threads, and across forks.
 
     Args:
@@ -86,7 +86,7 @@ class RequestQueue(Remade):
         self._clock = _clock
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
-        self._keeper = Keeper(self.protocol, redis, _clock)
+        self._keeper = LeaseRenewer(self.protocol, redis, _clock)
 
     # Producers
 
@@ -127,8 +127,8 @@ class RequestQueue(Remade):
             return []
         arguments, ids = self.protocol.enqueue(batch)
         if isinstance(self._link, ClusterLink):  # redis-py repeats a cluster's calls by itself
-            wire.repeat(arguments)
-        self.protocol.check_accepted(self._call(script("enqueue"), arguments, told=True))
+            wire.mark_repeated(arguments)
+        self.protocol.check_accepted(self._run_script(script("enqueue"), arguments, mark_repeats=True))
         return ids
 
     def wait(self, id: str, timeout_seconds: float | None = None) -> bytes:  # noqa: A002 - the public word for it
@@ -141,34 +141,38 @@ class RequestQueue(Remade):
             UnknownRequest: never enqueued, or forgotten.
             WaitTimedOut: none within `timeout_seconds`.
         """
-        result = self._look(id, register=False)
+        result = self._fetch_result(id, register=False)
         if result is not None:
             return result
-        end = None if timeout_seconds is None else time.monotonic() + timeout_seconds
+        deadline = None if timeout_seconds is None else time.monotonic() + timeout_seconds
         channel = f"{self.protocol.keys.waiters}:{id}"
         with contextlib.closing(Subscription(self._link.client, [channel], log)) as subscription:
             # Subscribe, then register, then look: whatever ends the request from here on is heard.
-            self._hear(subscription, min(LOOK_AGAIN_SECONDS, math.inf if timeout_seconds is None else timeout_seconds))
+            self._receive(
+                subscription, min(RESULT_POLL_SECONDS, math.inf if timeout_seconds is None else timeout_seconds)
+            )
             while True:
-                result = self._look(id, register=True)
+                result = self._fetch_result(id, register=True)
                 if result is not None:
                     return result
-                left = LOOK_AGAIN_SECONDS if end is None else min(LOOK_AGAIN_SECONDS, end - time.monotonic())
-                if left <= 0:
+                remaining = (
+                    RESULT_POLL_SECONDS if deadline is None else min(RESULT_POLL_SECONDS, deadline - time.monotonic())
+                )
+                if remaining <= 0:
                     raise WaitTimedOut(id, timeout_seconds or 0.0)
-                if self._hear(subscription, left) is None:
+                if self._receive(subscription, remaining) is None:
                     self.step([], 0)  # should no worker be there, nothing else sees that deadlines and leases end
 
-    def _hear(self, subscription: Subscription, seconds: float) -> Message | None:
+    def _receive(self, subscription: Subscription, seconds: float) -> Message | None:
         def receive(_repeated: bool) -> Message | None:
             with routing_errors(self._link.client):
                 return subscription.receive(seconds)
 
-        message: Message | None = persist(receive, self.settings.timeout_seconds)
+        message: Message | None = call_with_retry(receive, self.settings.timeout_seconds)
         return message
 
-    def _look(self, name: str, *, register: bool) -> bytes | None:
-        return wire.final(name, self._call(script("look"), [name.encode(), b"1" if register else b"0"]))
+    def _fetch_result(self, name: str, *, register: bool) -> bytes | None:
+        return wire.parse_result(name, self._run_script(script("look"), [name.encode(), b"1" if register else b"0"]))
 
     def cancel(self, id: str) -> bool:  # noqa: A002 - the public word for it
         """Call a request off. It never starts; if it has started, its handler sees `job.cancelled`, and whatever it returns is dropped.
@@ -176,10 +180,10 @@ class RequestQueue(Remade):
         Returns:
             Whether the request is cancelled, now or by an earlier call. False: it is unknown, or it had ended.
         """
-        if self._call(script("cancel"), [id.encode()]) != b"0":
+        if self._run_script(script("cancel"), [id.encode()]) != b"0":
             return True
         try:
-            self._look(id, register=False)
+            self._fetch_result(id, register=False)
         except RequestCancelled:
             return True
         except QueueUnavailable:
@@ -197,15 +201,15 @@ class RequestQueue(Remade):
             n: at most 500.
             wait_seconds: how long to wait for the first one. 0: what is there now.
         """
-        end = self._clock.monotonic() + wait_seconds
-        ask = wait_seconds <= 0 or not self._keeper.waker.quiet
+        deadline = self._clock.monotonic() + wait_seconds
+        should_poll = wait_seconds <= 0 or not self._keeper.notifier.is_known_empty
         while True:
-            jobs = self.step([], n)[1] if ask else []
-            began = self._clock.monotonic()
-            if jobs or began >= end:
+            jobs = self.step([], n)[1] if should_poll else []
+            idle_since = self._clock.monotonic()
+            if jobs or idle_since >= deadline:
                 return jobs
-            ask = self.idle(end - began)
-            self._keeper.doubt(sys._getframe(1), self._clock.monotonic() - began)  # noqa: SLF001 - the caller's frame
+            should_poll = self.idle(deadline - idle_since)
+            self._keeper.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
 
     def idle(self, seconds: float) -> bool:
         """Block until there may be something to take; at most `seconds`. Returns whether to ask for it now."""
@@ -213,13 +217,13 @@ class RequestQueue(Remade):
         if self._keeper.alone:  # a wake-up would be for others
             self._clock.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        waker, rung = self._keeper.waker, self._clock.event()
+        notifier, woken = self._keeper.notifier, self._clock.event()
         try:
-            rung.wait(min(seconds, waker.sleep(rung.set)))
+            woken.wait(min(seconds, notifier.register_waiter(woken.set)))
         except BaseException:
-            waker.pass_on(rung.set)
+            notifier.hand_over_wakeup(woken.set)
             raise
-        return waker.get_up(rung.set)
+        return notifier.unregister_waiter(woken.set)
 
     def time_out(self, job: Job, seconds: float) -> None:
         """Count this attempt as failed unless it is settled within so many seconds. For loops of your own; `work` does it too."""
@@ -232,11 +236,11 @@ class RequestQueue(Remade):
             LeaseLost: another worker has the request by now; this result was dropped, nothing was taken.
             QueueUnavailable: repeat it soon. The lease is not renewed any more; when it has run out, another worker gets the request.
         """
-        return self.settle([wire.done(job, result)], take=take)
+        return self.settle([wire.completion(job, result)], take=take)
 
     def complete_many(self, results: Iterable[tuple[Job, bytes]], *, take: int = 0) -> list[Job]:
         """The same for several jobs. LeaseLost names the lost ones; the others are settled all the same."""
-        return self.settle([wire.done(job, result) for job, result in results], take=take)
+        return self.settle([wire.completion(job, result) for job, result in results], take=take)
 
     def fail(self, job: Job, reason: str = "failed", *, retry: bool = True, after_seconds: float | None = None) -> None:
         """Settle a job as failed: tried again after a back-off until `max_attempts`, or with `retry=False` a dead letter."""
@@ -255,7 +259,7 @@ class RequestQueue(Remade):
         try:
             _, jobs, lost = self.step(settlements, take)
         except BaseException:  # renew no longer: should the caller not try again, another worker gets the request
-            self._keeper.end(Turn(0), settlements, [])
+            self._keeper.end(TakePlan(0), settlements, [])
             raise
         if lost:
             if jobs:
@@ -272,15 +276,15 @@ class RequestQueue(Remade):
         turn = self._keeper.begin(take, settlements)
         if take and not turn.take and not settlements:
             return ALONE_PAUSE_SECONDS, [], ()
-        arguments = self.protocol.next(turn.take, settlements, turn.back, turn.alone)
+        arguments = self.protocol.next(turn.take, settlements, turn.to_release, turn.alone)
         jobs: list[Job] | None = None
         pause = 0.0
         try:
-            reply = self._call(script("next"), arguments, told=True)
-            pause, jobs = reply[0] / 1000, wire.jobs(reply) if len(reply) > 2 else []
+            reply = self._run_script(script("next"), arguments, mark_repeats=True)
+            pause, jobs = reply[0] / 1000, wire.parse_jobs(reply) if len(reply) > 2 else []
         finally:
             started = self._keeper.end(turn, settlements, jobs, pause)
-        lost = wire.lost(reply, settlements)
+        lost = wire.lost_ids(reply, settlements)
         if len(started) < len(jobs):  # one that may not start beside others: it may now, when there are none
             pause, started, _ = self.step([], take)
         return pause, started, lost
@@ -333,33 +337,35 @@ class RequestQueue(Remade):
             with routing_errors(client):
                 client.set(self.protocol.limit, limit, px=expiry)
 
-        persist(write, self.settings.timeout_seconds)
-        self._call(script("poke"), [self.protocol.default_limit])
+        call_with_retry(write, self.settings.timeout_seconds)
+        self._run_script(script("poke"), [self.protocol.default_limit])
 
     def inspect(self) -> Inspection:
         """What the queue holds and has counted, at one instant."""
-        return inspection(self._call(script("inspect"), [self.protocol.default_limit, b"100"]))
+        return inspection(self._run_script(script("inspect"), [self.protocol.default_limit, b"100"]))
 
     def dead_letters(self, offset: int = 0, count: int = 100) -> list[DeadLetter]:
         """Requests that were given up, the oldest first."""
         letters: list[DeadLetter] = []
         for page in wire.pages(offset, count):
-            letters += wire.dead_letters(self._call(script("dead"), [b"list", *(b"%d" % number for number in page)]))
+            letters += wire.parse_dead_letters(
+                self._run_script(script("dead"), [b"list", *(b"%d" % number for number in page)])
+            )
         return letters
 
     def requeue(self, ids: Iterable[str]) -> int:
         """Give dead letters a new life, with all attempts and no deadline. Returns how many."""
-        return self._each(b"requeue", ids)
+        return self._apply_to_dead_letters(b"requeue", ids)
 
     def purge(self, ids: Iterable[str]) -> int:
         """Forget dead letters for ever. Returns how many."""
-        return self._each(b"purge", ids)
+        return self._apply_to_dead_letters(b"purge", ids)
 
-    def _each(self, verb: bytes, ids: Iterable[str]) -> int:
+    def _apply_to_dead_letters(self, verb: bytes, ids: Iterable[str]) -> int:
         count = 0
-        for part in wire.slices(ids):
+        for part in wire.id_batches(ids):
             arguments = [verb, self.protocol.nonce(), self.protocol.aging_us, *part]
-            count += int(self._call(script("dead"), arguments))
+            count += int(self._run_script(script("dead"), arguments))
         return count
 
     def close(self) -> None:
@@ -375,12 +381,12 @@ class RequestQueue(Remade):
     ) -> None:
         self.close()
 
-    def _call(self, lua: wire.Script, arguments: list[bytes], *, told: bool = False) -> Any:
-        """`told`: the script wants to know whether an earlier try may have been carried out."""
+    def _run_script(self, lua: wire.Script, arguments: list[bytes], *, mark_repeats: bool = False) -> Any:
+        """`mark_repeats`: the script wants to know whether an earlier try may have been carried out."""
 
         def call(repeated: bool) -> Any:
-            if repeated and told:
-                wire.repeat(arguments)
+            if repeated and mark_repeats:
+                wire.mark_repeated(arguments)
             return self._link.evaluate(lua, arguments)
 
-        return persist(call, self.settings.timeout_seconds, self._clock.monotonic, self._clock.sleep)
+        return call_with_retry(call, self.settings.timeout_seconds, self._clock.monotonic, self._clock.sleep)

@@ -19,11 +19,11 @@ from redis import exceptions as redis_errors
 from redis.asyncio import RedisCluster as AsyncRedisCluster
 from redis.client import NEVER_DECODE
 
-from trimtab._redis_topology import Place, elsewhere, read_only, words
+from trimtab._redis_topology import RedisTopology, describe_error, is_read_only_error, is_wrong_server_error
 from trimtab.errors import QueueUnavailable
 from trimtab.queue.protocol import Script
 
-TRANSIENT = (
+TRANSIENT_ERRORS = (
     redis_errors.ConnectionError,  # with BusyLoadingError and Sentinel's MasterNotFoundError
     redis_errors.TimeoutError,
     redis_errors.ReadOnlyError,  # a master that has just become a replica
@@ -32,13 +32,13 @@ TRANSIENT = (
     redis_errors.MasterDownError,
     redis_errors.RedisClusterException,  # no node answers; no RedisError
 )
-FAILED = (redis_errors.RedisError, redis_errors.RedisClusterException)
-REFUSED = (redis_errors.AuthenticationError, redis_errors.AuthorizationError)
-FIRST_PAUSE_SECONDS = 0.01
-LONGEST_PAUSE_SECONDS = 0.5
+REDIS_ERRORS = (redis_errors.RedisError, redis_errors.RedisClusterException)
+AUTH_ERRORS = (redis_errors.AuthenticationError, redis_errors.AuthorizationError)
+INITIAL_BACKOFF_SECONDS = 0.01
+MAX_BACKOFF_SECONDS = 0.5
 CALL_SECONDS = 2.0
 """How long one exchange may take before the connection counts as dead."""
-STOP_SECONDS = 0.25
+STOP_CHECK_SECONDS = 0.25
 """How soon a wait sees that it should stop."""
 
 
@@ -47,32 +47,32 @@ def pack(arguments: Sequence[bytes]) -> bytes:
     return b"".join([b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments])
 
 
-def command(arguments: Sequence[bytes]) -> bytes:
+def pack_command(arguments: Sequence[bytes]) -> bytes:
     """A whole command in that form."""
     return b"*%d\r\n%b" % (len(arguments), pack(arguments))
 
 
-def evaluation(
-    heads: dict[tuple[bytes, int], bytes], script: Script, keys: Sequence[bytes], arguments: Sequence[bytes]
+def pack_evalsha(
+    prefixes: dict[tuple[bytes, int], bytes], script: Script, keys: Sequence[bytes], arguments: Sequence[bytes]
 ) -> bytes:
-    """An EVALSHA. What is the same in each call is packed once, in `heads`."""
+    """An EVALSHA. What is the same in each call is packed once, in `prefixes`."""
     count = len(arguments)
-    head = heads.get((script.sha, count))
-    if head is None:
+    prefix = prefixes.get((script.sha, count))
+    if prefix is None:
         fixed = [b"EVALSHA", script.sha, *keys]
-        head = heads[script.sha, count] = b"*%d\r\n%b" % (len(fixed) + count, pack(fixed))
-    return head + pack(arguments)
+        prefix = prefixes[script.sha, count] = b"*%d\r\n%b" % (len(fixed) + count, pack(fixed))
+    return prefix + pack(arguments)
 
 
-def longest_block(options: Mapping[str, Any]) -> float:
+def max_block_seconds(options: Mapping[str, Any]) -> float:
     """How long a call may ask Redis to wait for something, so that a connection made with these options does not count as dead."""
     socket_timeout = options.get("socket_timeout") or math.inf
     return max(socket_timeout - 1.0, socket_timeout / 2)
 
 
-def explain(error: Exception) -> QueueUnavailable:
+def as_unavailable(error: Exception) -> QueueUnavailable:
     """One clear line; redis-py's messages name the address and never the password."""
-    return QueueUnavailable(f"Redis: {words(error)}")
+    return QueueUnavailable(f"Redis: {describe_error(error)}")
 
 
 @contextmanager
@@ -86,7 +86,7 @@ def routing_errors(client: object) -> Iterator[None]:
         yield
     except Exception as error:
         is_redirection = isinstance(error, redis_errors.MovedError | redis_errors.AskError)
-        is_routing_failure = is_redirection or not isinstance(error, FAILED)
+        is_routing_failure = is_redirection or not isinstance(error, REDIS_ERRORS)
         if is_routing_failure and isinstance(client, RedisCluster | AsyncRedisCluster):
             reason = f"{type(error).__name__}: {error}"
             raise redis_errors.ConnectionError(f"the cluster client could not route the command ({reason})") from error
@@ -100,16 +100,16 @@ class DirectLink:
         self.client = client
         self._owned = owned
         self._pool: Any = client.connection_pool
-        self._guided = hasattr(self._pool.connection_class, "read_reply")
+        self._is_routed = hasattr(self._pool.connection_class, "read_reply")
         self._keys = [b"%d" % len(keys), *keys]
-        self._heads: dict[tuple[bytes, int], bytes] = {}
+        self._prefixes: dict[tuple[bytes, int], bytes] = {}
         self._idle: list[Any] = []
-        self._process = os.getpid()
-        self._block_seconds = longest_block(self._pool.connection_kwargs)
+        self._pid = os.getpid()
+        self._block_seconds = max_block_seconds(self._pool.connection_kwargs)
 
     def _exchange(self, packed: bytes, ready: Callable[[Any], None] | None = None) -> Any:
-        if self._process != os.getpid():  # forked: these sockets are the parent's
-            self._idle, self._process = [], os.getpid()
+        if self._pid != os.getpid():  # forked: these sockets are the parent's
+            self._idle, self._pid = [], os.getpid()
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -118,19 +118,19 @@ class DirectLink:
             connection.send_packed_command([packed], check_health=False)
             if ready is not None:
                 ready(connection)
-            read = connection.read_reply if self._guided else connection.read_response
+            read = connection.read_reply if self._is_routed else connection.read_response
             reply = read(disable_decoding=True)
         except redis_errors.ResponseError as error:
-            if self._guided and elsewhere(error):
-                gone = connection.leave(error)
+            if self._is_routed and is_wrong_server_error(error):
+                retry_error = connection.abandon_server(error)
                 self._release(connection)
-                raise gone from error
-            if read_only(error):
+                raise retry_error from error
+            if is_read_only_error(error):
                 self._drop(connection)  # so that Sentinel is asked again
             else:
                 self._release(connection)
             if isinstance(error, redis_errors.MovedError | redis_errors.AskError):
-                raise redis_errors.RedisError(words(error)) from error
+                raise redis_errors.RedisError(describe_error(error)) from error
             raise
         except BaseException:
             self._drop(connection)
@@ -153,9 +153,9 @@ class DirectLink:
     def evaluate(self, script: Script, arguments: Sequence[bytes]) -> Any:
         """Run a script with the queue's keys."""
         try:
-            return self._exchange(evaluation(self._heads, script, self._keys, arguments))
+            return self._exchange(pack_evalsha(self._prefixes, script, self._keys, arguments))
         except redis_errors.NoScriptError:
-            return self._exchange(command([b"EVAL", script.text, *self._keys, *arguments]))
+            return self._exchange(pack_command([b"EVAL", script.text, *self._keys, *arguments]))
 
     def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:
         """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came.
@@ -164,15 +164,15 @@ class DirectLink:
             ConnectionError: `stop` was set, or there is no answer.
         """
         seconds = min(seconds, self._block_seconds)
-        end = time.monotonic() + seconds + CALL_SECONDS
+        deadline = time.monotonic() + seconds + CALL_SECONDS
 
         def ready(connection: Any) -> None:
-            while not connection.can_read(timeout=STOP_SECONDS):
-                if stop.is_set() or time.monotonic() > end:
+            while not connection.can_read(timeout=STOP_CHECK_SECONDS):
+                if stop.is_set() or time.monotonic() > deadline:
                     raise redis_errors.ConnectionError("stopped" if stop.is_set() else "no answer to BRPOP")
 
         arguments = [b"BRPOP", *(key.encode() for key in keys), b"%.3f" % seconds]
-        return self._exchange(command(arguments), ready) is not None
+        return self._exchange(pack_command(arguments), ready) is not None
 
     def close(self) -> None:
         """Close the connections. A client of the caller's stays as it is."""
@@ -198,7 +198,7 @@ class ClusterLink:
 
     def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:  # noqa: ARG002 - redis-py's call cannot be stopped
         """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came."""
-        longest = longest_block(self.client.nodes_manager.connection_kwargs)
+        longest = max_block_seconds(self.client.nodes_manager.connection_kwargs)
         with routing_errors(self.client):
             return self.client.brpop(list(keys), timeout=min(seconds, longest)) is not None
 
@@ -212,8 +212,10 @@ Link = DirectLink | ClusterLink
 def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes], socket_timeout: float = CALL_SECONDS) -> Link:
     """A link over an URL or a client of the caller's."""
     if isinstance(redis, str):
-        place = Place(redis, socket_timeout=socket_timeout, socket_connect_timeout=socket_timeout, protocol=2)
-        return DirectLink(place.client(keys[0]), keys, owned=True)
+        topology = RedisTopology(
+            redis, socket_timeout=socket_timeout, socket_connect_timeout=socket_timeout, protocol=2
+        )
+        return DirectLink(topology.client(keys[0]), keys, owned=True)
     if isinstance(redis, RedisCluster):
         return ClusterLink(redis, keys)
     if isinstance(redis, Redis):
@@ -221,20 +223,22 @@ def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes], socket_tim
     raise TypeError(f"redis must be an URL, a redis.Redis or a redis.RedisCluster, not {type(redis).__name__}")
 
 
-def pause_after(error: Exception, tries: int, seconds_left: float) -> float:
+def retry_delay(error: Exception, tries: int, seconds_left: float) -> float:
     """Seconds until a call that was not answered is made again.
 
     Raises:
         QueueUnavailable: it is not: time is up, or Redis refused.
     """
-    pause = min(FIRST_PAUSE_SECONDS * 2.0 ** min(tries, 9), LONGEST_PAUSE_SECONDS)
-    passing = (isinstance(error, TRANSIENT) and not isinstance(error, REFUSED)) or read_only(error)
-    if not passing or pause >= seconds_left:
-        raise explain(error) from error
+    pause = min(INITIAL_BACKOFF_SECONDS * 2.0 ** min(tries, 9), MAX_BACKOFF_SECONDS)
+    is_transient = (isinstance(error, TRANSIENT_ERRORS) and not isinstance(error, AUTH_ERRORS)) or is_read_only_error(
+        error
+    )
+    if not is_transient or pause >= seconds_left:
+        raise as_unavailable(error) from error
     return pause
 
 
-def persist(
+def call_with_retry(
     call: Callable[[bool], Any],
     timeout_seconds: float,
     clock: Callable[[], float] = time.monotonic,
@@ -245,11 +249,11 @@ def persist(
     Raises:
         QueueUnavailable: no answer within `timeout_seconds`, or Redis refused.
     """
-    end, tries = clock() + timeout_seconds, 0
+    deadline, tries = clock() + timeout_seconds, 0
     while True:
         try:
             return call(tries > 0)
-        except FAILED as error:
-            pause = pause_after(error, tries, end - clock())
+        except REDIS_ERRORS as error:
+            pause = retry_delay(error, tries, deadline - clock())
         tries += 1
         sleep(pause)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable
 from trimtab.queue.job import Job, Reject, Retry
-from trimtab.queue.protocol import MAX_BATCH, Protocol, Settlement, done
+from trimtab.queue.protocol import MAX_BATCH, Protocol, Settlement, completion
 
 if TYPE_CHECKING:
     from trimtab.queue.synchronous import RequestQueue
@@ -27,8 +27,8 @@ Handler = Callable[[Job], bytes | None]
 
 FLUSH_SECONDS = 0.05
 """In a batch, a finished request waits at most this long, and the rest of one job, for its result to be written."""
-DOWN_PAUSE_SECONDS = 0.5
-NAP_SECONDS = 0.5
+UNAVAILABLE_RETRY_SECONDS = 0.5
+STOP_CHECK_SECONDS = 0.5
 """How soon an idle thread sees that it should stop."""
 JOIN_SECONDS = 0.1
 MAX_HANGING = 100
@@ -36,20 +36,22 @@ MAX_HANGING = 100
 
 
 @contextlib.contextmanager
-def stopped_by_signals(stop: threading.Event, wanted: bool) -> Iterator[None]:
+def stopped_by_signals(stop: threading.Event, enabled: bool) -> Iterator[None]:
     """SIGTERM and SIGINT set `stop` while this lasts. Only the main thread may ask for that."""
-    if not wanted or threading.current_thread() is not threading.main_thread():
+    if not enabled or threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {number: signal.signal(number, lambda *_: stop.set()) for number in (signal.SIGTERM, signal.SIGINT)}
+    previous_handlers = {
+        number: signal.signal(number, lambda *_: stop.set()) for number in (signal.SIGTERM, signal.SIGINT)
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
-def told_to_stop(error: BaseException) -> bool:
+def is_shutdown_request(error: BaseException) -> bool:
     """Whether this came from outside and ends the worker. All else that a handler raises is its request's failure alone.
 
     From outside comes a signal, which Python hands to whatever the main thread runs just then, and the kill of a greenlet.
@@ -66,7 +68,7 @@ def told_to_stop(error: BaseException) -> bool:
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
-def failed(protocol: Protocol, job: Job, error: BaseException) -> Settlement:
+def log_failure(protocol: Protocol, job: Job, error: BaseException) -> Settlement:
     """How to settle a request whose handler raised. Says so in one line."""
     verb, _, value = settlement = protocol.outcome(job, error)
     reason = value.partition(b":")[2] if verb == b"retry" else value
@@ -76,7 +78,7 @@ def failed(protocol: Protocol, job: Job, error: BaseException) -> Settlement:
     return settlement
 
 
-def too_many_hang(handlers: int) -> QueueError:
+def too_many_hung_error(handlers: int) -> QueueError:
     """The end of a worker that could only go on by leaving more and more handlers behind."""
     return QueueError(f"{handlers} handlers hang since their time-outs: start this worker's process anew")
 
@@ -106,22 +108,22 @@ def work(
         )
     check_timeout(timeout_seconds)
     with stopped_by_signals(stop, signals):
-        _Crew(queue, handler, batch, stop, timeout_seconds).run(threads)
+        _WorkerPool(queue, handler, batch, stop, timeout_seconds).run(threads)
 
 
-class _Place:
+class _Slot:
     """Where one handler runs at a time: the jobs that its thread has taken and not started, and what it has to settle."""
 
     def __init__(self, settled: list[Settlement]) -> None:
         self.jobs: list[Job] = []
         self.settled = settled
         self.job: Job | None = None
-        self.given_up = False
+        self.abandoned = False
         """The handler hangs, and another thread works in its place."""
         self.lock = threading.Lock()
 
 
-class _Crew:
+class _WorkerPool:
     def __init__(
         self, queue: RequestQueue, handler: Handler, batch: int, stop: threading.Event, timeout_seconds: float | None
     ) -> None:
@@ -130,19 +132,19 @@ class _Crew:
         self.batch = batch
         self.stop = stop
         self.timeout_seconds = timeout_seconds
-        self.threads: dict[_Place, threading.Thread] = {}
+        self.threads: dict[_Slot, threading.Thread] = {}
         self.hanging = 0
-        self.most = MAX_HANGING
+        self.max_hanging = MAX_HANGING
         self.error: BaseException | None = None
 
     def run(self, threads: int) -> None:
-        joins = self.timeout_seconds is None  # with a time-out, no handler may hold up the caller's thread
-        self.most = threads + MAX_HANGING
+        uses_caller_thread = self.timeout_seconds is None  # with a time-out, no handler may hold up the caller's thread
+        self.max_hanging = threads + MAX_HANGING
         try:
-            for _ in range(threads - joins):
-                self._start(_Place([]))
-            if joins:
-                self._work(_Place([]))
+            for _ in range(threads - uses_caller_thread):
+                self._start_thread(_Slot([]))
+            if uses_caller_thread:
+                self._work_loop(_Slot([]))
             else:
                 self.stop.wait()
         finally:
@@ -153,94 +155,94 @@ class _Crew:
         if self.error is not None:
             raise self.error
 
-    def _start(self, place: _Place) -> None:
-        hangs = self.timeout_seconds is not None  # then it must not hold up the end of the process
-        thread = threading.Thread(target=self._run, args=(place,), name="trimtab-worker", daemon=hangs)
-        self.threads[place] = thread
+    def _start_thread(self, slot: _Slot) -> None:
+        may_hang = self.timeout_seconds is not None  # then it must not hold up the end of the process
+        thread = threading.Thread(target=self._run_thread, args=(slot,), name="trimtab-worker", daemon=may_hang)
+        self.threads[slot] = thread
         thread.start()
 
-    def _run(self, place: _Place) -> None:
+    def _run_thread(self, slot: _Slot) -> None:
         try:
-            self._work(place)
+            self._work_loop(slot)
         except BaseException as error:  # noqa: BLE001 - `work` raises it
             self._fail(error)
         finally:
-            self.threads.pop(place, None)
+            self.threads.pop(slot, None)
 
     def _fail(self, error: BaseException) -> None:
         self.error = self.error or error
         self.stop.set()
 
-    def _work(self, place: _Place) -> None:
+    def _work_loop(self, slot: _Slot) -> None:
         try:
-            while not self.stop.is_set() and not place.given_up:
+            while not self.stop.is_set() and not slot.abandoned:
                 try:
-                    _, place.jobs, lost = self.queue.step(place.settled, self.batch)
+                    _, slot.jobs, lost = self.queue.step(slot.settled, self.batch)
                 except QueueUnavailable as error:
                     # The settlements are kept and tried again: only Redis knows whether the leases are still ours.
                     log.warning("queue unavailable, trying again: %s", error)
-                    self.stop.wait(DOWN_PAUSE_SECONDS)
+                    self.stop.wait(UNAVAILABLE_RETRY_SECONDS)
                     continue
-                place.settled.clear()
+                slot.settled.clear()
                 if lost:
                     log.warning("lease lost, result dropped: %s", ", ".join(lost))
-                if place.jobs:
-                    self._handle(place)
+                if slot.jobs:
+                    self._handle_batch(slot)
                 else:
-                    while not self.stop.is_set() and not self.queue.idle(NAP_SECONDS):
+                    while not self.stop.is_set() and not self.queue.idle(STOP_CHECK_SECONDS):
                         pass
         finally:
-            place.settled += [(b"back", job, b"") for job in place.jobs]
-            if place.settled:
+            slot.settled += [(b"back", job, b"") for job in slot.jobs]
+            if slot.settled:
                 with contextlib.suppress(QueueUnavailable, LeaseLost):  # without Redis, the leases run out
-                    self.queue.settle(place.settled)
+                    self.queue.settle(slot.settled)
 
-    def _handle(self, place: _Place) -> None:
+    def _handle_batch(self, slot: _Slot) -> None:
         """Empty `jobs` into `settled`. Stops between two jobs; what is left in `jobs` was not started."""
         flush_at = time.monotonic() + FLUSH_SECONDS
-        place.jobs.reverse()
-        while place.jobs and not self.stop.is_set():
-            job = place.job = place.jobs.pop()
+        slot.jobs.reverse()
+        while slot.jobs and not self.stop.is_set():
+            job = slot.job = slot.jobs.pop()
             if self.timeout_seconds is not None:
-                job.interrupt = partial(self._replace, place, job)
+                job.interrupt = partial(self._replace_hung_thread, slot, job)
                 self.queue.time_out(job, self.timeout_seconds)
             try:
-                settlement = done(job, self.handler(job))
+                settlement = completion(job, self.handler(job))
             except BaseException as error:
-                if told_to_stop(error):
-                    place.settled.append(
+                if is_shutdown_request(error):
+                    slot.settled.append(
                         self.queue.protocol.failure(job, "the worker was interrupted", retry=True, after_seconds=0.0)
                     )
                     raise
-                settlement = failed(self.queue.protocol, job, error)
-            with place.lock:
-                place.job = job.interrupt = None
+                settlement = log_failure(self.queue.protocol, job, error)
+            with slot.lock:
+                slot.job = job.interrupt = None
                 job.ends_at = math.inf
-                if place.given_up:
+                if slot.abandoned:
                     self.hanging -= 1
                     return
-                place.settled.append(settlement)
-            if place.jobs and time.monotonic() > flush_at:
+                slot.settled.append(settlement)
+            if slot.jobs and time.monotonic() > flush_at:
                 with contextlib.suppress(QueueUnavailable):
-                    self.queue.step(place.settled, 0)
-                    place.settled.clear()
+                    self.queue.step(slot.settled, 0)
+                    slot.settled.clear()
                 flush_at = time.monotonic() + FLUSH_SECONDS
 
-    def _replace(self, place: _Place, job: Job) -> None:
+    def _replace_hung_thread(self, slot: _Slot, job: Job) -> None:
         """A handler has not ended in time. No thread can be killed, so another one takes its place, and all else that it had."""
         if not job.timed_out:
             return  # cancelled: the handler can see it
-        with place.lock:
-            if place.job is not job:
+        with slot.lock:
+            if slot.job is not job:
                 return
-            place.given_up = True
-            settled = place.settled + [(b"back", unstarted, b"") for unstarted in place.jobs]
-            place.settled, place.jobs = [], []
+            slot.abandoned = True
+            settled = slot.settled + [(b"back", unstarted, b"") for unstarted in slot.jobs]
+            slot.settled, slot.jobs = [], []
             self.hanging += 1
-        if self.hanging >= self.most:
-            self._fail(too_many_hang(self.hanging))
+        if self.hanging >= self.max_hanging:
+            self._fail(too_many_hung_error(self.hanging))
         try:
-            self._start(_Place(settled))
+            self._start_thread(_Slot(settled))
         except RuntimeError as error:  # the system has no more threads
             self._fail(error)
-        self.threads.pop(place, None)
+        self.threads.pop(slot, None)

@@ -17,7 +17,7 @@ from trimtab import AsyncBalancer, NoEndpoints, TrimtabError
 from trimtab.balancer import State, Ticket
 from trimtab.balancer.base import has_alternative, retry_budget
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
-from trimtab.integrations.target import SESSION_HEADER, base_of
+from trimtab.integrations.target import SESSION_HEADER, parse_endpoint
 from trimtab_gateway.admission import HoldQueue
 from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse, namespace_of, parse_message
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError, GrpcStream
@@ -44,7 +44,7 @@ BODIES, TRAILERS = ("request_body", "response_body"), ("request_trailers", "resp
 def envoy_address(endpoint: str) -> str:
     """`http://10.0.0.7:8000` -> `10.0.0.7:8000`, as Envoy names a server; empty if it is no such address."""
     with suppress(TrimtabError, ValueError):
-        parts = base_of(endpoint)
+        parts = parse_endpoint(endpoint)
         ip_address(parts.hostname or "")
         if parts.scheme == "http":
             return parts.netloc if parts.port else f"{parts.netloc}:80"

@@ -55,7 +55,7 @@ def _patient_calls(request, monkeypatch):
     """Keep a slow machine from showing up as a fault of Redis. Only the real-time tests keep the real limits."""
     if not request.node.get_closest_marker("realtime"):
         monkeypatch.setattr(session, "CALL_SECONDS", PATIENCE_SECONDS)
-        monkeypatch.setattr(session, "BUSY_SECONDS", PATIENCE_SECONDS)
+        monkeypatch.setattr(session, "SUSPEND_AFTER_SECONDS", PATIENCE_SECONDS)
         monkeypatch.setattr(base, "UNREAD_SECONDS", PATIENCE_SECONDS)
 
 

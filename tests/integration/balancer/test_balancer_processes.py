@@ -68,7 +68,7 @@ def test_uwsgis_workers_know_the_newest_ranking_from_their_first_request(lab):
 def test_an_older_uwsgi_without_threads_is_told_what_it_lacks(monkeypatch, options, named):
     """2.0.18 lets them run during requests only."""
     monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(opt=options))
-    assert ("enable-threads = true" in uwsgi.advice()) is named
+    assert ("enable-threads = true" in uwsgi.threading_advice()) is named
 
 
 def known_there(balancer):

@@ -8,7 +8,7 @@ import pytest
 from balancer_lab import POLICY, eventually
 
 from trimtab.balancer import State, base
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 from trimtab_controller.act.publish import Publisher
 from trimtab_controller.model.fence import ANY_EPOCH, Fence
 from trimtab_controller.model.plan import EndpointState, Publish, RankedEndpoint
@@ -41,7 +41,7 @@ def test_the_balancer_follows_the_controller(lab, follow):
 
 
 def test_weights_stand_after_the_published_key_has_expired(lab, follow, clock, monkeypatch):
-    monkeypatch.setattr(base, "Core", partial(Core, clock=clock.monotonic))
+    monkeypatch.setattr(base, "Selector", partial(Selector, clock=clock.monotonic))
     monkeypatch.setattr(base, "UNREAD_SECONDS", math.inf)
     publisher = Publisher(lab.client)
     publish(publisher, (A, 0.8, EndpointState.SERVING), (B, 0.2, EndpointState.SERVING))

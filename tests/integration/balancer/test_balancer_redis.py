@@ -18,7 +18,7 @@ from support.eventually import PATIENCE_SECONDS
 
 from trimtab import Balancer, NoEndpoints
 from trimtab.balancer import State, base
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 
 pytestmark = [
     pytest.mark.integration,
@@ -78,7 +78,7 @@ def test_an_older_publish_is_refused(lab, follow):
 
 
 def test_last_good_stands_when_the_key_is_gone(lab, follow, clock, monkeypatch):
-    monkeypatch.setattr(base, "Core", partial(Core, clock=clock.monotonic))
+    monkeypatch.setattr(base, "Selector", partial(Selector, clock=clock.monotonic))
     monkeypatch.setattr(base, "UNREAD_SECONDS", math.inf)
     lab.publish(1, {A: 0.9, B: 0.1}, valid_for=600)
     balancer = follow(last_good_seconds=3600)

@@ -45,7 +45,7 @@ def proxy(server, monkeypatch, caplog):
     monkeypatch.setattr(_subscription, "PROBE_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(_subscription, "CONFIRM_SECONDS", 0.1)
     for module in (synchronous, asynchronous):
-        monkeypatch.setattr(module, "LOOK_AGAIN_SECONDS", 3600)
+        monkeypatch.setattr(module, "RESULT_POLL_SECONDS", 3600)
     with ForgetfulProxy(server.port) as proxy:
         yield proxy
     warnings = [record.getMessage() for record in caplog.get_records("call") if record.levelname == "WARNING"]

@@ -24,7 +24,7 @@ def server(tmp_path):
 
 def set_poll_interval(monkeypatch, seconds):
     for module in (synchronous, asynchronous):
-        monkeypatch.setattr(module, "LOOK_AGAIN_SECONDS", seconds)
+        monkeypatch.setattr(module, "RESULT_POLL_SECONDS", seconds)
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 from trimtab.errors import NoEndpoints
 
 WEIGHTS = {"a": 0.4, "b": 0.3, "c": 0.2, "d": 0.07, "e": 0.03}
@@ -24,7 +24,7 @@ class Clock:
 
 def core(weights=None, *, seed=1, choices=5):
     clock = Clock()
-    made = Core(choices=choices, clock=clock, random=random.Random(seed).random)
+    made = Selector(choices=choices, clock=clock, random=random.Random(seed).random)
     made.install((WEIGHTS if weights is None else weights).items())
     return made, clock
 
@@ -63,9 +63,9 @@ def test_the_least_loaded_of_the_draws_wins():
 
 def test_what_others_have_in_flight_counts():
     made, _ = core({"a": 0.5, "b": 0.5})
-    made.share({"a": 100.0})
+    made.set_peer_load({"a": 100.0})
     assert shares(made, 500)["b"] > 0.9
-    made.share({})
+    made.set_peer_load({})
     assert shares(made, 4000)["b"] == pytest.approx(0.5, abs=0.04)
 
 
@@ -225,7 +225,7 @@ def situations(draw):
 
 def prepared(weights, busy, samples, seed):
     made, _ = core(weights, seed=seed)
-    made.share(busy)
+    made.set_peer_load(busy)
     for name, took, ok in samples:
         made.record(name, took, ok)
     return made

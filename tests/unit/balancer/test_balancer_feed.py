@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from trimtab.balancer import AsyncBalancer, State
 from trimtab.balancer.heartbeat import Heartbeat
-from trimtab.balancer.ranking_cache import Feed
-from trimtab.balancer.selector import Core
+from trimtab.balancer.ranking_cache import RankingCache
+from trimtab.balancer.selector import Selector
 from trimtab.balancer.session import Session
 from trimtab.contract import Endpoint, Keys, ranking_document
 from trimtab.errors import NoEndpoints
@@ -33,8 +33,8 @@ class World:
 
     def __init__(self, fallback=()):
         self.now = 5000.0
-        self.core = Core(clock=lambda: self.now)
-        self.feed = Feed(self.core, POLICY, fallback, last_good_seconds=600.0)
+        self.core = Selector(clock=lambda: self.now)
+        self.feed = RankingCache(self.core, POLICY, fallback, last_good_seconds=600.0)
         self.session = Session(self.core, self.feed, Keys(POLICY), share=True)
 
     def offer(self, text):
@@ -50,7 +50,7 @@ class World:
 
     @property
     def weights(self):
-        return {e.name: round(e.weight, 3) for e in self.core._table.everyone}
+        return {e.name: round(e.weight, 3) for e in self.core._table.endpoints}
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_others_are_all_but_oneself():
     beat = Heartbeat()
     row = json.loads(beat.arguments({"a": 3}, {"b": 1.5})[1])
     assert row == {"n": {"a": 3}, "f": {"b": 1.5}}
-    assert beat.others(reply(2, 1000, 1000, row, {"n": {"a": 4, "c": 1}})) == {"a": 4.0, "c": 1.0}
+    assert beat.parse_reply(reply(2, 1000, 1000, row, {"n": {"a": 4, "c": 1}})) == {"a": 4.0, "c": 1.0}
     assert beat.clients == 2
 
 
@@ -180,7 +180,7 @@ def test_what_others_saw_served_is_all_but_what_oneself_saw():
     row = json.loads(beat.arguments({}, {}, {"a": (3.0, 1.5), "b": (2.0, 1.0)})[1])
     assert row["w"] == {"a": [3.0, 1.5], "b": [2.0, 1.0]}
     total = {"clients": 2, "n": {}, "f": {}, "w": {"a": [5.0, 4.0], "b": [2.0, 1.0], "c": [1.0, 0.5]}}
-    beat.others([1000, 1000, json.dumps(total)])
+    beat.parse_reply([1000, 1000, json.dumps(total)])
     assert beat.served == {"a": (2.0, 2.5), "c": (1.0, 0.5)}
 
 
@@ -205,22 +205,22 @@ def test_a_row_that_did_not_change_is_not_written_again():
     world = World()
     world.offer(document(1, {"a": 0.5, "b": 0.5}))
     session = world.session
-    assert not session.unchanged()
-    session.beat()
-    session.beaten(reply(2, 1000, 1000, {"n": {"a": 5}}))
-    assert session.unchanged()
-    assert not session.glanced(None), "nobody has summed yet"
-    assert session.glanced('1100 {"clients":2,"n":{"b":7},"f":{}}')
+    assert not session.is_row_current()
+    session.heartbeat_arguments()
+    session.on_heartbeat_reply(reply(2, 1000, 1000, {"n": {"a": 5}}))
+    assert session.is_row_current()
+    assert not session.on_total_reply(None), "nobody has summed yet"
+    assert session.on_total_reply('1100 {"clients":2,"n":{"b":7},"f":{}}')
     assert world.core._known["b"].shared > world.core._known["a"].shared
     ticket = world.core.take()
-    assert not session.unchanged()
-    session.beat()
-    assert session.unchanged()
+    assert not session.is_row_current()
+    session.heartbeat_arguments()
+    assert session.is_row_current()
     ticket.release()
-    assert not session.unchanged()
-    session.beat()
+    assert not session.is_row_current()
+    session.heartbeat_arguments()
     world.now += 1.0
-    assert not session.unchanged(), "it must live on"
+    assert not session.is_row_current(), "it must live on"
 
 
 @pytest.mark.parametrize(
@@ -228,39 +228,39 @@ def test_a_row_that_did_not_change_is_not_written_again():
     ["x", "12", "12 {", "12 []", b"12 3", "12 " + "[" * 100_000, '12 {"n": {"a": 1e999}}', '12 {"clients": 1e999}'],
 )
 def test_a_sum_that_is_none_is_left_to_the_next_heartbeat(nonsense):
-    assert Heartbeat().glance(nonsense) is None
+    assert Heartbeat().parse_total(nonsense) is None
 
 
 def test_a_client_without_requests_beats_less_than_once_a_second_and_soon_not_at_all():
     world = World()
     world.offer(document(1, {"a": 1.0}))
     session = world.session
-    session.beat()
-    session.beaten(reply(1, 1000, 1000))
+    session.heartbeat_arguments()
+    session.on_heartbeat_reply(reply(1, 1000, 1000))
     assert session.next_beat_seconds() > 1.3
-    assert not session.resting(), "others may look for it"
+    assert not session.is_suspended(), "others may look for it"
     world.now += 12.0
     assert session.next_beat_seconds() > 1.3
-    assert session.resting(), "a command may cost money"
-    assert not session.stirs()
+    assert session.is_suspended(), "a command may cost money"
+    assert not session.needs_heartbeat()
     world.core.take()
-    assert session.stirs(), "what it knows of the others is old"
-    assert not session.resting()
+    assert session.needs_heartbeat(), "what it knows of the others is old"
+    assert not session.is_suspended()
     assert session.next_beat_seconds() < 0.03
     world.now += 12.0
     assert session.next_beat_seconds() > 1.3
-    assert not session.resting(), "a request is in flight"
+    assert not session.is_suspended(), "a request is in flight"
 
 
 def test_of_what_was_served_the_row_is_taken_off_that_was_summed_and_of_the_counts_the_newest():
     beat = Heartbeat()
     beat.arguments({"a": 10}, {}, {"a": (1.0, 0.5)})
-    beat.others(reply(1, 1000, 1000, {"n": {"a": 10}}))
+    beat.parse_reply(reply(1, 1000, 1000, {"n": {"a": 10}}))
     beat.arguments({"a": 4}, {}, {"a": (3.0, 1.5)})
     total = json.dumps({"clients": 2, "n": {"a": 6}, "f": {}, "w": {"a": [5.0, 2.5]}})
-    assert (beat.others([2000, 1900, total]), beat.served) == ({"a": 2.0}, {"a": (4.0, 2.0)})
-    assert (beat.glance(f"1900 {total}"), beat.served) == ({"a": 2.0}, {"a": (4.0, 2.0)})
-    assert (beat.glance(f"2100 {total}"), beat.served) == ({"a": 2.0}, {"a": (2.0, 1.0)})
+    assert (beat.parse_reply([2000, 1900, total]), beat.served) == ({"a": 2.0}, {"a": (4.0, 2.0)})
+    assert (beat.parse_total(f"1900 {total}"), beat.served) == ({"a": 2.0}, {"a": (4.0, 2.0)})
+    assert (beat.parse_total(f"2100 {total}"), beat.served) == ({"a": 2.0}, {"a": (2.0, 1.0)})
 
 
 @pytest.mark.parametrize("nonsense", [None, [], [1, 2], [1, 2, "{"], ["x", 2, "{}"], [1, 2, "[]"], [1, 2, '{"n": 3}']])
@@ -268,15 +268,15 @@ def test_a_reply_that_is_none(nonsense):
     beat = Heartbeat()
     beat.arguments({}, {})
     with pytest.raises(ValueError):  # noqa: PT011 - JSON's own is one too
-        beat.others(nonsense)
+        beat.parse_reply(nonsense)
 
 
 def test_counts_of_others_are_forgotten_when_redis_is_silent():
     world = World()
     world.offer(document(1, {"a": 0.5, "b": 0.5}))
     session = world.session
-    session.beat()
-    session.beaten(reply(2, 1000, 1000, {"n": {"a": 50}}))
+    session.heartbeat_arguments()
+    session.on_heartbeat_reply(reply(2, 1000, 1000, {"n": {"a": 50}}))
     assert world.core._known["a"].shared == 50
     world.later(2.0)
     assert world.core._known["a"].shared > 0
@@ -286,7 +286,7 @@ def test_counts_of_others_are_forgotten_when_redis_is_silent():
 
 def test_attempts_to_reach_redis_grow_rarer():
     session = World().session
-    waits = [session.failed(TimeoutError("no answer")) for _ in range(10)]
+    waits = [session.on_error(TimeoutError("no answer")) for _ in range(10)]
     assert waits == sorted(waits)
     assert 0.2 <= waits[0] <= waits[-1] <= 2.0
     assert session.error == "TimeoutError: no answer"

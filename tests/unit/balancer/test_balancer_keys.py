@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab.balancer.affinity import BOUND, FEW
-from trimtab.balancer.selector import Core
+from trimtab.balancer.affinity import LOAD_BOUND_FACTOR, MIN_LOAD_BOUND
+from trimtab.balancer.selector import Selector
 from trimtab.errors import NoEndpoints
 
 KEYS = [f"chat {i}" for i in range(300)]
@@ -16,7 +16,7 @@ EQUAL = dict.fromkeys("abcdef", 1 / 6)
 
 
 def core(weights, seed=1):
-    made = Core(clock=lambda: 100.0, random=random.Random(seed).random)
+    made = Selector(clock=lambda: 100.0, random=random.Random(seed).random)
     made.install(weights.items())
     return made
 
@@ -64,14 +64,14 @@ def traffic(draw):
 def test_no_endpoint_gets_a_key_while_it_is_over_its_bound(situation, cost):
     weights, keys, busy = situation
     made = core(weights)
-    made.share(busy, age_seconds=0.0)
+    made.set_peer_load(busy, age_seconds=0.0)
     held = []
     for key in keys:
         before = {e.name: e.in_flight + e.shared for e in made._known.values()}
         held.append(made.take(key=key, cost=cost))
         name = held[-1].endpoint
         fair = weights[name] * (sum(before.values()) + cost)
-        assert before[name] <= max(FEW, BOUND * fair) + 1e-6
+        assert before[name] <= max(MIN_LOAD_BOUND, LOAD_BOUND_FACTOR * fair) + 1e-6
     for ticket in held:
         ticket.release()
     assert made.in_flight() == {}
@@ -82,14 +82,14 @@ def test_one_busy_key_starves_no_other():
     home = homes(made, ["busy"])["busy"]
     held = [made.take(key="busy") for _ in range(600)]
     counts = Counter(ticket.endpoint for ticket in held)
-    assert max(counts.values()) <= BOUND * 600 / 6 + 1
+    assert max(counts.values()) <= LOAD_BOUND_FACTOR * 600 / 6 + 1
     assert counts[home] == max(counts.values())
     assert set(homes(made).values()) == set(EQUAL) - {home}
 
 
 def test_a_key_leaves_an_endpoint_that_fails_and_comes_back():
     now = [100.0]
-    made = Core(clock=lambda: now[0])
+    made = Selector(clock=lambda: now[0])
     made.install(EQUAL.items())
     home = homes(made, ["k"])["k"]
     for _ in range(3):

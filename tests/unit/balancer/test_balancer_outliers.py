@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from trimtab.balancer.selector import Core
+from trimtab.balancer.selector import Selector
 from trimtab.integrations.streams import ErrorEventScanner
 
 SERVERS = "abcd"
@@ -24,7 +24,7 @@ class Traffic:
     def __init__(self, servers=SERVERS, *, with_sessions=False):
         self.now = 0.0
         self.rng = random.Random(1)
-        self.core = Core(clock=lambda: self.now, random=self.rng.random)
+        self.core = Selector(clock=lambda: self.now, random=self.rng.random)
         self.core.install([(name, 1 / len(servers)) for name in servers])
         self._with_sessions = with_sessions
         self._numbers = itertools.count()
@@ -39,7 +39,7 @@ class Traffic:
                 self.now, _, ticket, status = heapq.heappop(self._ends)
                 ticket.release_with_status(status)
             self.now = arrival
-            self.core.share({}, age_seconds=0.025)
+            self.core.set_peer_load({}, age_seconds=0.025)
             number = next(self._numbers)
             ticket = self.core.take(key=f"chat {number}" if self._with_sessions else None)
             status, duration = respond(ticket.endpoint)

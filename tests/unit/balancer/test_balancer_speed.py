@@ -8,8 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab.balancer.selector import Core
-from trimtab.balancer.service_time import ENOUGH, SLOWEST, TAU_SECONDS, Speed, slowness, unit
+from trimtab.balancer.selector import Selector
+from trimtab.balancer.service_time import (
+    MAX_SLOWDOWN,
+    MIN_FLEET_SAMPLES,
+    TAU_SECONDS,
+    ServiceTimeStats,
+    fleet_service_time,
+    slowness,
+)
 
 POSITIVE = st.floats(1e-6, 1e6)
 
@@ -24,7 +31,7 @@ class Clock:
 
 def core(weights, seed=1):
     clock = Clock()
-    made = Core(clock=clock, random=random.Random(seed).random)
+    made = Selector(clock=clock, random=random.Random(seed).random)
     made.install(weights.items())
     return made, clock
 
@@ -39,16 +46,20 @@ def share_of_a(made, requests):
 
 
 def test_answers_fade():
-    speed = Speed()
+    speed = ServiceTimeStats()
     speed.observe(2.0, 10.0)
     assert speed.evidence(10.0) == (1.0, 2.0)
     assert speed.evidence(10.0 + TAU_SECONDS) == pytest.approx((exp(-1), 2 * exp(-1)))
-    assert Speed().evidence(5.0) == (0.0, 0.0)
+    assert ServiceTimeStats().evidence(5.0) == (0.0, 0.0)
 
 
 def test_few_answers_say_nothing():
-    assert unit([(0.5, ENOUGH / 2 - 0.1, 9.0), (0.5, ENOUGH / 2 - 0.1, 9.0)]) is None
-    assert unit([(0.5, ENOUGH / 2, 2.0), (0.5, ENOUGH / 2, 3.0)]) == pytest.approx(0.5)
+    assert (
+        fleet_service_time([(0.5, MIN_FLEET_SAMPLES / 2 - 0.1, 9.0), (0.5, MIN_FLEET_SAMPLES / 2 - 0.1, 9.0)]) is None
+    )
+    assert fleet_service_time([(0.5, MIN_FLEET_SAMPLES / 2, 2.0), (0.5, MIN_FLEET_SAMPLES / 2, 3.0)]) == pytest.approx(
+        0.5
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,7 +69,7 @@ def test_few_answers_say_nothing():
         pytest.param(10, 1.1, 1.0, 1.02, id="by chance"),
         pytest.param(30, 2.0, 1.6, 2.0, id="half as fast"),
         pytest.param(30, 0.5, 0.5, 0.63, id="twice as fast"),
-        pytest.param(1e6, 1e6, SLOWEST, SLOWEST, id="bounded"),
+        pytest.param(1e6, 1e6, MAX_SLOWDOWN, MAX_SLOWDOWN, id="bounded"),
         pytest.param(0, 3.0, 1.0, 1.0, id="no answer"),
         pytest.param(5e-324, 1.0, 1.0, 1.0, id="an answer of an hour ago"),
     ],
@@ -69,7 +80,7 @@ def test_slowness(served, times, least, most):
 
 @given(POSITIVE, st.floats(0, 1e4), st.floats(0, 1e9), POSITIVE)
 def test_slowness_is_bounded_and_finite(weight, served, work, fleet):
-    assert 1 / SLOWEST - 1e-9 <= slowness(weight, served, work, fleet) <= SLOWEST + 1e-9
+    assert 1 / MAX_SLOWDOWN - 1e-9 <= slowness(weight, served, work, fleet) <= MAX_SLOWDOWN + 1e-9
 
 
 @given(st.floats(1, 1e4), st.floats(0.01, 100), st.floats(1.01, 10))
@@ -80,7 +91,7 @@ def test_slower_answers_never_make_an_endpoint_look_faster(served, work, times):
 def test_one_that_works_at_half_its_speed_gets_about_half():
     made, _ = core(dict.fromkeys("abcd", 0.25))
     seen = {name: (30.0, 30.0 * (1.0 if name == "a" else 0.5)) for name in "abcd"}
-    made.share(dict.fromkeys("abcd", 8.0), seen, 0.05)
+    made.set_peer_load(dict.fromkeys("abcd", 8.0), seen, 0.05)
     held = [made.take() for _ in range(400)]
     counts = Counter(ticket.endpoint for ticket in held)
     assert 0.10 < counts["a"] / 400 < 0.19  # a share of 1/7 would be exact
@@ -96,9 +107,9 @@ def test_one_that_works_at_half_its_speed_gets_about_half():
     ],
 )
 def test_the_fuller_the_servers_the_more_goes_to_slow_ones(utilisation, least, most):
-    made = Core(clock=Clock(), random=random.Random(1).random)
+    made = Selector(clock=Clock(), random=random.Random(1).random)
     made.install([("a", 0.1), ("b", 0.9)], utilisation)
-    made.share({}, {}, 0.05)
+    made.set_peer_load({}, {}, 0.05)
     held = [made.take() for _ in range(1000)]
     counts = Counter(ticket.endpoint for ticket in held)
     assert least < counts["a"] / 1000 < most
@@ -106,14 +117,14 @@ def test_the_fuller_the_servers_the_more_goes_to_slow_ones(utilisation, least, m
 
 def test_alone_again_it_goes_by_the_weights():
     made, _ = core({"a": 0.5, "b": 0.5})
-    made.share({"a": 50.0}, {"a": (50.0, 500.0), "b": (50.0, 5.0)}, 0.05)
-    made.alone()
+    made.set_peer_load({"a": 50.0}, {"a": (50.0, 500.0), "b": (50.0, 5.0)}, 0.05)
+    made.clear_peer_load()
     assert share_of_a(made, 4000) == pytest.approx(0.5, abs=0.03)
 
 
 def test_with_nothing_in_flight_shares_are_the_weights_whatever_the_speeds():
     made, _ = core({"a": 0.7, "b": 0.3})
-    made.share({}, {"a": (50.0, 100.0), "b": (50.0, 5.0)}, 0.05)
+    made.set_peer_load({}, {"a": (50.0, 100.0), "b": (50.0, 5.0)}, 0.05)
     assert share_of_a(made, 8000) == pytest.approx(0.7, abs=0.02)
 
 
@@ -130,13 +141,13 @@ def test_with_nothing_in_flight_shares_are_the_weights_whatever_the_speeds():
 def test_shared_counts_are_believed_while_what_they_counted_is_still_there(lasts, age, least, most):
     made, _ = core({"a": 0.5, "b": 0.5})
     answers = 100.0 / lasts * TAU_SECONDS / 2  # by Little's law, of 100 in flight
-    made.share({"a": 100.0}, dict.fromkeys("ab", (answers, answers)), age)
+    made.set_peer_load({"a": 100.0}, dict.fromkeys("ab", (answers, answers)), age)
     assert least <= share_of_a(made, 4000) <= most
 
 
 def test_shared_counts_are_believed_less_when_none_come():
     made, clock = core({"a": 0.5, "b": 0.5})
-    made.share({"a": 100.0}, dict.fromkeys("ab", (200.0, 200.0)), 0.05)
+    made.set_peer_load({"a": 100.0}, dict.fromkeys("ab", (200.0, 200.0)), 0.05)
     assert share_of_a(made, 1000) < 0.1
     clock.now += 2.9
     assert share_of_a(made, 4000) > 0.3
@@ -144,10 +155,10 @@ def test_shared_counts_are_believed_less_when_none_come():
 
 def test_one_answer_cannot_be_more_than_so_slow():
     made, _ = core({"a": 0.5, "b": 0.5})
-    made.share({}, {"a": (50.0, 50.0), "b": (50.0, 50.0)}, 0.05)
+    made.set_peer_load({}, {"a": (50.0, 50.0), "b": (50.0, 50.0)}, 0.05)
     ticket = made.take()
     ticket.release(seconds=1e9)
-    assert made.evidence()[ticket.endpoint][1] <= SLOWEST + 1e-9
+    assert made.evidence()[ticket.endpoint][1] <= MAX_SLOWDOWN + 1e-9
 
 
 COUNTS = st.dictionaries(st.sampled_from("ab"), st.floats(0, 1e6))
@@ -161,21 +172,21 @@ COUNTS = st.dictionaries(st.sampled_from("ab"), st.floats(0, 1e6))
 )
 def test_belief_is_a_probability_whatever_others_say(counts, failed, served, age):
     made, _ = core({"a": 0.5, "b": 0.5})
-    made.share(counts, served, age, failed)
-    assert 0.0 <= made._others.belief <= 1.0
+    made.set_peer_load(counts, served, age, failed)
+    assert 0.0 <= made._peer_load.confidence <= 1.0
 
 
 def test_failures_that_others_saw_count_however_old_the_counts_are():
     made, _ = core(dict.fromkeys("abcd", 0.25))
-    made.share({"a": 40.0, "b": 1.0}, dict.fromkeys("abcd", (1e5, 100.0)), 1.0, {"a": 40.0})
-    assert made._others.belief < 0.01
+    made.set_peer_load({"a": 40.0, "b": 1.0}, dict.fromkeys("abcd", (1e5, 100.0)), 1.0, {"a": 40.0})
+    assert made._peer_load.confidence < 0.01
     assert share_of_a(made, 1000) < 0.01
 
 
 @given(st.dictionaries(st.sampled_from("abcdef"), st.floats(0, 1), min_size=1), st.integers(0, 9))
 def test_never_weight_zero_while_there_is_another_when_shared(weights, seed):
     made, _ = core(weights, seed)
-    made.share(dict.fromkeys(weights, 3.0), dict.fromkeys(weights, (9.0, 3.0)), 0.05)
+    made.set_peer_load(dict.fromkeys(weights, 3.0), dict.fromkeys(weights, (9.0, 3.0)), 0.05)
     serving = {name for name, weight in weights.items() if weight > 0}
     for _ in range(5):
         assert made.take().endpoint in (serving or weights)

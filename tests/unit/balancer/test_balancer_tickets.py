@@ -13,7 +13,7 @@ import pytest
 
 from lab.clock import VirtualEventLoop
 from trimtab.balancer import AsyncBalancer, Balancer
-from trimtab.balancer.ticket import verdict
+from trimtab.balancer.ticket import outcome_of_exception
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 
@@ -48,7 +48,7 @@ def counts(balancer):
     ],
 )
 def test_what_leaving_the_block_says(kind, expected):
-    assert verdict(kind) is expected
+    assert outcome_of_exception(kind) is expected
 
 
 @pytest.mark.parametrize("error", [ValueError, TimeoutError, KeyboardInterrupt, SystemExit, GeneratorExit])

@@ -26,7 +26,7 @@ from trimtab.queue import AsyncRequestQueue, Counters, Job, Reject, Retry, to_js
 from trimtab.queue import protocol as wire
 from trimtab.queue.counters import bucket_bound_seconds, pack_totals
 from trimtab.queue.protocol import Protocol, Request, Settings
-from trimtab.queue.transport import pack, persist
+from trimtab.queue.transport import call_with_retry, pack
 
 SETTINGS = Settings(5, 10.0, 100, 3, 600.0, 30.0, 1.0, 5.0, 1000, 3600.0)
 READ_ONLY_6_2 = "Error running script (call to f_ab): @user_script:9: @user_script: 9: -READONLY You can't write"
@@ -225,7 +225,7 @@ def test_nonces_never_repeat_in_a_copy_that_python_was_not_told_of():  # uWSGI's
 
 def test_a_dead_requests_reason_reaches_its_waiter():
     with pytest.raises(RequestDead) as dead:
-        wire.final("x", [b"dead", "überlast".encode()])
+        wire.parse_result("x", [b"dead", "überlast".encode()])
     assert dead.value.reason == "überlast"
 
 
@@ -275,7 +275,7 @@ def test_calls_are_repeated_while_that_can_help(errors, tries, fails):
         return "reply"
 
     def run():
-        return persist(call, 7.0, clock=lambda: float(next(clock)), sleep=lambda _: None)
+        return call_with_retry(call, 7.0, clock=lambda: float(next(clock)), sleep=lambda _: None)
 
     if fails:
         with pytest.raises(QueueUnavailable, match=r"^Redis: "):

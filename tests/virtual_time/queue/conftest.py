@@ -9,7 +9,7 @@ from support.redis_lab import oldest_redis
 from support.virtual_redis import VirtualRedis
 
 from trimtab.queue import async_transport, synchronous, transport
-from trimtab.queue.notifier import Waker
+from trimtab.queue.notifier import WorkNotifier
 from trimtab.queue.protocol import Protocol
 
 NEVER_SECONDS = 1_000_000
@@ -75,7 +75,7 @@ def notifications():
 def _no_notifications_by_default(request, monkeypatch):
     """Subscribing triggers an extra renewal, at a moment that the virtual clock cannot control."""
     if "notifications" not in request.fixturenames:
-        monkeypatch.setattr(Waker, "listen", lambda _: None)
+        monkeypatch.setattr(WorkNotifier, "listen", lambda _: None)
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def make(form, server, policy, clock, monkeypatch):
     for module in (transport, async_transport):
         monkeypatch.setattr(module, "CALL_SECONDS", NEVER_SECONDS)
     # Otherwise a blocked `wait` would run a sweep after five seconds of real time.
-    monkeypatch.setattr(synchronous, "LOOK_AGAIN_SECONDS", NEVER_SECONDS)
+    monkeypatch.setattr(synchronous, "RESULT_POLL_SECONDS", NEVER_SECONDS)
     with contextlib.ExitStack() as stack:
         stack.callback(disconnect_clients, server)
 

@@ -7,7 +7,7 @@ import pytest
 from support.queue_forms import Worker
 
 from trimtab.queue import Request
-from trimtab.queue.notifier import BLOCK_SECONDS, Waker
+from trimtab.queue.notifier import BLOCK_SECONDS, WorkNotifier
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_an_idle_process_sends_two_commands_every_three_seconds_however_many_wai
 
 @pytest.mark.parametrize("form", ["threads"])
 def test_the_waker_thread_ends_when_closed_just_before_it_blocks(make, server, monkeypatch):
-    waker = Waker(make().protocol, server.url, cancelled=lambda _: None, alone=lambda: False)
+    waker = WorkNotifier(make().protocol, server.url, cancelled=lambda _: None, alone=lambda: False)
     is_stopped = waker._stop.is_set
 
     def close_after_the_check():
