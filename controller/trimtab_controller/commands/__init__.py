@@ -1,1 +1,1 @@
-"""What the commands print: each makes its object first, and shows it as a table or as JSON."""
+"""The commands' implementations. Each builds a result, then prints it as text or JSON."""

@@ -1,4 +1,4 @@
-"""`trimtab explain`: why a policy's weights, limit and bounds are what they are, from the journal of the daemon."""
+"""`trimtab explain`: show the reasons for a policy's weights, limit and bounds, from the decision journal."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.commands.explain_text import Style, text
 from trimtab_controller.commands.time_args import instant
 from trimtab_controller.errors import ConfigError, TrimtabError
-from trimtab_controller.journal.read import Record, after, policies
+from trimtab_controller.journal.read import Record, recorded_policies, records_after
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
 
 def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, now: datetime | None = None) -> int:
-    """Print one decision whole: inputs, each step to each number, holds, and what was written. 0.
+    """Print one recorded decision: its inputs, calculations, blocked changes and writes. Return exit code 0.
 
     Args:
-        policy: `namespace/name`, or the name alone where only one policy has it.
-        at: the instant to look back to; None for the last record.
-        now: for tests.
+        policy: `namespace/name`, or just the name if it is unique.
+        at: show the last decision at or before this time; None for the latest.
+        now: overrides the current time, for tests.
 
     Raises:
-        ConfigError: no journal, no such policy, no such time.
-        TrimtabError: the journal cannot be read, or holds nothing at that time.
+        ConfigError: no journal is configured, or the policy or time is invalid.
+        TrimtabError: the journal is unreadable, or has no record by that time.
     """
     if not settings.journal:
         raise ConfigError(
@@ -49,7 +49,7 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
 
 
 def since_then(records: Iterable[Record]) -> list[dict[str, Any]]:
-    """What changed in all these records together: each field once, from its first value to its last."""
+    """Merge the applied changes in the records into one per field, from its first value to its last."""
     moved: dict[str, dict[str, Any]] = {}
     for record in records:
         if not record.get("applied"):
@@ -63,11 +63,14 @@ def since_then(records: Iterable[Record]) -> list[dict[str, Any]]:
 
 
 def key_of(settings: Settings, folder: Path, policy: str) -> str:
-    """The policy's full key, from the folder of policies and what the journal speaks of."""
+    """Resolve a policy name to its `namespace/name`, using the policy folder and the journal in `folder`.
+
+    Raises `ConfigError` if the name is unknown or ambiguous.
+    """
     loaded = PolicyStore(Path(settings.policies)).refresh()
     policies_there = {p.key for p in loaded.policies}
     if policy not in policies_there:
-        policies_there |= policies(folder)
+        policies_there |= recorded_policies(folder)
     keys = [key for key in sorted(policies_there) if policy in (key, key.partition("/")[2])]
     if len(keys) == 1:
         return keys[0]
@@ -78,8 +81,8 @@ def key_of(settings: Settings, folder: Path, policy: str) -> str:
 
 
 def _recorded(folder: Path, key: str, at: float) -> tuple[Record, list[Record]]:
-    """The last record until then, and those since."""
-    every = after(folder, key, 0.0)
+    """Return a policy's last journal record at or before `at`, and all later ones; raise if there is none."""
+    every = records_after(folder, key, 0.0)
     if not every:
         raise TrimtabError(f"journal {folder}: no record of {key}: nothing has changed or been held since it began")
     until = [record for record in every if record["at"] <= at]

@@ -1,4 +1,4 @@
-"""A decision record as text for people: tables where they fit, a block per instance where they do not."""
+"""Text rendering of a decision record: tables where they fit the terminal, and one block per row otherwise."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from typing import Any, TextIO
 
 from trimtab_controller.commands.table import number, plain, table
 from trimtab_controller.commands.time_args import ago
-from trimtab_controller.decide.replicas.guards import at_once
+from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
 from trimtab_controller.model.codec import ALWAYS_WRITTEN
 from trimtab_controller.model.snapshot import HpaView
 
 Row = Mapping[str, Any]
 MOST_SINCE = 12
+"""The number of later changes that are listed before the rest is summarized."""
 UNITS = {"latency": " s", "latencyQuantile": " s", "rate": "/s"}
 SHOWN_FIELDS = {
     "queue": ("depth", "in_flight", "due"),
@@ -29,25 +30,27 @@ PERCENT = ("errors", "cpu", "memory", "utilisation")
 
 @dataclass(frozen=True, slots=True)
 class Style:
-    """How wide the page is, and whether headings may be bold."""
+    """The output width, and whether headings may be bold."""
 
     width: int = 160
     colour: bool = False
 
     @classmethod
     def of(cls, stream: TextIO) -> Style:
-        """As the stream allows: a terminal's width and, unless NO_COLOR is set, its colours; else wide and plain."""
+        """Choose the style for a stream: the terminal's width and bold headings unless NO_COLOR is set; else wide
+        and plain.
+        """
         if not stream.isatty():
             return cls()
         return cls(shutil.get_terminal_size().columns, not os.environ.get("NO_COLOR"))
 
     def head(self, words: str) -> str:
-        """A heading."""
+        """Format a heading, in bold if the style allows it."""
         return f"\x1b[1m{words}\x1b[0m" if self.colour else words
 
 
 def text(shown: Mapping[str, Any], style: Style) -> str:
-    """The whole answer of `explain`, without a newline at its end."""
+    """Render the full output of `trimtab explain` as text, without a trailing newline."""
     record = shown["record"]
     blocks = [
         _title(shown),
@@ -63,17 +66,19 @@ def text(shown: Mapping[str, Any], style: Style) -> str:
 
 
 def _title(shown: Mapping[str, Any]) -> str:
+    """Format the heading line with the record's policy, time and age."""
     record = shown["record"]
     at = datetime.fromtimestamp(record["at"], UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
     return f"{record['policy']}  {at}  from the journal, {ago(shown['age_seconds'])} ago"
 
 
 def _titled(style: Style, title: str, body: str) -> str:
+    """Put a heading above a section's body; return an empty string if the body is empty."""
     return f"{style.head(title)}\n{body}" if body else ""
 
 
 def _fitting(header: Sequence[str], rows: Sequence[Sequence[object]], style: Style) -> str:
-    """A table; where that is too wide, a block of `NAME value` lines for each row."""
+    """Render rows as a table or, if that is too wide, as a block of `name: value` lines per row."""
     as_table = table(header, rows, indent="  ")
     if max(map(len, as_table.splitlines())) <= style.width:
         return as_table
@@ -87,6 +92,7 @@ def _fitting(header: Sequence[str], rows: Sequence[Sequence[object]], style: Sty
 
 
 def _signals(record: Row, style: Style) -> str:
+    """Render a record's inputs: each instance's signals, and the queue, HPA and scale readings."""
     inputs = record.get("inputs")
     if not inputs:
         return "  this record holds no inputs"
@@ -104,12 +110,14 @@ def _signals(record: Row, style: Style) -> str:
 
 
 def _readiness(seen: Row) -> str | None:
+    """Return an instance's READY cell: `yes`, `no`, `ending` while it terminates, or None if unknown."""
     if seen.get("terminating"):
         return "ending"
     return {True: "yes", False: "no", None: None}[seen["ready"]]
 
 
 def _sample(signal: str, sample: Row | None) -> str | None:
+    """Format a recorded sample: its value, with its age if stale, or the reason why it has none."""
     if sample is None:
         return None
     if "value" not in sample:
@@ -120,10 +128,12 @@ def _sample(signal: str, sample: Row | None) -> str | None:
 
 
 def _amount(signal: str, value: float) -> str:
+    """Format a signal's value as a percentage or with its unit."""
     return f"{value:.1%}" if signal in PERCENT else f"{value:.3g}{UNITS.get(signal, '')}"
 
 
 def _systems(inputs: Row) -> Iterator[str]:
+    """Yield one summary line each for the queue, HPA and scale readings in a record's inputs."""
     for name, keys in SHOWN_FIELDS.items():
         reading = inputs.get(name)
         if reading is None:
@@ -143,13 +153,14 @@ def _systems(inputs: Row) -> Iterator[str]:
 
 
 def _flat(value: object) -> str:
+    """Format a value to follow its key on a line: nothing for True, and `key value` pairs for a mapping."""
     if value is True:
         return ""
     return " ".join(f"{k} {v}" for k, v in value.items()) if isinstance(value, Mapping) else str(value)
 
 
 def _endpoints(record: Row, style: Style) -> str:
-    """In the order in which a weight is made: capacity, errors, memory, slow start, backlog, bounds."""
+    """Render how each endpoint's weight was derived from capacity, errors, memory, slow start, backlog and bounds."""
     endpoints = record.get("endpoints") or []
     if not endpoints:
         return ""
@@ -169,6 +180,7 @@ def _endpoints(record: Row, style: Style) -> str:
 
 
 def _steps(row: Row) -> tuple[str | None, ...]:
+    """Format the intermediate values of one endpoint's weight calculation as table cells."""
     in_flight, errors = row.get("in_flight"), row.get("errors")
     spread, share = row.get("share_by_backlog"), row.get("share_by_capacity")
     return (
@@ -184,15 +196,18 @@ def _steps(row: Row) -> tuple[str | None, ...]:
 
 
 def _factor(value: float | None) -> str:
+    """Format a multiplier as ` x0.5`; return an empty string if it is missing or about 1."""
     return "" if value is None or abs(value - 1.0) < 0.0005 else f" x{value:.3g}"
 
 
 def _arrow(before: object, after: object) -> str:
+    """Format a change as `old -> new`, or as just the value if both print the same."""
     old, new = plain(before), plain(after)
     return new if old == new else f"{old} -> {new}"
 
 
 def _proposals(record: Row, style: Style) -> str:
+    """Render the current, requested and final value of the limit and each replica bound, with the reason."""
     rows = [
         (
             p["field"],
@@ -211,29 +226,32 @@ def _proposals(record: Row, style: Style) -> str:
 
 
 def _within_one_sync(record: Row) -> str:
-    """What the bounds bring about by themselves, before the HPA asks any metric; empty where that is not known."""
+    """Describe how the record's new bounds change the replica count regardless of metrics; empty if unknown."""
     sets = {p["field"]: p["after"] for p in record.get("proposals") or []}
     low, high = sets.get("minReplicas"), sets.get("maxReplicas")
     replicas = ((record.get("inputs") or {}).get("scale") or {}).get("spec_replicas")
     if low is None or high is None or replicas is None:
         return ""
-    soon = at_once(low, high, replicas)
+    soon = replicas_forced_by_bounds(low, high, replicas)
     if soon == replicas:
         return f"these bounds start or stop no pods; the workload has {replicas} replicas set"
     return f"these bounds change the workload's replicas at once: {replicas} -> {soon}"
 
 
 def _changes(record: Row, style: Style) -> str:
+    """Render a record's changes with their old value, new value and reason."""
     rows = [(c["field"], _arrow(c["before"], c["after"]), c["reason"]) for c in record["changes"]]
     return _fitting(("WHAT", "OLD -> NEW", "WHY"), rows, style) if rows else "  nothing"
 
 
 def _holds(record: Row, style: Style) -> str:
+    """Render the changes that were blocked, with their reasons; empty if there are none."""
     rows = [(hold["field"], hold["reason"]) for hold in record["holds"]]
     return _fitting(("WHAT", "WHY"), rows, style) if rows else ""
 
 
 def _written(record: Row, style: Style) -> str:
+    """Render the result of each write in a record, or the reason why nothing was written."""
     rows = [(o["actuator"], o["result"], o["detail"] or None) for o in record["outcomes"]]
     if rows:
         return _fitting(("WHAT", "RESULT", "DETAIL"), rows, style)
@@ -245,6 +263,7 @@ def _written(record: Row, style: Style) -> str:
 
 
 def _since(shown: Mapping[str, Any]) -> str:
+    """Render the net changes made since the explained decision, truncating a long list."""
     moves = shown["since"]
     if not moves:
         return "  nothing has changed"

@@ -1,4 +1,4 @@
-"""`trimtab plan`: one tick, nothing written."""
+"""`trimtab plan`: a dry run of one tick."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from trimtab_controller.terminal import print_safe
 
 
 def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> int:
-    """Print what one tick would change, with reasons. 0, or 1 when a policy is faulty or a system could not be asked."""
+    """Print what one tick would change, and why. Return 1 if a policy is invalid or a system failed, else 0."""
     configure("console", "critical", sys.stderr)  # the plan itself is the output
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
@@ -39,6 +39,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
 
 
 def _text(plan: Plan, mode: Mode) -> str:
+    """Render one policy's planned and blocked changes as a table."""
     lines = [f"{plan.policy} ({mode})"]
     rows = [
         (change.field, f"{plain(change.before)} -> {plain(change.after)}", str(change.reason))

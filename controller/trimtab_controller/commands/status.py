@@ -1,4 +1,4 @@
-"""`trimtab status`: what Redis and Kubernetes hold now, as clients and the HPA see it."""
+"""`trimtab status`: the current state in Redis and Kubernetes, as clients and the HPA see it."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, known
-from trimtab_controller.model.tick_record import reading
+from trimtab_controller.model.tick_record import encode_reading
 from trimtab_controller.report.logs import configure
 from trimtab_controller.scaler.parse import ASLEEP
-from trimtab_controller.scaler.write_checks import refusal
+from trimtab_controller.scaler.write_checks import describe_holder
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
@@ -30,7 +30,10 @@ READ_SECONDS = 6.0
 
 
 def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, clock: Clock = SYSTEM_CLOCK) -> int:
-    """Print the state of every policy, again and again if `watch_seconds` is given. 0, or 1 when a policy is faulty or a system did not answer."""
+    """Print every policy's current state, repeatedly if `watch_seconds` is set.
+
+    Return 1 if a policy is invalid or a system failed, else 0.
+    """
     configure("console", "critical", sys.stderr)
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         while True:
@@ -51,6 +54,7 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, cl
 
 
 def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
+    """Read each policy's ranking, limit, autoscaler and queue; return them as JSON-ready dicts, with the problems."""
     now = app.clock.time()
     snapshot = app.loop.observer.observe(app.store.policies, now, Deadline.after(READ_SECONDS, app.clock))
     problems = [*(f"rejected: {fault}" for fault in app.store.current.faults), *snapshot.problems]
@@ -69,18 +73,19 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         if state["limit"] == 0:
             confirmed = service.ready_pods == 0
             state["limit_reason"] = str(Code.NoneReady()) if confirmed else "until the next tick sees a ready server"
-        state["hpa"] = reading(service.hpa, _hpa_now)
+        state["hpa"] = encode_reading(service.hpa, _hpa_now)
         match service.hpa:
             case Known(value=HpaView(name=name, holder=FieldOwner() as holder, foreign_owner=None) as hpa):
-                state["hpa"]["held"] = refusal(holder, hpa, name, policy.metadata.namespace)
+                state["hpa"]["held"] = describe_holder(holder, hpa, name, policy.metadata.namespace)
         state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
-        state["scale"] = reading(service.scale)
-        state["queue"] = reading(service.queue)
+        state["scale"] = encode_reading(service.scale)
+        state["queue"] = encode_reading(service.queue)
         states.append(state)
     return states, list(dict.fromkeys(problems))
 
 
 def _ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
+    """Read a policy's published ranking from Redis; return None if there is none, and add any error to `problems`."""
     try:
         with redis_errors():
             text = redis.get(Keys(policy).ranking)
@@ -91,16 +96,19 @@ def _ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
 
 
 def _hpa_now(view: HpaView) -> dict[str, Any]:
+    """Convert an autoscaler's spec, replica counts and conditions to a JSON-ready dict."""
     return {**asdict(view.spec), "current_replicas": view.current_replicas, "desired_replicas": view.desired_replicas,
             "foreign_owner": view.foreign_owner, "paused": view.paused, "asleep_since": view.annotations.get(ASLEEP),
             "conditions": [asdict(condition) for condition in view.conditions]}  # fmt: skip
 
 
 def _text(states: list[dict[str, Any]], now: float) -> str:
+    """Render all policies' status as text, separated by blank lines."""
     return "\n\n".join("\n".join(_policy_lines(state, now)) for state in states)
 
 
 def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
+    """Render one policy's ranking, unmeasurable SLOs, limit and autoscaler as lines of text."""
     lines = [f"{state['policy']} ({state['mode']})"]
     ranking = state["ranking"]
     if ranking is None:
@@ -127,6 +135,7 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
 
 
 def _queue(queue: dict[str, Any] | None, now: float) -> str:
+    """Format a queue's in-flight, waiting and next-due counts as a line suffix; empty if they are unknown."""
     if not queue or "depth" not in queue:
         return ""
     due = "".join(f", {step['requests']} due in {(step['at'] - now) / 3600:.1f} h" for step in queue["due"][:1])
@@ -134,6 +143,7 @@ def _queue(queue: dict[str, Any] | None, now: float) -> str:
 
 
 def _hpa(hpa: dict[str, Any]) -> str:
+    """Summarize an autoscaler's bounds, replicas, targets and conditions in one line."""
     if "unknown" in hpa:
         return f"not known: {hpa['unknown']}"
     if "absent" in hpa:

@@ -1,4 +1,4 @@
-"""`--at TIME` as people write it: RFC 3339, `14:05` of today, `10m ago`."""
+"""Parsing of time arguments (RFC 3339, `14:05`, `10m ago`), and formatting of ages."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def instant(text: str, now: datetime) -> float:
-    """Seconds since the epoch. A clock time is of today in `now`'s time zone; RFC 3339 without an offset is too.
+    """Parse RFC 3339, a clock time today or a relative time such as `10m ago` into Unix time.
+
+    Times without an offset are in the time zone of `now`.
 
     Raises:
-        ConfigError: the text is none of the three.
+        ConfigError: the text is in none of these formats.
     """
     words = text.strip()
     if match := _AGO.fullmatch(words):
@@ -34,7 +36,7 @@ def instant(text: str, now: datetime) -> float:
 
 
 def ago(seconds: float) -> str:
-    """An age in words: `12 s`, `5 min`, `3 h`, `2 days`."""
+    """Format seconds in a suitable unit, such as `12 s`, `5 min`, `3 h` or `2 days`."""
     for limit, unit, name in ((120.0, 1.0, "s"), (7200.0, 60.0, "min"), (172800.0, 3600.0, "h")):
         if seconds < limit:
             return f"{max(seconds, 0.0) / unit:.0f} {name}"

@@ -1,4 +1,4 @@
-"""`trimtab uninstall`: gives every HPA and ScaledObject back, and deletes what a stopped daemon has left in Kubernetes and Redis."""
+"""`trimtab uninstall`: release every autoscaler, and delete a stopped controller's data in Kubernetes and Redis."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.contract import InvalidDocument, Keys, parse_ranking
 from trimtab_controller.act.hpa import HpaWriter
-from trimtab_controller.act.policy_backup import key_of
+from trimtab_controller.act.policy_backup import backup_key
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.act.waker import steers
 from trimtab_controller.clients import state_codec
@@ -31,16 +31,17 @@ from trimtab_controller.policy.load import deserialize_policies
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.scaler import give_back, own_metric, sleep_marks
 from trimtab_controller.scaler.kinds import HPA, KINDS
-from trimtab_controller.scaler.parse import INSTALLATION, read_all
+from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
 PATIENCE_SECONDS = 120.0
 ATTEMPTS = 50
-"""A write is refused when the HPA's controller has written its status since it was read, which it does every few seconds."""
+"""Attempts to release one HPA. A write conflicts whenever the HPA controller has just updated the status."""
 YOUNG_SECONDS = 60.0
+"""A ranking newer than this indicates that a controller is still running."""
 PAGE = 200
-"""HPAs or ScaledObjects in one answer."""
+"""HPAs or ScaledObjects per API call."""
 HOUSEKEEPING = {"counters", "wake"}
 """Keys of a queue that hold no request, result or dead letter."""
 
@@ -97,7 +98,7 @@ def uninstall(
 
 
 def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
-    """A daemon that runs would take everything up again."""
+    """Wait for terminating controller pods to exit; raise `ConfigError` if one still runs or holds the Lease."""
     query = {"labelSelector": "app.kubernetes.io/name=trimtab"}
     while pods := kube.get(resource_path("v1", "pods", installation), query=query, deadline=deadline)["items"]:
         running = [pod["metadata"]["name"] for pod in pods if not pod["metadata"].get("deletionTimestamp")]
@@ -128,7 +129,7 @@ def _scalers(kube: KubeApi, scaler: ScalerKind, installation: str, deadline: Dea
     while True:
         page = list_or_empty(kube, path, query=query, deadline=deadline)
         # KEDA copies annotations to the HPAs that it owns.
-        yield from (live for live in read_all(page, scaler) if live and live.foreign_owner is None)
+        yield from (live for live in parse_autoscaler_list(page, scaler) if live and live.foreign_owner is None)
         if not page["metadata"].get("continue"):
             return
         query["continue"] = page["metadata"]["continue"]
@@ -138,7 +139,7 @@ def _stored(redis: Any, installation: str) -> tuple[list[LoadPolicy], list[Sleep
     """Return the installation's last policies and its sleeping workloads, for objects without annotations."""
     try:
         with redis_errors():
-            policies = [item.policy for item in deserialize_policies(redis.get(key_of(installation)) or "")]
+            policies = [item.policy for item in deserialize_policies(redis.get(backup_key(installation)) or "")]
             memories = [state_codec.decode_state(redis.get(Keys(p.key).state) or "", p.key, math.inf) for p in policies]
     except DependencyError:  # autoscalers are given back all the same, and deleting the keys reports the failure
         return [], []
@@ -147,7 +148,7 @@ def _stored(redis: Any, installation: str) -> tuple[list[LoadPolicy], list[Sleep
 
 @dataclass
 class _Handover:
-    """Wakes the installation's workloads and gives its autoscalers back. Each step yields (is done, message)."""
+    """The step that wakes an installation's workloads and releases its autoscalers, yielding (succeeded, message)."""
 
     kube: KubeApi
     installation: str
@@ -172,6 +173,7 @@ class _Handover:
                 yield True, f"{record.namespace}: {record.kind} {record.name}: {woken}"
 
     def _hand_over(self, live: HpaView) -> Iterator[tuple[bool, str]]:
+        """Wake one autoscaler's workload if it was scaled to zero, then release the autoscaler; yield each outcome."""
         owner = sleep_marks.installation_of(live)
         if owner not in {None, self.installation}:
             return
@@ -199,6 +201,9 @@ class _Handover:
             self._sleep.remove_marks(live, self.deadline)
 
     def _sleep_record(self, live: HpaView, *, is_ours: bool) -> SleepRecord | None:
+        """Return the scale-to-zero record of an HPA's workload, from its annotations or from Redis; None if it has
+        none.
+        """
         if live.scaler != HPA:
             return None
         if sleep_marks.has_marks(live):
@@ -216,6 +221,9 @@ class _Handover:
         return not addressed and live.namespace == self.installation  # Redis has lost the policies
 
     def _give_back(self, live: HpaView, subject: str, *, was_woken: bool) -> tuple[bool, str]:
+        """Restore an autoscaler's original settings, or delete it if Trimtab created it; return (succeeded,
+        message).
+        """
         namespace, name, scaler = live.namespace, live.name, live.scaler
         if live.created and live.holder is None:
             if not self.dry_run:
@@ -230,7 +238,7 @@ class _Handover:
             now = self.deadline.clock.time()
             if self.dry_run:
                 obstacle = None if was_woken else give_back.obstacle_to_giving_back(current, now)
-                return obstacle is None, f"{subject}: {obstacle or give_back.original(current)[1]}"
+                return obstacle is None, f"{subject}: {obstacle or give_back.restore_patch(current)[1]}"
             written = self._hpas.give_back(current, at=now, renamed=False, deadline=self.deadline)
             if written.result is Result.DONE:
                 return True, f"{namespace}: {written.detail}"
@@ -240,12 +248,14 @@ class _Handover:
 
 
 def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_state: bool, now: float) -> int:
-    """Delete the keys of every policy that this installation has had, and return how many. Requests and foreign keys stay.
+    """Delete the Redis keys of this installation's policies, and return how many were deleted.
+
+    Other installations' keys are kept, and so are non-empty queues unless `queues` is set.
 
     Args:
         keep_state: keep the policies and their state, which the next run needs to finish what this one could not.
     """
-    own, parts = key_of(installation), defaultdict[str, list[str]](list)
+    own, parts = backup_key(installation), defaultdict[str, list[str]](list)
     deleted = 0
     with redis_errors():
         others = [redis.get(key) for key in redis.scan_iter("trimtab:policies:*") if key != own]
@@ -271,7 +281,7 @@ def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_s
 
 
 def _refuse_young(rankings: Sequence[Any], now: float) -> None:
-    """Without Kubernetes, only a young ranking tells that a daemon still runs."""
+    """Raise `ConfigError` if a ranking was published in the last minute, since a controller must still be running."""
     for text in rankings:
         with contextlib.suppress(InvalidDocument):
             ranking = parse_ranking(str(text))

@@ -1,4 +1,4 @@
-"""`trimtab validate`: faults on stderr, which refuse a policy; warnings on stdout, which stop nothing."""
+"""`trimtab validate`: check policy files, printing errors to stderr and warnings to stdout."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from trimtab_controller.terminal import print_safe
 
 
 def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
-    """Print what is wrong or outdated in these files and folders; whether all policies are valid."""
+    """Print the errors and warnings in the given files and folders, and return whether all policies are valid."""
     loaded = load_paths(paths)
     if as_json:
         print_safe(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(loaded.warnings)}, indent=2))
@@ -28,4 +28,5 @@ def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
 
 
 def _rows(faults: Sequence[Fault]) -> list[dict[str, str | int]]:
+    """Convert errors or warnings to JSON objects with file, line, field and message."""
     return [{"file": f.file, "line": f.line, "field": f.field, "message": f.message} for f in faults]

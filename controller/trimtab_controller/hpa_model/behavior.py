@@ -1,7 +1,7 @@
-"""What an HPA's `behavior` makes of a recommendation: stabilisation, then the rate, then the bounds.
+"""An HPA's `behavior` applied to a recommendation: stabilization, then rate limits, then bounds.
 
-Follows `horizontal.go` of Kubernetes 1.36. Without `behavior` the controller knows one window, downwards, and one
-rate, upwards: twice the replicas or four.
+Follows `horizontal.go` of Kubernetes 1.36. Without `behavior`, only scale-down is stabilized, and a scale-up is limited
+to twice the replicas or four, whichever is larger.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ UP_FACTOR, UP_LEAST = 2, 4
 
 
 class Select(StrEnum):
-    """Which policy counts when there are several: the one that allows most, or least, or no change at all."""
+    """An HPA's `selectPolicy`: use the rate policy that allows the largest or smallest change, or allow none."""
 
     MAX = "Max"
     MIN = "Min"
@@ -25,7 +25,7 @@ class Select(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RatePolicy:
-    """At most `value` pods, or percent of what ran, in `period_seconds`."""
+    """A scaling rate limit: at most `value` pods, or percent of the replicas, per `period_seconds`."""
 
     kind: Literal["Pods", "Percent"]
     value: int
@@ -34,7 +34,7 @@ class RatePolicy:
 
 @dataclass(frozen=True, slots=True)
 class Direction:
-    """One side of `behavior`. `window_seconds` None means the controller's own, which only exists downwards."""
+    """The `scaleUp` or `scaleDown` rules. A `window_seconds` of None means the controller's default."""
 
     policies: tuple[RatePolicy, ...]
     window_seconds: float | None = None
@@ -48,7 +48,7 @@ DEFAULT_DOWN = Direction((RatePolicy("Percent", 100, 15.0),))
 
 @dataclass(frozen=True, slots=True)
 class Behavior:
-    """`spec.behavior`; a side that is not given is as the API server fills it in."""
+    """An HPA's `spec.behavior`, with the API server's defaults."""
 
     up: Direction = DEFAULT_UP
     down: Direction = DEFAULT_DOWN
@@ -56,7 +56,7 @@ class Behavior:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A number at an instant: a recommendation, or how many replicas were added or removed."""
+    """A timestamped replica count: a recommendation, or the size of a scale-up or scale-down."""
 
     at: float
     replicas: int
@@ -64,7 +64,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What the controller remembers of one HPA; lost when it restarts."""
+    """The HPA controller's in-memory record of one HPA's recent recommendations and scaling events."""
 
     recommendations: tuple[Event, ...] = ()
     added: tuple[Event, ...] = ()
@@ -72,7 +72,7 @@ class History:
     scaled_to_zero: bool = False
 
     def rescaled(self, behavior: Behavior | None, before: int, after: int, at: float) -> History:
-        """With one change of replicas in it; without `behavior` none is kept."""
+        """Return the history with a change of replicas recorded. Scaling events are kept only if `behavior` is set."""
         zero = self if self.scaled_to_zero is (after == 0) else replace(self, scaled_to_zero=after == 0)
         if behavior is None or before == after:
             return zero
@@ -84,7 +84,7 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class Normal:
-    """What became of a recommendation, with the reasons that the HPA's conditions would show."""
+    """A recommendation after stabilization and limits, with the reasons for the HPA's status conditions."""
 
     replicas: int
     able: str
@@ -103,7 +103,7 @@ def normalise(
     at: float,
     down_window_seconds: float,
 ) -> Normal:
-    """The replicas that follow from a recommendation; `history` has it afterwards, as recommended."""
+    """Apply stabilization, rate limits and bounds to a recommended replica count, and record it in the history."""
     if behavior is None:
         return _plain(history, desired, current, bounds, at=at, window_seconds=down_window_seconds)
     up = behavior.up.window_seconds or 0.0
@@ -122,6 +122,7 @@ def normalise(
 def _plain(
     history: History, desired: int, current: int, bounds: tuple[int, int], *, at: float, window_seconds: float
 ) -> Normal:
+    """Apply the default scale-down stabilization, scale-up limit and bounds of an HPA without `behavior`."""
     kept = tuple(e for e in history.recommendations if e.at >= at - window_seconds)
     stable = max([desired, *(e.replicas for e in kept)])
     able = "ReadyForNewScale" if stable == desired else "ScaleDownStabilized"
@@ -139,12 +140,14 @@ def _plain(
 
 
 def _stabilised(desired: int, current: int) -> str:
+    """Return the AbleToScale reason for a recommendation that stabilization held back."""
     return "ScaleUpStabilized" if desired >= current else "ScaleDownStabilized"
 
 
 def _rated(
     behavior: Behavior, history: History, desired: int, current: int, *, bounds: tuple[int, int], at: float
 ) -> tuple[int, str]:
+    """Clamp a replica count to the behavior's rate limits and the bounds; return it with the ScalingLimited reason."""
     least, most = bounds
     if desired > current:
         limit = max(_limit(behavior.up, history, current, at, sign=1), current)
@@ -158,6 +161,7 @@ def _rated(
 
 
 def _limit(side: Direction, history: History, current: int, at: float, *, sign: int) -> int:
+    """Return the furthest replica count that the rate policies allow now; `sign` is 1 for up and -1 for down."""
     if side.select is Select.DISABLED:
         return current
     allowed = []
@@ -175,12 +179,15 @@ def _limit(side: Direction, history: History, current: int, at: float, *, sign: 
 
 
 def _sum(events: Sequence[Event], since: float) -> int:
+    """Sum the replica counts of the events after a time."""
     return sum(e.replicas for e in events if e.at > since)
 
 
 def _longest(side: Direction) -> float:
+    """Return the longest period among a direction's rate policies."""
     return max((p.period_seconds for p in side.policies), default=0.0)
 
 
 def _young(events: Sequence[Event], period_seconds: float, at: float) -> tuple[Event, ...]:
+    """Return the events within `period_seconds` before `at`."""
     return tuple(e for e in events if e.at >= at - period_seconds)

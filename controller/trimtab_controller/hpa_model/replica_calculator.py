@@ -1,7 +1,7 @@
-"""How many replicas one metric of an HPA asks for, as the HPA's controller reckons it.
+"""The HPA controller's calculation of the desired replicas for one metric.
 
-The order of the tests and every rounding follow `replica_calculator.go` of Kubernetes 1.36. Amounts are whole
-thousandths of the metric's unit (`_milli`: 250 is 0.25 cores), because the controller adds and divides integers.
+The order of checks and all rounding follow `replica_calculator.go` of Kubernetes 1.36. Amounts are integer thousandths
+of the metric's unit (`_milli`: 250 is 0.25 cores), because the controller uses integer arithmetic.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ MOST = 2**31 - 1
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
-    """How far usage ÷ target may be off 1 before anything is done, as ratios."""
+    """How far the ratio of usage to target may deviate from 1 before the HPA scales."""
 
     down: float = 0.1
     up: float = 0.1
 
     def within(self, ratio: float) -> bool:
-        """Whether that usage ÷ target asks for no change."""
+        """Return whether a ratio of usage to target is close enough to 1 that no scaling is needed."""
         return 1.0 - self.down <= ratio <= 1.0 + self.up
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The controller's own settings, seconds: flags of kube-controller-manager, at their defaults."""
+    """The HPA timing flags of kube-controller-manager, in seconds, with their defaults."""
 
     sync: float = 15.0
     downscale_stabilization: float = 300.0
@@ -59,7 +59,7 @@ class Pod:
 
 @dataclass(frozen=True, slots=True)
 class PodMetric:
-    """What one pod used, over which window before `at`."""
+    """One pod's usage, measured over `window_seconds` before `at`."""
 
     value_milli: int
     at: float = float("inf")
@@ -101,7 +101,7 @@ Metric = Utilization | PodsAverage | Value | AverageValue
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The metric could not be read or reckoned, and why."""
+    """The reason why a metric could not be read or evaluated."""
 
     reason: str
 
@@ -112,7 +112,7 @@ Read = Mapping[str, PodMetric] | int | Failed
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """Of the scale target: what is asked for and what exists."""
+    """The scale target's `spec.replicas` and `status.replicas`."""
 
     spec: int
     status: int
@@ -128,7 +128,7 @@ def propose(
     tolerance: Tolerance | None = None,
     timing: Timing | None = None,
 ) -> int | Failed:
-    """The replicas that one metric asks for at that instant, or why it cannot say."""
+    """Compute the replica count that one HPA metric calls for, or the reason why it cannot be computed."""
     allowed, clock = tolerance or Tolerance(), timing or Timing()
     if isinstance(read, Failed):
         return read
@@ -148,7 +148,7 @@ def propose(
 
 
 def combine(proposals: Sequence[int | Failed], spec_replicas: int) -> int | Failed:
-    """The largest proposal. One failed metric forbids fewer replicas; all failed forbid everything."""
+    """Return the largest of the metrics' proposals; fail if all failed, or if any failed and it would scale down."""
     failed = [p for p in proposals if isinstance(p, Failed)]
     asked = max((p for p in proposals if not isinstance(p, Failed)), default=0)
     if failed and (len(failed) == len(proposals) or asked < spec_replicas):
@@ -157,12 +157,14 @@ def combine(proposals: Sequence[int | Failed], spec_replicas: int) -> int | Fail
 
 
 def _one(read: Read) -> int:
+    """Return a reading that is a single value; raise `TypeError` otherwise."""
     if not isinstance(read, int):
         raise TypeError("this metric is read as one value")
     return read
 
 
 def _whole(ratio: float, pods: Sequence[Pod], current: int, tolerance: Tolerance) -> int | Failed:
+    """Scale the ready pod count by a usage ratio; keep the current count if the ratio is within tolerance."""
     if current == 0:
         return ceil(ratio)
     if tolerance.within(ratio):
@@ -183,6 +185,7 @@ def _per_pod(  # noqa: PLR0911 - the controller's own questions, one return each
     timing: Timing,
     at: float,
 ) -> int | Failed:
+    """Compute the desired replicas for a per-pod metric, treating unready and unmeasured pods conservatively."""
     if not pods:
         return Failed("no pods returned by selector")
     counted, unready, missing = _group(pods, read, metric.resource, timing, at)
@@ -215,13 +218,14 @@ def _per_pod(  # noqa: PLR0911 - the controller's own questions, one return each
 
 
 def _assumed(metric: Utilization | PodsAverage, pod: Pod) -> int:
-    """What a pod without numbers is taken to use when fewer replicas are asked for."""
+    """Return the usage assumed for a pod without metrics in a scale-down: the target, or at least its full request."""
     if isinstance(metric, PodsAverage):
         return metric.target_milli
     return pod.request_milli * max(100, metric.percent) // 100
 
 
 def _ratio(metric: Utilization | PodsAverage, used: Mapping[str, int], requests: Mapping[str, int]) -> float | None:
+    """Return the ratio of the pods' average usage or utilization to the target; None if nothing is requested."""
     if isinstance(metric, PodsAverage):
         return sum(used.values()) // len(used) / metric.target_milli
     requested = sum(requests.get(name, 0) for name in used)
@@ -232,7 +236,7 @@ def _ratio(metric: Utilization | PodsAverage, used: Mapping[str, int], requests:
 def _group(
     pods: Sequence[Pod], read: Mapping[str, PodMetric], resource: str, timing: Timing, at: float
 ) -> tuple[list[Pod], list[Pod], list[Pod]]:
-    """The pods that count, those not ready yet, and those without numbers. Terminating and failed ones are nowhere."""
+    """Split pods into counted, unready and missing metrics, ignoring terminating and failed ones."""
     counted, unready, missing = [], [], []
     for pod in pods:
         if pod.terminating or pod.phase == "Failed":
@@ -249,9 +253,9 @@ def _group(
 
 
 def _warming(pod: Pod, metric: PodMetric, timing: Timing, at: float) -> bool:
-    """Whether a pod's CPU is that of starting up: it is not ready, or its numbers reach back to before it was.
+    """Return whether a pod's CPU sample is ignored because it is unready, or was during the sample's window.
 
-    After the first minutes only a pod that has never been ready is left out.
+    After the initialization period, only a pod that has never been ready is ignored.
     """
     if pod.ready is None or pod.started_at is None:
         return True

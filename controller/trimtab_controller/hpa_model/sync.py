@@ -1,8 +1,7 @@
-"""One sync of the HPA's controller, as a function: what it would do now, and what it would remember.
+"""One reconciliation of the HPA controller, as a pure function.
 
-Follows `reconcileAutoscaler` in Kubernetes 1.36 `horizontal.go`. The first questions are about the bounds alone: more
-replicas than maxReplicas or fewer than minReplicas are put right at once, with no metric read, past tolerance,
-stabilisation and rate. That makes a write of the bounds an act of its own.
+Follows `reconcileAutoscaler` in `horizontal.go` of Kubernetes 1.36. A replica count outside the bounds is corrected at
+once, bypassing metrics, tolerance, stabilization and rate limits. Writing the bounds therefore scales directly.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class Controller:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What the controller finds at one sync: the scale target, its pods, and one reading for each metric."""
+    """The inputs of one sync: the scale target's replicas, its pods, and one reading per metric."""
 
     replicas: Replicas
     pods: tuple[Pod, ...]
@@ -60,15 +59,16 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """What one sync does.
+    """The outcome of one sync.
 
     Args:
-        desired: what `spec.replicas` of the target is afterwards.
-        rescaled: whether it was written.
-        bypassed: whether bounds alone decided, past tolerance, stabilisation and rate.
-        active: the reason of the condition ScalingActive; `Failed` names what failed.
-        able: likewise of AbleToScale.
-        limited: likewise of ScalingLimited, and `is_limited` its status. Empty where this sync leaves it as it was.
+        desired: the target's `spec.replicas` afterwards.
+        rescaled: whether it changed.
+        bypassed: whether the bounds alone decided, bypassing tolerance, stabilization and rate limits.
+        active: the reason of the ScalingActive condition.
+        able: the reason of the AbleToScale condition.
+        limited: the reason of the ScalingLimited condition; empty if this sync leaves it unchanged.
+        is_limited: the status of the ScalingLimited condition.
     """
 
     desired: int
@@ -84,7 +84,7 @@ class Synced:
 def sync(
     hpa: Hpa, seen: Seen, history: History, *, at: float, controller: Controller | None = None
 ) -> tuple[Synced, History]:
-    """One sync at that instant, in seconds; `history` is what the last one returned, or `History()`."""
+    """Simulate one HPA reconciliation at time `at`; return its result and the history to pass to the next one."""
     rules = controller or Controller()
     current = seen.replicas.spec
     if not history.recommendations:
@@ -124,7 +124,7 @@ def sync(
 
 
 def recommend(hpa: Hpa, seen: Seen, *, at: float, controller: Controller | None = None) -> int | Failed:
-    """What the metrics ask for, before stabilisation, rate and bounds."""
+    """Return the replica count that the HPA's metrics call for, before stabilization, rate limits and bounds."""
     rules = controller or Controller()
     if len(seen.reads) != len(hpa.metrics):
         raise ValueError(f"{len(seen.reads)} readings for {len(hpa.metrics)} metrics")
@@ -137,13 +137,14 @@ def recommend(hpa: Hpa, seen: Seen, *, at: float, controller: Controller | None 
 
 
 def _wakes(hpa: Hpa, history: History, rules: Controller) -> bool:
-    """Whether the HPA scales a target without replicas: only one that it put to sleep itself, never its owner's."""
+    """Return whether the HPA may scale up from zero replicas, which requires that it scaled to zero itself."""
     if not rules.scale_to_zero or not history.scaled_to_zero:
         return False
     return hpa.min_replicas > 0 or any(isinstance(m, Value | AverageValue) for m in hpa.metrics)
 
 
 def _tolerance(hpa: Hpa, rules: Controller) -> Tolerance:
+    """Return the HPA's scale-down and scale-up tolerances, defaulting to the controller's."""
     down = up = rules.tolerance
     if hpa.behavior is not None:
         down = down if hpa.behavior.down.tolerance is None else hpa.behavior.down.tolerance

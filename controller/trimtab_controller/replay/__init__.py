@@ -1,1 +1,1 @@
-"""What would have happened: a model of the HPA, and later the whole decision over recorded traffic. Pure, faster than time."""
+"""Backtesting: simulation of what a policy would have done on recorded traffic. No I/O."""

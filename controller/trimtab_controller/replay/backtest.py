@@ -1,4 +1,4 @@
-"""One service's past, judged: what ran, what this policy would have run instead, and how far that can be trusted. Pure."""
+"""The backtest of one service: the actual run, the simulated policy and baselines, and the model's accuracy."""
 
 from __future__ import annotations
 
@@ -23,22 +23,28 @@ from trimtab_controller.replay.timeline import History, history_of, promised, wa
 from trimtab_controller.scaler.kinds import HPA
 
 DAY = 1440
-"""Minutes."""
+"""The number of history samples in a day."""
 APART = 3
-"""One of so many parts of the history, the last one, is kept apart to test the rest on it."""
-SHORT_DAYS, GAPS = 1.9, 0.1
-"""A history that is shorter, or lacks more of its minutes, is told to be so."""
-LESS, MORE_MINUTES = 0.1, 10
-"""A replica may serve so much less than was found. That is told where so many more minutes a day would break the SLO."""
+"""The last 1/N of the history is held out to test the capacity model. A larger holdout leaves less to fit on."""
+SHORT_DAYS = 1.9
+"""The report warns about a history shorter than this, which may lack a full daily cycle."""
+GAPS = 0.1
+"""The report warns if more than this share of the minutes has no data."""
+LESS = 0.1
+"""The assumed relative error of the capacity estimate, for the sensitivity check."""
+MORE_MINUTES = 10
+"""The report warns if that error would add more SLO violation minutes per day than this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trust:
-    """What was said of minutes that were kept apart.
+    """How well the capacity model predicted SLO violations on held-out minutes.
 
     Args:
-        minutes: how many were judged; `right` of them rightly.
-        broken: those in which the SLO broke; `missed` of them were said to keep it.
+        minutes: the minutes evaluated.
+        right: those predicted correctly.
+        broken: those that violated the SLO.
+        missed: the violations that were not predicted.
     """
 
     minutes: int
@@ -49,19 +55,19 @@ class Trust:
 
 @dataclass(frozen=True, slots=True)
 class Replayed:
-    """The verdict.
+    """The result of backtesting one policy.
 
     Args:
-        covered: share of the minutes of which Prometheus has figures.
-        capacity: None when the history does not show it; then there is no run but what ran.
-        warm_up: how long a new replica takes, seconds.
-        runs: by name; `ran` is always there.
-        target: the best fixed one, requests/s of one replica.
-        gpus: that one replica requests; None when it is not known.
-        notes: what limits all this, in words.
-        moves: when the policy would have moved a bound, seconds since the epoch, and why.
-        slept: what sleep would have saved on top.
-        means: whether the SLO is judged by mean response times, as nothing else is known.
+        covered: the share of minutes that have data.
+        capacity: the fitted capacity of a replica. If None, nothing was simulated.
+        warm_up: a new replica's startup time in seconds.
+        runs: the runs by name; `ran`, the actual one, is always present.
+        target: the best fixed target, in requests/s per replica.
+        gpus: the GPUs that one replica requests, if known.
+        notes: caveats for the report.
+        moves: the Unix time and description of each bound change that the policy would have made.
+        slept: the additional savings from scale to zero.
+        means: whether the SLO was evaluated on mean latency, for lack of a quantile.
     """
 
     policy: str
@@ -80,15 +86,14 @@ class Replayed:
 
 
 def replayed(policy: LoadPolicy, past: MetricHistory, found: HpaView | None = None) -> Replayed:
-    """The verdict on a policy from a service's past.
+    """Fit a replica's capacity to a service's history, and simulate the policy and the baselines on it.
 
     Args:
-        policy: it need not have been in force.
-        past: as Prometheus tells it.
-        found: the HPA or ScaledObject as it stands; None when there is none, or it is not known.
+        policy: the policy to test; it need not have been active.
+        found: the service's current HPA or ScaledObject, if known.
 
     Raises:
-        ValueError: the past does not tell what would be needed, in words.
+        ValueError: the history has no request rates or no latencies.
     """
     past = past.trimmed()
     if not past.minutes:
@@ -145,11 +150,12 @@ def replayed(policy: LoadPolicy, past: MetricHistory, found: HpaView | None = No
 
 
 def _by_means(slo: Slo, past: MetricHistory) -> bool:
+    """Return whether the latency SLO applies but must be checked against means, as the history has no quantile."""
     return ("latency" in slo.model_fields_set or not slo.tokens) and not past.known(Column.QUANTILE)
 
 
 def _limits(history: History) -> Iterator[str]:
-    """What a history cannot tell."""
+    """Yield warnings if the history is short or has many gaps."""
     if len(history) < SHORT_DAYS * DAY:
         yield f"only {len(history) / 60:.3g} hours of history: no night, weekend or month's end may be in it"
     if (unseen := history.seen.count(False) / len(history)) > GAPS:
@@ -157,7 +163,7 @@ def _limits(history: History) -> Iterator[str]:
 
 
 def _doubt(history: History, capacity: Capacity, run: Run) -> Iterator[str]:
-    """How much the minutes over the SLO depend on a limit that was found just right."""
+    """Yield a warning if a slightly lower capacity would add many SLO violation minutes to the run."""
     if not capacity.reached:
         return
     weaker = told(replace(capacity, half=(1.0 - LESS) * capacity.half), history.load, run.serving)
@@ -168,7 +174,7 @@ def _doubt(history: History, capacity: Capacity, run: Run) -> Iterator[str]:
 
 
 def _unjudged(slo: Slo, past: MetricHistory, history: History) -> Iterator[str]:
-    """What the minutes over the SLO leave out, and what they take in besides response times."""
+    """Yield notes on SLO targets that have no data, and on minutes that violate the SLO through errors."""
     for name, (column, _) in promised(past, slo).items():
         if not past.known(column):
             yield f"this history has no figures of `slo.{name}`: the SLO is judged without it"
@@ -177,7 +183,9 @@ def _unjudged(slo: Slo, past: MetricHistory, history: History) -> Iterator[str]:
 
 
 def rules_of(policy: LoadPolicy, history: History, found: HpaView | None) -> Scaling:
-    """The policy's rules for replicas; those of a usual one where it has none."""
+    """Return the scaling rules to simulate: the policy's, or defaults from the history, merged with the
+    autoscaler's.
+    """
     rules = policy.spec.scaling
     if rules is None:
         most = _most(history)
@@ -187,11 +195,12 @@ def rules_of(policy: LoadPolicy, history: History, found: HpaView | None) -> Sca
 
 
 def _most(history: History) -> int:
+    """Return the highest replica count in the history, and at least 1."""
     return max([1, *(int(count) for count in history.ran if not isnan(count))])
 
 
 def _assumed(policy: LoadPolicy, history: History, found: HpaView | None) -> Iterator[str]:
-    """What the policy's rules leave open."""
+    """Yield notes on what the simulation assumes when `scaling` is missing or the autoscaler is unknown."""
     rules = policy.spec.scaling
     if rules is None:
         most = _most(history)
@@ -202,7 +211,9 @@ def _assumed(policy: LoadPolicy, history: History, found: HpaView | None) -> Ite
 
 
 def _trust(history: History) -> Trust | None:
-    """The model of the first part, tested on the last one: on whole days if there are enough."""
+    """Fit capacity on the earlier part of the history and score its SLO predictions on the rest; None if it cannot
+    fit.
+    """
     kept = len(history) // APART
     kept = kept // DAY * DAY or kept
     first = len(history) - kept

@@ -1,4 +1,4 @@
-"""What else could have scaled the service: the best fixed target, and last week's load as the forecast. Pure."""
+"""Baseline autoscalers to compare a policy with: the best fixed target, and last week's load as a forecast."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from trimtab_controller.replay.simulator import Run, Scaler, Seeing, play
 from trimtab_controller.replay.timeline import History
 
 PARTS = (0.5, 0.6, 0.7, 0.8, 0.9)
-"""Of what a replica serves: the targets that are tried."""
+"""The fixed targets that are tried, as shares of a replica's capacity. Each costs a simulation."""
 WEEK = 7 * 1440
-"""Minutes."""
+"""The number of history samples in a week."""
 
 Bounds = tuple[int, int]
 
 
 def fixed(history: History, capacity: Capacity, warm_up: float, bounds: Bounds, ours: Run) -> tuple[float, Run]:
-    """The best target, in requests/s of one replica, and what an HPA or KEDA would have run with it.
+    """Find the best fixed requests/s target per replica for an HPA; return it and its simulated run.
 
-    It is chosen on the first half: the cheapest that keeps the SLO as often as `ours` there. So the second half judges it.
+    It is the cheapest target that meets the SLO as often as `ours` on the first half, so the second half is held out.
     """
     half = len(history) // 2
     first, allowed = history.part(0, half), _not_kept(ours.part(0, half))
@@ -38,17 +38,18 @@ def fixed(history: History, capacity: Capacity, warm_up: float, bounds: Bounds, 
 
 
 def _not_kept(run: Run) -> int:
-    """Minutes of which it cannot be said that the SLO held."""
+    """Count the minutes of a run in which the SLO was violated or its status is unknown."""
     return run.minutes_over + run.minutes_unknown
 
 
 def last_week(history: History, capacity: Capacity, warm_up: float, bounds: Bounds) -> Run | None:
-    """Replicas for the load that came a week before, started in time; in the first week, what ran. None when there is no second one."""
+    """Simulate provisioning ahead for the load seen one week earlier; None if the history has no second week."""
     if len(history) <= WEEK:
         return None
     ahead = ceil(warm_up / MINUTE) + 1
 
     def scaler(seeing: Seeing) -> int:
+        """Return the replicas for last week's load over the startup time; in the first week, the actual count."""
         then = int(seeing.at - history.begins) // MINUTE + 1 - WEEK
         if then < 0:
             ran = history.ran[then + WEEK]
@@ -61,11 +62,12 @@ def last_week(history: History, capacity: Capacity, warm_up: float, bounds: Boun
 
 
 def _target(target: float, bounds: Bounds, capacity: Capacity) -> Scaler:
-    """An HPA or KEDA on requests/s, shared out by `target`. Like the policy, it gives no replica more than was tried."""
+    """Build a scaler that models an HPA with a fixed requests/s target, never exceeding the highest observed load."""
     hpa = Hpa((AverageValue(max(1, round(1000.0 * target))),), *bounds)
     remembered, floor = Remembered(), Floor(capacity)
 
     def scaler(seeing: Seeing) -> int:
+        """Run one HPA sync on the last minute's request rate, and return the replica count."""
         nonlocal remembered
         asked = len(seeing.replicas)
         seen = Seen(Replicas(asked, asked), (), (round(1000.0 * seeing.load),))

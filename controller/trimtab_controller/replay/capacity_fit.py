@@ -1,8 +1,8 @@
-"""What one replica serves within the SLO, learned from the minutes in which it held and in which it broke. Pure.
+"""Estimation of the throughput that one replica sustains within the SLO, from a history of violations.
 
-The fuller a replica, the more of its minutes break the SLO: where that begins, and how steeply it rises, is learned. What
-comes beyond may pile up and fill the next minutes. No response time is predicted: models of servers are good at throughput, and bad
-at milliseconds.
+The probability of a violation is modelled as a logistic function of the backlog, which carries over between minutes.
+Its midpoint and steepness are fitted by maximum likelihood. Latency itself is not predicted, because server models are
+accurate for throughput but not for latency.
 """
 
 from __future__ import annotations
@@ -19,53 +19,65 @@ from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.timeline import History
 
 PILES = ((0.0, 3600.0), (0.0, 60.0), (0.0, 0.0), (30.0, 3600.0))
-"""Seconds of full work that may pile up before the SLO breaks, and that pile up beyond at the most: users give up, or wait on."""
+"""The candidate (tolerance, cap) pairs in seconds of work: the backlog that still meets the SLO, and how much more
+can build up before users give up.
+"""
 SPREADS = (0.005, 0.02, 0.04, 0.08)
-"""By how much more load, as a share, three of four minutes break instead of half."""
+"""The candidate widths of the logistic curve: the relative load increase that takes violations from 50% to 73%."""
 PROOF = 10
-"""So many broken minutes are needed, half of them with a load that is sure, or the limit was not met."""
+"""The violation minutes needed to fit a limit, half of them with unambiguous load. Fewer would fit noise."""
 EXPLAINED = 0.4
-"""Of what is surprising in the broken minutes, so much has to come from the load: else something other than load breaks the SLO."""
+"""The share of the deviance that load must explain. Below it, violations are attributed to other causes."""
 OTHERWISE = 0.01
-"""So likely, a minute breaks the SLO whatever its load."""
-USUAL, CLEARLY = 0.04, 6.0
-"""Of the spreads the one of most servers, unless another one is so much likelier, as a logarithm."""
+"""The probability that a minute contradicts the model, which keeps single outliers from dominating the fit."""
+USUAL = 0.04
+"""The spread of most servers, which the fit prefers."""
+CLEARLY = 6.0
+"""The log-likelihood by which another spread must beat the typical one. Lower follows the data, and its noise."""
 HEADROOM = 2.5
-"""Spreads between the load that breaks half of the minutes and the most that a replica can do: the room for random peaks."""
+"""The distance, in spreads, between the 50% violation load and a replica's maximum: the room for random peaks."""
 DEVIATIONS = 1.645
-"""The requests inside a fleet exceed their mean by so many of its square roots, 5 % of the time."""
-STEPS, FINER = 24, 4
+"""The 95th percentile of in-flight requests lies this many standard deviations above their mean."""
+STEPS = 24
+"""The steps of the coarse capacity search. More are slower but less likely to miss the optimum."""
+FINER = 4
+"""The subdivisions of one coarse step in the likelihood search."""
 SUSTAINED = 10
-"""Minutes of a load that count as served."""
-NEARBY, TOLERATED = 0.05, 0.05
-"""So near to such a load, as a share of it, the SLO may have broken in this share of the minutes."""
+"""The consecutive minutes within the SLO that prove a load. Fewer would accept a burst that a queue absorbed."""
+NEARBY = 0.05
+"""Loads within this relative distance count as the same load."""
+TOLERATED = 0.05
+"""A load counts as sustained if at most this share of the minutes near it violated the SLO."""
 KEPT_MINUTES = 5
-"""Minutes for which a replica stays after it was needed, as under an HPA."""
+"""How long a replica is kept after it was last needed, as with an HPA's default."""
 SELDOM = 0.01
-"""Where a limit was met, a load counts as served that breaks the SLO in this share of the minutes."""
+"""The violation probability at which capacity is quoted. Lower gives a more conservative capacity."""
 LAG = 3
-"""Minutes by which response times may show an older load."""
+"""How long latency may lag behind the load that caused it."""
 JOINING = 2
-"""Minutes after a replica has joined in which the figures are still those of the fleet without it."""
+"""How long after a scale-up the latency still reflects the smaller fleet."""
 RISE = 1.0 + 2.0 * USUAL
-"""With so many times the load of the minute before, a minute is clearly the fuller one."""
+"""A minute with this multiple of the previous minute's load is clearly the busier one."""
 STEEPEST = 30.0
+"""The bound on the logistic function's argument, which prevents overflow."""
 SURE = 15.0
-"""So many spreads from the limit, a chance is 0 or 1 to six digits."""
+"""Beyond this many spreads from the limit, a probability is 0 or 1 to six digits."""
 QUIET = -30.0
-"""Seconds left over in a minute that is half idle: it keeps the SLO."""
+"""The backlog of a half-idle minute. Quieter minutes that met the SLO are skipped, for speed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """One replica's.
+    """The fitted capacity of one replica.
 
     Args:
-        half: requests/s at which half of its minutes break the SLO, or the highest that it has served.
-        reached: whether the limit was met; else more was never tried.
-        bears, piles: one of `PILES`; likewise `spread`.
-        among: so many replicas served when the limit was met, or under that highest load.
-        peaks: how far above that load its random peaks went, as a share; the fewer requests at a time, the further.
+        half: the requests/s at which half of the minutes violate the SLO or, if not `reached`, the highest sustained.
+        reached: whether the history shows the limit. Otherwise the capacity is a lower bound.
+        bears: the backlog that still meets the SLO.
+        piles: the further backlog that can build up.
+        spread: the width of the logistic curve, one of `SPREADS`.
+        among: the number of ready replicas when this load was observed.
+        peaks: the relative height of random peaks above this load, which is larger at low concurrency.
     """
 
     half: float
@@ -78,9 +90,9 @@ class Capacity:
 
     @property
     def per_second(self) -> float:
-        """Requests that it serves within the SLO, but for `SELDOM` of the minutes.
+        """The requests/s that one replica sustains with only rare SLO violations.
 
-        A spread that is wider than usual is that of figures which lag behind a quick load.
+        A spread wider than typical is ignored, since it comes from metrics that lag behind a fast-changing load.
         """
         if not self.reached:
             return self.half
@@ -89,23 +101,26 @@ class Capacity:
         return self.half * (1.0 - min(self.spread, USUAL) * log(1.0 / SELDOM - 1.0))
 
     def uneven(self, replicas: float) -> float:
-        """By how much, as a share, random peaks are higher among so many replicas than in the fleet that was seen.
+        """Return how much higher, relatively, random peaks are in a fleet of this size than in the observed one.
 
-        They even out less among few, by the square root (Halfin and Whitt, 1981).
+        Peaks shrink with the square root of the fleet size (Halfin and Whitt, 1981). Larger fleets give 0.
         """
         return sqrt(self.among / max(replicas, 1.0)) - 1.0 if max(replicas, 1.0) < self.among else 0.0
 
     def tried(self, replicas: float) -> float:
-        """Where the limit was not met: the load that one of so many replicas is known to serve."""
+        """Return the highest observed requests/s per replica, reduced for the higher peaks of a smaller fleet."""
         return self.half / (1.0 + self.peaks * self.uneven(replicas))
 
 
 Known = Sequence[tuple[float, bool | None]]
-"""The load of one replica, and whether the SLO broke, by minute."""
+"""For each minute, the load per replica and whether the SLO was violated (None if unknown)."""
 
 
 def fit(history: History) -> Capacity | None:
-    """The capacity that the history shows; None when the SLO was never seen to hold under load."""
+    """Estimate a replica's capacity from the history; return None if the SLO was never met under sustained load.
+
+    If load explains the violations, the limit is fitted. Otherwise the highest sustained load is a lower bound.
+    """
     known = [_known(history, minute) for minute in range(len(history))]
     loads = sorted(load for load, broke in known if broke is not None and load > 0.0)
     if not loads:
@@ -130,10 +145,10 @@ def fit(history: History) -> Capacity | None:
 
 
 class Backlog:
-    """The work that a fleet has not done by the end of a minute.
+    """A simulated fleet's unfinished work, carried from minute to minute.
 
     Args:
-        left: seconds for which one replica would have to work; 0 while they keep up.
+        left: the backlog in seconds of one replica's work.
     """
 
     __slots__ = ("_capacity", "left")
@@ -142,7 +157,9 @@ class Backlog:
         self._capacity, self.left = capacity, 0.0
 
     def after(self, load: float, ready: float) -> float | None:
-        """How likely the SLO breaks in the next minute, with this load and so many ready replicas; None where that is not known."""
+        """Advance the backlog by one minute of load, and return the probability of an SLO violation; None if
+        unknown.
+        """
         capacity, serving = self._capacity, max(ready, 1.0 / STEEPEST)
         if isnan(load) or isnan(ready):
             self.left = 0.0
@@ -157,13 +174,15 @@ class Backlog:
 
 
 class Floor:
-    """Where the limit was not met: the replicas that keep each one within what was tried, also when a little more comes."""
+    """A minimum replica count that keeps per-replica load within what was observed, if the limit is unknown."""
 
     def __init__(self, capacity: Capacity) -> None:
         self._capacity, self._loads = capacity, deque[float](maxlen=KEPT_MINUTES)
 
     def after(self, load: float) -> int:
-        """So many, after a minute with this load; 0 where the limit is known."""
+        """Record a minute's load, and return the minimum replicas for the recent peak; 0 if the capacity limit is
+        known.
+        """
         if self._capacity.reached:
             return 0
         self._loads.append((1.0 + NEARBY) * load)
@@ -175,13 +194,13 @@ class Floor:
 
 
 def told(capacity: Capacity, load: Sequence[float], ready: Sequence[float]) -> list[float | None]:
-    """The same of many minutes."""
+    """Predict each minute's probability of an SLO violation from its load and ready replicas; None where unknown."""
     backlog = Backlog(capacity)
     return [backlog.after(*minute) for minute in zip(load, ready, strict=True)]
 
 
 def unexplained(capacity: Capacity, history: History) -> set[int]:
-    """The minutes in which the SLO broke for another reason than load. More replicas may not have helped in them."""
+    """Return the indexes of minutes with SLO violations that load does not explain, so more replicas may not help."""
     chances, found = told(capacity, history.load, history.ready), set[int]()
     for broke, group in groupby(range(len(history)), lambda minute: history.over[minute] > 1.0):
         minutes = [*group]
@@ -192,7 +211,7 @@ def unexplained(capacity: Capacity, history: History) -> set[int]:
 
 
 def _chance(capacity: Capacity, piled: float, serving: float) -> float:
-    """How likely a minute breaks the SLO after which so many seconds of full work are left over; less than none is idle time."""
+    """Return the probability of an SLO violation, as a logistic function of the backlog (negative when idle)."""
     spread = min(capacity.spread, USUAL)
     more = 0.0 if capacity.bears else spread * capacity.uneven(serving)
     steep = ((piled - capacity.bears) / MINUTE + HEADROOM * more) / (spread + more)
@@ -200,16 +219,16 @@ def _chance(capacity: Capacity, piled: float, serving: float) -> float:
 
 
 def _known(history: History, minute: int) -> tuple[float, bool | None]:
-    """The load of one replica, and whether the SLO broke."""
+    """Return a minute's load per ready replica, and whether the SLO was violated (None if unknown)."""
     ready, over = history.ready[minute], history.over[minute]
     load = history.load[minute] / ready if ready else nan
     return (load, None) if isnan(load) or isnan(over) else (load, over > 1.0)
 
 
 def _blurred(history: History, minute: int) -> bool:
-    """Whether the response times of a minute may belong to a higher load than its own.
+    """Return whether a minute's latency may stem from a higher load than its own.
 
-    When new replicas join, the queue stays in the old ones. And one answer of Prometheus may cover a fuller minute too.
+    That happens just after a scale-up, and when one latency sample also covers a busier minute.
     """
     ready, over, load = history.ready, history.over, history.load
     if min(ready[max(minute - JOINING, 0) : minute + 1]) < ready[minute]:
@@ -219,7 +238,7 @@ def _blurred(history: History, minute: int) -> bool:
 
 
 def _limits(known: Known, loads: Sequence[float]) -> Iterator[tuple[float, Capacity]]:
-    """For each of `PILES` the limit that fits, the mean of those that do, and how likely the best makes what was seen, as a logarithm."""
+    """Yield the log-likelihood and fitted capacity for each backlog model, by a coarse and then a fine search."""
     low, high = loads[len(loads) // 4], loads[-1]
     step = (high / low) ** (1.0 / STEPS)
     for pile in PILES:
@@ -240,7 +259,7 @@ def _limits(known: Known, loads: Sequence[float]) -> Iterator[tuple[float, Capac
 
 
 def _wrong(known: Known, capacity: Capacity, most: int) -> int:
-    """How many minutes a capacity tells wrong, counted up to `most`."""
+    """Count the minutes whose SLO outcome a capacity predicts wrongly, stopping early at `max_count`."""
     piled, wrong, seconds = 0.0, 0, MINUTE / capacity.half
     bears, limit = capacity.bears, capacity.bears + capacity.piles
     for load, broke in known:
@@ -259,7 +278,10 @@ def _wrong(known: Known, capacity: Capacity, most: int) -> int:
 
 
 def _piled(known: Known, capacity: Capacity) -> list[float]:
-    """By how many seconds of full work each minute was on its right side of the limit, in order. Without quiet minutes that kept the SLO."""
+    """Return, sorted, each minute's backlog distance in seconds from the limit; positive if predicted correctly.
+
+    Quiet minutes that met the SLO are omitted.
+    """
     piled, found, seconds = 0.0, [], MINUTE / capacity.half
     bears, limit = capacity.bears, capacity.bears + capacity.piles
     for load, broke in known:
@@ -276,7 +298,7 @@ def _piled(known: Known, capacity: Capacity) -> list[float]:
 
 
 def _likely(capacity: Capacity, inside: Sequence[float]) -> float:
-    """The logarithm of how likely the SLO held and broke just so."""
+    """Return the log-likelihood of the observed SLO outcomes under a capacity, given their sorted backlog margins."""
     # `_chance`, written out for a million minutes. Those far from the limit are only counted.
     seconds, rest = MINUTE * capacity.spread, 1.0 - 2.0 * OTHERWISE
     near = inside[: bisect_left(inside, SURE * seconds)]
@@ -285,7 +307,7 @@ def _likely(capacity: Capacity, inside: Sequence[float]) -> float:
 
 
 def _served(known: Known) -> float:
-    """The highest mean load of a stretch in which the SLO held, near which it hardly ever broke; 0 without one."""
+    """Return the highest ten-minute mean load that met the SLO and rarely violated it at other times; 0 if none."""
     sums = [0.0, *accumulate(load if broke is False else 0.0 for load, broke in known)]
     held = [0, *accumulate(int(broke is False) for _, broke in known)]
     stretches = [

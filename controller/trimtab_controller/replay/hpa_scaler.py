@@ -1,4 +1,4 @@
-"""An HPA as it stands, or what KEDA makes of a ScaledObject, over replicas that all look the same. Pure."""
+"""Simulation of a service's existing HPA or ScaledObject over identical replicas."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from trimtab_controller.scaler.triggers import CPU, Trigger
 
 
 class Autoscaler:
-    """Its metrics and `behavior` stay; its bounds and CPU target may be moved.
+    """A simulated HPA with fixed metrics and behavior, whose bounds and CPU target may change between calls.
 
     Args:
-        unplayed: the names of its metrics that the history does not tell.
+        unplayed: the names of its metrics that cannot be simulated from the history.
     """
 
     def __init__(self, found: HpaView, service: Service) -> None:
@@ -29,7 +29,7 @@ class Autoscaler:
         self._behavior, self._remembered = behavior_of(found.behavior), Remembered()
 
     def __call__(self, spec: HpaSpec, seeing: Seeing, look: Look) -> int:
-        """The replicas that it asks for."""
+        """Run one HPA sync on the simulated replicas' metrics, and return the desired replica count."""
         asked, count = len(seeing.replicas), len(seeing.ready)
         targets = [Trigger((CPU,), target.percent) for target in spec.targets if target.name == "cpu"]
         triggers = [*targets, *self._others]
@@ -43,12 +43,12 @@ class Autoscaler:
 
 
 class Standing:
-    """With nobody to steer it."""
+    """A scaler that simulates the existing autoscaler alone, without Trimtab."""
 
     def __init__(self, found: HpaView, service: Service) -> None:
         self._spec, self._service, self._autoscaler = found.spec, service, Autoscaler(found, service)
         self.unplayed = self._autoscaler.unplayed
 
     def __call__(self, seeing: Seeing) -> int:
-        """The replicas to ask for."""
+        """Return the replica count that the unmanaged autoscaler would choose in this state."""
         return self._autoscaler(self._spec, seeing, self._service(seeing))

@@ -1,8 +1,7 @@
-"""The journal's inputs as snapshots again, and what a policy decides on them now. Pure: records come as plain JSON types.
+"""Rerunning of a policy on the inputs recorded in the decision journal. No I/O.
 
-The journal has no record of a tick that changed and held nothing, and what a decision remembers (streaks, waiting times,
-estimates) is built anew from those that it has: a replay shows what other rules would have said, not every step that they
-would have taken. Each decision starts from what stood then, so that one difference does not run on into the next record.
+The journal omits ticks in which nothing happened, so streaks, cooldowns and estimates are rebuilt from the recorded
+ones only. Each decision starts from the values that were in effect then, so one difference does not carry over.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ BOUNDS = ("minReplicas", "maxReplicas")
 
 @dataclass(frozen=True, slots=True)
 class Replayed:
-    """One record, and what is decided on its inputs now."""
+    """A journal record, and the plan that the current policy produces from its inputs."""
 
     record: Record
     plan: Plan
 
     def differences(self) -> dict[str, tuple[Any, Any]]:
-        """Each number that was set then and would be set otherwise now: the value then and now."""
+        """Return the (recorded, replayed) values of each bound, limit or weight that differs, by field name."""
         stood = {p["field"]: p for p in self.record.get("proposals") or ()}
         then: dict[str, Any] = {name: p["after"] for name, p in stood.items()}
         then |= {f"weight {e['instance']}": e["weight"] for e in self.record.get("endpoints") or () if "weight" in e}
@@ -46,7 +45,7 @@ class Replayed:
 
 
 def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[Replayed]:
-    """Decide anew on each record that holds its whole inputs, oldest first."""
+    """Rerun the policy on each journal record that has complete inputs, in order, carrying its state along."""
     memory = PolicyState()
     for record in records:
         if not has_inputs(record):
@@ -56,7 +55,7 @@ def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[Replayed]:
 
 
 def has_inputs(record: Record) -> bool:
-    """Whether a record holds all that was seen: not those of older versions, nor of fleets too large to be kept whole."""
+    """Return whether a record has complete inputs. Those of old releases and of very large fleets do not."""
     return "inputs" in record and not record.get("left_out") and not record["inputs"].get("truncated")
 
 
@@ -77,6 +76,7 @@ def _infer_published(record: Record) -> Published | None:
 
 
 def _differ(then: Any, now: Any) -> bool:
+    """Return whether two values differ, allowing floats a tolerance of 1%."""
     if isinstance(then, float) and isinstance(now, float):
         return abs(now - then) > 0.01 * max(then, 1e-9)
     return bool(then != now)

@@ -1,4 +1,4 @@
-"""What a policy would have run: the real `decide()`, over the model of the HPA, on what its servers would have shown. Pure."""
+"""Simulation of a policy: the real `decide()` on modelled server metrics, driving a simulated HPA."""
 
 from __future__ import annotations
 
@@ -24,19 +24,23 @@ from trimtab_controller.replay.simulator import Seeing
 from trimtab_controller.replay.timeline import History
 
 BOUNDS = ("minReplicas", "maxReplicas")
-REST_SECONDS, KEPT_SECONDS = 300.0, 300.0
-"""While all is as before, the policy is asked so rarely. Its rule keeps what was needed in the last five minutes."""
-BROKEN, NO_ROOM = 1.5, 0.95
-"""Of the SLO: what a fleet shows that has more load than it can serve; and one that has as much as was ever seen."""
+REST_SECONDS = 300.0
+"""The longest time between two decisions while nothing changes. Longer is faster, but delays scale-downs."""
+KEPT_SECONDS = 300.0
+"""How long the scaling rule remembers a peak, so that a lower load within this time cannot change its decision."""
+BROKEN = 1.5
+"""The simulated latency of an overloaded fleet before its backlog is added, as a multiple of the SLO."""
+NO_ROOM = 0.95
+"""The simulated latency at the highest observed load, as a multiple of the SLO. It discourages probing higher."""
 AGE_SECONDS = 10.0
 
 
 class Steered:
-    """The policy over an HPA.
+    """A scaler that simulates a policy adjusting the bounds of an HPA.
 
     Args:
-        service: what its replicas show.
-        found: the HPA as it stands; None for one that Trimtab creates.
+        service: predicts the replicas' metrics.
+        found: the existing autoscaler; None for an HPA that Trimtab creates.
     """
 
     def __init__(
@@ -67,7 +71,9 @@ class Steered:
             self._promised[Signal.LATENCY_QUANTILE] = slo.latency
 
     def __call__(self, seeing: Seeing) -> int:
-        """The replicas to ask for."""
+        """Run the policy on the simulated metrics if they may change its decision, then return the HPA's replica
+        count.
+        """
         asked, look, hpa = len(seeing.replicas), self._service(seeing), self._hpa
         if self._as_before(seeing):
             return self._asked(seeing, look)
@@ -93,12 +99,16 @@ class Steered:
         return self._asked(seeing, look)
 
     def _asked(self, seeing: Seeing, look: Look) -> int:
-        """By the HPA. Where no limit was ever met, at least as many as keep each one within what was seen."""
+        """Return the simulated HPA's replica count, raised if needed to keep per-replica load within what was
+        observed.
+        """
         spec, least = self._hpa.spec, self._floor.after(seeing.load)
         return max(self._autoscaler(spec, seeing, look), min(least, spec.max_replicas))
 
     def _as_before(self, seeing: Seeing) -> bool:
-        """Whether the policy would see nothing new: no more load than at one of its last ticks, and all is well."""
+        """Return whether the fleet is healthy and its load is within that of a recent decision; if not, record this
+        one.
+        """
         recent = self._recent = [(at, load) for at, load in self._recent if at > seeing.at - KEPT_SECONDS]
         calm = not seeing.broke and len(seeing.ready) == len(seeing.replicas)
         if (
@@ -112,6 +122,7 @@ class Steered:
         return False
 
     def _signals(self, look: Look, serving: int, *, broke: bool) -> dict[Signal, Sample]:
+        """Synthesize the samples that one replica would report under its simulated load."""
         found = {Signal.RATE: look.rate, Signal.ERRORS: 0.0, Signal.IN_FLIGHT: look.inside, Signal.CPU: look.cpu}
         if look.rate:
             late = BROKEN + look.left / max(self._promised.values()) if broke else 0.0

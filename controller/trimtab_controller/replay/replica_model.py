@@ -1,4 +1,4 @@
-"""What a service's replicas show under a load, learned from the minutes in which they kept the SLO. Pure."""
+"""A model of a replica's metrics as a function of its load, learned from the minutes that met the SLO."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from trimtab_controller.replay.simulator import Seeing
 from trimtab_controller.replay.timeline import History
 
 BINS = 20
+"""The number of load bins per curve. More follow the data closely, but each median gets noisier."""
 
 
 class Curve:
-    """What one replica showed under each load, the median. Minutes over the SLO may have shown an older load."""
+    """A metric's median as a function of per-replica load. Violation minutes are excluded, since they may lag."""
 
     def __init__(self, history: History, values: Sequence[float], *, each: bool = False) -> None:
         self._counts, found = each, []
@@ -30,7 +31,9 @@ class Curve:
         self._values = [median(value for _, value in part) for part in parts]
 
     def __call__(self, load: float) -> float | None:
-        """Under this load of one replica; None when it was never known. Requests inside grow with a load that was never seen."""
+        """Interpolate the metric at a per-replica load; None without data. Beyond the data, counts grow in
+        proportion.
+        """
         if not self._loads:
             return None
         n = bisect_left(self._loads, load)
@@ -44,13 +47,15 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """One of the ready replicas in the last minute; None is not known.
+    """The simulated metrics of one ready replica over the last minute. None means unknown.
 
     Args:
-        rate: requests/s that it answered.
-        inside: requests in it, and how many of them `wait`.
-        cpu: as a ratio; `used` likewise, of what its pod requests.
-        left: seconds of full work that it had not done by the end.
+        rate: the requests/s that it completed.
+        inside: its in-flight requests.
+        wait: how many of those were queued.
+        cpu: its CPU usage as a ratio.
+        used: its CPU usage as a ratio of the pod's request.
+        left: its backlog at the end of the minute, in seconds of work.
     """
 
     rate: float
@@ -62,7 +67,7 @@ class Look:
 
 
 class Service:
-    """Its replicas, which all look the same."""
+    """A predictor of the metrics of a service's identical replicas."""
 
     def __init__(self, history: History, capacity: Capacity) -> None:
         self.capacity = capacity
@@ -75,11 +80,13 @@ class Service:
         self._full = [_full(history, values) for values in (history.cpu, history.used)]
 
     def tells(self, what: str) -> bool:
-        """Whether the history has it."""
+        """Return whether the history has the data to predict the named quantity."""
         return what not in self._curves or self._curves[what](0.0) is not None
 
     def __call__(self, seeing: Seeing) -> Look:
-        """One of them, as a scaler sees it. What is too much for it waits inside."""
+        """Predict one ready replica's metrics in a simulation state. Load beyond its capacity appears as queued
+        requests.
+        """
         count, serves = len(seeing.ready), self.capacity.half
         rate, left = seeing.load / count, 0.0
         if self.capacity.reached:
@@ -95,6 +102,6 @@ class Service:
 
 
 def _full(history: History, values: Sequence[float]) -> float | None:
-    """What a replica showed that had more to do than it could."""
+    """Return a metric's median over the minutes that violated the SLO, or None if there were none."""
     broken = [value for value, over in zip(values, history.over, strict=True) if over > 1.0 and not isnan(value)]
     return median(broken) if broken else None

@@ -1,4 +1,4 @@
-"""A service's past played again: what a scaler would have run, a minute at a time. Pure."""
+"""Minute-by-minute simulation of a scaler on a service's recorded load."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from trimtab_controller.replay.capacity_fit import Backlog, Capacity, unexplaine
 from trimtab_controller.replay.timeline import History
 
 HALF = 0.5
-"""So likely, a minute counts as broken."""
+"""A minute counts as an SLO violation above this predicted probability."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One that is asked for, and from when on it serves."""
+    """A simulated replica, with the times at which it was created and becomes ready."""
 
     name: str
     created_at: float
@@ -25,14 +25,14 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Seeing:
-    """What can be known at an instant.
+    """What a scaler can observe at one instant of the simulation.
 
     Args:
-        load: requests/s that came in the last whole minute.
-        broke: whether the SLO did in it.
-        left: work that was not done by its end, in seconds of one replica.
-        replicas: the oldest first.
-        ready: those of them that serve.
+        load: the arrival rate in the last full minute, in requests/s.
+        broke: whether that minute violated the SLO.
+        left: the backlog at its end, in seconds of one replica's work.
+        replicas: all replicas, oldest first.
+        ready: the replicas that are serving.
     """
 
     at: float
@@ -44,17 +44,17 @@ class Seeing:
 
 
 Scaler = Callable[[Seeing], int]
-"""How many replicas to ask for from now on."""
+"""A function that returns the desired replica count for a simulation state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What ran in each minute, and what became of the SLO.
+    """The per-minute replica counts and SLO outcomes of an actual or simulated run.
 
     Args:
-        replicas: asked for, so those that start cost too.
-        over: how likely the SLO broke, 1 or 0 where it was seen; None where it is not known.
-        serving: those of the replicas that served, where it was played.
+        replicas: the requested replicas, including those still starting.
+        over: the probability of an SLO violation: 0 or 1 if observed, None if unknown.
+        serving: the ready replicas, for a simulated run.
     """
 
     replicas: tuple[float, ...]
@@ -63,26 +63,26 @@ class Run:
 
     @property
     def hours(self) -> float:
-        """Replica-hours."""
+        """The total replica-hours."""
         return sum(count for count in self.replicas if not isnan(count)) * MINUTE / 3600.0
 
     @property
     def minutes_over(self) -> int:
-        """Those in which the SLO broke."""
+        """The expected number of minutes that violate the SLO."""
         return round(sum(one for one in self.over if one is not None))
 
     @property
     def minutes_unknown(self) -> int:
-        """Those of which it is not known."""
+        """The number of minutes whose SLO outcome is unknown."""
         return sum(one is None for one in self.over)
 
     def part(self, first: int, last: int) -> Run:
-        """Some of its minutes."""
+        """Return the run for the minutes from index `first` up to, but excluding, `last`."""
         return Run(self.replicas[first:last], self.over[first:last], self.serving[first:last])
 
 
 def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:
-    """What the scaler makes of the load that came, from the replicas that ran at first."""
+    """Simulate a scaler on the recorded load, starting from the actual replica count; `warm_up` is in seconds."""
     first = next((int(count) for count in history.ran if not isnan(count) and count >= 1.0), 1)
     since = history.begins - 86400.0
     replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(first)]
@@ -111,7 +111,7 @@ def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -
 
 
 def _ready(replicas: Sequence[Replica], at: float) -> Sequence[Replica]:
-    """Those that serve then; the oldest always does."""
+    """Return the replicas that are ready at a time. The oldest always counts as ready."""
     count = len(replicas)
     while count > 1 and replicas[count - 1].ready_at > at:
         count -= 1

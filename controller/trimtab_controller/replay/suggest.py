@@ -1,4 +1,4 @@
-"""The one change to a policy that brings most, tried on the same history. Pure."""
+"""Search for the single policy change with the largest benefit, by simulating candidates on the same history."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from trimtab_controller.replay.replica_model import Service
 from trimtab_controller.replay.simulator import Run, play
 
 QUIET = 0.05
-"""Share of the minutes with the least load: what these need is the least that is tried."""
+"""The load quantile that determines the lowest minReplicas tried. Lower saves more but leaves less reserve."""
 WORTH = 0.02
-"""Of the replica-hours: less is no reason to change anything."""
+"""The share of the replica-hours that a change must save to be worth suggesting."""
 UNKNOWN = 0.02
-"""So many more of the minutes may need more load on a replica than was ever seen."""
+"""The additional share of minutes in which a change may exceed the highest observed per-replica load."""
 DAY = 1440
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One field of `spec.scaling`, from what to what, and what would have run with it."""
+    """A new value for one field of `spec.scaling`, with its simulated run."""
 
     field: str
     before: int
@@ -33,9 +33,9 @@ class Change:
 
 
 def suggest(policy: LoadPolicy, verdict: Replayed, found: HpaView | None = None) -> Change | None:
-    """The change; None when none is worth it.
+    """Return the most beneficial change to minReplicas or maxReplicas, or None if none is worthwhile.
 
-    More room where the SLO broke for want of it comes first. Then it is a lower minReplicas, half of the way down unless all of it is as safe.
+    A higher maxReplicas that prevents violations comes first. Otherwise minReplicas is lowered as far as is safe.
     """
     now = verdict.runs.get("policy")
     if now is None or policy.spec.scaling is None:
@@ -58,6 +58,7 @@ def suggest(policy: LoadPolicy, verdict: Replayed, found: HpaView | None = None)
 def _candidates(
     policy: LoadPolicy, verdict: Replayed, now: Run, found: HpaView | None
 ) -> Iterator[tuple[str, int, int]]:
+    """Yield (field, current, new) candidates: a higher maxReplicas if it limited the run, then lower minReplicas."""
     loads = sorted(load for load in verdict.history.load if not isnan(load))
     serves = 0.0 if verdict.capacity is None else verdict.capacity.per_second
     rules = rules_of(policy, verdict.history, found)
@@ -74,6 +75,7 @@ def _candidates(
 
 
 def _played(policy: LoadPolicy, verdict: Replayed, found: HpaView | None, field: str, value: int) -> Run:
+    """Simulate the policy on the backtest's history with one scaling field set to a new value."""
     assert policy.spec.scaling is not None  # noqa: S101  else there is no candidate
     assert verdict.capacity is not None  # noqa: S101  likewise
     scaling = policy.spec.scaling.model_copy(update={field: value})

@@ -1,4 +1,4 @@
-"""What ran, minute by minute, and whether the SLO held: a service's past as replay needs it. Pure."""
+"""Conversion of raw metric history into a per-minute timeline of replicas, load and SLO compliance."""
 
 from __future__ import annotations
 
@@ -14,33 +14,36 @@ from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
 
 ANSWER_WEIGHT = 3.3
-"""What a written token costs, in tokens read: with it, servers with short and with long prompts have nearly the same capacity."""
+"""The cost of an output token in input tokens. It gives short and long prompts nearly the same capacity."""
 MUCH = 0.1
-"""Of the requests of a minute: a queue that moved by more."""
+"""A change in queue length above this share of a minute's requests triggers smoothing of the arrival rate."""
 ENDING = 2
-"""Minutes after the end of a long queue in which what was begun still ends."""
+"""How long requests from a drained queue keep finishing."""
 LONGEST_GAP = 10
-"""Minutes without figures over which replicas and load are taken to have gone on."""
+"""The longest gap over which replicas and load are carried forward. Longer covers more, but invents more data."""
 NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """One value a minute; NaN where it is not known.
+    """A service's history with one value per minute, NaN where unknown.
 
     Args:
-        begins: the end of the first minute, seconds since the epoch.
-        ran: replicas that existed, with those that still started.
-        ready: replicas that served.
-        load: requests that came per second. Where tokens are counted, one of the usual size counts as one, a larger one as more.
-        over: how far over the SLO the worst of what is promised was, as a ratio; more than 1 breaks it.
-        told: the same as a policy is told it, which goes by single tokens where the SLO speaks of the time between them.
-        inside: requests in the servers; `waiting`: those of them that do not run yet.
-        cpu: of a replica, as a ratio; `used`: the same of what its pod requests, as an HPA has it.
-        apart: seconds between two tokens, the mean.
-        seen: whether Prometheus had figures of the minute.
-        tokens: whether the load counts tokens; then `per_request` are those of a usual request, read and written.
-        failed: the share of the requests that failed. Too many are `over` as well.
+        begins: the Unix time at which the first minute ends.
+        ran: the replicas that existed, including those still starting.
+        ready: the replicas that were serving.
+        load: the arrival rate in requests/s, weighted by request size if tokens are counted.
+        over: the worst ratio of a measurement to its SLO target; above 1 is a violation.
+        told: that ratio as the controller measures it, with ITL per token rather than per request.
+        inside: the in-flight requests.
+        waiting: how many of those were queued.
+        cpu: a replica's CPU usage as a ratio.
+        used: its CPU usage as a ratio of the pod's request, as an HPA measures it.
+        apart: the mean inter-token latency in seconds.
+        seen: whether Prometheus has data for the minute.
+        tokens: whether the load is weighted by tokens.
+        per_request: the mean input and output tokens of a request.
+        failed: the error ratio. Exceeding the SLO's also counts in `over`.
     """
 
     begins: int
@@ -63,13 +66,13 @@ class History:
         return len(self.load)
 
     def part(self, first: int, last: int) -> History:
-        """Some of its minutes."""
+        """Return the timeline for the minutes from index `first` up to, but excluding, `last`."""
         columns = {f.name: getattr(self, f.name)[first:last] for f in fields(self) if f.name not in NO_COLUMNS}
         return replace(self, begins=self.begins + MINUTE * first, **columns)
 
 
 def history_of(past: MetricHistory, slo: Slo) -> History:
-    """What these figures say of a service that promises this."""
+    """Derive per-minute replicas, load and SLO compliance from a service's raw metric history."""
     rate, running = past.column(Column.RATE), _running(past)
     serving = [
         0.0 if isnan(served) and not isnan(there) else min(served, there)
@@ -109,14 +112,16 @@ def history_of(past: MetricHistory, slo: Slo) -> History:
 
 
 def _running(past: MetricHistory) -> list[float]:
-    """Instances by minute. One that the last round of scrapes lacks has gone, unless it is there in the next minute."""
+    """Return the instance count per minute, discounting instances missing from both the last scrape and the next
+    minute.
+    """
     lately = past.column(Column.RUNNING)
     each = zip(lately, past.column(Column.LAST_ROUND), [*lately[1:], nan], strict=True)
     return [max(last, later) if last < there and later < there else there for there, last, later in each]
 
 
 def warm_up_seconds(history: History) -> float | None:
-    """How long a new replica took until it served, the usual time; None when none was seen to start."""
+    """Return the median time from a scale-up until its replicas were ready; None if none was observed."""
     took = []
     for minute, (before, after) in enumerate(pairwise(history.ran), 1):
         half = (before + after) / 2.0  # of many that start together, the last one is later than usual
@@ -132,7 +137,7 @@ def warm_up_seconds(history: History) -> float | None:
 
 
 def promised(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
-    """By its name in `slo`, what tells it and its seconds. `pace`: what tells the time between two tokens."""
+    """Return the history column and target seconds of each applicable latency SLO, by name. `pace` is ITL's column."""
     found = {
         str(signal): (pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()
     }
@@ -142,7 +147,7 @@ def promised(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> dict[
 
 
 def _over(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
-    """An idle minute keeps what is promised. Where a part of it has had no figures for long, the others cannot tell that it was kept."""
+    """Return each minute's worst ratio of latency to its SLO target: 0 when idle, NaN if data is insufficient."""
     told = [
         (past.column(column), seconds) for column, seconds in promised(past, slo, pace).values() if past.known(column)
     ]
@@ -159,7 +164,10 @@ def _over(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
 
 
 def _load(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
-    """Requests/s that came: those that ended, and by how many more waited. With the tokens of a usual one, where they are counted."""
+    """Estimate the arrival rate per minute from completions and queue growth, weighted by tokens if available.
+
+    Also returns the mean input and output tokens per request, or zeros.
+    """
     rate, waiting = past.column(Column.RATE), past.column(Column.WAITING)
     came, moved = list(rate), list[int]()
     for minute, (before, after) in enumerate(pairwise(waiting), 1):
@@ -190,7 +198,7 @@ def _load(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tu
 
 
 def _held(values: list[float]) -> list[float]:
-    """With short gaps closed: what was there goes on."""
+    """Fill NaN values with the last known value, for up to ten minutes."""
     found, last = [], -LONGEST_GAP
     for minute, value in enumerate(values):
         if not isnan(value):

@@ -1,1 +1,1 @@
-"""What people and monitors see of the process: metrics, logs, health."""
+"""The controller's observability: metrics, logs, health probes and the dashboard."""

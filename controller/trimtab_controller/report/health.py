@@ -1,4 +1,4 @@
-"""Alive and ready: what the kubelet asks of this process."""
+"""Liveness and readiness of the controller process."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ from dataclasses import dataclass, field
 from trimtab._clock import SYSTEM_CLOCK, Clock
 
 MISSED_INTERVALS = 3
+"""Tick intervals without a finished tick before liveness fails. Fewer would restart a controller that is only slow."""
 SHORTEST_PATIENCE_SECONDS = 30.0
+"""The lower bound of the liveness timeout, for very short tick intervals."""
 
 
 @dataclass(slots=True)
 class Health:
-    """Alive: the last tick is recent. Ready: policies are loaded, and every system in use answered once.
+    """The state behind the probes. Live: a tick finished recently. Ready: policies are loaded and each system
+    responded.
 
-    Readiness sticks: an outage of Prometheus must not take every replica out of service.
+    A later outage does not revoke readiness, or Prometheus going down would take every replica out of service.
     """
 
     interval_seconds: float
@@ -25,15 +28,15 @@ class Health:
     ticked: bool = False
     waiting_for: set[str] = field(default_factory=set)
     rejected: tuple[str, ...] = ()
-    """What is wrong with policy files: their policies wait, and the others are served."""
+    """The errors in policy files. They do not affect readiness."""
     load: str = ""
-    """That there are more policies than one tick carries; empty when there are not."""
+    """A warning that the policies do not fit into one tick; empty if they do."""
 
     def __post_init__(self) -> None:
         self.last_tick = self.clock.monotonic()
 
     def tick_done(self, policies: int, asked: Iterable[str], failed: Iterable[str]) -> None:
-        """Record one finished tick, whatever came of it."""
+        """Record a finished tick, and which of the queried systems responded."""
         self.last_tick = self.clock.monotonic()
         self.policies = policies
         if not self.ticked:
@@ -42,13 +45,13 @@ class Health:
         self.waiting_for -= set(asked) - set(failed)
 
     def alive(self) -> tuple[bool, str]:
-        """Whether the loop still turns, and a sentence."""
+        """Return whether the last tick is recent enough for the liveness probe, and a message."""
         age = self.clock.monotonic() - self.last_tick
         patience = max(MISSED_INTERVALS * self.interval_seconds, SHORTEST_PATIENCE_SECONDS)
         return age <= patience, f"last tick {age:.1f} s ago, at most {patience:.0f} s allowed"
 
     def ready(self) -> tuple[bool, str]:
-        """Whether this replica does its job, and a sentence."""
+        """Return whether policies are loaded and every system has responded at least once, and a message."""
         if not self.ticked:
             return False, "the first tick has not ended"
         if not self.policies:

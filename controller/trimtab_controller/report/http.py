@@ -1,4 +1,4 @@
-"""/metrics, /healthz, /readyz and the page, on Tornado's server: one thread, whatever connects and however slowly it speaks."""
+"""The HTTP server for /metrics, /healthz, /readyz and the dashboard. One Tornado thread serves all clients."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.recent_ticks import History
 
 MOST_CONNECTIONS = 64
-"""One more closes the oldest, so that a probe always gets in."""
+"""Beyond this many connections the oldest is closed, so that a probe can always connect."""
 REQUEST_SECONDS = 5.0
-"""For a whole request to arrive, however many bytes a second it brings."""
+"""The time allowed for a whole request to arrive, which stops slow clients from holding connections."""
 LONGEST_REQUEST_BYTES = 16_384
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
@@ -38,17 +38,19 @@ GUARDS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
-"""The page loads nothing from elsewhere, and runs nothing that an instance's name might hold."""
+"""Headers that stop the dashboard from loading external resources or running injected scripts."""
 
 
 class _Server(HTTPServer):
     """A Tornado server with a bound on its connections."""
 
     def initialize(self, *args: Any, **options: Any) -> None:
+        """Initialize the Tornado server, and the bounded list of recent connections."""
         super().initialize(*args, **options)
         self._newest: deque[IOStream] = deque(maxlen=MOST_CONNECTIONS)
 
     def handle_stream(self, stream: IOStream, address: tuple[Any, ...]) -> None:
+        """Accept a connection, closing the oldest one if the limit is reached."""
         if len(self._newest) == MOST_CONNECTIONS:
             self._newest[0].close()
         self._newest.append(stream)
@@ -56,7 +58,7 @@ class _Server(HTTPServer):
 
 
 class HttpServer:
-    """Listens from construction on, so that a taken port is known before the first tick."""
+    """The metrics, probe and dashboard server. It binds on construction, so that a port conflict fails early."""
 
     def __init__(self, address: tuple[str, int], metrics: Metrics, health: Health, history: History) -> None:
         host, port = address
@@ -67,17 +69,19 @@ class HttpServer:
                 f"cannot listen on {host}:{port}: {error.strerror or error}; another address: --listen=HOST:PORT"
             ) from error
         self._socket.setblocking(False)
-        self._metrics, self._health, self._history = metrics, health, history
+        self._metrics = metrics
+        self._health = health
+        self._history = history
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._serve, name="http", daemon=True)
 
     @property
     def port(self) -> int:
-        """The port that was bound, which is news when 0 was asked for."""
+        """The bound port, which the system chooses if 0 was requested."""
         return int(self._socket.getsockname()[1])
 
     def start(self) -> None:
-        """Serve from a thread of its own."""
+        """Start serving in a background thread."""
         self._thread.start()
 
     def stop(self) -> None:
@@ -89,6 +93,7 @@ class HttpServer:
         self._loop.close()
 
     def _serve(self) -> None:
+        """Run the Tornado server on this thread's event loop until it is stopped, then close all connections."""
         asyncio.set_event_loop(self._loop)
         server = _Server(
             self._answer,
@@ -104,6 +109,7 @@ class HttpServer:
         self._loop.run_until_complete(server.close_all_connections())
 
     def _answer(self, request: HTTPServerRequest) -> None:
+        """Route an HTTP request and write the response, with the security headers."""
         status, body, content_type = self._route(request)
         headers = HTTPHeaders({"Content-Type": content_type, "Content-Length": str(len(body)), **GUARDS})
         connection: Any = request.connection
@@ -113,6 +119,7 @@ class HttpServer:
         connection.finish()
 
     def _route(self, request: HTTPServerRequest) -> tuple[HTTPStatus, bytes, str]:
+        """Return the status, body and content type for a request to the metrics, probes or dashboard."""
         if request.method not in ("GET", "HEAD"):
             return HTTPStatus.METHOD_NOT_ALLOWED, b"use GET\n", TEXT
         if request.path == "/metrics":
@@ -133,7 +140,7 @@ class HttpServer:
         return HTTPStatus.NOT_FOUND, b"try /, /metrics, /healthz or /readyz\n", TEXT
 
     def _look(self, path: str) -> dict[str, Any] | None:
-        """What the page asks for: all services, or one by its name."""
+        """Return the dashboard's JSON for `/services` or `/services/<policy>`; None for an unknown policy."""
         if path == "/services":
             return {"services": self._history.overview(), "elsewhere": self._history.elsewhere}
         return self._history.service(path.removeprefix("/services/"), self._history.clock.time())

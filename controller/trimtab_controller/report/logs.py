@@ -1,4 +1,4 @@
-"""Logs: one JSON object a line for machines, aligned text for people. Standard-library loggers take the same way."""
+"""Logging setup: JSON lines or console text, for both structlog and standard library loggers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from structlog.typing import EventDict, Processor, WrappedLogger
 from trimtab_controller.terminal import printable
 
 QUIET = ("apscheduler", "urllib3", "kubernetes", "requests", "httpx")
-"""Libraries that tell on every call what this log tells once a tick."""
+"""Libraries that log every call. Only their errors are kept."""
 
 
 def configure(log_format: str, log_level: str, stream: TextIO | None = None) -> None:
@@ -61,7 +61,7 @@ def configure(log_format: str, log_level: str, stream: TextIO | None = None) -> 
 
 
 def _in_words(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """For people: a decision's sentence says what its changes and holds are, and its outcomes are words too."""
+    """Prepare a log event for the console: condense a decision's details, and escape unprintable characters."""
     if "sentence" in event:
         done = "; ".join(f"{one['actuator']} {one['result']}: {one['detail']}" for one in event.get("outcomes", ()))
         event = {key: value for key, value in event.items() if key not in {"changes", "holds", "outcomes"}}
@@ -70,5 +70,6 @@ def _in_words(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDi
 
 
 def _first_keys_first(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    """Move the timestamp, level, event, policy and sentence to the front of a log event."""
     first = {key: event[key] for key in ("ts", "level", "event", "policy", "sentence") if key in event}
     return {**first, **{key: value for key, value in event.items() if key not in first}}

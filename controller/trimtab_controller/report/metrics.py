@@ -1,6 +1,6 @@
-"""Every metric that Trimtab exports, in one table. Base units.
+"""All Prometheus metrics that the controller exports, in base units.
 
-What is told of a policy is read from its last tick when it is scraped: what has vanished there has no series.
+Per-policy metrics are computed from the last tick at scrape time, so that no stale series remain.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from trimtab import __version__
 from trimtab_controller.errors import Fault
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
-from trimtab_controller.model.sample import Signal, fresh_of, freshness
+from trimtab_controller.model.sample import Signal, count_by_freshness, fresh_signal_value
 from trimtab_controller.model.snapshot import SYSTEMS, known
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.policy.schema import LoadPolicy
@@ -31,20 +31,20 @@ ACTUATORS = ("publish", "output", "hpa", "restore", "limit")
 FRESHNESS = ("fresh", "stale", "absent", "invalid")
 KUBERNETES = "Kubernetes"
 MOST_ENDPOINTS = 200
-"""Of each policy, the heaviest: a larger fleet's weights are in Redis, and in the journal."""
+"""The cap on per-instance series of one policy, which bounds cardinality. Redis and the journal have all weights."""
 _number: Callable[[float], str] = floatToGoString
 
 M = TypeVar("M", bound=Counter | Gauge | Histogram)
 Family = GaugeMetricFamily | CounterMetricFamily
 Values = Mapping[tuple[str, ...], float | None]
-"""By the labels but `policy`; None has no series."""
+"""Metric values by their label values, excluding `policy`. None omits the series."""
 
 
 class Metrics:
-    """The registry of one process, and what may be recorded in it.
+    """The Prometheus registry of the process, with methods to record into it.
 
     Args:
-        history: what is remembered of each policy.
+        history: the recent ticks, from which per-policy metrics are computed.
     """
 
     def __init__(self, history: History | None = None) -> None:
@@ -97,17 +97,17 @@ class Metrics:
                 self.up.labels(system).set(0)
 
     def render(self) -> bytes:
-        """The exposition text."""
+        """Render all metrics in Prometheus' text exposition format."""
         return generate_latest(self._of_process) + b"".join(metric.render() for metric in self._of_policies)
 
     def _add(self, made: Callable[..., M], *about: Any, **options: Any) -> M:
-        """A metric of the process itself."""
+        """Create and register a process-level metric."""
         metric = made(*about, **options, registry=self.registry)
         self._of_process.register(metric)
         return metric
 
     def dependencies(self, asked: Iterable[str], down: Iterable[str], at: float) -> None:
-        """Which of the systems that were asked answered, at `at`."""
+        """Set each queried system's `up` gauge and, unless it is down, its last-success time."""
         failed = set(down)
         for system in asked:
             self.up.labels(system).set(0 if system in failed else 1)
@@ -115,7 +115,7 @@ class Metrics:
                 self.answered.labels(system).set(at)
 
     def loaded(self, policies: int, faults: Sequence[Fault]) -> None:
-        """How many policies are in force, and what is wrong with the files."""
+        """Record the number of active policies and the errors in policy files."""
         self.policies.set(policies)
         self.policy_load_success.set(0 if faults else 1)
         self.policy_faults.clear()
@@ -123,20 +123,22 @@ class Metrics:
             self.policy_faults.labels(fault.policy, fault.file).inc()
 
     def keep(self, policies: Sequence[LoadPolicy]) -> None:
-        """These policies are in force; what others have left is forgotten, and so is a system that may not be asked any more."""
+        """Restrict per-policy metrics to these policies, update the interval gauge, and reset Kubernetes' `up`
+        gauge.
+        """
         self.history.keep(policies)
         self.interval.set(min((policy.spec.interval for policy in policies), default=0.0))
         with contextlib.suppress(KeyError):
             self.up.remove(KUBERNETES)
 
     def acted(self, outcomes: Iterable[Outcome]) -> None:
-        """Record what came of the effects."""
+        """Count write outcomes by actuator and result."""
         for outcome in outcomes:
             self.actions.labels(outcome.actuator, outcome.result.value).inc()
 
 
 class _OfPolicies:
-    """One metric of all policies, as prometheus-client asks for it."""
+    """A prometheus-client collector of one metric across all policies."""
 
     def __init__(
         self,
@@ -151,12 +153,12 @@ class _OfPolicies:
         self._name, self._documentation = name, documentation
 
     def describe(self) -> Iterable[Family]:
-        """Without asking for values."""
+        """Return the metric's family without samples, for registration."""
         made = CounterMetricFamily if self._name.endswith("_total") else GaugeMetricFamily
         return (made(self._name, self._documentation, labels=self._labelnames),)
 
     def collect(self) -> Iterator[Family]:
-        """From each policy's last tick."""
+        """Yield the metric's family with samples from each policy's last tick."""
         (family,) = self.describe()
         for policy, values, since in self._series():
             for labels, value in values.items():
@@ -167,7 +169,7 @@ class _OfPolicies:
         yield family
 
     def render(self) -> bytes:
-        """What prometheus-client would write of `collect`, without an object and a check of the labels for each series."""
+        """Render the metric as exposition text directly, which is faster than through prometheus-client."""
         if not self._name.endswith("_total"):
             return self._text(self._name, "gauge", self._series())
         series = [*self._series()]
@@ -176,12 +178,13 @@ class _OfPolicies:
         return self._text(self._name, "counter", series) + created
 
     def _series(self) -> Iterator[tuple[str, Values, float]]:
-        """Each policy, its values, and since when they are counted."""
+        """Yield the key, metric values and counter start time of each policy that has had a tick."""
         for policy, service in tuple(self._history.services.items()):
             if service.last is not None:
                 yield policy, self._read(service, service.last), service.since
 
     def _text(self, name: str, of_type: str, series: Iterable[tuple[str, Values, float]]) -> bytes:
+        """Format one metric's HELP, TYPE and sample lines in the exposition format."""
         places = ",".join(f'{label}="{{{self._labelnames.index(label)}}}"' for label in sorted(self._labelnames))
         lines = [f"# HELP {name} {self._documentation}\n# TYPE {name} {of_type}\n"]
         for policy, values, _ in series:  # the key of a policy has nothing to escape
@@ -196,25 +199,28 @@ class _OfPolicies:
 
 
 def _escaped(text: str) -> str:
+    """Escape backslashes, newlines and quotes in a Prometheus label value."""
     return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 
 def _samples(_: Service, tick: PolicyTick) -> Values:
-    counts = freshness(instance.signals for instance in tick.service.instances)
+    """Count a tick's samples by freshness: fresh, stale, absent or invalid."""
+    counts = count_by_freshness(instance.signals for instance in tick.service.instances)
     return {(state,): counts.get(state, 0) for state in FRESHNESS}
 
 
 def _responses(_: Service, tick: PolicyTick) -> Values:
-    """The mean where there is no quantile."""
+    """Return each instance's latency at the SLO's quantile, or its mean if there is no quantile."""
     seconds: dict[tuple[str, ...], float | None] = {}
     quantile, mean = Signal.LATENCY_QUANTILE, Signal.LATENCY
     for instance in tick.service.instances[:MOST_ENDPOINTS]:
-        value = fresh_of(instance.signals, quantile)
-        seconds[instance.name,] = fresh_of(instance.signals, mean) if value is None else value
+        value = fresh_signal_value(instance.signals, quantile)
+        seconds[instance.name,] = fresh_signal_value(instance.signals, mean) if value is None else value
     return seconds
 
 
 def _queue(_: Service, tick: PolicyTick) -> Values:
+    """Return the queue's request counts by state: waiting, running and, for deferred jobs, due and late."""
     queue = known(tick.service.queue)
     if queue is None:
         return {}
@@ -226,16 +232,19 @@ def _queue(_: Service, tick: PolicyTick) -> Values:
 
 
 def _weights(_: Service, tick: PolicyTick) -> Values:
+    """Return the endpoint weights that a tick published, by instance; empty if it was not applied."""
     rows = (tick.applied and tick.plan.publish and tick.plan.publish.endpoints) or ()
     return {(row.instance,): row.weight for row in rows[:MOST_ENDPOINTS]}
 
 
 def _states(_: Service, tick: PolicyTick) -> Values:
+    """Count the endpoints in a tick's ranking by state."""
     counts = Count(row.state for row in (tick.plan.publish and tick.plan.publish.endpoints) or ())
     return {(state.value,): counts[state] for state in EndpointState if counts}
 
 
 def _replicas(_: Service, tick: PolicyTick) -> Values:
+    """Return the HPA's minimum, maximum and current replicas; empty if the HPA is unknown."""
     hpa = known(tick.service.hpa)
     if hpa is None:
         return {}
@@ -243,6 +252,7 @@ def _replicas(_: Service, tick: PolicyTick) -> Values:
 
 
 def _would_set(_: Service, tick: PolicyTick) -> Values:
+    """Return the limit and replica bounds that an unapplied tick would have written; empty if it was applied."""
     if tick.applied:
         return {}
     publish, after = tick.plan.publish, None if tick.plan.hpa is None else tick.plan.hpa.after
@@ -251,6 +261,7 @@ def _would_set(_: Service, tick: PolicyTick) -> Values:
 
 
 def _panic(_: Service, tick: PolicyTick) -> Values:
+    """Return 1 if the tick's ranking is in panic mode and 0 if not; empty without a ranking."""
     return {(): int(tick.plan.publish.panic)} if tick.plan.publish and tick.plan.publish.endpoints else {}
 
 
@@ -277,4 +288,5 @@ OF_POLICIES: tuple[tuple[str, str, str, Callable[[Service, PolicyTick], Values]]
     ("trimtab_queue_requests", "Requests in the queue.", "state", _queue),
     ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _states),
 )
+"""Each per-policy metric's name, help text, extra label names, and the function that computes its values."""
 # fmt: on

@@ -1,4 +1,4 @@
-"""One clear line when something breaks, one when it is well again, and silence in between."""
+"""Deduplicated logging of problems: once when one starts, periodically while it lasts, and once on recovery."""
 
 from __future__ import annotations
 
@@ -10,45 +10,47 @@ from structlog.typing import FilteringBoundLogger
 from trimtab_controller.model.problem import Problem
 
 REMIND_AFTER_SECONDS = 600.0
+"""How often an ongoing problem is logged again. Shorter is easier to notice, but noisier."""
 
 
 @dataclass(slots=True)
 class _Open:
+    """An ongoing problem: its message, when it began, and when it was last logged."""
+
     message: str
     since: float
     said_at: float
 
 
 Name = tuple[str, str]
-"""The system, and the policy if the trouble is that policy's alone, else an empty text."""
+"""The system, and the policy key if only that policy is affected, else an empty string."""
 
 
 def systems_down(problems: Iterable[Problem]) -> set[str]:
-    """The systems that failed as a whole.
+    """Return the systems that failed entirely, ignoring per-policy problems and partial results.
 
-    A policy that asks for what is not there says nothing of them, nor does an answer that lacks something: a warning that
-    Prometheus gives with every answer must not keep a replica from ever being ready.
+    Otherwise a warning that Prometheus attaches to every response would keep a replica from becoming ready.
     """
     return {problem.system for problem in problems if not problem.policy and not problem.partial}
 
 
 @dataclass(slots=True)
 class ProblemLog:
-    """Remembers which systems are in trouble, and which policies with them."""
+    """A logger of the start, continuation and end of each system's and policy's problems."""
 
     log: FilteringBoundLogger
     _open: dict[Name, _Open] = field(default_factory=dict)
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is open of other policies, whose trouble another replica tells from now on."""
+        """Drop the ongoing problems of policies that are not in `kept`, without logging a recovery."""
         self._open = {name: told for name, told in self._open.items() if not name[1] or name[1] in kept}
 
     def report(self, problems: Iterable[Problem], at: float, waiting: Collection[str] = ()) -> None:
-        """Log what is new, what changed its words after a while, and what is over.
+        """Log new problems, reminders of long-running ones, and recoveries.
 
         Args:
-            at: seconds since the epoch.
-            waiting: policies that were not looked at: it is not known whether their trouble is over.
+            at: the current Unix time.
+            waiting: the policies that this tick skipped, whose problems may not be over.
         """
         now: dict[Name, str] = {}
         for problem in problems:
@@ -69,5 +71,6 @@ class ProblemLog:
 
 
 def _fields(name: Name) -> dict[str, str]:
+    """Build the log fields for a problem: its system and, if any, its policy."""
     system, policy = name
     return {"system": system, "policy": policy} if policy else {"system": system}

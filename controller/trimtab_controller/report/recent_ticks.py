@@ -1,6 +1,6 @@
-"""What is remembered of each policy to tell of it: its last tick, and the hour or so before. In memory, bounded, and dropped with it.
+"""A bounded in-memory history of each policy's recent ticks, for the dashboard, metrics and logs.
 
-Ticks write it and the HTTP server's thread reads it, without a lock: each value is replaced whole, and copied by one call.
+Ticks write it and the HTTP thread reads it without a lock: each value is replaced whole, and copied in one call.
 """
 
 from __future__ import annotations
@@ -15,41 +15,48 @@ from typing import Any, TypeAlias
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.sample import Signal, fresh_of
+from trimtab_controller.model.sample import Signal, fresh_signal_value
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.model.tick_record import figures, instances, notes, standing, weights
+from trimtab_controller.model.tick_record import (
+    current_weights,
+    dashboard_figures,
+    dashboard_notes,
+    instance_rows,
+    slo_status,
+)
 from trimtab_controller.policy.schema import LoadPolicy
 
 MOST_TICKS = 240
-"""An hour at an interval of 15 s."""
+"""The ticks kept per policy: one hour at the default interval."""
 MOST_TICKS_OF_ALL = 120_000
-"""Of all policies together: more than 500 have a shorter past each."""
+"""The ticks kept across all policies, which bounds memory. With over 500 policies, each keeps fewer."""
 MOST_MOVES = 50
 MOST_LINES = 40
-"""Instances with a line of their own: those that are in trouble, then those with the largest share."""
+"""The instances that get their own chart line: unhealthy ones first, then those with the largest weight."""
 AHEAD_SECONDS = 86_400.0
-FIGURES = tuple(figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ()))))
+FIGURES = tuple(dashboard_figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ()))))
 KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
-"""Counted from 0 for each policy, so that an alert sees the first change as a rise. Others come as they occur."""
+"""Change counters that start at 0, so that an alert sees the first change as an increase."""
 _EJECTED = frozenset({Code.Failing, Code.Slow})
 _Past: TypeAlias = "tuple[float, tuple[str, ...], array[float]]"
 
 
 @dataclass(slots=True)
 class Service:
-    """One policy's.
+    """One policy's recent ticks and reporting state.
 
     Args:
-        past: a tick is one array: FIGURES, then share and response time of each instance that is named.
-        moves: when, whether it was written, and what.
-        standing: how the service stands against its SLO, and since when.
-        changed: numbers that were changed, by kind.
-        limit: the one that this replica has set last.
-        expires: when the ranking in Redis does.
-        told: what the log has said of it last, and of what kind that was.
-        kept_at: when the journal was last told.
-        reporting, dark: its instances that have reported, and those of them that were silent in the last tick.
+        past: one packed array per tick: FIGURES, then the weight and latency of each named instance.
+        moves: recent changes, each with its time and whether it was applied.
+        standing: the service's SLO status, and when that began.
+        changed: the number of applied changes, by kind.
+        limit: the concurrency limit that this replica last set.
+        expires: when the ranking in Redis expires.
+        told: the blocked changes, failures and changes of the last tick, to avoid logging them again.
+        kept_at: when a journal record was last written.
+        reporting: the instances that have reported metrics.
+        dark: those of them that had no fresh sample in the last tick.
     """
 
     policy: LoadPolicy | None = None
@@ -68,12 +75,12 @@ class Service:
     dark: set[str] = field(default_factory=set)
 
     def add(self, tick: PolicyTick) -> None:
-        """One more tick."""
+        """Record a tick: update the charts' data, the recent changes, the SLO status and the change counters."""
         plan, before = tick.plan, known(tick.service.published)
         self.last = replace(
             tick, plan=replace(plan, breakdown=None)
         )  # which is the journal's, and as large as the rest
-        now, _ = standing(tick)
+        now, _ = slo_status(tick)
         if now != self.standing[0]:
             self.standing = now, plan.at
         self.past.append((plan.at, *self._lines(tick)))
@@ -95,25 +102,26 @@ class Service:
             self.changed.update([kind(change.field) for change in plan.changes])
 
     def _lines(self, tick: PolicyTick) -> tuple[tuple[str, ...], array[float]]:
-        shares, service = weights(tick), tick.service
+        """Return the names of a tick's charted instances, and an array of its figures, weights and latencies."""
+        shares, service = current_weights(tick), tick.service
         names = tuple([instance.name for instance in service.instances])
         if len(names) > MOST_LINES or not service.instances_complete:
-            names = tuple(row["instance"] for row in instances(tick)[:MOST_LINES])
+            names = tuple(row["instance"] for row in instance_rows(tick)[:MOST_LINES])
         if self.past and self.past[-1][1] == names:
             names = self.past[-1][1]  # one tuple for many ticks
         seconds = {
             instance.name: value
             for instance in service.instances
-            if (value := fresh_of(instance.signals, Signal.LATENCY)) is not None
+            if (value := fresh_signal_value(instance.signals, Signal.LATENCY)) is not None
         }
-        values = array("f", [nan if value is None else value for value in figures(tick).values()])
+        values = array("f", [nan if value is None else value for value in dashboard_figures(tick).values()])
         for name in names:
             values.append(shares.get(name, nan))
             values.append(seconds.get(name, nan))
         return names, values
 
     def latest(self) -> dict[str, Any]:
-        """The last tick, and the policy's rules."""
+        """Return the policy's settings and the figures of its last tick as JSON for the dashboard."""
         if self.policy is None:
             return {}
         slo, tick = self.policy.spec.slo, self.last
@@ -125,21 +133,21 @@ class Service:
         }
         if tick is None:
             return rules
-        before, (now, text) = known(tick.service.published), standing(tick)
+        before, (now, text) = known(tick.service.published), slo_status(tick)
         return {
             "at": tick.plan.at,
             "written": tick.applied,
             "published_at": None if before is None else before.published_at or None,
-            **figures(tick),
-            "instances": instances(tick),
-            "notes": notes(tick),
+            **dashboard_figures(tick),
+            "instances": instance_rows(tick),
+            "notes": dashboard_notes(tick),
             "standing": {"is": now, "since": self.standing[1], "text": text},
             **rules,
         }
 
 
 class History:
-    """By policy."""
+    """The recent ticks of all active policies, by policy key."""
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.clock = clock
@@ -148,7 +156,7 @@ class History:
         """By policy, the replica that looks after it instead of this one."""
 
     def keep(self, policies: Iterable[LoadPolicy]) -> None:
-        """These are the policies in force; what others have left is forgotten."""
+        """Track exactly these policies, dropping others' history and resizing each buffer to fit the total limit."""
         in_force = {policy.key: policy for policy in policies}
         most = min(MOST_TICKS, max(1, MOST_TICKS_OF_ALL // max(1, len(in_force))))
         services = {key: self.services.get(key) or self._new_service() for key in in_force}
@@ -159,21 +167,22 @@ class History:
         self.services = services
 
     def _new_service(self) -> Service:
+        """Create an empty policy history whose counters start now."""
         return Service(since=self.clock.time())
 
     def add(self, tick: TickReport) -> list[tuple[Service, PolicyTick]]:
-        """One finished tick; what is remembered of its policies."""
+        """Record a finished tick for each of its policies, and return each one's history with its part of the tick."""
         parts = [(self.services.setdefault(part.plan.policy, self._new_service()), part) for part in tick.parts()]
         for service, part in parts:
             service.add(part)
         return parts
 
     def overview(self) -> list[dict[str, Any]]:
-        """Each service in a few figures."""
+        """Return a short JSON summary of each policy, for the dashboard's front page."""
         return [_short(service) for service in tuple(self.services.values()) if service.policy is not None]
 
     def service(self, policy: str, now: float) -> dict[str, Any] | None:
-        """All that is known of one service, or which replica knows it; None when no policy has that name."""
+        """Return one policy's dashboard details, or the name of the replica that handles it; None if it is unknown."""
         if policy in self.elsewhere:
             return {"replica": self.elsewhere[policy]}
         service = self.services.get(policy)
@@ -188,12 +197,12 @@ class History:
 
 
 def kind(what: str) -> str:
-    """The first word of a change's field: without it, instance names would become label values."""
+    """Return the first word of a change's field, such as `weight`, which keeps instance names out of metric labels."""
     return what.partition(" ")[0]
 
 
 def _short(service: Service) -> dict[str, Any]:
-    """The latest tick without its signals."""
+    """Summarize a policy's last tick and last change for the overview, with fewer instances and columns."""
     latest, moves = service.latest(), tuple(service.moves)
     rows = latest.get("instances")
     if rows is not None:
@@ -203,12 +212,13 @@ def _short(service: Service) -> dict[str, Any]:
 
 
 def _move(at: float, written: bool, change: Change) -> dict[str, Any]:
+    """Convert a change, with its time, reason and whether it was written, to a JSON object."""
     why = {"why": str(change.reason), "code": change.reason.code.name}
     return {"at": at, "written": written, "field": change.field, "before": change.before, "after": change.after, **why}
 
 
 def _schedules(policy: LoadPolicy, now: float) -> list[dict[str, Any]]:
-    """The openings of the next day."""
+    """List the policy's schedule windows that are open now or within the next 24 hours."""
     schedules = () if policy.spec.scaling is None else policy.spec.scaling.schedules
     return [
         {"name": s.name, "opens_at": w.opens_at, "closes_at": w.closes_at, "min_replicas": s.minReplicas}
@@ -218,7 +228,7 @@ def _schedules(policy: LoadPolicy, now: float) -> list[dict[str, Any]]:
 
 
 def _past(ticks: tuple[_Past, ...]) -> dict[str, Any]:
-    """One list a line, None where nothing was known. An instance has a line when it was among the first at any time."""
+    """Convert packed ticks into one time series per figure and instance, with None for unknown values."""
     at = [tick[0] for tick in ticks]
     own = {name: [_number(values[place]) for _, _, values in ticks] for place, name in enumerate(FIGURES)}
     lines: dict[str, dict[str, list[float | None]]] = {}
@@ -231,4 +241,5 @@ def _past(ticks: tuple[_Past, ...]) -> dict[str, Any]:
 
 
 def _number(value: float) -> float | None:
+    """Round a float to four decimals for JSON, converting NaN to None."""
     return None if isnan(value) else round(value, 4)

@@ -1,4 +1,4 @@
-"""Turns a finished tick into log lines, metrics, health and journal entries."""
+"""Reporting of a finished tick to the log, metrics, health probes and journal."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.reason import WAITING
-from trimtab_controller.model.sample import Invalid, Sample, any_fresh, describe
+from trimtab_controller.model.sample import Invalid, Sample, any_fresh, describe_sample
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.model.tick_record import decision, detail
+from trimtab_controller.model.tick_record import decision_detail, decision_summary
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.problem_log import ProblemLog, systems_down
 from trimtab_controller.report.recent_ticks import Service
 
 AGAIN_SECONDS = 300.0
-"""After which the journal is told again of a hold that lasts, with what was seen."""
+"""How often an unchanged decision is journaled again. Shorter gives fresher inputs but a larger journal."""
 MANY = 10
-"""So many policies that fail for the same reason have one line together."""
+"""If this many policies fail for the same reason, they share one log line."""
 NOTABLE = frozenset({Result.REFUSED, Result.FAILED})
 MOST_NAMED = 3
-"""Instances in the line about those that report no more."""
+"""The number of instances that a message about missing metrics lists by name."""
 SYSTEM_OF = {"publish": "Redis", "hpa": "Kubernetes", "event": "Kubernetes"}
 
 
 @dataclass(slots=True)
 class Explainer:
-    """Tells what is news, and no more: a quiet policy has no line in the log, and one record in a while.
+    """The reporter of ticks, which logs and journals a decision only when it is new or due for a repeat.
 
-    `keep` writes a record to the journal and returns what went wrong, or None.
+    `keep` writes a record to the journal, and returns an error message or None.
     """
 
     log: FilteringBoundLogger
@@ -50,7 +50,7 @@ class Explainer:
         self.problems = ProblemLog(self.log)
 
     def explain(self, tick: TickReport) -> None:
-        """Log, count and keep what one tick saw, decided and did."""
+        """Report a finished tick: log its decisions and problems, and update the metrics, health and journal."""
         parts = self.metrics.history.add(tick)
         gaps = [line for service, part in parts if (line := gap(part.service, service))]
         read = frozenset(tick.snapshot.asked) - systems_down(tick.snapshot.problems)
@@ -75,7 +75,7 @@ class Explainer:
         self.health.tick_done(len(tick.plans), systems_asked, failed)
 
     def _overload(self, service: Service, plan: Plan) -> None:
-        """One warning when a service can be helped no more, and one line when it can again."""
+        """Log a warning when a service becomes overloaded, and a message when it recovers."""
         was, now = service.overloaded, plan.overload
         service.overloaded = now is not None
         if now is not None and not was:
@@ -90,8 +90,9 @@ class Explainer:
             self.log.info("overload over", policy=plan.policy)
 
     def _decision(self, service: Service, tick: PolicyTick, problems: list[Problem]) -> None:
-        # The same hold, tick after tick, is told once, and so is a change that a policy which only observes plans in each.
-        # That the next step is not due yet is no news at all.
+        """Log a policy's decision if it differs from the last one, and journal it if it is new, applied or due."""
+        # Log a repeated hold only once, and likewise a change that an observe-only policy plans in every tick.
+        # Waiting for the next step is never logged.
         plan = tick.plan
         holds = tuple((h.field, h.reason.code) for h in plan.holds if h.reason.code not in WAITING)
         news = (holds, tuple((o.actuator, o.result) for o in tick.outcomes if o.result in NOTABLE))
@@ -99,21 +100,21 @@ class Explainer:
         told, service.told = service.told, (news, changes)
         is_news = news != told[0] or (bool(changes) and changes != told[1])
         if is_news:
-            self.log.info("decision", **decision(tick))
+            self.log.info("decision", **decision_summary(tick))
         at, lasts = tick.service.at, bool(changes or plan.holds)
         if self.keep and lasts and (is_news or (changes and tick.applied) or at - service.kept_at >= AGAIN_SECONDS):
             service.kept_at = at
-            problem = self.keep(at, {**decision(tick), **detail(tick)})
+            problem = self.keep(at, {**decision_summary(tick), **decision_detail(tick)})
             self.metrics.journal.labels("lost" if problem else "kept").inc()
             if problem:
                 problems.append(Problem("journal", problem))
 
 
 def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Problem]:
-    """One line for each policy that an effect failed for, or for the system when it failed for all; refusals are decisions, not failures.
+    """Convert failed writes into problems: per policy, or one for the system if all writes to it failed.
 
     Args:
-        read: the systems that answered questions in this tick. Kubernetes then refused single namespaces, and is not down.
+        read: the systems that were read successfully in this tick. Kubernetes is not down if it is among them.
     """
     failed: dict[str, dict[str, str]] = defaultdict(dict)
     served = set[str]()
@@ -139,10 +140,9 @@ def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Probl
 
 
 def gap(seen: ServiceSnapshot, service: Service) -> Problem | None:
-    """One line about instances that have reported and do not any more: an outage that Prometheus itself does not notice.
+    """Return a problem that names instances which used to report metrics but have had none for two ticks, or None.
 
-    None when there are none, or it is not known. A new instance or an idle fleet is no outage. Nor is a single look without
-    samples: a scrape may have been missed, or Prometheus has just come back with old ones.
+    Updates the tracking sets in `service`. One missed tick is tolerated, since a scrape may have failed.
     """
     if seen.metrics_problem is not None:
         return None
@@ -161,6 +161,7 @@ def gap(seen: ServiceSnapshot, service: Service) -> Problem | None:
 
 
 def _why(instance: Instance) -> str:
+    """Explain why an instance has no fresh metrics, from its first invalid sample or else its first sample."""
     samples: list[Sample] = list(instance.signals.values())
     worst = next((s for s in samples if isinstance(s, Invalid)), samples[0] if samples else None)
-    return "no signal is defined" if worst is None else describe(worst)
+    return "no signal is defined" if worst is None else describe_sample(worst)

@@ -1,6 +1,6 @@
-"""What Prometheus knows of a service when its policy begins, so that the first hour is none of learning.
+"""Background loading of a new policy's last day from Prometheus, to skip the first hour of learning.
 
-Read in a thread beside the ticks, one policy after the other. Whatever goes wrong is told, and changes nothing.
+Policies are loaded one at a time. A failure is logged and has no other effect.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from trimtab_controller.warm_start.seed import NEEDED, recalled
 
 DAY_SECONDS = 86400
 PATIENCE_SECONDS = 60.0
-"""For the past of one policy."""
+"""The time allowed for one policy's history. Longer tolerates a slow Prometheus, but delays the other policies."""
 USEFUL_SECONDS = 600.0
-"""A policy that had to wait longer has begun to learn by itself."""
+"""A policy that has waited longer is skipped, since it has begun to learn from live traffic."""
 
 
 class Recall:
-    """Finds what to begin with."""
+    """A background loader of initial scaling state from Prometheus history."""
 
     def __init__(self, settings: Settings, log: FilteringBoundLogger, clock: Clock = SYSTEM_CLOCK) -> None:
         self._settings = settings
@@ -44,7 +44,7 @@ class Recall:
         self._lock = threading.Lock()
 
     def begin(self, policy: LoadPolicy) -> None:
-        """Look for the past of a policy of which nothing is remembered: once."""
+        """Queue a scaling policy for loading in the background, unless it has been queued before."""
         if policy.spec.scaling is None or policy.key in self._asked:
             return
         self._asked[policy.key] = self._clock.monotonic()
@@ -55,11 +55,11 @@ class Recall:
                 self._clock.start_thread(self._run, "recall")
 
     def take(self, policy: str) -> ReplicasState | None:
-        """What was found since the last call."""
+        """Remove and return a policy's loaded state; None if none is ready."""
         return self._found.pop(policy, None)
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is known of other policies than these."""
+        """Drop the requests and results of every policy whose key is not in `kept`."""
         for key in [*self._asked]:
             if key not in kept:
                 self._asked.pop(key)
@@ -72,6 +72,7 @@ class Recall:
             return self._waiting.popleft() if self._waiting else None
 
     def _run(self) -> None:
+        """Load each queued policy's initial state and log the outcome, until the queue is empty."""
         while policy := self._next_policy():
             since = self._asked.get(policy.key)
             if since is None:
@@ -92,6 +93,9 @@ class Recall:
                 self._log.info("past read", policy=policy.key, seconds=round(self._clock.monotonic() - since, 1))
 
     def _recalled(self, policy: LoadPolicy, waited: float) -> ReplicasState | None:
+        """Read a policy's last day from Prometheus and derive its initial scaling state; None if the data is
+        insufficient.
+        """
         if waited > USEFUL_SECONDS:
             raise TimedOut("Prometheus", f"the past of other policies took {waited:.0f} s")
         server = PrometheusServer(

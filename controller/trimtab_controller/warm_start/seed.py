@@ -1,4 +1,4 @@
-"""What the rule for replicas would have learned if the daemon had watched a service's past: it begins with that. Pure."""
+"""Derivation of a policy's initial scaling state by running the decision logic over its service's history."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.timeline import history_of
 
 HOUR = 60
-"""Minutes."""
+"""How much of the recent arrival rate is seeded."""
 SHOWN = {
     Signal.RATE: Column.RATE,
     Signal.IN_FLIGHT: Column.IN_FLIGHT,
     Signal.TOKENS: Column.ANSWER,
 }
-"""Sums over the instances."""
+"""Signals whose history columns are sums over the instances."""
 SAME = {
     Signal.TTFT: Column.TTFT,
     Signal.ITL: Column.ITL,
@@ -28,11 +28,12 @@ SAME = {
     Signal.LATENCY: Column.MEAN,
     Signal.LATENCY_QUANTILE: Column.QUANTILE,
 }
+"""Signals whose history columns apply to each instance as they are."""
 NEEDED = frozenset({Column.RUNNING, Column.SERVING, Column.WAITING, Column.FAILED, *SHOWN.values(), *SAME.values()})
 
 
 def recalled(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
-    """The state to begin with: what one replica may be given, and what came in the last hour. None when the past does not tell it."""
+    """Learn a replica's capacity and the last hour's arrival rates from history; None if no capacity can be learned."""
     past = past.trimmed()
     history = history_of(past, policy.spec.slo)
     alone = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
@@ -47,12 +48,12 @@ def recalled(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         found = {signal: values[minute] / ready for signal, values in sums}
         found |= {signal: values[minute] for signal, values in means}
         signals = {signal: Fresh(value, 0.0) for signal, value in found.items() if not isnan(value)}
-        # One replica stands for all, as they are told as a sum.
+        # The history has only fleet totals, so one average replica represents them all.
         one = Instance("replica", "replica", signals, True, "replica")
         at = float(past.begins + MINUTE * minute)
         _, memory = decide(policy, ServiceSnapshot(policy.key, at, (one,)), memory)
     learned = memory.replicas
-    if learned.target is None or memory.at is None:
+    if learned.capacity is None or memory.at is None:
         return None
     first = max(0, len(history) - HOUR)
     came = tuple(
@@ -60,4 +61,4 @@ def recalled(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
         for minute, load in enumerate(history.load[first:], first)
         if not isnan(load)
     )
-    return ReplicasState(arrivals=ArrivalsState(memory.at, minutes=came), target=learned.target)
+    return ReplicasState(arrivals=ArrivalsState(memory.at, rate_history=came), capacity=learned.capacity)

@@ -1,4 +1,4 @@
-"""`trimtab init`: finds the model servers and writes a policy for each, in `mode: observe`. Changes nothing but its own folder."""
+"""`trimtab init`: discover model servers and write an observe-only policy for each. Writes only to its folder."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from trimtab_controller.terminal import print_safe
 
 PATIENCE_SECONDS = 60.0
 MANIFESTS = Path("manifests")
-"""What installs Trimtab, in a clone of it."""
+"""The installation manifests, relative to the root of a clone."""
 
 
 def init(
@@ -43,16 +43,16 @@ def init(
     as_json: bool,
     scaled: bool = False,
 ) -> int:
-    """Print what runs, and write policies for it into `folder`. 0, or 1 when no model server was found.
+    """Discover model servers, print them, and write their policies into `folder`. Return 1 if none is found, else 0.
 
     Args:
-        given: the settings that were given as flags: the next command needs them too.
-        only: namespaces to look at; default all.
+        given: the settings that were passed as flags, which are repeated in the suggested next command.
+        only: the namespaces to search; empty for all.
         image: the image to install; empty for the one in `MANIFESTS`.
-        scaled: whether to write a ScaledObject for each that nothing scales, too.
+        scaled: also write a ScaledObject for each service without an autoscaler.
 
     Raises:
-        TrimtabError: Prometheus does not answer, or the folder cannot be written.
+        TrimtabError: Prometheus is unavailable, or the folder cannot be written.
     """
     cluster, fleet, problems = look(settings, only, SYSTEM_CLOCK.time())
     asked = bool(cluster.ports) and not cluster.refused
@@ -65,7 +65,7 @@ def init(
         homes = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(["default"])
         redis = [
             port for port in cluster.redis() if port.namespace in homes
-        ]  # elsewhere it may be another program's own
+        ]  # a Redis elsewhere may belong to another application
         urls = {
             "TRIMTAB_PROMETHEUS_URL": _inside("Prometheus", settings.prometheus_url, cluster.prometheus(), problems),
             "TRIMTAB_REDIS_URL": _inside("Redis", settings.redis_url, redis, problems),
@@ -135,7 +135,9 @@ def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[s
 
 
 def look(settings: Settings, only: Sequence[str], at: float) -> tuple[ClusterInventory, list[Service], list[str]]:
-    """The cluster, its model servers as Prometheus had them at that instant, and what a person should know of besides."""
+    """Discover model services from Prometheus at Unix time `at`; return the cluster inventory, services and
+    warnings.
+    """
     deadline, problems, kube = Deadline.after(PATIENCE_SECONDS), list[str](), None
     try:
         kube = KubeApi.connect(settings)
@@ -175,6 +177,7 @@ def look(settings: Settings, only: Sequence[str], at: float) -> tuple[ClusterInv
 
 
 def _row(service: Service) -> dict[str, Any]:
+    """Summarize a discovered service for the output table: its server type, autoscaler and what Trimtab would do."""
     scaler, would = service.scaler, "publish endpoint weights"
     steered = scaler and scaler.low and not scaler.owner
     return {
@@ -188,7 +191,10 @@ def _row(service: Service) -> dict[str, Any]:
 
 
 def _inside(system: str, url: Url, ports: Sequence[ServicePort], problems: list[str]) -> str:
-    """The URL for a pod: one that leads to this machine is of no use there."""
+    """Replace a localhost URL with the address of the first matching Service, so that it works from a pod.
+
+    Other URLs are returned unchanged. If there is no such Service, a warning is added to `problems`.
+    """
     parts = urlsplit(url)
     if parts.hostname not in ("localhost", "127.0.0.1", "::1"):
         return url
@@ -201,11 +207,7 @@ def _inside(system: str, url: Url, ports: Sequence[ServicePort], problems: list[
 
 
 def _write(folder: Path, files: Mapping[str, str]) -> None:
-    """Write the files.
-
-    Raises:
-        ConfigError: the folder cannot be written.
-    """
+    """Write text files under a folder, creating directories as needed; raise `ConfigError` if that fails."""
     try:
         for name, text in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Which model servers Prometheus scrapes, and which of them make one service: what `trimtab init` starts from. Reads only."""
+"""Read-only discovery of the model servers that Prometheus scrapes, and their grouping into services."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from trimtab_controller.policy.signals import fill_placeholders
 
 Ask = Callable[[str], QueryResult[Labels]]
 KEYS = ("pod", "kubernetes_pod_name", "instance")
-"""Labels that may name an instance, the best first."""
+"""Labels that may identify an instance, in order of preference."""
 GROUPS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
-"""What tells the services of one job apart where no Service is scraped, such as the `podTargetLabels` of a PodMonitor."""
+"""Labels that distinguish services within one job if there is no `service` label, as with a PodMonitor."""
 EXPORTERS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})
-"""Ports on which Triton, KServe, Dynamo, Knative and Istio show a server's metrics, and answer no requests."""
+"""Ports on which Triton, KServe, Dynamo, Knative and Istio expose metrics but serve no requests."""
 _RAY = "its requests come through Ray's own proxy, which chooses a replica itself. To watch it, write a policy with `preset: {}`"
 FRONTED = {
     "dynamo": "its requests come through Dynamo's frontend, which chooses a worker itself",
     "ray-serve-llm": _RAY.format("ray-serve-llm"),
     "ray-serve": _RAY.format("ray-serve"),
 }
-"""Presets of servers that clients do not reach, and why. Who shows several presets' metrics is of the first."""
+"""Presets of servers that sit behind their own proxy, with the reason. If several match, the first wins."""
 SIGNS = {"fastapi": ("http_request_duration_highr_seconds_count",)}
-"""Metrics beside the required ones without which it is another kind of server: Thanos and many web services have the rest."""
+"""Extra metrics needed to recognize a preset whose required ones are also exported by unrelated services."""
 _ONE = "cluster, job, instance, namespace, pod"
-"""Labels that tell a target from all others, as far as it has them."""
+"""The labels that together identify a scrape target."""
 
 
 class ModelServer(NamedTuple):
-    """One scraped server: the preset that fits it, the labels of its series, the seconds between two scrapes, and its models."""
+    """One scraped server: its matching preset, labels, scrape interval in seconds, and model names."""
 
     preset: Preset
     labels: Labels
@@ -48,31 +48,31 @@ class ModelServer(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The label that names it."""
+        """The name of the label that identifies this server, such as `pod`."""
         return next((name for name in KEYS if name in self.labels), "instance")
 
     @property
     def place(self) -> tuple[str, str]:
-        """Namespace and instance name."""
+        """The server's namespace and instance name."""
         return self.labels.get("namespace", "default"), self.labels.get(self.key, "")
 
     @property
     def selector(self) -> dict[str, str]:
-        """What Prometheus' operator gives the series of a Service, or else of a PodMonitor."""
+        """The labels that select this server's service: by Service if it has one, else by job and application."""
         names = ("namespace", "service") if "service" in self.labels else ("namespace", "job", *GROUPS)
         return {name: self.labels[name] for name in ("cluster", *names) if name in self.labels}
 
 
 class Service(NamedTuple):
-    """Model servers that answer the same requests.
+    """A group of model servers that serve the same requests.
 
     Args:
-        key: the label that names an instance.
-        endpoint: how clients reach an instance, as a policy says it.
-        slow: the response time that 95 % of the last hour's requests kept, seconds; NaN when there were none, None when it is not measured.
-        workload: what runs all instances, or the one of them that is scaled.
-        tokens: likewise for the time to the first token, and between two, where they are measured.
-        scalers: what scales its instances, by workload; a policy can steer one.
+        key: the label that identifies an instance.
+        endpoint: the endpoint template by which clients reach an instance.
+        slow: the last hour's p95 latency in seconds; NaN if there were no requests, None if it is not measured.
+        workload: the workload that runs all instances, or the only one that is autoscaled.
+        tokens: the last hour's p95 TTFT and ITL in seconds, where measured.
+        scalers: the autoscalers of its workloads.
     """
 
     namespace: str
@@ -88,12 +88,12 @@ class Service(NamedTuple):
 
     @property
     def scaler(self) -> AutoscalerInfo | None:
-        """What a policy can steer."""
+        """The service's autoscaler if it has exactly one, since a policy can manage only one."""
         return self.scalers[0] if len(self.scalers) == 1 else None
 
 
 def scraped(ask: Ask) -> list[ModelServer]:
-    """Every target that has the metrics which a preset requires."""
+    """Find every scrape target that exports a preset's required metrics, and assign it the most specific preset."""
     presets = [load_preset(name) for name in preset_names()]
     presets = [
         preset for preset in presets if preset.name in FRONTED or ("kubernetes" in preset.extends and preset.port)
@@ -128,7 +128,7 @@ def _variants(name: str) -> list[Preset]:
 
 
 def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozenset[str]]:
-    """Which targets have all metrics that tell such a server, and the models that they name."""
+    """Find the targets that export all of a preset's identifying metrics; return each one's model names."""
     wanted = (*preset.requires, *SIGNS.get(preset.name, ()))
     # By exact names, as Google's managed Prometheus refuses a matcher on them.
     query = " or ".join(
@@ -147,12 +147,12 @@ def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozens
 
 
 def _lately(name: str) -> list[str]:
-    """A metric's series, also where the last scrapes failed, as those of a busy server do. A native histogram has no `_count`."""
+    """Build PromQL for a metric's last value within five minutes, also under its native histogram name."""
     return [f"last_over_time({spelling}[5m])" for spelling in dict.fromkeys([name, name.removesuffix("_count")])]
 
 
 def similar(ask: Ask, only: Sequence[str]) -> list[str]:
-    """Where there may be model servers all the same, in these namespaces or in all, and what to do about it."""
+    """Return hints for when no model server was found: targets that are down, and jobs with request-like metrics."""
     where = matcher("namespace", only) if only else ""
     down = [series.labels.get("job") for series in ask(f"group by (job) (up{{{where}}} == 0)").series]
     hints = [f"targets of job {job} are down: see Status > Targets in Prometheus" for job in down]
@@ -177,7 +177,7 @@ def similar(ask: Ask, only: Sequence[str]) -> list[str]:
 
 
 def services(targets: Iterable[ModelServer], cluster: ClusterInventory, ask: Ask) -> tuple[list[Service], list[str]]:
-    """The targets by service, and in words those that are left out."""
+    """Group scrape targets into services; return those, and a message for each service that was skipped."""
     groups: dict[tuple[Any, ...], list[ModelServer]] = defaultdict(list)
     for target in targets:
         # A Service may lead to several workloads; what one PodMonitor selects need not serve the same model.
@@ -202,7 +202,7 @@ def services(targets: Iterable[ModelServer], cluster: ClusterInventory, ask: Ask
 
 
 def _by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[list[ModelServer]]:
-    """The servers of each model. One that has named no model yet is beside those of its workload."""
+    """Partition servers by the models that they serve. A server that names no model joins its workload's group."""
     parts: list[tuple[frozenset[str], list[ModelServer]]] = []
     for target in group:
         if target.models:
@@ -219,7 +219,7 @@ def _by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[l
 
 
 def _unclear(service: Service, *, alone: bool, models: Sequence[Sequence[ModelServer]]) -> str | None:
-    """Why there can be no policy for it."""
+    """Return why no policy can be written for a service, such as an ambiguous selector; None if one can."""
     if why := FRONTED.get(service.target.preset.name):
         return why
     if service.scaler is not None:  # Kubernetes tells its pods, by the workload that is scaled
@@ -233,6 +233,7 @@ def _unclear(service: Service, *, alone: bool, models: Sequence[Sequence[ModelSe
 
 
 def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, shared: bool) -> Service:
+    """Describe a group of servers as one service: its name, endpoint, workload, autoscalers and recent latency."""
     target = max(group, key=lambda target: target.every)
     preset, selector, namespace = target.preset, target.selector, target.place[0]
     scaled = sorted({workload for target in group if (workload := cluster.scaled_workload(target.place))})
@@ -272,7 +273,7 @@ def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, s
 
 
 def _named_apart(found: Sequence[Service]) -> list[Service]:
-    """Each with a name that no other one of its namespace has: its job's, where labels say no more."""
+    """Rename services that share a name within a namespace after their Prometheus job, and sort them."""
     names = Counter(service[:2] for service in found)
     apart = [
         service._replace(name=_slug(service.target.labels.get("job", service.name)))
@@ -284,11 +285,12 @@ def _named_apart(found: Sequence[Service]) -> list[Service]:
 
 
 def _slug(title: str) -> str:
+    """Convert the part of a title after its last `/` to a lower-case DNS-style name."""
     return re.sub(r"[^a-z0-9.-]+", "-", title.rpartition("/")[2].lower()).strip("-.")
 
 
 def _address(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str]:
-    """The label that names an instance, and how clients reach it."""
+    """Choose the label that identifies an instance, and the endpoint template by which clients reach it."""
     preset, key = group[0].preset, group[0].key
     ports: dict[tuple[str, str], set[int]] = defaultdict(set)
     for target in group:
@@ -309,7 +311,7 @@ def _address(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[s
 
 
 def _port(usual: int | None, scraped: int | None, doors: PodPorts) -> int | None:
-    """Where a server answers: on a port of its Service, else on its usual one if the pod has it, else on the scraped one."""
+    """Choose a server's request port: a Service's target port, else the preset's if declared, else the scraped one."""
     exporters = {*EXPORTERS, *doors.non_serving}
     targets, declared = ([port for port in ports if port not in exporters] for ports in (doors.targets, doors.declared))
     if targets:
@@ -322,4 +324,5 @@ def _port(usual: int | None, scraped: int | None, doors: PodPorts) -> int | None
 
 
 def _one(labels: Labels) -> tuple[str | None, ...]:
+    """Return the values of the labels that identify a scrape target."""
     return tuple(labels.get(name) for name in _ONE.split(", "))

@@ -51,11 +51,13 @@ def assign_names(fleet: Sequence[Service]) -> tuple[list[Service], list[str]]:
 
 
 def _is_valid(service: Service) -> bool:
+    """Return whether a service's namespace and name are valid in a policy and short enough for a file name."""
     is_well_formed = re.fullmatch(DNS_LABEL, service.namespace) and re.fullmatch(DNS_NAME, service.name)
     return bool(is_well_formed) and len(file_name(service)) <= MAX_FILE_NAME_LENGTH
 
 
 def _sanitize(service: Service) -> Service:
+    """Rewrite an invalid namespace or name as a valid slug with a stable hash suffix."""
     namespace = service.namespace
     if not re.fullmatch(DNS_LABEL, namespace):
         # The suffix keeps `Models` apart from a real namespace `models`, whose pods and HPAs are not this service's.
@@ -67,21 +69,26 @@ def _sanitize(service: Service) -> Service:
 
 
 def _with_suffix(service: Service, suffix: str) -> Service:
+    """Append a suffix to a service's name, truncating the name so that its file name stays within the limit."""
     room = MAX_FILE_NAME_LENGTH - len(file_name(service._replace(name="")))
     return service._replace(name=_join(service.name or "service", suffix, room))
 
 
 def _join(stem: str, suffix: str, max_length: int) -> str:
+    """Join a stem and a suffix with `-`, truncating the stem to fit `max_length`."""
     return f"{stem[: max_length - len(suffix) - 1].rstrip('-')}-{suffix}"
 
 
 def _slug(text: str) -> str:
+    """Lower-case the text, and replace each run of other characters than letters and digits with `-`."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
 
 
 def _identity(service: Service) -> str:
+    """Serialize a service's selector and workload as a string that is stable across runs."""
     return json.dumps([sorted(service.target.selector.items()), service.workload])
 
 
 def _digest(text: str) -> str:
+    """Return a short hexadecimal hash of the text."""
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGEST_LENGTH]

@@ -1,4 +1,4 @@
-"""`trimtab init --scaled-object`: KEDA's ScaledObject for a model server that nothing scales, by the requests that run. Pure."""
+"""`trimtab init --scaled-object`: generation of KEDA ScaledObjects that scale on in-flight requests."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
 from trimtab_controller.observe.promql import matchers
 from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
-from trimtab_controller.scaler.triggers import target_of
+from trimtab_controller.scaler.triggers import movable_target
 
 FOLDER = "scaled-objects"
-"""Inside that of the policies, which reads no folders."""
-START, BETWEEN = 16, "[4, 256]"
-"""Requests inside one replica: where it begins, and how far Trimtab may move it."""
+"""The subfolder for ScaledObjects, where the policy loader does not read them."""
+START = 16
+"""The initial target of in-flight requests per replica."""
+BETWEEN = "[4, 256]"
+"""The range within which Trimtab may tune that target."""
 
 
 def files(fleet: Iterable[Service], prometheus: str, problems: list[str]) -> dict[str, str]:
-    """The ScaledObjects, and the policies that steer them, by path; `problems` gets which services have none, and why.
+    """Render a ScaledObject and a matching policy for each eligible service; return their contents by path.
 
     Args:
-        prometheus: its URL for a pod.
+        prometheus: Prometheus' URL inside the cluster.
+        problems: receives the reason for each service that is skipped.
     """
     texts = {}
     for service in fleet:
@@ -41,7 +44,7 @@ def files(fleet: Iterable[Service], prometheus: str, problems: list[str]) -> dic
 
 
 def _refusal(service: Service) -> str:
-    """Empty when there is no reason."""
+    """Return why no ScaledObject can be written for a service; empty if one can."""
     if service.scalers:
         return " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers) + " scales it"
     if service.workload is None or service.workload[0] not in DEFAULT_API_VERSIONS:
@@ -50,6 +53,7 @@ def _refusal(service: Service) -> str:
 
 
 def _text(service: Service, prometheus: str) -> str:
+    """Render the YAML of a service's ScaledObject, with a Prometheus trigger on running requests."""
     kind, name = service.workload or ("", "")
     return f"""\
 # Written by `trimtab init --scaled-object`, for KEDA: look at the numbers, then kubectl apply -f this file.
@@ -72,13 +76,16 @@ spec:
 
 
 def _metric(service: Service) -> str:
+    """Return the metric of the service's preset that counts running requests; empty if there is none."""
     return next((metric for metric in service.target.preset.requires if _counts(metric)), "")
 
 
 def _counts(metric: str) -> bool:
+    """Return whether a metric is recognized as a count of running requests, whose target Trimtab can tune."""
     trigger = {"type": "prometheus", "metadata": {"query": f"sum({metric})", "threshold": "1"}}
-    return target_of(trigger) is not None
+    return movable_target(trigger) is not None
 
 
 def _query(service: Service) -> str:
+    """Build the PromQL that sums a service's running requests."""
     return f"sum({_metric(service)}{{{matchers([service.target.selector])}}})"

@@ -1,4 +1,4 @@
-"""What `trimtab init` writes: a policy for a service that was found, and what installs Trimtab with it. Pure."""
+"""Templates for the files that `trimtab init` writes: policies and the kustomize installation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 KUSTOMIZATION = "kustomization.yaml"
 PROMISES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
-"""Response times to promise, seconds."""
+"""The round values from which a generated latency target is chosen."""
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 """Words that are not text in YAML 1.1, which kubectl and kustomize read."""
@@ -34,7 +34,10 @@ def quote(text: str) -> str:
 
 
 def policy(service: Service, *, asked: bool = True) -> str:
-    """The policy file, with the reason of each choice beside it. `asked`: whether Kubernetes has told all that it was asked."""
+    """Render a discovered service's policy as YAML, with a comment on each choice.
+
+    `asked` tells whether the cluster inventory is complete.
+    """
     target, slow = service.target, service.slow
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     every = round_scrape_interval(target.every)
@@ -68,11 +71,12 @@ spec:
 
 
 def _promise(seconds: float) -> float:
-    """A round time with room above this one."""
+    """Return the smallest round latency target that is at least 1.5 times the measured latency, up to 600 s."""
     return next((promise for promise in PROMISES if promise >= 1.5 * seconds), PROMISES[-1])
 
 
 def _scaling(service: Service, *, asked: bool) -> str:
+    """Render a policy's `scaling` section, or a YAML comment that explains why it has none."""
     autoscaler = service.scaler
     if len(service.scalers) > 1:
         several = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
@@ -115,8 +119,12 @@ def manifest_advice(fleet: Sequence[Service]) -> list[str]:
 def installation(
     policies: Sequence[str], manifests: str, namespaces: Counter[str], urls: Mapping[str, str], image: str
 ) -> dict[str, str]:
-    """The files that install Trimtab with these policies, beside most of the services or in `default`, with rights in the other namespaces too."""
-    # To kustomize, what has no namespace yet is in `default`: beside the rights for that one it would stand twice.
+    """Render the kustomize files that install Trimtab with these policies; return their contents by path.
+
+    Trimtab goes into `default` if that has services, else into the namespace with the most, and gets RBAC for the
+    others.
+    """
+    # kustomize treats objects without a namespace as in `default`, so separate RBAC for it would be a duplicate.
     home, *others = sorted(namespaces, key=lambda name: (name != "default", -namespaces[name]))
     env = "\n".join(f'                  - {{ name: {name}, value: "{url}" }}' for name, url in urls.items())
     name, _, tag = image.rpartition(":")

@@ -1,4 +1,4 @@
-"""`trimtab replay`: what the policy as it is now would have decided on what the journal has seen."""
+"""`trimtab replay` with a journal: rerun recorded decisions under the current policy, and show the differences."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from trimtab_controller.commands.explain import key_of
 from trimtab_controller.commands.table import plain, table
 from trimtab_controller.commands.time_args import instant
 from trimtab_controller.errors import ConfigError, TrimtabError
-from trimtab_controller.journal.read import after
+from trimtab_controller.journal.read import records_after
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.replay.journal_replay import Replayed, has_inputs, replay
 from trimtab_controller.settings import Settings
@@ -23,16 +23,16 @@ MOST_SHOWN = 40
 
 
 def run(settings: Settings, policy: str, *, since: str | None, as_json: bool, now: datetime | None = None) -> int:
-    """Print each record in which another number would be set now, and how many there are. 0.
+    """Rerun a policy on the journal's recorded inputs, and print the decisions that differ. Return exit code 0.
 
     Args:
-        policy: as for `explain`; its file in the folder is what decides.
-        since: from which instant on; None for all that the journal has.
-        now: for tests.
+        policy: `namespace/name`, or just the name if it is unique.
+        since: the start time; None for the whole journal.
+        now: overrides the current time, for tests.
 
     Raises:
-        ConfigError: no journal, no such policy, no such time.
-        TrimtabError: the journal cannot be read, or holds no whole record since then.
+        ConfigError: no journal is configured, or the policy or time is invalid.
+        TrimtabError: the journal is unreadable, or has no complete record in that period.
     """
     if not settings.journal:
         raise ConfigError("replay needs a journal: --journal DIR (TRIMTAB_JOURNAL), where the daemon keeps its records")
@@ -42,7 +42,7 @@ def run(settings: Settings, policy: str, *, since: str | None, as_json: bool, no
     if rules is None:
         raise ConfigError(f"{key}: the journal knows it, the folder {settings.policies} has no such policy")
     begun = 0.0 if since is None else instant(since, now or SYSTEM_CLOCK.now().astimezone())
-    records = after(folder, key, begun)
+    records = records_after(folder, key, begun)
     replayed = list(replay(rules, records))
     if not replayed:
         then = "" if since is None else f" since {since}"
@@ -61,6 +61,7 @@ Found = list[tuple[Replayed, dict[str, tuple[Any, Any]]]]
 
 
 def _shown(key: str, records: list[dict[str, Any]], found: Found) -> dict[str, Any]:
+    """Build the JSON report of the replayed decisions whose values differ from the recorded ones."""
     return {
         "policy": key,
         "records": len(records),
@@ -79,6 +80,7 @@ def _shown(key: str, records: list[dict[str, Any]], found: Found) -> dict[str, A
 
 
 def _text(key: str, records: list[dict[str, Any]], found: Found) -> str:
+    """Render a table of the values that differ between recorded and replayed decisions, with a summary."""
     differ = [(step, differences) for step, differences in found if differences]
     rows = [
         (_time(step.record["at"]), name, plain(then), plain(now))
@@ -101,4 +103,5 @@ def _text(key: str, records: list[dict[str, Any]], found: Found) -> str:
 
 
 def _time(at: float) -> str:
+    """Format a Unix time as RFC 3339 in UTC."""
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")

@@ -1,4 +1,4 @@
-"""Where `trimtab replay` has a service's past from: Prometheus, or a file in which an earlier call has kept it."""
+"""Loading of service histories for `trimtab replay`, from Prometheus or from a file written by `--save`."""
 
 from __future__ import annotations
 
@@ -35,17 +35,18 @@ PATIENCE_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """A piece of history in a file. `mark` changes with the questions: other answers do not fit."""
+    """A saved chunk of history. `mark` is the fingerprint of the queries that produced it."""
 
     mark: str
     past: MetricHistory
 
 
 class Store:
-    """A file of histories: a line of JSON for each policy and each day. What is there is not asked for again.
+    """A cache of histories in a JSON Lines file, with one line per policy and day.
 
     Args:
-        path: None keeps nothing.
+        path: the file; None disables caching.
+        must_exist: open an existing file read-only.
     """
 
     def __init__(self, path: Path | None, *, must_exist: bool = False) -> None:
@@ -66,18 +67,20 @@ class Store:
             raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'it is no history of trimtab'}") from error
 
     def find(self, policy: str, mark: str, since: int, until: int) -> MetricHistory | None:
-        """What is kept of all these minutes."""
+        """Return the saved history for a period if one chunk with this query fingerprint covers all of it, else
+        None.
+        """
         for kept in reversed(self._kept.get(policy, ())):
             if kept.mark == mark and kept.past.begins <= since and kept.past.ends >= until:
                 return kept.past.between(since, until)
         return None
 
     def pieces(self, policy: str, mark: str) -> list[MetricHistory]:
-        """All that is kept of answers to these questions, the oldest first."""
+        """Return a policy's saved chunks that have this query fingerprint, in the order in which they were saved."""
         return [one.past for one in self._kept.get(policy, ()) if one.mark == mark]
 
     def left_out(self, past: MetricHistory, since: int) -> list[str]:
-        """In words, the days from `since` on that are kept and are not in this past, as they answer other questions."""
+        """Return a warning if a day or more of saved history is unusable because other queries produced it."""
         kept = (one.past.trimmed() for one in self._kept.get(past.policy, ()))
         first = max(min((one.begins for one in kept if one.minutes), default=inf), since)
         days = (past.trimmed().begins - first) / DAY_SECONDS
@@ -85,21 +88,21 @@ class Store:
         return [f"the first {days:.1f} days in the file {other}: they are left out"] if days >= 1.0 else []
 
     def recalled(self, policies: Iterable[LoadPolicy], since: float, until: float) -> Iterator[Recalled]:
-        """What is kept of these, as they were last asked about."""
+        """Yield each policy's saved history for a period, from the chunks with the most recent query fingerprint."""
         for policy in policies:
             kept = self._kept.get(policy.key, [])
             past = joined(policy.key, self.pieces(policy.key, kept[-1].mark) if kept else [])
             yield Recalled(policy, past.between(since, until), self.scalers.get(policy.key))
 
     def add_policy(self, item: LoadedPolicy) -> None:
-        """Keep the policy, so that the file is enough by itself."""
+        """Append a policy to the file unless it is already saved unchanged, so that the file is self-contained."""
         if serialize_policies([item]) != serialize_policies(
             [self.policies[item.policy.key]] if item.policy.key in self.policies else []
         ):
             self._write({"policy": serialize_policies([item])})
 
     def add_scaler(self, policy: str, found: HpaView) -> None:
-        """Keep what scales the service, as far as replay plays it."""
+        """Append the settings of a policy's autoscaler that the simulation needs to the file."""
         spec: dict[str, Any] = {"kind": found.spec.target_kind, "name": found.spec.target_name}
         spec |= {"min": found.spec.min_replicas, "max": found.spec.max_replicas}
         spec |= {"targets": {target.name: target.percent for target in found.spec.targets}}
@@ -113,16 +116,18 @@ class Store:
         self._write({"scaler_of": policy, "spec": spec, "created": found.created, **told})
 
     def add(self, mark: str, past: MetricHistory) -> None:
-        """Keep a piece."""
+        """Append a chunk of history, with its query fingerprint, to the file."""
         columns = {c.value: [None if isnan(v) else v for v in values] for c, values in past.columns.items()}
         self._write({"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns})
 
     def _write(self, line: dict[str, Any]) -> None:
+        """Append one JSON line to the file, unless caching is disabled or read-only."""
         if self._path is not None:
             with self._path.open("a", encoding="utf-8") as file:
                 file.write(f"{json.dumps(line, separators=(',', ':'))}\n")
 
     def _load(self, path: Path) -> None:
+        """Load every line of a history file, noting invalid lines; raise `ConfigError` if all are invalid."""
         found = 0
         with path.open(encoding="utf-8") as file:
             for number, text in enumerate(file, 1):
@@ -137,6 +142,7 @@ class Store:
             raise ConfigError(f"{path}: it is no history of trimtab")
 
     def _take(self, line: dict[str, Any]) -> None:
+        """Load one parsed line of a history file: a policy, an autoscaler or a chunk of history."""
         if "policy" in line:
             for item in deserialize_policies(line["policy"]):
                 self.policies[item.policy.key] = item
@@ -163,7 +169,7 @@ class Store:
 
 
 def joined(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
-    """The pieces as one history; where two speak of a minute, the later one counts, unless Prometheus had forgotten it by then."""
+    """Merge chunks into one continuous history. Where they overlap, the later chunk's non-NaN values win."""
     parts = [part for part in parts if part.minutes]
     if not parts:
         return MetricHistory(policy, 0)
@@ -182,10 +188,10 @@ def joined(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
 def from_prometheus(
     settings: Settings, policies: Iterable[LoadedPolicy], store: Store, since: int, until: int
 ) -> Iterator[Recalled]:
-    """The past of each of these services, one after the other.
+    """Yield each service's history, reading from Prometheus the days that are not yet in the history file.
 
     Raises:
-        DependencyError: Prometheus does not answer. What was read is kept.
+        DependencyError: Prometheus is unavailable. The days read so far stay saved.
     """
     policies, servers = list(policies), dict[str, PrometheusServer]()
     scalers, problems = _scalers(settings, [item.policy for item in policies])
@@ -233,11 +239,12 @@ def from_prometheus(
 
 
 def _young(server: PrometheusServer, policy: LoadPolicy, until: int) -> str | None:
+    """Return a message if Prometheus has scraped the policy's service too briefly to replay it, else None."""
     return explain_short_history(server, policy.key, until, f"up{{{matchers([policy.spec.instances.selector])}}}")
 
 
 def _scalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[str, HpaView], list[str]]:
-    """What scales each service now, as far as Kubernetes tells, and in words what it does not."""
+    """Read each policy's current autoscaler from Kubernetes; return them by policy key, with any errors."""
     asked = [policy for policy in policies if policy.spec.scaling is not None]
     try:
         kube = KubeApi.connect(settings) if asked else None
@@ -251,11 +258,12 @@ def _scalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[s
 
 
 def _by_cpu(found: HpaView | None) -> bool:
+    """Return whether there is an autoscaler and it has a CPU metric."""
     return found is not None and any(trigger.counts == (CPU,) for trigger in triggers_of(found)[0])
 
 
 def _days(since: int, until: int) -> Iterator[tuple[int, int]]:
-    """The time by days of UTC, so that two calls ask for the same pieces."""
+    """Split a period into (first minute, last minute) pairs per UTC day, so that repeated runs reuse saved chunks."""
     while since <= until:
         last = min(until, since // DAY_SECONDS * DAY_SECONDS + DAY_SECONDS - MINUTE)
         yield since, last
@@ -263,7 +271,7 @@ def _days(since: int, until: int) -> Iterator[tuple[int, int]]:
 
 
 def _progress(policy: str, done: int, days: int) -> None:
-    """On a terminal a line that grows; elsewhere one line for each service."""
+    """Show download progress on stderr: a bar on a terminal, otherwise one line per service."""
     if sys.stderr.isatty():
         bar = "#" * (30 * done // days)
         end = "\r\x1b[K" if done == days else ""

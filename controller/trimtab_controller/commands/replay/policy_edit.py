@@ -1,4 +1,4 @@
-"""`trimtab replay --suggest`: a change to a policy in words, and in its file."""
+"""`trimtab replay --suggest` and `--write`: reporting a suggested change, and applying it to the policy file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ VALUE = r"(?:\{[^}]*\}|\d+)"
 
 
 def suggestion(change: Change | None) -> dict[str, Any] | None:
-    """For machines."""
+    """Convert a suggested change and its simulated result to a JSON object; None stays None."""
     if change is None:
         return None
     return {
@@ -28,7 +28,7 @@ def suggestion(change: Change | None) -> dict[str, Any] | None:
 
 
 def suggested(verdict: Replayed, change: Change | None) -> str:
-    """For people."""
+    """Describe a suggested change and its effect on replica-hours and SLO violations in one line."""
     if change is None:
         return "Suggested: nothing. No single change would have brought more."
     now = verdict.runs["policy"]
@@ -39,10 +39,10 @@ def suggested(verdict: Replayed, change: Change | None) -> str:
 
 
 def write(source: PolicySource, change: Change) -> str:
-    """Make the change in the policy's file, and say so. Nothing else in it is touched.
+    """Edit or insert the suggested field in the policy's file, and return a message that names the line.
 
     Raises:
-        ConfigError: there is no such file, or the line cannot be found in it.
+        ConfigError: the file cannot be read, or the place to edit cannot be found.
     """
     path, place = Path(source.file), ("spec", "scaling", change.field)
     line = f"{change.field}: {change.after}"

@@ -1,4 +1,4 @@
-"""How `trimtab replay` tells its verdicts: the conclusion first, then the doubt."""
+"""Text and JSON reports of a backtest: the conclusion first, then the caveats."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ NAMES = {
     "last_week": "last week's load",
 }
 GAIN = 0.02
-"""A smaller saving is none."""
+"""Savings below this share of the replica-hours are reported as no gain, being within the model's error."""
 
 
 def as_json(verdict: Replayed) -> dict[str, Any]:
-    """For machines. Of what is not known, null."""
+    """Convert a backtest result to a JSON object, with null for unknown values."""
     history, capacity, trust = verdict.history, verdict.capacity, verdict.trust
     return {
         "policy": verdict.policy,
@@ -65,7 +65,7 @@ def as_json(verdict: Replayed) -> dict[str, Any]:
 
 
 def as_text(verdict: Replayed, gpu_hour: float | None) -> str:
-    """For people."""
+    """Render a backtest result as text: a heading, the comparison table and the conclusions."""
     header, rows = compared(verdict)
     return "\n".join(
         [f"{verdict.policy}  {known(verdict)}", "", table(header, rows, "  "), "", *words(verdict, gpu_hour)]
@@ -73,7 +73,7 @@ def as_text(verdict: Replayed, gpu_hour: float | None) -> str:
 
 
 def known(verdict: Replayed) -> str:
-    """How much history there was."""
+    """Describe the length, end and data coverage of the backtested history."""
     span, last = len(verdict.history) / 1440, verdict.history.begins + MINUTE * (len(verdict.history) - 1)
     ends = datetime.fromtimestamp(last, UTC).strftime("%Y-%m-%d %H:%M UTC")
     length = f"{span:.1f} days" if span >= 1.0 else f"{24 * span:.1f} hours"
@@ -81,7 +81,7 @@ def known(verdict: Replayed) -> str:
 
 
 def compared(verdict: Replayed) -> tuple[list[str], list[tuple[str, ...]]]:
-    """The table of what ran and what would have run."""
+    """Build the header and rows that compare each run's hours, SLO violation minutes and replica range."""
     runs, gpus = verdict.runs, verdict.gpus or 1.0
     hours = [gpus * run.hours for run in runs.values()]
     rows = [
@@ -97,14 +97,16 @@ def compared(verdict: Replayed) -> tuple[list[str], list[tuple[str, ...]]]:
 
 
 def saved_hours(verdict: Replayed) -> float:
-    """Replica-hours that the policy saves. Minutes in which a replica would have more load than any ever had save nothing."""
+    """Return the replica-hours that the policy saves over the actual run, in minutes whose SLO outcome is
+    predictable.
+    """
     ran, policy = verdict.runs["ran"], verdict.runs["policy"]
     minutes = zip(ran.replicas, policy.replicas, policy.over, strict=True)
     return sum(before - after for before, after, over in minutes if over is not None and not isnan(before)) / 60.0
 
 
 def words(verdict: Replayed, gpu_hour: float | None) -> Iterator[str]:
-    """The conclusion, then the doubt."""
+    """Yield the report's sentences: the savings, the estimated capacity, the holdout accuracy and the caveats."""
     ran, policy, trust = verdict.runs["ran"], verdict.runs.get("policy"), verdict.trust
     if policy is not None and ran.hours:
         yield _gain(verdict, gpu_hour)
@@ -124,6 +126,7 @@ def words(verdict: Replayed, gpu_hour: float | None) -> Iterator[str]:
 
 
 def _gain(verdict: Replayed, gpu_hour: float | None) -> str:
+    """Describe in one sentence how the policy's cost and SLO violations compare with the actual run."""
     ran, policy = verdict.runs["ran"], verdict.runs["policy"]
     saved = saved_hours(verdict)
     both = zip(ran.over, policy.over, strict=True)
@@ -141,6 +144,7 @@ def _gain(verdict: Replayed, gpu_hour: float | None) -> str:
 
 
 def _slept(verdict: Replayed, slept: Slept, gpu_hour: float | None) -> str:
+    """Describe what scale to zero would save, and the cold starts that it would cause."""
     hours = slept.hours * (verdict.gpus or 1.0)
     money = f", about {hours * gpu_hour:,.0f} dollars" if gpu_hour else ""
     what = f"{hours:,.0f} {'GPU' if verdict.gpus else 'replica'}-hours"
@@ -149,7 +153,7 @@ def _slept(verdict: Replayed, slept: Slept, gpu_hour: float | None) -> str:
 
 
 def _compared(verdict: Replayed, target: float) -> Iterator[str]:
-    """Whether one number would have done as well, on the half on which it was not chosen."""
+    """Yield a sentence if a fixed target does as well as the policy on the held-out second half of the history."""
     half = len(verdict.history) // 2
     ours, fixed = (verdict.runs[name].part(half, len(verdict.history)) for name in ("policy", "fixed"))
     if fixed.minutes_over <= ours.minutes_over and fixed.hours <= (1.0 + GAIN) * ours.hours:
@@ -157,6 +161,7 @@ def _compared(verdict: Replayed, target: float) -> Iterator[str]:
 
 
 def _capacity(verdict: Replayed) -> str:
+    """Describe the estimated throughput of one replica within the SLO, and whether its limit was observed."""
     capacity, history = verdict.capacity, verdict.history
     if capacity is None:
         return "What one replica serves is not known: the SLO was never seen to hold for ten minutes under load."
@@ -173,8 +178,10 @@ def _capacity(verdict: Replayed) -> str:
 
 
 def _counts(run: Run) -> list[float]:
+    """Return a run's per-minute replica counts, without the unknown minutes."""
     return [count for count in run.replicas if not isnan(count)]
 
 
 def _number(value: float) -> float | int | None:
+    """Convert a float for JSON: NaN to None, whole numbers to int, and others rounded to four decimals."""
     return None if isnan(value) else int(value) if value == int(value) else round(value, 4)

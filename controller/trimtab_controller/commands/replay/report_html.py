@@ -1,4 +1,4 @@
-"""`trimtab replay --html`: the verdicts as one page that loads nothing, in the look of the daemon's page."""
+"""`trimtab replay --html`: a self-contained HTML report of the backtests, styled like the dashboard."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from trimtab_controller.replay.timeline import History
 
 WIDE, HIGH, LEFT, TOP, BOTTOM = 960, 200, 34, 20, 24
 POINTS = 460
-"""Of a line: more would not be seen."""
+"""The number of points to which a line is downsampled. More would not be visible."""
 PRINTED = "@media print { header { position: static } details > * { display: block } .panel { break-inside: avoid } }"
 CHART = ".wide svg { aspect-ratio: auto } @media (max-width: 600px) { .wide svg text { font-size: 26px } } details summary { cursor: pointer; padding: .3rem 0 }"
 Line = tuple[str, str, Sequence[float | None]]
-"""Its name, its class in page.css, and its value in each minute."""
+"""A chart line: its name, its class in page.css, and its value in each minute."""
 
 
 def page(services: Iterable[str]) -> str:
-    """The whole page, of what `service` says of each."""
+    """Wrap the services' HTML sections in a complete page with inline styles."""
     style = files("trimtab_controller.report").joinpath("page", "page.css").read_text(encoding="utf-8")
     return f"""\
 <!doctype html>
@@ -45,7 +45,7 @@ def page(services: Iterable[str]) -> str:
 
 
 def service(verdict: Replayed, gpu_hour: float | None) -> str:
-    """One service's part of the page."""
+    """Render one service's backtest as HTML: the conclusions, comparison table, charts and bound changes."""
     return "".join(_parts(verdict, gpu_hour))
 
 
@@ -111,7 +111,7 @@ def _chart(title: str, history: History, lines: Sequence[Line]) -> str:
 
 
 def _path(values: Sequence[float | None], x: Callable[[float], float], y: Callable[[float], float]) -> str:
-    """The highest value of each piece, so that no peak is lost; a gap breaks the line."""
+    """Build SVG path data for a series, downsampled to each bucket's maximum. Missing values break the line."""
     size, text, pen = max(1, len(values) // POINTS), "", "M"
     for first in range(0, len(values), size):
         part = [value for value in values[first : first + size] if value is not None and not isnan(value)]
@@ -122,6 +122,7 @@ def _path(values: Sequence[float | None], x: Callable[[float], float], y: Callab
 
 
 def _sums(over: Sequence[float | None]) -> list[float]:
+    """Return the running total of a series, counting None as zero."""
     total, found = 0.0, []
     for one in over:
         total += one or 0.0
@@ -130,4 +131,5 @@ def _sums(over: Sequence[float | None]) -> list[float]:
 
 
 def _time(at: float, form: str) -> str:
+    """Format a Unix time in UTC with a `strftime` pattern."""
     return datetime.fromtimestamp(at, UTC).strftime(form)

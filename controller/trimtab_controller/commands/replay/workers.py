@@ -1,4 +1,4 @@
-"""The past of one service judged, and told as text: its figures fill the memory if many services keep them."""
+"""Parallel backtesting of services. Workers return rendered reports, which need far less memory than results."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from trimtab_controller.replay.backtest import replayed
 from trimtab_controller.replay.suggest import Change, suggest
 
 PLAYERS = 2
-"""Services that are played at a time, while the next one is read: more would need more memory than a laptop spares."""
+"""Backtests that run while the next history is read. More would be faster, but need too much memory for a laptop."""
 
 
 @dataclass(slots=True)
 class Recalled:
-    """One service: its policy, what scales it now, what is known of its past, and in words what is not."""
+    """One service's policy, metric history and current autoscaler, and any problems in reading them."""
 
     policy: LoadPolicy
     past: MetricHistory
@@ -37,10 +37,11 @@ class Recalled:
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """The verdict as text, as a JSON document, and as a part of the page; or why there is none.
+    """A backtest's report as text, as JSON (`document`) and as HTML (`part`).
 
     Args:
-        change: what is suggested, if that was asked for.
+        change: the suggested change, if one was requested and found.
+        refused: why the backtest could not run; the other fields are then empty.
     """
 
     text: str = ""
@@ -51,7 +52,7 @@ class Judged:
 
 
 def judge(one: Recalled, gpu_hour: float | None, *, changes: bool) -> Judged:
-    """The verdict on one service. `changes`: whether to try some of its policy."""
+    """Backtest one service and render its report in every format, optionally with a suggested policy change."""
     try:
         verdict = replayed(one.policy, one.past, one.scaler)
     except ValueError as error:
@@ -67,10 +68,11 @@ def judge(one: Recalled, gpu_hour: float | None, *, changes: bool) -> Judged:
 def judged(
     services: Iterable[Recalled], gpu_hour: float | None, *, changes: bool, many: bool
 ) -> Iterator[tuple[Recalled, Judged]]:
-    """The verdict on each, in their order. `many`: so that processes of their own are worth their start."""
+    """Backtest the services concurrently and yield each with its report, in order. `many` enables worker processes."""
     waiting = deque[tuple[Recalled, Future[Judged]]]()
 
     def told(at_most: int) -> Iterator[tuple[Recalled, Judged]]:
+        """Yield the finished reports in order, waiting until at most `at_most` are pending."""
         while len(waiting) > at_most or (waiting and waiting[0][1].done()):
             one, verdict = waiting.popleft()
             yield one, verdict.result()
@@ -80,14 +82,15 @@ def judged(
             for one in services:
                 waiting.append((one, players.submit(judge, one, gpu_hour, changes=changes)))
                 yield from told(PLAYERS)
-        except TrimtabError:  # what was read before counts
+        except TrimtabError:  # still report the services that were read
             yield from told(0)
             raise
         yield from told(0)
 
 
 def _players(*, many: bool) -> ProcessPoolExecutor | ThreadPoolExecutor:
+    """Create a process pool if there are many services and enough CPUs, and a single worker thread otherwise."""
     if not many or (os.cpu_count() or 1) < PLAYERS:
         return ThreadPoolExecutor(1)
-    # Ctrl-C ends them at once, and without a word.
+    # With the default SIGINT handler, Ctrl-C ends the workers without a traceback.
     return ProcessPoolExecutor(PLAYERS, get_context("spawn"), signal.signal, (signal.SIGINT, signal.SIG_DFL))
