@@ -23,13 +23,13 @@ from trimtab.contract import Keys
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.election.single import Solo
-from trimtab_controller.limiter.loop import LimitExplainer, LimitLoop
+from trimtab_controller.election.single import SingleLeader
+from trimtab_controller.limiter.loop import LimitLoop, LimitReporter
 from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import Snapshot, known
-from trimtab_controller.model.tick import TickReport, carried_out
+from trimtab_controller.model.tick import TickReport, apply_outcomes
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.policy.files import PolicyFile
 from trimtab_controller.policy.load import load_files
@@ -37,7 +37,7 @@ from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.logs import configure
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.tick_reporter import Explainer
+from trimtab_controller.report.tick_reporter import TickReporter
 from trimtab_controller.settings import Settings
 
 START, INTERVAL_SECONDS = 1_800_000_000.0, 15.0
@@ -134,7 +134,7 @@ class _Round:
             contextlib.closing(Observer(settings, kube=kube, redis=self.store.client())) as observer,
         ):
             log = structlog.get_logger("trimtab")
-            explainer = Explainer(
+            explainer = TickReporter(
                 log=log,
                 metrics=metrics,
                 health=Health(INTERVAL_SECONDS),
@@ -142,13 +142,13 @@ class _Round:
                 keep=_keep,
             )
             with contextlib.closing(Actor(settings, kube=kube, redis=self.store.client())) as actor:
-                loop = Loop(observer, actor, Solo(), explainer, now=self.clock.time)
+                loop = Loop(observer, actor, SingleLeader(), explainer, now=self.clock.time)
                 client = self.store.client(text=False)
                 limits = LimitLoop(
                     partial(read_counters, client),
                     LimitWriter(client).write,
                     loop.leader.fence,
-                    LimitExplainer(log, metrics),
+                    LimitReporter(log, metrics),
                     self.clock,
                 )
                 loop.on_snapshot = (self._look,)
@@ -164,7 +164,7 @@ class _Round:
 
     def _look(self, _policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
         """What `trimtab plan` says just before a tick that sees the same: it knows of the ticks before by their document alone."""
-        beside = Loop(_Seen(snapshot), None, Solo(), _Seen(snapshot), now=self.clock.time)
+        beside = Loop(_Seen(snapshot), None, SingleLeader(), _Seen(snapshot), now=self.clock.time)
         self.foretold = beside.tick(self.policies, Deadline.after(60.0)).plans
         scales = {key: known(service.scale) for key, service in snapshot.services.items()}
         self.asked = {key: scale.spec_replicas for key, scale in scales.items() if scale is not None}
@@ -177,7 +177,7 @@ class _Round:
         self.store.ticks += 1
         self.cluster.begin()
         report = loop.tick(self.policies, Deadline.after(60.0))
-        for told, plan in zip(carried_out(self.foretold, report.outcomes), report.plans, strict=True):
+        for told, plan in zip(apply_outcomes(self.foretold, report.outcomes), report.plans, strict=True):
             same = told == plan or plan.policy not in self.intact
             _hold(same, f"tick {len(self.plans) + 1}: {plan.policy}: `plan` says {_moved(told, plan)}")
         limits.on_snapshot(self.policies, report.snapshot)

@@ -22,7 +22,7 @@ from bench.scaling.service import SYNC_SECONDS, WARM_SECONDS, Seeing, Service, r
 from bench.scaling.traces import Trace
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, Replicas
-from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.snapshot import DueWork, Known, QueueView
 
 HOURS, JOBS = float(os.environ.get("BENCH_HOURS", "8")), int(os.environ.get("BENCH_JOBS", "10000"))
@@ -152,7 +152,7 @@ def scale(service: Service, scaler: Trimtab, history: History, at: float) -> His
         Pod(p.name, ready=p.ready_at <= at, started_at=p.created_at, ready_changed_at=min(p.ready_at, at))
         for p in service.pods
     )
-    done, history = sync(Hpa((metric,), low, high), Seen(Replicas(asked, asked), pods, (read,)), history, at=at)
+    done, history = sync(Hpa((metric,), low, high), SyncInputs(Replicas(asked, asked), pods, (read,)), history, at=at)
     if done.desired != asked:
         service.resize(done.desired, at)
     return history

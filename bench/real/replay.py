@@ -34,11 +34,11 @@ from lab.load import SIGMA
 from lab.process import Process, http_ready
 from lab.prometheus import PrometheusServer, Target
 from lab.slow import beside
-from trimtab_controller.commands.replay.history_file import Store, from_prometheus
+from trimtab_controller.commands.replay.history_file import HistoryFile, fetch_histories
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.files import PolicyFile
 from trimtab_controller.policy.load import load_strict
-from trimtab_controller.replay.backtest import replayed
+from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.settings import Settings, Url
 
 SERVICES = ("one", "two", "three", "four", "five")
@@ -157,8 +157,8 @@ def main() -> int:
         began = int(time.time()) // MINUTE * MINUTE
         limits = asyncio.run(record(kind, hosts, minutes))
         settings = Settings(prometheus_url=Url(prometheus.url), kubernetes="off")
-        past = from_prometheus(settings, policies, Store(history), began, int(time.time()) // MINUTE * MINUTE)
-        verdicts = [replayed(one.policy, one.past) for one in past]
+        past = fetch_histories(settings, policies, HistoryFile(history), began, int(time.time()) // MINUTE * MINUTE)
+        verdicts = [run_backtest(one.policy, one.past) for one in past]
     judged = right = 0
     for limit, verdict in zip(limits, verdicts, strict=True):
         trust, capacity = verdict.trust, verdict.capacity

@@ -26,7 +26,7 @@ from bench.scaling.service import play
 from bench.scaling.synthetic import SHAPES
 from bench.scaling.traces import Trace
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.replay.backtest import replayed
+from trimtab_controller.replay.backtest import run_backtest
 
 DAYS, LOAD, RAN, MOST = 2, 2.3, 4, 16
 """The mean load is what so many replicas just serve; at noon it is more than twice as much."""
@@ -43,7 +43,7 @@ def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     truth = Recorder(kind, Given([size]) if size else Keda("running", TARGET * kind.knee[1]), begins, SCRAPE_SECONDS)
     ran = play(trace, kind, truth, first=first, scrape_seconds=SCRAPE_SECONDS)
     given = policy(fleet, MOST)
-    said = replayed(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
+    said = run_backtest(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
     if said.capacity is None:
         report.check(f"{fleet}: what a replica serves is found", None, "known", ok=False)
         return

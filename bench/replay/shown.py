@@ -17,7 +17,7 @@ from bench.replay.fleet import Given, Recorder, policy_text, prometheus_of
 from bench.scaling.kinds import KINDS
 from bench.scaling.service import play
 from bench.scaling.traces import read
-from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.settings import Settings, Url
 
@@ -43,5 +43,5 @@ def show(path: str) -> int:
     (policies / "llm.yaml").write_text(policy_text(fleet, 2 * most))
     with prometheus_of(truth.text()) as lab:
         settings = Settings(prometheus_url=Url(lab.url), kubernetes="off")
-        wanted = Wanted(told=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True)
-        return look_back(settings, (), wanted)
+        wanted = ReplayOptions(told=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True)
+        return run_backtests(settings, (), wanted)

@@ -20,7 +20,7 @@ from bench.scaling.scalers import Trimtab
 from bench.scaling.service import SYNC_SECONDS, play
 from bench.scaling.traces import Trace
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.warm_start.seed import recalled
+from trimtab_controller.warm_start.seed import seed_state
 
 LOAD, RAN, MOST = 3.0, 5, 30
 """The mean load is what so many replicas just serve."""
@@ -41,7 +41,7 @@ def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
     truth = Recorder(kind, Given([RAN]), begins, scrape)
     play(again(trace, hours).to_mean(LOAD * kind.knee[0]), kind, truth, first=RAN, scrape_seconds=scrape)
     given = policy(fleet, MOST)
-    state = recalled(given, read_back(given, truth, begins + 3600 * hours))
+    state = seed_state(given, read_back(given, truth, begins + 3600 * hours))
     report.check(f"{fleet}: the past tells what to begin with", state is not None, "yes", ok=state is not None)
     each, shape = round(3600.0 / SYNC_SECONDS), again(trace, HOURS).to_mean(LOAD * kind.knee[0])
     for name, begin in (("as new", None), ("with its past", state)):

@@ -18,7 +18,7 @@ from bench.scaling.server import LONGER, Kind, Request, Scrape, Server
 from bench.scaling.traces import Trace
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Metric, Pod, Read, Replicas
-from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
 
 SYNC_SECONDS = 15.0
 WARM_SECONDS = 180.0
@@ -208,7 +208,7 @@ def play(
         pods = () if isinstance(read, int) else tuple(_pod(pod, at) for pod in service.pods)
         done, history = sync(
             Hpa((metric,), low, high),
-            Seen(Replicas(asked, asked), pods, (read,)),
+            SyncInputs(Replicas(asked, asked), pods, (read,)),
             history,
             at=at,
             controller=controller,

@@ -24,19 +24,19 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.act.actor import Actor
 from trimtab_controller.act.bounds_watch import BoundsWatch
 from trimtab_controller.act.hpa_restore import Restorer
-from trimtab_controller.act.policy_backup import LastGood
+from trimtab_controller.act.policy_backup import PolicyBackup
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import connect as connect_redis
 from trimtab_controller.decide.tick_budget import TickLoad
 from trimtab_controller.election.lease import LeaseLeader
 from trimtab_controller.election.protocol import Leader
-from trimtab_controller.election.sharding import SharingLeader
-from trimtab_controller.election.single import Solo
+from trimtab_controller.election.sharding import ShardingLeader
+from trimtab_controller.election.single import SingleLeader
 from trimtab_controller.errors import ConfigError, Fault, Suspicious
 from trimtab_controller.journal.file import Journal
-from trimtab_controller.limiter.loop import LimitExplainer, LimitLoop
-from trimtab_controller.limiter.ready_watch import ReadyWatch, may_stand_still
+from trimtab_controller.limiter.loop import LimitLoop, LimitReporter
+from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.limiter.redis import LimitWriter, read_counters
 from trimtab_controller.loop import Loop
 from trimtab_controller.model.tick import TickReport
@@ -47,11 +47,11 @@ from trimtab_controller.policy.store import PolicySet, PolicyStore
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.recent_ticks import History
-from trimtab_controller.report.tick_reporter import Explainer
-from trimtab_controller.scheduler import Clockwork
+from trimtab_controller.report.recent_ticks import RecentTicks
+from trimtab_controller.report.tick_reporter import TickReporter
+from trimtab_controller.scheduler import TickScheduler
 from trimtab_controller.settings import Settings
-from trimtab_controller.warm_start.loader import Recall
+from trimtab_controller.warm_start.loader import WarmStartLoader
 
 POD_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
@@ -64,13 +64,13 @@ REDIS_SHARE = 0.25
 LIMIT_SECONDS, LIMIT_TURN_SECONDS, LIMIT_REDIS_SECONDS = 1.0, 0.8, 0.25
 """How often an adaptive limit may move; a turn ends within the second, one Redis command within the third."""
 
-PARTING_SECONDS = 5.0
+SHUTDOWN_WRITE_SECONDS = 5.0
 """On a stop, for queues that let no limit expire (`Actor.before_stop`)."""
 
 DUE_SLACK_SECONDS = 0.5
 """A policy is due this much before its interval is over: a tick that starts a little early must not skip it."""
 
-YOUNG = 100_000
+GC_YOUNG_THRESHOLD = 100_000
 """New containers between two looks of Python's cycle collector; a small fleet's process reaches that after many ticks."""
 
 
@@ -88,9 +88,9 @@ class App:
     log: FilteringBoundLogger
     clock: Clock
     limits: LimitLoop | None = None
-    clockwork: Clockwork | None = None
+    clockwork: TickScheduler | None = None
     restorer: Restorer | None = None
-    last_good: LastGood | None = None
+    last_good: PolicyBackup | None = None
     bounds_watch: BoundsWatch | None = None
     forget: tuple[Callable[[Collection[str]], None], ...] = ()
     """Each drops what a part remembers of other policies than these."""
@@ -100,15 +100,15 @@ class App:
     _ticked_at: dict[str, float] = field(default_factory=dict)
     _early: frozenset[str] = frozenset()
     """The policies that are due now, whatever their interval."""
-    _faults_told: tuple[Fault, ...] = ()
-    _lead_told: str = ""
+    _reported_faults: tuple[Fault, ...] = ()
+    _reported_leadership: str = ""
 
     def __post_init__(self) -> None:
         self.policies = self.store.policies
 
     def once(self, policies: Sequence[LoadPolicy]) -> TickReport:
         """One tick over these policies, however recently they had one; as patient as all its calls together."""
-        self._tell_faults(self.store.current)
+        self._report_policy_faults(self.store.current)
         patience = self.settings.prometheus_timeout_seconds + self.settings.kubernetes_timeout_seconds
         return self.loop.tick(policies, Deadline.after(2.0 * patience, self.clock))
 
@@ -136,7 +136,7 @@ class App:
             policies=[policy.key for policy in self.store.policies],
             settings=asdict(self.settings),
         )
-        calm_collector()
+        tune_garbage_collector()
         self.run_until(stop)
         server.stop()
         self.log.info("stopped")
@@ -144,11 +144,11 @@ class App:
     def run_until(self, stop: threading.Event) -> None:
         """Compete for leadership and run scheduled ticks until `stop` is set, then hand over cleanly."""
         self.loop.leader.start()
-        self.clockwork = Clockwork(self.tick, shortest_interval(self.policies), self._missed, self.clock)
+        self.clockwork = TickScheduler(self.tick, shortest_interval(self.policies), self._on_tick_missed, self.clock)
         self.loop.now = self.clockwork.at
         if self.limits:
-            self.clockwork.beside(self.turn, LIMIT_SECONDS, self._missed_turn)
-            self.clockwork.wake(on=any(map(_each_second, self.policies)))
+            self.clockwork.add_limiter_job(self.turn, LIMIT_SECONDS, self._on_limiter_run_missed)
+            self.clockwork.set_limiter_running(on=any(map(_needs_limiter, self.policies)))
         self.clockwork.run(stop)
         self._before_stop()
         self.loop.leader.stop()
@@ -167,25 +167,29 @@ class App:
         self._ticked_at |= dict.fromkeys((policy.key for policy in due), started)
         if due := [*(policy for policy in policies if policy.key in early), *due]:
             cpu = self.clock.cpu_time()
-            with _no_collector():
+            with _garbage_collector_paused():
                 report = self.loop.tick(due, deadline)
             if self.bounds_watch and self.clockwork:  # ticks that are driven by hand start no threads
                 self.bounds_watch.update(due, report)
-            self._tell_load(report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3))
+            self._report_tick_budget(
+                report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3)
+            )
         if self.last_good:
             # What is read comes into force with the next tick; written now, it would be missing.
             self.last_good.write(self.store)
             self.last_good.read(self.store)
         if self.restorer:
             self.restorer.tick(self.loop.leader.fence(), deadline)
-        self._tell_lead()
+        self._report_leadership()
         self.metrics.duration.observe(self.clock.monotonic() - started)
 
     def _before_stop(self) -> None:
         fence = self.loop.leader.fence()
         if self.loop.actor is None or fence is None:
             return
-        for outcome in self.loop.actor.before_stop(self.policies, fence, Deadline.after(PARTING_SECONDS, self.clock)):
+        for outcome in self.loop.actor.before_stop(
+            self.policies, fence, Deadline.after(SHUTDOWN_WRITE_SECONDS, self.clock)
+        ):
             self.log.info("parting", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
 
     def turn(self) -> None:
@@ -194,18 +198,18 @@ class App:
         if self.limits:
             self.limits.turn(self.policies, deadline)
             if self.limits.watch:
-                self.limits.watch.wake(self.policies, deadline)
+                self.limits.watch.set_limiter_running(self.policies, deadline)
 
-    def hurry(self, policies: Collection[str]) -> None:
+    def run_now(self, policies: Collection[str]) -> None:
         """Tick these policies now."""
         self._early |= frozenset(policies)
         if self.clockwork:
-            self.clockwork.hurry()
+            self.clockwork.run_now()
 
     def _is_due(self, policy: LoadPolicy, now: float) -> bool:
         return now - self._ticked_at.get(policy.key, -float("inf")) >= policy.spec.interval - DUE_SLACK_SECONDS
 
-    def _tell_load(self, report: TickReport, *, busy: float) -> None:
+    def _report_tick_budget(self, report: TickReport, *, busy: float) -> None:
         """One line when there are more policies than a tick carries, and one when it carries all again."""
         before = self.load.most
         self.load.learn(report, busy=busy)
@@ -219,7 +223,7 @@ class App:
     def _reload(self) -> None:
         """Take up changed files, and what other replicas have taken or left."""
         state = self.store.refresh()
-        self._tell_faults(state)
+        self._report_policy_faults(state)
         replicas = self.loop.leader.share(policy.key for policy in state.policies)
         mine = [policy for policy in state.policies if not replicas[policy.key]]
         kept = {policy.key for policy in mine}
@@ -242,39 +246,39 @@ class App:
         self.health.interval_seconds = interval = shortest_interval(mine)
         if self.clockwork:
             self.clockwork.set_interval(interval)
-            self.clockwork.wake(on=any(map(_each_second, mine)))
+            self.clockwork.set_limiter_running(on=any(map(_needs_limiter, mine)))
 
-    def _tell_faults(self, state: PolicySet) -> None:
+    def _report_policy_faults(self, state: PolicySet) -> None:
         """One line for each fault that is new, with what it stops."""
         self.metrics.loaded(len(state.policies), state.faults)
         self.health.rejected = tuple(map(str, state.faults))
         for fault in state.faults:
-            if fault not in self._faults_told:
+            if fault not in self._reported_faults:
                 goes_on = "its last good version stays in force" if state.stands(fault) else "not in force"
                 self.log.error("policy rejected", **asdict(fault), effect=goes_on)
         for warning in state.warnings:
-            if warning in self._faults_told:
+            if warning in self._reported_faults:
                 continue
             if isinstance(warning, Suspicious):
                 self.log.warning("policy warning", **asdict(warning))
             else:
                 self.log.warning("policy outdated", **asdict(warning), effect="in force as before")
-        self._faults_told = (*state.faults, *state.warnings)
+        self._reported_faults = (*state.faults, *state.warnings)
 
-    def _tell_lead(self) -> None:
+    def _report_leadership(self) -> None:
         fence, policies = self.loop.leader.fence(), self.store.policies
         led = sum(fence.covers(policy.key) for policy in policies) if fence else 0
         self.metrics.leader.set(led / max(1, len(policies)))
         status = self.loop.leader.status()
-        if status != self._lead_told:
-            self._lead_told = status
+        if status != self._reported_leadership:
+            self._reported_leadership = status
             self.log.info("lead", message=status)
 
-    def _missed(self, reason: str) -> None:
+    def _on_tick_missed(self, reason: str) -> None:
         self.metrics.missed.inc()
         self.log.error("tick missed", message=reason, exc_info=sys.exception())
 
-    def _missed_turn(self, reason: str) -> None:
+    def _on_limiter_run_missed(self, reason: str) -> None:
         self.metrics.turns_missed.inc()
         self.log.debug("turn missed", message=reason)
 
@@ -295,15 +299,15 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
     store = PolicyStore(Path(settings.policies))
     store.refresh()
     journal = Journal(Path(settings.journal)) if settings.journal and daemon else None
-    installation = _installation(settings)
+    installation = _installation_name(settings)
     with contextlib.ExitStack() as closing:
         patience = min(settings.redis_timeout_seconds, REDIS_SHARE * shortest_interval(store.policies))
         redis = connect_redis(replace(settings, redis_timeout_seconds=patience))
         closing.callback(redis.close)
-        last_good = LastGood(redis, installation, clock)
+        last_good = PolicyBackup(redis, installation, clock)
         last_good.read(store)
         policies = store.load().policies
-        metrics = Metrics(History(clock=clock))
+        metrics = Metrics(RecentTicks(clock=clock))
         health = Health(shortest_interval(policies), clock)
         metrics.keep(policies)
         kube = KubeApi.connect(settings)
@@ -314,23 +318,25 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation, clock=clock)
         if actor:
             closing.callback(actor.close)
-        leader = _leader(settings, kube, lambda: app.hurry(()), clock) if daemon and not dry_run else Solo()
-        explainer = Explainer(
+        leader = (
+            _create_leader(settings, kube, lambda: app.run_now(()), clock) if daemon and not dry_run else SingleLeader()
+        )
+        explainer = TickReporter(
             log=log,
             metrics=metrics,
             health=health,
             systems=("Prometheus", "Redis", *(("Kubernetes",) if kube else ())),
             keep=journal.write if journal else None,
         )
-        recall = Recall(settings, log, clock) if daemon and actor else None
+        recall = WarmStartLoader(settings, log, clock) if daemon and actor else None
         if recall:
             closing.callback(recall.forget, ())
         loop = Loop(observer, actor, leader, explainer, now=clock.time, recall=recall)
         observer.own = loop.acted
         limits = None
         if not dry_run:
-            quick = _quick_redis(settings, closing)
-            write, tell = LimitWriter(quick).write, LimitExplainer(log, metrics, clock)
+            quick = _connect_limiter_redis(settings, closing)
+            write, tell = LimitWriter(quick).write, LimitReporter(log, metrics, clock)
             limits = LimitLoop(partial(read_counters, quick), write, leader.fence, tell, clock)
             loop.on_snapshot = (limits.on_snapshot,)
         restorer = None
@@ -344,7 +350,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         if limits and kube:
             limits.watch = ReadyWatch(
                 partial(observer.ready.read, kube),
-                app.hurry,
+                app.run_now,
                 partial(policies_with_waiting_requests, quick),
                 loop.memories,
             )
@@ -369,18 +375,18 @@ def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextli
     return watch
 
 
-def calm_collector() -> None:
+def tune_garbage_collector() -> None:
     """Leave what exists now, modules and clients, out of the cycle collector's looks, and have it look seldom.
 
     The values of a tick form no cycles, so reference counts free them; looking at each took a quarter of a large fleet's tick.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(YOUNG, 20, 20)
+    gc.set_threshold(GC_YOUNG_THRESHOLD, 20, 20)
 
 
 @contextlib.contextmanager
-def _no_collector() -> Iterator[None]:
+def _garbage_collector_paused() -> Iterator[None]:
     """The cycle collector pauses. A tick frees as many old values as it makes new ones, so afterwards there is little to collect."""
     gc.disable()
     try:
@@ -389,12 +395,12 @@ def _no_collector() -> Iterator[None]:
         gc.enable()
 
 
-def _each_second(policy: LoadPolicy) -> bool:
+def _needs_limiter(policy: LoadPolicy) -> bool:
     """Whether something of the policy is looked after between two ticks."""
-    return may_stand_still(policy) or policy.spec.sleeps
+    return enforces_limit(policy) or policy.spec.sleeps
 
 
-def _quick_redis(settings: Settings, closing: contextlib.ExitStack) -> Redis:
+def _connect_limiter_redis(settings: Settings, closing: contextlib.ExitStack) -> Redis:
     """A connection for what runs each second: what a tick waits for must not keep it waiting."""
     patience = min(settings.redis_timeout_seconds, LIMIT_REDIS_SECONDS)
     redis = connect_redis(replace(settings, redis_timeout_seconds=patience), text=False)
@@ -402,9 +408,9 @@ def _quick_redis(settings: Settings, closing: contextlib.ExitStack) -> Redis:
     return redis
 
 
-def _leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:
+def _create_leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:
     if not (settings.leader_election or settings.shares):
-        return Solo()
+        return SingleLeader()
     if kube is None:
         raise ConfigError(
             f"--{'shares' if settings.shares else 'leader-election'} needs Kubernetes, and --kubernetes is off"
@@ -414,11 +420,11 @@ def _leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None
     unique = f"{identity}_{os.getpid()}_{int(clock.time() * 1e9):x}"
     namespace = settings.lease_namespace or _own_namespace()
     if settings.shares:
-        return SharingLeader(kube, namespace=namespace, identity=unique, changed=changed, clock=clock)
+        return ShardingLeader(kube, namespace=namespace, identity=unique, changed=changed, clock=clock)
     return LeaseLeader(kube, namespace=namespace, identity=unique, clock=clock)
 
 
-def _installation(settings: Settings) -> str:
+def _installation_name(settings: Settings) -> str:
     """The namespace of the Lease: those who share it take turns, so they are one installation. Empty when there is none."""
     try:
         return settings.lease_namespace or _own_namespace()

@@ -97,8 +97,8 @@ def _explain(arguments: argparse.Namespace) -> int:
 
 def _replay(arguments: argparse.Namespace) -> int:
     """Handle `trimtab replay`: backtest policies on Prometheus' history, or one policy on the journal."""
-    from trimtab_controller.commands.replay.from_journal import run
-    from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+    from trimtab_controller.commands.replay.from_journal import replay_journal
+    from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
 
     settings, as_json = Settings.load(vars(arguments)), arguments.output == "json"
     options = ("until", "save", "from_file", "gpu_hour", "suggest", "write", "html")
@@ -109,12 +109,12 @@ def _replay(arguments: argparse.Namespace) -> int:
         raise ConfigError("with a journal, replay takes one POLICY and --since; without one it reads Prometheus")
     if only_prometheus or not settings.journal:
         policy_folder = arguments.policies or os.environ.get(env_var_name("policies"))
-        return look_back(
+        return run_backtests(
             settings,
             arguments.policy,
-            Wanted(told=policy_folder, since=arguments.since, as_json=as_json, **options_given),
+            ReplayOptions(told=policy_folder, since=arguments.since, as_json=as_json, **options_given),
         )
-    return run(settings, arguments.policy[0], since=arguments.since, as_json=as_json)
+    return replay_journal(settings, arguments.policy[0], since=arguments.since, as_json=as_json)
 
 
 def _parse_wait_seconds(text: str) -> float:
@@ -154,7 +154,7 @@ def _init(arguments: argparse.Namespace) -> int:
         image=arguments.image,
         overwrite=arguments.overwrite,
         as_json=arguments.output == "json",
-        scaled=arguments.scaled_object,
+        with_scaled_objects=arguments.scaled_object,
     )
 
 

@@ -18,11 +18,11 @@ from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import seeded_from_history
 from trimtab_controller.model.snapshot import Snapshot
 from trimtab_controller.model.state import PolicyState, retain_only
-from trimtab_controller.model.tick import TickReport, carried_out
+from trimtab_controller.model.tick import TickReport, apply_outcomes
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.policy.schema import LoadPolicy, Mode
-from trimtab_controller.report.tick_reporter import Explainer
-from trimtab_controller.warm_start.loader import Recall
+from trimtab_controller.report.tick_reporter import TickReporter
+from trimtab_controller.warm_start.loader import WarmStartLoader
 
 Planned = Sequence[tuple[LoadPolicy, Plan]]
 
@@ -37,11 +37,11 @@ class Loop:
     observer: Observer
     actor: Actor | None
     leader: Leader
-    explainer: Explainer
+    explainer: TickReporter
     now: Callable[[], float] = SYSTEM_CLOCK.time
     on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
     """Called with what each tick sees, by what runs each second between two of them."""
-    recall: Recall | None = None
+    recall: WarmStartLoader | None = None
     memories: dict[str, PolicyState] = field(default_factory=dict)
     acted: set[str] = field(default_factory=set)
     """The policies that this replica has acted on since it leads."""
@@ -50,10 +50,10 @@ class Loop:
 
     def tick(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> TickReport:
         """Observe once for all policies, decide for each alone, act on what may be acted on, and explain."""
-        self._see_who_led()
+        self._detect_leader_change()
         at, seconds = self.now(), deadline.remaining_seconds()
-        snapshot = self.observer.observe(policies, at, _share(deadline, OBSERVE_SHARE))
-        observed = _used(deadline, seconds) / OBSERVE_SHARE
+        snapshot = self.observer.observe(policies, at, _partial_deadline(deadline, OBSERVE_SHARE))
+        observed = _elapsed_share(deadline, seconds) / OBSERVE_SHARE
         for take in self.on_snapshot:
             take(policies, snapshot)
         fence = self.leader.fence() if self.actor else None
@@ -66,8 +66,10 @@ class Loop:
         states = [(policy, self.memories[policy.key]) for policy in policies if policy.key in remembered]
         outcomes = self.actor.act(enforced, fence, deadline, states) if self.actor and fence else ()
         acted = frozenset(policy.key for policy, _ in enforced)
-        plans = carried_out((plan for _, plan in planned), outcomes)
-        report = TickReport(at, snapshot, plans, outcomes, bugs, acted, max(observed, _used(deadline, seconds)))
+        plans = apply_outcomes((plan for _, plan in planned), outcomes)
+        report = TickReport(
+            at, snapshot, plans, outcomes, bugs, acted, max(observed, _elapsed_share(deadline, seconds))
+        )
         self.explainer.explain(report)
         return report
 
@@ -80,7 +82,7 @@ class Loop:
         retain_only(kept, self.memories)
         self.acted.intersection_update(kept)
 
-    def _see_who_led(self) -> None:
+    def _detect_leader_change(self) -> None:
         """With another epoch, another replica may have acted since the last tick: what it remembers is newer."""
         fence = self.leader.fence()
         if fence is None or fence.epoch != self.epoch:
@@ -117,14 +119,14 @@ class Loop:
             interval = policy.spec.interval
             at = service.at if acts else shared.at + interval * max(1, ceil((service.at - shared.at) / interval))
             with suppress(Exception):  # whatever is wrong with a document, it then counts as none
-                begun = self._with_past(policy, shared) if acts else shared
+                begun = self._seed_from_history(policy, shared) if acts else shared
                 plan, after = decide(policy, replace(service, at=at), begun)
                 self.memories[key] = after if acts else shared
                 return plan
-        plan, self.memories[key] = decide(policy, service, self._with_past(policy, own) if acts else own)
+        plan, self.memories[key] = decide(policy, service, self._seed_from_history(policy, own) if acts else own)
         return plan
 
-    def _with_past(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
+    def _seed_from_history(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
         """With what is known of the service's past, as soon as it was found. It is looked for where nothing was learned."""
         past = None if self.recall is None else self.recall.take(policy.key)
         if past is not None:
@@ -134,10 +136,10 @@ class Loop:
         return memory
 
 
-def _share(deadline: Deadline, share: float) -> Deadline:
+def _partial_deadline(deadline: Deadline, share: float) -> Deadline:
     return Deadline(deadline.at - (1.0 - share) * deadline.remaining_seconds(), deadline.clock)
 
 
-def _used(deadline: Deadline, seconds: float) -> float:
+def _elapsed_share(deadline: Deadline, seconds: float) -> float:
     """The share of these seconds that is over."""
     return 1.0 - deadline.remaining_seconds() / seconds if seconds > 0.0 else 1.0

@@ -9,7 +9,7 @@ from dataclasses import replace
 import yaml
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.commands.replay.report import compared, words
+from trimtab_controller.commands.replay.report import comparison_table, conclusions
 from trimtab_controller.commands.table import table
 from trimtab_controller.errors import TrimtabError
 from trimtab_controller.model.metric_history import MINUTE
@@ -17,8 +17,8 @@ from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.prometheus_response import LabelCache, QueryResult, R
 from trimtab_controller.observe.range_queries import build_history_queries, read_history
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.replay.backtest import replayed
-from trimtab_controller.scaler.parse import read as read_hpa
+from trimtab_controller.replay.backtest import run_backtest
+from trimtab_controller.scaler.parse import parse_autoscaler as read_hpa
 from trimtab_controller.settings import Settings, Url
 
 WINDOW = re.compile(r"(?<=[\[ ])(\d+)(ms|s|m|h)\b")
@@ -70,12 +70,12 @@ def lines(url: str, policy: str, hpa: Mapping[str, object] | None, began: float,
         given = LoadPolicy.model_validate(yaml.safe_load(policy))
         server.begin()
         past = read_history(server, build_history_queries(server, given, since, until), since, until)
-        verdict = replayed(given, past, None if hpa is None else read_hpa(dict(hpa)))
+        verdict = run_backtest(given, past, None if hpa is None else read_hpa(dict(hpa)))
     except (TrimtabError, ValueError) as error:
         yield f"  {error}"
         return
     finally:
         server.close()
-    header, rows = compared(verdict)
+    header, rows = comparison_table(verdict)
     yield from table(header, rows, "  ").splitlines()
-    yield from (f"  {line}" for line in words(replace(verdict, notes=()), None))
+    yield from (f"  {line}" for line in conclusions(replace(verdict, notes=()), None))

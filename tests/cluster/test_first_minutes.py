@@ -20,7 +20,7 @@ from support.pages import PAGES, commands
 from lab.prometheus import PrometheusServer
 from lab.redis import RedisServer
 from trimtab.contract import Keys
-from trimtab_controller.commands.init.templates import installation
+from trimtab_controller.commands.init.templates import render_installation
 
 SERVERS = {"llm": "vllm", "embed": "fastapi", "rank": "mlserver"}
 
@@ -209,7 +209,7 @@ def test_rights_in_every_namespace_that_has_services(cluster, namespace, tmp_pat
     shutil.copytree(ROOT / "policies", tmp_path / "policies")
     urls = {"TRIMTAB_REDIS_URL": "redis://redis.cache:6379/0"}
     services = Counter({namespace: 2, "default" if home == "default" else other: 1})
-    files = installation(["llm.yaml"], "../manifests", services, urls, image)
+    files = render_installation(["llm.yaml"], "../manifests", services, urls, image)
     page = (ROOT / "docs" / "gateway.md").read_text()
     files["kustomization.yaml"] += re.search(r"`(components: .*?)` to `fleet/kustomization.yaml`", page)[1]
     for name, text in {**files, "llm.yaml": "kind: LoadPolicy\n"}.items():

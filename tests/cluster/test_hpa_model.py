@@ -23,7 +23,7 @@ from trimtab_controller.hpa_model.replica_calculator import (
     Timing,
     Utilization,
 )
-from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
 
 # As the cluster of the tests runs its controller manager.
 CONTROLLER = Controller(
@@ -111,7 +111,7 @@ def modelled(case):
             used = {n: case.memory_gib if memory else c for n, c in cores.items() if c is not None}
             reads.append({n: PodMetric(round(1000 * amount)) for n, amount in used.items()})
         pods = tuple(Pod(p.name, p.phase, p.ready, started_at=p.started_at) for p in [*alive, *waiting])
-        seen = Seen(Replicas(replicas, replicas), pods, tuple(reads))
+        seen = SyncInputs(Replicas(replicas, replicas), pods, tuple(reads))
         done, history = sync(rules, seen, history, at=1000.0 + second, controller=CONTROLLER)
         first = first or done
         if done.desired != replicas:

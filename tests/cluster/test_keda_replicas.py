@@ -75,7 +75,7 @@ def test_the_scaled_object_of_init_stops_no_replica_while_no_pod_is_scraped(worl
     fleet.publish()
     server = SimpleNamespace(preset=load_preset("vllm"), selector={"namespace": world.namespace})
     service = SimpleNamespace(namespace=world.namespace, workload=("Deployment", "web"), instances=2, target=server)
-    spec = yaml.safe_load(scaled_object._text(service, world.prometheus_url))["spec"]
+    spec = yaml.safe_load(scaled_object._render_scaled_object(service, world.prometheus_url))["spec"]
     keda.apply(**spec, advanced=NO_STABILIZATION)
     assert eventually(lambda: hpa_reason(world)) == "FailedGetExternalMetric"
     assert (world.replicas(), world.ready()) == (4, 4)

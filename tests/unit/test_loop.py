@@ -19,7 +19,7 @@ from trimtab_controller.model.tick import TickReport
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.tick_reporter import Explainer
+from trimtab_controller.report.tick_reporter import TickReporter
 
 AT = 1_790_000_000.0
 
@@ -86,7 +86,7 @@ class Turn:
     def __init__(self, fence=LEADING, actor=True, **observed):
         self.log, self.actor, self.metrics = Log(), Acts() if actor else None, Metrics()
         self.observer = Observes(**observed)
-        self.explainer = Explainer(
+        self.explainer = TickReporter(
             log=self.log,
             metrics=self.metrics,
             health=Health(15.0),

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK
-from trimtab_controller.commands.explain_text import Style, text
-from trimtab_controller.commands.time_args import instant
+from trimtab_controller.commands.explain_text import Style, format_explanation
+from trimtab_controller.commands.time_args import parse_time
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import Record, recorded_policies, records_after
 from trimtab_controller.policy.store import PolicyStore
@@ -37,56 +37,60 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
             f"daemon: kubectl exec -n NAMESPACE deploy/trimtab -- python -m controller explain {policy}"
         )
     moment, folder = now or SYSTEM_CLOCK.now().astimezone(), Path(settings.journal)
-    wanted = moment.timestamp() if at is None else instant(at, moment)
-    key = key_of(settings, folder, policy)
-    record, since = _recorded(folder, key, wanted)
-    shown = {"age_seconds": round(moment.timestamp() - record["at"], 3), "record": record, "since": since_then(since)}
+    target_time = moment.timestamp() if at is None else parse_time(at, moment)
+    key = resolve_policy_key(settings, folder, policy)
+    record, later_records = _split_records_at(folder, key, target_time)
+    explanation = {
+        "age_seconds": round(moment.timestamp() - record["at"], 3),
+        "record": record,
+        "since": net_changes(later_records),
+    }
     if as_json:
-        print_safe(json.dumps(shown, indent=2, ensure_ascii=False, default=str))
+        print_safe(json.dumps(explanation, indent=2, ensure_ascii=False, default=str))
     else:
-        print_safe(text(shown, Style.of(sys.stdout)))
+        print_safe(format_explanation(explanation, Style.of(sys.stdout)))
     return 0
 
 
-def since_then(records: Iterable[Record]) -> list[dict[str, Any]]:
+def net_changes(records: Iterable[Record]) -> list[dict[str, Any]]:
     """Merge the applied changes in the records into one per field, from its first value to its last."""
-    moved: dict[str, dict[str, Any]] = {}
+    by_field: dict[str, dict[str, Any]] = {}
     for record in records:
         if not record.get("applied"):
             continue
         for change in record.get("changes", ()):
-            change_since = moved.setdefault(
+            change_since = by_field.setdefault(
                 change["field"], {"field": change["field"], "before": change["before"], "times": 0}
             )
             change_since |= {"after": change["after"], "at": record["at"], "times": change_since["times"] + 1}
-    return [change for change in moved.values() if change["before"] != change["after"]]
+    return [change for change in by_field.values() if change["before"] != change["after"]]
 
 
-def key_of(settings: Settings, folder: Path, policy: str) -> str:
+def resolve_policy_key(settings: Settings, folder: Path, policy: str) -> str:
     """Resolve a policy name to its `namespace/name`, using the policy folder and the journal in `folder`.
 
     Raises `ConfigError` if the name is unknown or ambiguous.
     """
     loaded = PolicyStore(Path(settings.policies)).refresh()
-    policies_there = {p.key for p in loaded.policies}
-    if policy not in policies_there:
-        policies_there |= recorded_policies(folder)
-    keys = [key for key in sorted(policies_there) if policy in (key, key.partition("/")[2])]
+    known_keys = {p.key for p in loaded.policies}
+    if policy not in known_keys:
+        known_keys |= recorded_policies(folder)
+    keys = [key for key in sorted(known_keys) if policy in (key, key.partition("/")[2])]
     if len(keys) == 1:
         return keys[0]
     if keys:
         raise ConfigError(f"{policy}: which one? {', '.join(keys)}")
-    wrong = "".join(f"\n{fault}" for fault in loaded.faults)
-    raise ConfigError(f"{policy}: no such policy; known are {', '.join(sorted(policies_there)) or 'none'}{wrong}")
+    errors = "".join(f"\n{fault}" for fault in loaded.faults)
+    raise ConfigError(f"{policy}: no such policy; known are {', '.join(sorted(known_keys)) or 'none'}{errors}")
 
 
-def _recorded(folder: Path, key: str, at: float) -> tuple[Record, list[Record]]:
+def _split_records_at(folder: Path, key: str, at: float) -> tuple[Record, list[Record]]:
     """Return a policy's last journal record at or before `at`, and all later ones; raise if there is none."""
-    every = records_after(folder, key, 0.0)
-    if not every:
+    records = records_after(folder, key, 0.0)
+    if not records:
         raise TrimtabError(f"journal {folder}: no record of {key}: nothing has changed or been held since it began")
-    until = [record for record in every if record["at"] <= at]
-    if not until:
-        begun = datetime.fromtimestamp(every[0]["at"], UTC).isoformat(timespec="seconds")
-        raise TrimtabError(f"journal {folder}: the first record of {key} is of {begun}, after the time asked for")
-    return until[-1], every[len(until) :]
+    earlier = [record for record in records if record["at"] <= at]
+    if not earlier:
+        first_time = datetime.fromtimestamp(records[0]["at"], UTC).isoformat(timespec="seconds")
+        raise TrimtabError(f"journal {folder}: the first record of {key} is of {first_time}, after the time asked for")
+    return earlier[-1], records[len(earlier) :]

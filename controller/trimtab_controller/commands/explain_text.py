@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
-from trimtab_controller.commands.table import number, plain, table
-from trimtab_controller.commands.time_args import ago
+from trimtab_controller.commands.table import format_number, format_value, table
+from trimtab_controller.commands.time_args import format_age
 from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
 from trimtab_controller.model.codec import ALWAYS_WRITTEN
 from trimtab_controller.model.snapshot import HpaView
 
 Row = Mapping[str, Any]
-MOST_SINCE = 12
+MAX_LATER_CHANGES = 12
 """The number of later changes that are listed before the rest is summarized."""
 UNITS = {"latency": " s", "latencyQuantile": " s", "rate": "/s"}
 SHOWN_FIELDS = {
@@ -25,7 +25,7 @@ SHOWN_FIELDS = {
     "scale": ("spec_replicas", "status_replicas", "creation_failure"),
 }
 """The fields of each system's reading that the text shows. The JSON output has all of them."""
-PERCENT = ("errors", "cpu", "memory", "utilisation")
+PERCENT_SIGNALS = ("errors", "cpu", "memory", "utilisation")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,40 +44,40 @@ class Style:
             return cls()
         return cls(shutil.get_terminal_size().columns, not os.environ.get("NO_COLOR"))
 
-    def head(self, words: str) -> str:
+    def heading(self, words: str) -> str:
         """Format a heading, in bold if the style allows it."""
         return f"\x1b[1m{words}\x1b[0m" if self.colour else words
 
 
-def text(shown: Mapping[str, Any], style: Style) -> str:
+def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
     """Render the full output of `trimtab explain` as text, without a trailing newline."""
-    record = shown["record"]
+    record = explanation["record"]
     blocks = [
-        _title(shown),
-        _titled(style, "SIGNALS", _signals(record, style)),
-        _titled(style, "WEIGHTS", _endpoints(record, style)),
-        _titled(style, "LIMIT AND BOUNDS", _proposals(record, style)),
-        _titled(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes(record, style)),
-        _titled(style, "HELD: WHY NOT", _holds(record, style)),
-        _titled(style, "WRITTEN", _written(record, style)),
-        _titled(style, "SINCE THEN", _since(shown)),
+        _title(explanation),
+        _section(style, "SIGNALS", _signals_section(record, style)),
+        _section(style, "WEIGHTS", _weights_section(record, style)),
+        _section(style, "LIMIT AND BOUNDS", _proposals_section(record, style)),
+        _section(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes_section(record, style)),
+        _section(style, "HELD: WHY NOT", _holds_section(record, style)),
+        _section(style, "WRITTEN", _writes_section(record, style)),
+        _section(style, "SINCE THEN", _later_changes_section(explanation)),
     ]
     return "\n\n".join(block for block in blocks if block)
 
 
-def _title(shown: Mapping[str, Any]) -> str:
+def _title(explanation: Mapping[str, Any]) -> str:
     """Format the heading line with the record's policy, time and age."""
-    record = shown["record"]
+    record = explanation["record"]
     at = datetime.fromtimestamp(record["at"], UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
-    return f"{record['policy']}  {at}  from the journal, {ago(shown['age_seconds'])} ago"
+    return f"{record['policy']}  {at}  from the journal, {format_age(explanation['age_seconds'])} ago"
 
 
-def _titled(style: Style, title: str, body: str) -> str:
+def _section(style: Style, title: str, body: str) -> str:
     """Put a heading above a section's body; return an empty string if the body is empty."""
-    return f"{style.head(title)}\n{body}" if body else ""
+    return f"{style.heading(title)}\n{body}" if body else ""
 
 
-def _fitting(header: Sequence[str], rows: Sequence[Sequence[object]], style: Style) -> str:
+def _table_or_blocks(header: Sequence[str], rows: Sequence[Sequence[object]], style: Style) -> str:
     """Render rows as a table or, if that is too wide, as a block of `name: value` lines per row."""
     as_table = table(header, rows, indent="  ")
     if max(map(len, as_table.splitlines())) <= style.width:
@@ -91,7 +91,7 @@ def _fitting(header: Sequence[str], rows: Sequence[Sequence[object]], style: Sty
     return "\n".join(lines)
 
 
-def _signals(record: Row, style: Style) -> str:
+def _signals_section(record: Row, style: Style) -> str:
     """Render a record's inputs: each instance's signals, and the queue, HPA and scale readings."""
     inputs = record.get("inputs")
     if not inputs:
@@ -99,40 +99,48 @@ def _signals(record: Row, style: Style) -> str:
     instances = inputs["instances"]
     names = list(dict.fromkeys(signal for instance in instances.values() for signal in instance["signals"]))
     rows = [
-        (name, _readiness(instance), *(_sample(signal, instance["signals"].get(signal)) for signal in names))
+        (name, _readiness(instance), *(_format_sample(signal, instance["signals"].get(signal)) for signal in names))
         for name, instance in instances.items()
     ]
     lines = [f"  metrics: {inputs['metrics_problem']}"] if inputs["metrics_problem"] else []
     lines += [] if inputs["instances_complete"] else ["  not every instance is known"]
-    lines += [_fitting(("INSTANCE", "READY", *(n.upper() for n in names)), rows, style)] if rows else ["  no instance"]
-    lines += [f"  {line}" for line in _systems(inputs)]
+    lines += (
+        [_table_or_blocks(("INSTANCE", "READY", *(n.upper() for n in names)), rows, style)]
+        if rows
+        else ["  no instance"]
+    )
+    lines += [f"  {line}" for line in _reading_lines(inputs)]
     return "\n".join(lines)
 
 
-def _readiness(seen: Row) -> str | None:
+def _readiness(instance: Row) -> str | None:
     """Return an instance's READY cell: `yes`, `no`, `ending` while it terminates, or None if unknown."""
-    if seen.get("terminating"):
+    if instance.get("terminating"):
         return "ending"
-    return {True: "yes", False: "no", None: None}[seen["ready"]]
+    return {True: "yes", False: "no", None: None}[instance["ready"]]
 
 
-def _sample(signal: str, sample: Row | None) -> str | None:
+def _format_sample(signal: str, sample: Row | None) -> str | None:
     """Format a recorded sample: its value, with its age if stale, or the reason why it has none."""
     if sample is None:
         return None
     if "value" not in sample:
         return f"{sample['is']}: {sample['reason']}"
     value = sample["value"]
-    shown = f"{value:.3g} = {value:.0%}" if signal in PERCENT and value > 1.0 else _amount(signal, value)
-    return shown if sample["is"] == "fresh" else f"{shown}, {sample['is']} {ago(sample['age'])}"
+    shown = (
+        f"{value:.3g} = {value:.0%}"
+        if signal in PERCENT_SIGNALS and value > 1.0
+        else _format_signal_value(signal, value)
+    )
+    return shown if sample["is"] == "fresh" else f"{shown}, {sample['is']} {format_age(sample['age'])}"
 
 
-def _amount(signal: str, value: float) -> str:
+def _format_signal_value(signal: str, value: float) -> str:
     """Format a signal's value as a percentage or with its unit."""
-    return f"{value:.1%}" if signal in PERCENT else f"{value:.3g}{UNITS.get(signal, '')}"
+    return f"{value:.1%}" if signal in PERCENT_SIGNALS else f"{value:.3g}{UNITS.get(signal, '')}"
 
 
-def _systems(inputs: Row) -> Iterator[str]:
+def _reading_lines(inputs: Row) -> Iterator[str]:
     """Yield one summary line each for the queue, HPA and scale readings in a record's inputs."""
     for name, keys in SHOWN_FIELDS.items():
         reading = inputs.get(name)
@@ -148,28 +156,34 @@ def _systems(inputs: Row) -> Iterator[str]:
             if can_wait := values.pop("due", None):
                 values["can_wait"] = sum(step["requests"] for step in can_wait)
             yield f"{name}: " + ", ".join(
-                f"{key.replace('_', ' ')} {_flat(value)}".strip() for key, value in values.items()
+                f"{key.replace('_', ' ')} {_format_inline(value)}".strip() for key, value in values.items()
             )
 
 
-def _flat(value: object) -> str:
+def _format_inline(value: object) -> str:
     """Format a value to follow its key on a line: nothing for True, and `key value` pairs for a mapping."""
     if value is True:
         return ""
     return " ".join(f"{k} {v}" for k, v in value.items()) if isinstance(value, Mapping) else str(value)
 
 
-def _endpoints(record: Row, style: Style) -> str:
+def _weights_section(record: Row, style: Style) -> str:
     """Render how each endpoint's weight was derived from capacity, errors, memory, slow start, backlog and bounds."""
     endpoints = record.get("endpoints") or []
     if not endpoints:
         return ""
     steps = ("CAPACITY", "ERRORS", "MEMORY", "START", "SHARE", "BACKLOG", "FLOOR", "MOST")
     rows = [
-        (row["instance"], row["state"], *_steps(row), _arrow(row.get("before"), row.get("weight"))) for row in endpoints
+        (
+            row["instance"],
+            row["state"],
+            *_weight_step_cells(row),
+            _format_transition(row.get("before"), row.get("weight")),
+        )
+        for row in endpoints
     ]
     lines = [
-        _fitting(("INSTANCE", "STATE", *steps, "WEIGHT"), rows, style),
+        _table_or_blocks(("INSTANCE", "STATE", *steps, "WEIGHT"), rows, style),
         *(f"  {row['instance']}: {row['why']}" for row in endpoints),
     ]
     if record.get("left_out"):
@@ -179,82 +193,82 @@ def _endpoints(record: Row, style: Style) -> str:
     return "\n".join(lines)
 
 
-def _steps(row: Row) -> tuple[str | None, ...]:
+def _weight_step_cells(row: Row) -> tuple[str | None, ...]:
     """Format the intermediate values of one endpoint's weight calculation as table cells."""
     in_flight, errors = row.get("in_flight"), row.get("errors")
     spread, share = row.get("share_by_backlog"), row.get("share_by_capacity")
     return (
-        number(row.get("capacity"), "/s"),
-        None if errors is None else f"{errors:.1%}{_factor(row.get('errors_factor'))}",
-        _factor(row.get("memory_factor")).strip() or None,
-        _factor(row.get("slow_start_factor")).strip() or None,
-        number(share),
+        format_number(row.get("capacity"), "/s"),
+        None if errors is None else f"{errors:.1%}{_format_factor(row.get('errors_factor'))}",
+        _format_factor(row.get("memory_factor")).strip() or None,
+        _format_factor(row.get("slow_start_factor")).strip() or None,
+        format_number(share),
         None if spread is None else f"{spread:.3g}" + ("" if in_flight is None else f" ({in_flight:.3g} inside)"),
-        number(row.get("floor")),
-        number(row.get("most")),
+        format_number(row.get("floor")),
+        format_number(row.get("most")),
     )
 
 
-def _factor(value: float | None) -> str:
+def _format_factor(value: float | None) -> str:
     """Format a multiplier as ` x0.5`; return an empty string if it is missing or about 1."""
     return "" if value is None or abs(value - 1.0) < 0.0005 else f" x{value:.3g}"
 
 
-def _arrow(before: object, after: object) -> str:
+def _format_transition(before: object, after: object) -> str:
     """Format a change as `old -> new`, or as just the value if both print the same."""
-    old, new = plain(before), plain(after)
+    old, new = format_value(before), format_value(after)
     return new if old == new else f"{old} -> {new}"
 
 
-def _proposals(record: Row, style: Style) -> str:
+def _proposals_section(record: Row, style: Style) -> str:
     """Render the current, requested and final value of the limit and each replica bound, with the reason."""
     rows = [
         (
             p["field"],
-            plain(p["before"]),
-            plain(p["asked"]),
-            plain(p["after"]),
+            format_value(p["before"]),
+            format_value(p["asked"]),
+            format_value(p["after"]),
             p["held"] or p["reason"] or "nothing asks",
         )
         for p in record.get("proposals") or []
     ]
     if not rows:
         return ""
-    sync = _within_one_sync(record)
-    shown = _fitting(("WHAT", "STANDS", "ASKED", "SET", "WHY"), rows, style)
+    sync = _immediate_effect(record)
+    shown = _table_or_blocks(("WHAT", "STANDS", "ASKED", "SET", "WHY"), rows, style)
     return f"{shown}\n  {sync}" if sync else shown
 
 
-def _within_one_sync(record: Row) -> str:
+def _immediate_effect(record: Row) -> str:
     """Describe how the record's new bounds change the replica count regardless of metrics; empty if unknown."""
-    sets = {p["field"]: p["after"] for p in record.get("proposals") or []}
-    low, high = sets.get("minReplicas"), sets.get("maxReplicas")
+    new_values = {p["field"]: p["after"] for p in record.get("proposals") or []}
+    low, high = new_values.get("minReplicas"), new_values.get("maxReplicas")
     replicas = ((record.get("inputs") or {}).get("scale") or {}).get("spec_replicas")
     if low is None or high is None or replicas is None:
         return ""
-    soon = replicas_forced_by_bounds(low, high, replicas)
-    if soon == replicas:
+    forced_replicas = replicas_forced_by_bounds(low, high, replicas)
+    if forced_replicas == replicas:
         return f"these bounds start or stop no pods; the workload has {replicas} replicas set"
-    return f"these bounds change the workload's replicas at once: {replicas} -> {soon}"
+    return f"these bounds change the workload's replicas at once: {replicas} -> {forced_replicas}"
 
 
-def _changes(record: Row, style: Style) -> str:
+def _changes_section(record: Row, style: Style) -> str:
     """Render a record's changes with their old value, new value and reason."""
-    rows = [(c["field"], _arrow(c["before"], c["after"]), c["reason"]) for c in record["changes"]]
-    return _fitting(("WHAT", "OLD -> NEW", "WHY"), rows, style) if rows else "  nothing"
+    rows = [(c["field"], _format_transition(c["before"], c["after"]), c["reason"]) for c in record["changes"]]
+    return _table_or_blocks(("WHAT", "OLD -> NEW", "WHY"), rows, style) if rows else "  nothing"
 
 
-def _holds(record: Row, style: Style) -> str:
+def _holds_section(record: Row, style: Style) -> str:
     """Render the changes that were blocked, with their reasons; empty if there are none."""
     rows = [(hold["field"], hold["reason"]) for hold in record["holds"]]
-    return _fitting(("WHAT", "WHY"), rows, style) if rows else ""
+    return _table_or_blocks(("WHAT", "WHY"), rows, style) if rows else ""
 
 
-def _written(record: Row, style: Style) -> str:
+def _writes_section(record: Row, style: Style) -> str:
     """Render the result of each write in a record, or the reason why nothing was written."""
     rows = [(o["actuator"], o["result"], o["detail"] or None) for o in record["outcomes"]]
     if rows:
-        return _fitting(("WHAT", "RESULT", "DETAIL"), rows, style)
+        return _table_or_blocks(("WHAT", "RESULT", "DETAIL"), rows, style)
     return (
         "  nothing was to be written"
         if record["applied"]
@@ -262,14 +276,16 @@ def _written(record: Row, style: Style) -> str:
     )
 
 
-def _since(shown: Mapping[str, Any]) -> str:
+def _later_changes_section(explanation: Mapping[str, Any]) -> str:
     """Render the net changes made since the explained decision, truncating a long list."""
-    moves = shown["since"]
-    if not moves:
+    changes = explanation["since"]
+    if not changes:
         return "  nothing has changed"
     lines = [
-        f"  {move['field']} {_arrow(move['before'], move['after'])}"
+        f"  {move['field']} {_format_transition(move['before'], move['after'])}"
         + (f" in {move['times']} steps" if move["times"] > 1 else "")
-        for move in moves[:MOST_SINCE]
+        for move in changes[:MAX_LATER_CHANGES]
     ]
-    return "\n".join([*lines, *([f"  and {len(moves) - MOST_SINCE} more"] if len(moves) > MOST_SINCE else [])])
+    return "\n".join(
+        [*lines, *([f"  and {len(changes) - MAX_LATER_CHANGES} more"] if len(changes) > MAX_LATER_CHANGES else [])]
+    )

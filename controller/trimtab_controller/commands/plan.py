@@ -7,7 +7,7 @@ import sys
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.app import build
-from trimtab_controller.commands.table import plain, table
+from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.policy.schema import Mode
 from trimtab_controller.report.logs import configure
@@ -23,26 +23,26 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     problems = (*(f"rejected: {fault}" for fault in app.store.current.faults), *report.snapshot.problems)
     if as_json:
         warnings = list(map(str, app.store.current.warnings))
-        shown = {
+        document = {
             "at": report.at,
             "problems": problems,
             "warnings": warnings,
             "plans": [p.as_dict() for p in report.plans],
         }
-        print_safe(json.dumps(shown, indent=2, ensure_ascii=False))
+        print_safe(json.dumps(document, indent=2, ensure_ascii=False))
     else:
         modes = {policy.key: policy.spec.mode for policy in app.store.policies}
-        print_safe("\n\n".join(_text(p, modes[p.policy]) for p in report.plans))
+        print_safe("\n\n".join(_format_plan(p, modes[p.policy]) for p in report.plans))
     for problem in (*app.store.current.warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
         print_safe(f"trimtab: {problem}", sys.stderr)
     return 1 if problems or report.bugs else 0
 
 
-def _text(plan: Plan, mode: Mode) -> str:
+def _format_plan(plan: Plan, mode: Mode) -> str:
     """Render one policy's planned and blocked changes as a table."""
     lines = [f"{plan.policy} ({mode})"]
     rows = [
-        (change.field, f"{plain(change.before)} -> {plain(change.after)}", str(change.reason))
+        (change.field, f"{format_value(change.before)} -> {format_value(change.after)}", str(change.reason))
         for change in plan.changes
     ]
     rows += [(hold.field, "held", str(hold.reason)) for hold in plan.holds]

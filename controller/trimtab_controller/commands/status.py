@@ -14,7 +14,7 @@ from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab_controller.app import App, build
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import redis_errors
-from trimtab_controller.commands.table import number, table
+from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.reason import Code
@@ -26,7 +26,7 @@ from trimtab_controller.scaler.write_checks import describe_holder
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
-READ_SECONDS = 6.0
+READ_TIMEOUT_SECONDS = 6.0
 
 
 def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, clock: Clock = SYSTEM_CLOCK) -> int:
@@ -38,10 +38,10 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, cl
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         while True:
             app.store.refresh()
-            state, problems = _state(app)
+            state, problems = _collect_status(app)
             warnings = list(map(str, app.store.current.warnings))
-            shown = {"policies": state, "problems": problems, "warnings": warnings}
-            text = json.dumps(shown, indent=2) if as_json else _text(state, app.clock.time())
+            document = {"policies": state, "problems": problems, "warnings": warnings}
+            text = json.dumps(document, indent=2) if as_json else _format_status(state, app.clock.time())
             if watch_seconds is not None and sys.stdout.isatty():
                 sys.stdout.write("\x1b[H\x1b[2J")
             print_safe(text)
@@ -53,15 +53,15 @@ def status(settings: Settings, *, as_json: bool, watch_seconds: float | None, cl
             app.clock.sleep(watch_seconds)
 
 
-def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
+def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
     """Read each policy's ranking, limit, autoscaler and queue; return them as JSON-ready dicts, with the problems."""
     now = app.clock.time()
-    snapshot = app.loop.observer.observe(app.store.policies, now, Deadline.after(READ_SECONDS, app.clock))
+    snapshot = app.loop.observer.observe(app.store.policies, now, Deadline.after(READ_TIMEOUT_SECONDS, app.clock))
     problems = [*(f"rejected: {fault}" for fault in app.store.current.faults), *snapshot.problems]
     states = []
     for policy in app.store.policies:
         service = snapshot.services[policy.key]
-        ranking = _ranking(app.redis, policy.key, problems)
+        ranking = _read_ranking(app.redis, policy.key, problems)
         published = known(service.published)
         state: dict[str, Any] = {
             "policy": policy.key,
@@ -73,7 +73,7 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         if state["limit"] == 0:
             confirmed = service.ready_pods == 0
             state["limit_reason"] = str(Code.NoneReady()) if confirmed else "until the next tick sees a ready server"
-        state["hpa"] = encode_reading(service.hpa, _hpa_now)
+        state["hpa"] = encode_reading(service.hpa, _hpa_status)
         match service.hpa:
             case Known(value=HpaView(name=name, holder=FieldOwner() as holder, foreign_owner=None) as hpa):
                 state["hpa"]["held"] = describe_holder(holder, hpa, name, policy.metadata.namespace)
@@ -84,7 +84,7 @@ def _state(app: App) -> tuple[list[dict[str, Any]], list[str]]:
     return states, list(dict.fromkeys(problems))
 
 
-def _ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
+def _read_ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
     """Read a policy's published ranking from Redis; return None if there is none, and add any error to `problems`."""
     try:
         with redis_errors():
@@ -95,14 +95,14 @@ def _ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
         return None
 
 
-def _hpa_now(view: HpaView) -> dict[str, Any]:
+def _hpa_status(view: HpaView) -> dict[str, Any]:
     """Convert an autoscaler's spec, replica counts and conditions to a JSON-ready dict."""
     return {**asdict(view.spec), "current_replicas": view.current_replicas, "desired_replicas": view.desired_replicas,
             "foreign_owner": view.foreign_owner, "paused": view.paused, "asleep_since": view.annotations.get(ASLEEP),
             "conditions": [asdict(condition) for condition in view.conditions]}  # fmt: skip
 
 
-def _text(states: list[dict[str, Any]], now: float) -> str:
+def _format_status(states: list[dict[str, Any]], now: float) -> str:
     """Render all policies' status as text, separated by blank lines."""
     return "\n\n".join("\n".join(_policy_lines(state, now)) for state in states)
 
@@ -119,8 +119,8 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
             f"  ranking  seq {ranking['seq']}, {state['age_seconds']:.0f} s old, valid {ranking['valid_for']:.0f} s{panic}"
         )
         rows = [
-            (row["rank"], row["instance"], row["endpoint"], number(row["weight"]), row["state"],
-             number(row["latency"], " s"), number(row["cpu"]), row["why"])
+            (row["rank"], row["instance"], row["endpoint"], format_number(row["weight"]), row["state"],
+             format_number(row["latency"], " s"), format_number(row["cpu"]), row["why"])
             for row in ranking["endpoints"]
         ]  # fmt: skip
         lines.append(table(("RANK", "INSTANCE", "ENDPOINT", "WEIGHT", "STATE", "LATENCY", "CPU", "WHY"), rows, "  "))
@@ -128,13 +128,15 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
         f"  slo      {name}: promised, and cannot be measured: {why}" for name, why in state["not_measured"].items()
     ]
     why = f": {state['limit_reason']}" if "limit_reason" in state else ""
-    lines.append(f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_queue(state['queue'], now)}")
+    lines.append(
+        f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_format_queue(state['queue'], now)}"
+    )
     if state["hpa"] is not None:
-        lines.append(f"  hpa      {_hpa(state['hpa'])}")
+        lines.append(f"  hpa      {_format_hpa(state['hpa'])}")
     return lines
 
 
-def _queue(queue: dict[str, Any] | None, now: float) -> str:
+def _format_queue(queue: dict[str, Any] | None, now: float) -> str:
     """Format a queue's in-flight, waiting and next-due counts as a line suffix; empty if they are unknown."""
     if not queue or "depth" not in queue:
         return ""
@@ -142,7 +144,7 @@ def _queue(queue: dict[str, Any] | None, now: float) -> str:
     return f", {queue['in_flight']} in flight, {queue['depth']} waiting{due}"
 
 
-def _hpa(hpa: dict[str, Any]) -> str:
+def _format_hpa(hpa: dict[str, Any]) -> str:
     """Summarize an autoscaler's bounds, replicas, targets and conditions in one line."""
     if "unknown" in hpa:
         return f"not known: {hpa['unknown']}"

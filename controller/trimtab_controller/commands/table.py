@@ -13,11 +13,11 @@ def table(header: Sequence[str], rows: Sequence[Sequence[object]], indent: str =
     return "\n".join(indent + line for line in lines)
 
 
-def plain(value: object) -> str:
+def format_value(value: object) -> str:
     """Format a value for display: floats to four significant digits, and None as `none`."""
     return "none" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
-def number(value: float | None, unit: str = "") -> str | None:
+def format_number(value: float | None, unit: str = "") -> str | None:
     """Format a number to three significant digits, followed by its unit; None stays None."""
     return None if value is None else f"{value:.3g}{unit}"

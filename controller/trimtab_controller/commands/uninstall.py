@@ -35,14 +35,14 @@ from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
-PATIENCE_SECONDS = 120.0
-ATTEMPTS = 50
+TIMEOUT_SECONDS = 120.0
+MAX_RELEASE_ATTEMPTS = 50
 """Attempts to release one HPA. A write conflicts whenever the HPA controller has just updated the status."""
-YOUNG_SECONDS = 60.0
+RECENT_RANKING_SECONDS = 60.0
 """A ranking newer than this indicates that a controller is still running."""
-PAGE = 200
+PAGE_SIZE = 200
 """HPAs or ScaledObjects per API call."""
-HOUSEKEEPING = {"counters", "wake"}
+HOUSEKEEPING_KEYS = {"counters", "wake"}
 """Keys of a queue that hold no request, result or dead letter."""
 
 
@@ -67,34 +67,36 @@ def uninstall(
     """
     kube = KubeApi.connect(settings)
     redis = connect(settings)
-    deadline = Deadline.after(PATIENCE_SECONDS, clock)
-    found = left = False
+    deadline = Deadline.after(TIMEOUT_SECONDS, clock)
+    found = incomplete = False
     if kube is None:
         print_safe("HPAs and ScaledObjects are not looked at: without Kubernetes", sys.stderr)
     else:
         if not dry_run:
             _await_stop(kube, installation, deadline)
-        policies, sleeps = _stored(redis, installation)
+        policies, sleeps = _load_stored_state(redis, installation)
         handover = _Handover(kube, installation, policies, sleeps, deadline, keep_bounds=keep_bounds, dry_run=dry_run)
         for done, message in handover.run():
             print_safe(message, None if done else sys.stderr)
-            left |= not done
+            incomplete |= not done
             found = True
     if dry_run:
         print_safe("dry run: nothing was changed" if found else f"no autoscaler of Trimtab in {installation} was found")
-        return int(left or not found)
+        return int(incomplete or not found)
     if kube is not None:
         with contextlib.suppress(NotFound):
             kube.delete(resource_path(lease.API, "leases", installation, lease.NAME), deadline=deadline)
             print_safe(f"{installation}: Lease {lease.NAME}: deleted")
             found = True
     may_run = kube is None
-    if deleted := _clean(redis, installation, queues=queues, may_run=may_run, keep_state=left, now=clock.time()):
+    if deleted := _delete_redis_keys(
+        redis, installation, queues=queues, may_run=may_run, keep_state=incomplete, now=clock.time()
+    ):
         print_safe(f"Redis: keys deleted: {deleted}")
     elif not found:
         print_safe(f"no Trimtab was found in namespace {installation}", sys.stderr)
         return 1
-    return int(left)
+    return int(incomplete)
 
 
 def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
@@ -106,20 +108,20 @@ def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
             raise ConfigError(f"Trimtab still runs in {installation} ({running[0]}): first `kubectl delete -k FOLDER`")
         deadline.clock.sleep(1.0)
     with contextlib.suppress(NotFound):  # one outside the cluster has no pod there
-        held = (
+        lease_spec = (
             kube.get(resource_path(lease.API, "leases", installation, lease.NAME), deadline=deadline).get("spec") or {}
         )
-        if held.get("holderIdentity") and held.get("renewTime"):
-            silent = deadline.clock.time() - datetime.fromisoformat(held["renewTime"]).timestamp()
-            if silent < (held.get("leaseDurationSeconds") or 0):
+        if lease_spec.get("holderIdentity") and lease_spec.get("renewTime"):
+            seconds_since_renewal = deadline.clock.time() - datetime.fromisoformat(lease_spec["renewTime"]).timestamp()
+            if seconds_since_renewal < (lease_spec.get("leaseDurationSeconds") or 0):
                 raise ConfigError(
-                    f"Trimtab still runs: {held['holderIdentity']} holds the Lease {lease.NAME}. Stop it first"
+                    f"Trimtab still runs: {lease_spec['holderIdentity']} holds the Lease {lease.NAME}. Stop it first"
                 )
 
 
 def _scalers(kube: KubeApi, scaler: ScalerKind, installation: str, deadline: Deadline) -> Iterator[HpaView]:
     """List the objects of one kind in all namespaces, or in the installation's own if RBAC allows no more."""
-    path, query = f"/apis/{scaler.api}/{scaler.plural}", {"limit": str(PAGE)}
+    path, query = f"/apis/{scaler.api}/{scaler.plural}", {"limit": str(PAGE_SIZE)}
     try:
         list_or_empty(kube, path, query={"limit": "1"}, deadline=deadline)
     except Denied:
@@ -135,7 +137,7 @@ def _scalers(kube: KubeApi, scaler: ScalerKind, installation: str, deadline: Dea
         query["continue"] = page["metadata"]["continue"]
 
 
-def _stored(redis: Any, installation: str) -> tuple[list[LoadPolicy], list[SleepRecord]]:
+def _load_stored_state(redis: Any, installation: str) -> tuple[list[LoadPolicy], list[SleepRecord]]:
     """Return the installation's last policies and its sleeping workloads, for objects without annotations."""
     try:
         with redis_errors():
@@ -229,7 +231,7 @@ class _Handover:
             if not self.dry_run:
                 self.kube.delete(resource_path(scaler.api, scaler.plural, namespace, name), deadline=self.deadline)
             return True, f"{subject}: deleted, as Trimtab had created it; its workload keeps its replicas"
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_RELEASE_ATTEMPTS):
             current = self._hpas.read(scaler, namespace, name, self.deadline)
             if current is None:
                 return True, f"{subject}: it was deleted in the meantime"
@@ -247,7 +249,9 @@ class _Handover:
         return False, f"{namespace}: {written.detail}. Then run this command again"
 
 
-def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_state: bool, now: float) -> int:
+def _delete_redis_keys(
+    redis: Any, installation: str, *, queues: bool, may_run: bool, keep_state: bool, now: float
+) -> int:
     """Delete the Redis keys of this installation's policies, and return how many were deleted.
 
     Other installations' keys are kept, and so are non-empty queues unless `queues` is set.
@@ -259,33 +263,35 @@ def _clean(redis: Any, installation: str, *, queues: bool, may_run: bool, keep_s
     deleted = 0
     with redis_errors():
         others = [redis.get(key) for key in redis.scan_iter("trimtab:policies:*") if key != own]
-        theirs = {item.policy.key for text in others for item in deserialize_policies(text or "")}
+        other_installations_policies = {item.policy.key for text in others for item in deserialize_policies(text or "")}
         keys = set(redis.scan_iter("trimtab:{*}:*", count=1000))
         for key in keys:
             policy, _, part = key.removeprefix("trimtab:{").partition("}:")
             if keep_state and part == "state":
                 continue
             # Only a controller writes these two: a queue may be used without one.
-            if policy not in theirs and not keys.isdisjoint((Keys(policy).fence, Keys(policy).state)):
+            if policy not in other_installations_policies and not keys.isdisjoint(
+                (Keys(policy).fence, Keys(policy).state)
+            ):
                 _, of_queue, name = part.partition("queue:")
                 parts[Keys(policy).queue(name.partition(":")[0]).prefix if of_queue else ""].append(key)
         rankings = [redis.get(key) for key in parts.get("", ()) if may_run and key.endswith("}:ranking")]
-    _refuse_young(rankings, now)
+    _require_no_recent_ranking(rankings, now)
     with redis_errors():
         for queue, names in parts.items():
-            if queue and not queues and {key.rpartition(":")[2] for key in names} - HOUSEKEEPING:
+            if queue and not queues and {key.rpartition(":")[2] for key in names} - HOUSEKEEPING_KEYS:
                 print_safe(f"Redis: {queue} holds requests or results, and stays; --queues deletes it too")
             else:
                 deleted += redis.unlink(*names)
         return deleted if keep_state else deleted + int(redis.unlink(own))
 
 
-def _refuse_young(rankings: Sequence[Any], now: float) -> None:
+def _require_no_recent_ranking(rankings: Sequence[Any], now: float) -> None:
     """Raise `ConfigError` if a ranking was published in the last minute, since a controller must still be running."""
     for text in rankings:
         with contextlib.suppress(InvalidDocument):
             ranking = parse_ranking(str(text))
-            if now - ranking.published_at < YOUNG_SECONDS:
+            if now - ranking.published_at < RECENT_RANKING_SECONDS:
                 raise ConfigError(
                     f"Trimtab still runs: it has just ranked {ranking.policy}. Stop it, and wait a minute"
                 )

@@ -12,7 +12,7 @@ from enum import StrEnum
 from math import ceil
 from typing import Literal
 
-UP_FACTOR, UP_LEAST = 2, 4
+SCALE_UP_LIMIT_FACTOR, SCALE_UP_LIMIT_MINIMUM = 2, 4
 
 
 class Select(StrEnum):
@@ -78,12 +78,12 @@ class History:
             return zero
         event = Event(at, abs(after - before))
         if after > before:
-            return replace(zero, added=(*_young(self.added, _longest(behavior.up), at), event))
-        return replace(zero, removed=(*_young(self.removed, _longest(behavior.down), at), event))
+            return replace(zero, added=(*_recent_events(self.added, _longest_period_seconds(behavior.up), at), event))
+        return replace(zero, removed=(*_recent_events(self.removed, _longest_period_seconds(behavior.down), at), event))
 
 
 @dataclass(frozen=True, slots=True)
-class Normal:
+class NormalizedRecommendation:
     """A recommendation after stabilization and limits, with the reasons for the HPA's status conditions."""
 
     replicas: int
@@ -93,7 +93,7 @@ class Normal:
     history: History = field(default_factory=History)
 
 
-def normalise(
+def normalize_recommendation(
     behavior: Behavior | None,
     history: History,
     desired: int,
@@ -102,92 +102,94 @@ def normalise(
     *,
     at: float,
     down_window_seconds: float,
-) -> Normal:
+) -> NormalizedRecommendation:
     """Apply stabilization, rate limits and bounds to a recommended replica count, and record it in the history."""
     if behavior is None:
-        return _plain(history, desired, current, bounds, at=at, window_seconds=down_window_seconds)
+        return _normalize_without_behavior(history, desired, current, bounds, at=at, window_seconds=down_window_seconds)
     up = behavior.up.window_seconds or 0.0
     down = down_window_seconds if behavior.down.window_seconds is None else behavior.down.window_seconds
     recent = history.recommendations
     lowest = min([desired, *(e.replicas for e in recent if e.at > at - up)])
     highest = max([desired, *(e.replicas for e in recent if e.at > at - down)])
     stable = min(max(current, lowest), highest)
-    able = "ReadyForNewScale" if stable == desired else _stabilised(desired, current)
+    able = "ReadyForNewScale" if stable == desired else _stabilization_reason(desired, current)
     kept = tuple(e for e in recent if e.at >= at - max(up, down))
-    after, limited = _rated(behavior, history, stable, current, bounds=bounds, at=at)
-    remembered = replace(history, recommendations=(*kept, Event(at, desired)))
-    return Normal(after, able, limited, after != stable, remembered)
+    after, limited = _apply_rate_limits(behavior, history, stable, current, bounds=bounds, at=at)
+    updated_history = replace(history, recommendations=(*kept, Event(at, desired)))
+    return NormalizedRecommendation(after, able, limited, after != stable, updated_history)
 
 
-def _plain(
+def _normalize_without_behavior(
     history: History, desired: int, current: int, bounds: tuple[int, int], *, at: float, window_seconds: float
-) -> Normal:
+) -> NormalizedRecommendation:
     """Apply the default scale-down stabilization, scale-up limit and bounds of an HPA without `behavior`."""
     kept = tuple(e for e in history.recommendations if e.at >= at - window_seconds)
     stable = max([desired, *(e.replicas for e in kept)])
     able = "ReadyForNewScale" if stable == desired else "ScaleDownStabilized"
-    remembered = replace(history, recommendations=(*kept, Event(at, desired)))
-    least, most = bounds
-    fastest = max(UP_FACTOR * current, UP_LEAST)
-    after = least if stable < least else min(stable, most, fastest)
+    updated_history = replace(history, recommendations=(*kept, Event(at, desired)))
+    min_replicas, max_replicas = bounds
+    fastest = max(SCALE_UP_LIMIT_FACTOR * current, SCALE_UP_LIMIT_MINIMUM)
+    after = min_replicas if stable < min_replicas else min(stable, max_replicas, fastest)
     if after > stable:
         limited = "TooFewReplicas"
     elif after < stable:
-        limited = "ScaleUpLimit" if most > fastest else "TooManyReplicas"
+        limited = "ScaleUpLimit" if max_replicas > fastest else "TooManyReplicas"
     else:
         limited = "DesiredWithinRange"
-    return Normal(after, able, limited, after != stable, remembered)
+    return NormalizedRecommendation(after, able, limited, after != stable, updated_history)
 
 
-def _stabilised(desired: int, current: int) -> str:
+def _stabilization_reason(desired: int, current: int) -> str:
     """Return the AbleToScale reason for a recommendation that stabilization held back."""
     return "ScaleUpStabilized" if desired >= current else "ScaleDownStabilized"
 
 
-def _rated(
+def _apply_rate_limits(
     behavior: Behavior, history: History, desired: int, current: int, *, bounds: tuple[int, int], at: float
 ) -> tuple[int, str]:
     """Clamp a replica count to the behavior's rate limits and the bounds; return it with the ScalingLimited reason."""
-    least, most = bounds
+    min_replicas, max_replicas = bounds
     if desired > current:
-        limit = max(_limit(behavior.up, history, current, at, sign=1), current)
-        if desired > min(most, limit):
-            return min(most, limit), "ScaleUpLimit" if most > limit else "TooManyReplicas"
+        limit = max(_rate_limit(behavior.up, history, current, at, sign=1), current)
+        if desired > min(max_replicas, limit):
+            return min(max_replicas, limit), "ScaleUpLimit" if max_replicas > limit else "TooManyReplicas"
     elif desired < current:
-        limit = min(_limit(behavior.down, history, current, at, sign=-1), current)
-        if desired < max(least, limit):
-            return max(least, limit), "ScaleDownLimit" if least < limit else "TooFewReplicas"
+        limit = min(_rate_limit(behavior.down, history, current, at, sign=-1), current)
+        if desired < max(min_replicas, limit):
+            return max(min_replicas, limit), "ScaleDownLimit" if min_replicas < limit else "TooFewReplicas"
     return desired, "DesiredWithinRange"
 
 
-def _limit(side: Direction, history: History, current: int, at: float, *, sign: int) -> int:
+def _rate_limit(direction: Direction, history: History, current: int, at: float, *, sign: int) -> int:
     """Return the furthest replica count that the rate policies allow now; `sign` is 1 for up and -1 for down."""
-    if side.select is Select.DISABLED:
+    if direction.select is Select.DISABLED:
         return current
     allowed = []
-    for policy in side.policies:
+    for policy in direction.policies:
         since = at - policy.period_seconds
-        start = current - _sum(history.added, since) + _sum(history.removed, since)
+        start = (
+            current - _replicas_changed_since(history.added, since) + _replicas_changed_since(history.removed, since)
+        )
         if policy.kind == "Pods":
             allowed.append(start + sign * policy.value)
         else:
             exact = start * (1 + sign * policy.value / 100)
             # Up is rounded up, or one replica could never become two; down is cut, likewise.
             allowed.append(ceil(exact) if sign > 0 else int(exact))
-    farthest = (side.select is Select.MAX) == (sign > 0)
+    farthest = (direction.select is Select.MAX) == (sign > 0)
     return max(allowed) if farthest else min(allowed)
 
 
-def _sum(events: Sequence[Event], since: float) -> int:
+def _replicas_changed_since(events: Sequence[Event], since: float) -> int:
     """Sum the replica counts of the events after a time."""
     return sum(e.replicas for e in events if e.at > since)
 
 
-def _longest(side: Direction) -> float:
+def _longest_period_seconds(direction: Direction) -> float:
     """Return the longest period among a direction's rate policies."""
-    return max((p.period_seconds for p in side.policies), default=0.0)
+    return max((p.period_seconds for p in direction.policies), default=0.0)
 
 
-def _young(events: Sequence[Event], period_seconds: float, at: float) -> tuple[Event, ...]:
+def _recent_events(events: Sequence[Event], period_seconds: float, at: float) -> tuple[Event, ...]:
     """Return the events within `period_seconds` before `at`."""
     return tuple(e for e in events if e.at >= at - period_seconds)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Literal
 
-MOST = 2**31 - 1
+MAX_INT32 = 2**31 - 1
 """The controller counts replicas in 32 bits."""
 
 
@@ -136,34 +136,34 @@ def propose(
         case Utilization() | PodsAverage():
             if isinstance(read, int):
                 raise TypeError("this metric is read per pod")
-            return _per_pod(metric, read, pods, replicas.spec, tolerance=allowed, timing=clock, at=at)
+            return _replicas_for_pod_metric(metric, read, pods, replicas.spec, tolerance=allowed, timing=clock, at=at)
         case Value(target_milli=target):
-            return _whole(_one(read) / target, pods, replicas.spec, allowed)
+            return _replicas_for_ratio(_require_scalar(read) / target, pods, replicas.spec, allowed)
         case AverageValue(target_milli=target):
-            usage, exist = _one(read), replicas.status
-            if exist > 0 and allowed.within(usage / (target * exist)):
-                return exist
+            usage, existing = _require_scalar(read), replicas.status
+            if existing > 0 and allowed.within(usage / (target * existing)):
+                return existing
             # Nothing shared by none is not a number, and such a ratio is in no tolerance.
-            return min(ceil(usage / target), MOST)
+            return min(ceil(usage / target), MAX_INT32)
 
 
 def combine(proposals: Sequence[int | Failed], spec_replicas: int) -> int | Failed:
     """Return the largest of the metrics' proposals; fail if all failed, or if any failed and it would scale down."""
     failed = [p for p in proposals if isinstance(p, Failed)]
-    asked = max((p for p in proposals if not isinstance(p, Failed)), default=0)
-    if failed and (len(failed) == len(proposals) or asked < spec_replicas):
+    desired = max((p for p in proposals if not isinstance(p, Failed)), default=0)
+    if failed and (len(failed) == len(proposals) or desired < spec_replicas):
         return Failed(f"{len(failed)} of {len(proposals)} metrics: {failed[0].reason}")
-    return asked
+    return desired
 
 
-def _one(read: Read) -> int:
+def _require_scalar(read: Read) -> int:
     """Return a reading that is a single value; raise `TypeError` otherwise."""
     if not isinstance(read, int):
         raise TypeError("this metric is read as one value")
     return read
 
 
-def _whole(ratio: float, pods: Sequence[Pod], current: int, tolerance: Tolerance) -> int | Failed:
+def _replicas_for_ratio(ratio: float, pods: Sequence[Pod], current: int, tolerance: Tolerance) -> int | Failed:
     """Scale the ready pod count by a usage ratio; keep the current count if the ratio is within tolerance."""
     if current == 0:
         return ceil(ratio)
@@ -172,10 +172,10 @@ def _whole(ratio: float, pods: Sequence[Pod], current: int, tolerance: Tolerance
     if not pods:
         return Failed("no pods returned by selector")
     ready = sum(p.phase == "Running" and p.ready is True for p in pods)
-    return min(ceil(ratio * ready), MOST)
+    return min(ceil(ratio * ready), MAX_INT32)
 
 
-def _per_pod(  # noqa: PLR0911 - the controller's own questions, one return each
+def _replicas_for_pod_metric(  # noqa: PLR0911 - the controller's own questions, one return each
     metric: Utilization | PodsAverage,
     read: Mapping[str, PodMetric],
     pods: Sequence[Pod],
@@ -188,7 +188,7 @@ def _per_pod(  # noqa: PLR0911 - the controller's own questions, one return each
     """Compute the desired replicas for a per-pod metric, treating unready and unmeasured pods conservatively."""
     if not pods:
         return Failed("no pods returned by selector")
-    counted, unready, missing = _group(pods, read, metric.resource, timing, at)
+    counted, unready, missing = _classify_pods(pods, read, metric.resource, timing, at)
     # Numbers of a pod that the controller does not know (yet) stay among the others.
     known = {p.name for p in pods}
     used = {p.name: read[p.name].value_milli for p in counted}
@@ -196,35 +196,37 @@ def _per_pod(  # noqa: PLR0911 - the controller's own questions, one return each
     if not used:
         return Failed("no metrics for targeted pods (pods might be unready)")
     requests = {p.name: p.request_milli for p in pods}
-    first = _ratio(metric, used, requests)
-    if first is None:
+    ratio = _usage_ratio(metric, used, requests)
+    if ratio is None:
         return Failed("no metrics returned matched known pods")
-    starting = unready if first > 1.0 else []
+    starting = unready if ratio > 1.0 else []
     if not starting and not missing:
-        return current if tolerance.within(first) else ceil(first * len(counted))
-    if first < 1.0:
-        used |= {p.name: _assumed(metric, p) for p in missing}
-    elif first > 1.0:
+        return current if tolerance.within(ratio) else ceil(ratio * len(counted))
+    if ratio < 1.0:
+        used |= {p.name: _assumed_usage_milli(metric, p) for p in missing}
+    elif ratio > 1.0:
         used |= dict.fromkeys((p.name for p in [*missing, *starting]), 0)
-    second = _ratio(metric, used, requests)
-    if second is None:
+    adjusted_ratio = _usage_ratio(metric, used, requests)
+    if adjusted_ratio is None:
         return Failed("no metrics returned matched known pods")
-    turned = (first < 1.0 < second) or (second < 1.0 < first)
-    if tolerance.within(second) or turned:
+    direction_flipped = (ratio < 1.0 < adjusted_ratio) or (adjusted_ratio < 1.0 < ratio)
+    if tolerance.within(adjusted_ratio) or direction_flipped:
         return current
-    asked = ceil(second * len(used))
-    surprising = asked > current if second < 1.0 else asked < current
-    return current if surprising else asked
+    desired = ceil(adjusted_ratio * len(used))
+    wrong_direction = desired > current if adjusted_ratio < 1.0 else desired < current
+    return current if wrong_direction else desired
 
 
-def _assumed(metric: Utilization | PodsAverage, pod: Pod) -> int:
+def _assumed_usage_milli(metric: Utilization | PodsAverage, pod: Pod) -> int:
     """Return the usage assumed for a pod without metrics in a scale-down: the target, or at least its full request."""
     if isinstance(metric, PodsAverage):
         return metric.target_milli
     return pod.request_milli * max(100, metric.percent) // 100
 
 
-def _ratio(metric: Utilization | PodsAverage, used: Mapping[str, int], requests: Mapping[str, int]) -> float | None:
+def _usage_ratio(
+    metric: Utilization | PodsAverage, used: Mapping[str, int], requests: Mapping[str, int]
+) -> float | None:
     """Return the ratio of the pods' average usage or utilization to the target; None if nothing is requested."""
     if isinstance(metric, PodsAverage):
         return sum(used.values()) // len(used) / metric.target_milli
@@ -233,7 +235,7 @@ def _ratio(metric: Utilization | PodsAverage, used: Mapping[str, int], requests:
     return None if requested == 0 else total * 100 // requested / metric.percent
 
 
-def _group(
+def _classify_pods(
     pods: Sequence[Pod], read: Mapping[str, PodMetric], resource: str, timing: Timing, at: float
 ) -> tuple[list[Pod], list[Pod], list[Pod]]:
     """Split pods into counted, unready and missing metrics, ignoring terminating and failed ones."""
@@ -245,14 +247,14 @@ def _group(
             unready.append(pod)
         elif pod.name not in read:
             missing.append(pod)
-        elif resource == "cpu" and _warming(pod, read[pod.name], timing, at):
+        elif resource == "cpu" and _is_cpu_initializing(pod, read[pod.name], timing, at):
             unready.append(pod)
         else:
             counted.append(pod)
     return counted, unready, missing
 
 
-def _warming(pod: Pod, metric: PodMetric, timing: Timing, at: float) -> bool:
+def _is_cpu_initializing(pod: Pod, metric: PodMetric, timing: Timing, at: float) -> bool:
     """Return whether a pod's CPU sample is ignored because it is unready, or was during the sample's window.
 
     After the initialization period, only a pod that has never been ready is ignored.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from trimtab_controller.hpa_model.behavior import Behavior, Event, History, normalise
+from trimtab_controller.hpa_model.behavior import Behavior, Event, History, normalize_recommendation
 from trimtab_controller.hpa_model.replica_calculator import (
     AverageValue,
     Failed,
@@ -49,7 +49,7 @@ class Controller:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class SyncInputs:
     """The inputs of one sync: the scale target's replicas, its pods, and one reading per metric."""
 
     replicas: Replicas
@@ -58,7 +58,7 @@ class Seen:
 
 
 @dataclass(frozen=True, slots=True)
-class Synced:
+class SyncResult:
     """The outcome of one sync.
 
     Args:
@@ -82,70 +82,70 @@ class Synced:
 
 
 def sync(
-    hpa: Hpa, seen: Seen, history: History, *, at: float, controller: Controller | None = None
-) -> tuple[Synced, History]:
+    hpa: Hpa, seen: SyncInputs, history: History, *, at: float, controller: Controller | None = None
+) -> tuple[SyncResult, History]:
     """Simulate one HPA reconciliation at time `at`; return its result and the history to pass to the next one."""
-    rules = controller or Controller()
+    config = controller or Controller()
     current = seen.replicas.spec
     if not history.recommendations:
         history = replace(history, recommendations=(Event(at, current),))
-    if current == 0 and not _wakes(hpa, history, rules):
-        return Synced(0, rescaled=False, active="ScalingDisabled"), history
+    if current == 0 and not _can_scale_from_zero(hpa, history, config):
+        return SyncResult(0, rescaled=False, active="ScalingDisabled"), history
     if current > 0 and not hpa.min_replicas <= current <= hpa.max_replicas:
         # maxReplicas is asked first.
         desired = hpa.max_replicas if current > hpa.max_replicas else hpa.min_replicas
-        done = Synced(desired, rescaled=True, bypassed=True, able="SucceededRescale")
-        return done, history.rescaled(hpa.behavior, current, desired, at)
-    wanted = recommend(hpa, seen, at=at, controller=rules)
-    if isinstance(wanted, Failed):
-        return Synced(current, rescaled=False, active="Failed", error=wanted.reason), history
-    normal = normalise(
+        result = SyncResult(desired, rescaled=True, bypassed=True, able="SucceededRescale")
+        return result, history.rescaled(hpa.behavior, current, desired, at)
+    recommended = recommend(hpa, seen, at=at, controller=config)
+    if isinstance(recommended, Failed):
+        return SyncResult(current, rescaled=False, active="Failed", error=recommended.reason), history
+    normalized = normalize_recommendation(
         hpa.behavior,
         history,
-        max(wanted, 0),
+        max(recommended, 0),
         current,
         (hpa.min_replicas, hpa.max_replicas),
         at=at,
-        down_window_seconds=rules.timing.downscale_stabilization,
+        down_window_seconds=config.timing.downscale_stabilization,
     )
-    desired, history = normal.replicas, normal.history
+    desired, history = normalized.replicas, normalized.history
     if current == 0:
         desired = max(desired, hpa.min_replicas)
     rescaled = desired != current
-    done = Synced(
+    result = SyncResult(
         desired,
         rescaled=rescaled,
         active="ValidMetricFound",
-        able="SucceededRescale" if rescaled else normal.able,
-        limited=normal.limited,
-        is_limited=normal.is_limited,
+        able="SucceededRescale" if rescaled else normalized.able,
+        limited=normalized.limited,
+        is_limited=normalized.is_limited,
     )
-    return done, history.rescaled(hpa.behavior, current, desired, at) if rescaled else history
+    return result, history.rescaled(hpa.behavior, current, desired, at) if rescaled else history
 
 
-def recommend(hpa: Hpa, seen: Seen, *, at: float, controller: Controller | None = None) -> int | Failed:
+def recommend(hpa: Hpa, seen: SyncInputs, *, at: float, controller: Controller | None = None) -> int | Failed:
     """Return the replica count that the HPA's metrics call for, before stabilization, rate limits and bounds."""
-    rules = controller or Controller()
+    config = controller or Controller()
     if len(seen.reads) != len(hpa.metrics):
         raise ValueError(f"{len(seen.reads)} readings for {len(hpa.metrics)} metrics")
-    tolerance = _tolerance(hpa, rules)
+    tolerance = _tolerance(hpa, config)
     proposals: Sequence[int | Failed] = [
-        propose(metric, read, seen.pods, seen.replicas, at=at, tolerance=tolerance, timing=rules.timing)
+        propose(metric, read, seen.pods, seen.replicas, at=at, tolerance=tolerance, timing=config.timing)
         for metric, read in zip(hpa.metrics, seen.reads, strict=True)
     ]
     return combine(proposals, seen.replicas.spec)
 
 
-def _wakes(hpa: Hpa, history: History, rules: Controller) -> bool:
+def _can_scale_from_zero(hpa: Hpa, history: History, config: Controller) -> bool:
     """Return whether the HPA may scale up from zero replicas, which requires that it scaled to zero itself."""
-    if not rules.scale_to_zero or not history.scaled_to_zero:
+    if not config.scale_to_zero or not history.scaled_to_zero:
         return False
     return hpa.min_replicas > 0 or any(isinstance(m, Value | AverageValue) for m in hpa.metrics)
 
 
-def _tolerance(hpa: Hpa, rules: Controller) -> Tolerance:
+def _tolerance(hpa: Hpa, config: Controller) -> Tolerance:
     """Return the HPA's scale-down and scale-up tolerances, defaulting to the controller's."""
-    down = up = rules.tolerance
+    down = up = config.tolerance
     if hpa.behavior is not None:
         down = down if hpa.behavior.down.tolerance is None else hpa.behavior.down.tolerance
         up = up if hpa.behavior.up.tolerance is None else hpa.behavior.up.tolerance

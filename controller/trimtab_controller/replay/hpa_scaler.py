@@ -4,51 +4,69 @@ from __future__ import annotations
 
 from trimtab_controller.hpa_model.behavior import History as Remembered
 from trimtab_controller.hpa_model.replica_calculator import Failed, Pod, Replicas, Value
-from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
-from trimtab_controller.replay.hpa_metrics import WORDS, behavior_of, metric_of, triggers_of, value_of
-from trimtab_controller.replay.replica_model import Look, Service
-from trimtab_controller.replay.simulator import Seeing
+from trimtab_controller.replay.hpa_metrics import (
+    QUANTITY_NAMES,
+    parse_behavior,
+    to_hpa_metric,
+    trigger_value,
+    triggers_of,
+)
+from trimtab_controller.replay.replica_model import ReplicaMetrics, ReplicaModel
+from trimtab_controller.replay.simulator import SimulationState
 from trimtab_controller.scaler.triggers import CPU, Trigger
 
 
-class Autoscaler:
+class SimulatedHpa:
     """A simulated HPA with fixed metrics and behavior, whose bounds and CPU target may change between calls.
 
     Args:
-        unplayed: the names of its metrics that cannot be simulated from the history.
+        unsupported_metrics: the names of its metrics that cannot be simulated from the history.
     """
 
-    def __init__(self, found: HpaView, service: Service) -> None:
-        played, self.unplayed = triggers_of(found)
-        self.unplayed += [
-            " and ".join(WORDS[what] for what in t.counts) for t in played if not all(map(service.tells, t.counts))
+    def __init__(self, autoscaler: HpaView, replica_model: ReplicaModel) -> None:
+        supported, self.unsupported_metrics = triggers_of(autoscaler)
+        self.unsupported_metrics += [
+            " and ".join(QUANTITY_NAMES[what] for what in t.counts)
+            for t in supported
+            if not all(map(replica_model.can_predict, t.counts))
         ]
-        moved = any(target.name == "cpu" for target in found.spec.targets)
-        self._others = [t for t in played if all(map(service.tells, t.counts)) and not (moved and t.counts == (CPU,))]
-        self._behavior, self._remembered = behavior_of(found.behavior), Remembered()
+        has_cpu_target = any(target.name == "cpu" for target in autoscaler.spec.targets)
+        self._others = [
+            t
+            for t in supported
+            if all(map(replica_model.can_predict, t.counts)) and not (has_cpu_target and t.counts == (CPU,))
+        ]
+        self._behavior, self._remembered = parse_behavior(autoscaler.behavior), Remembered()
 
-    def __call__(self, spec: HpaSpec, seeing: Seeing, look: Look) -> int:
+    def __call__(self, spec: HpaSpec, state: SimulationState, replica_metrics: ReplicaMetrics) -> int:
         """Run one HPA sync on the simulated replicas' metrics, and return the desired replica count."""
-        asked, count = len(seeing.replicas), len(seeing.ready)
+        current, ready_count = len(state.replicas), len(state.ready)
         targets = [Trigger((CPU,), target.percent) for target in spec.targets if target.name == "cpu"]
         triggers = [*targets, *self._others]
-        shown = [value_of(trigger, look, count) for trigger in triggers]
-        reads = tuple(Failed("no data") if value is None else round(1000.0 * value) for value in shown)
-        metrics = tuple(metric_of(trigger) for trigger in triggers)
-        pods = tuple(Pod(one.name) for one in seeing.ready) if any(isinstance(m, Value) for m in metrics) else ()
+        values = [trigger_value(trigger, replica_metrics, ready_count) for trigger in triggers]
+        reads = tuple(Failed("no data") if value is None else round(1000.0 * value) for value in values)
+        metrics = tuple(to_hpa_metric(trigger) for trigger in triggers)
+        pods = tuple(Pod(one.name) for one in state.ready) if any(isinstance(m, Value) for m in metrics) else ()
         hpa = Hpa(metrics, spec.min_replicas, spec.max_replicas, self._behavior)
-        done, self._remembered = sync(hpa, Seen(Replicas(asked, asked), pods, reads), self._remembered, at=seeing.at)
-        return done.desired
+        result, self._remembered = sync(
+            hpa, SyncInputs(Replicas(current, current), pods, reads), self._remembered, at=state.at
+        )
+        return result.desired
 
 
-class Standing:
+class HpaScaler:
     """A scaler that simulates the existing autoscaler alone, without Trimtab."""
 
-    def __init__(self, found: HpaView, service: Service) -> None:
-        self._spec, self._service, self._autoscaler = found.spec, service, Autoscaler(found, service)
-        self.unplayed = self._autoscaler.unplayed
+    def __init__(self, autoscaler: HpaView, replica_model: ReplicaModel) -> None:
+        self._spec, self._service, self._autoscaler = (
+            autoscaler.spec,
+            replica_model,
+            SimulatedHpa(autoscaler, replica_model),
+        )
+        self.unsupported_metrics = self._autoscaler.unsupported_metrics
 
-    def __call__(self, seeing: Seeing) -> int:
+    def __call__(self, state: SimulationState) -> int:
         """Return the replica count that the unmanaged autoscaler would choose in this state."""
-        return self._autoscaler(self._spec, seeing, self._service(seeing))
+        return self._autoscaler(self._spec, state, self._service(state))

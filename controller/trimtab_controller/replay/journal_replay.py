@@ -22,7 +22,7 @@ BOUNDS = ("minReplicas", "maxReplicas")
 
 
 @dataclass(frozen=True, slots=True)
-class Replayed:
+class ReplayedDecision:
     """A journal record, and the plan that the current policy produces from its inputs."""
 
     record: Record
@@ -30,10 +30,10 @@ class Replayed:
 
     def differences(self) -> dict[str, tuple[Any, Any]]:
         """Return the (recorded, replayed) values of each bound, limit or weight that differs, by field name."""
-        stood = {p["field"]: p for p in self.record.get("proposals") or ()}
-        then: dict[str, Any] = {name: p["after"] for name, p in stood.items()}
+        proposals = {p["field"]: p for p in self.record.get("proposals") or ()}
+        then: dict[str, Any] = {name: p["after"] for name, p in proposals.items()}
         then |= {f"weight {e['instance']}": e["weight"] for e in self.record.get("endpoints") or () if "weight" in e}
-        now = then | {name: p["before"] for name, p in stood.items()}
+        now = then | {name: p["before"] for name, p in proposals.items()}
         now |= {c.field: c.after for c in self.plan.changes if c.field in BOUNDS}
         if self.plan.publish is not None and self.plan.publish.limit is not None:
             now["limit"] = self.plan.publish.limit
@@ -44,14 +44,14 @@ class Replayed:
         }
 
 
-def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[Replayed]:
+def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[ReplayedDecision]:
     """Rerun the policy on each journal record that has complete inputs, in order, carrying its state along."""
     memory = PolicyState()
     for record in records:
         if not has_inputs(record):
             continue
         plan, memory = decide(policy, snapshot_of(record), memory)
-        yield Replayed(record, plan)
+        yield ReplayedDecision(record, plan)
 
 
 def has_inputs(record: Record) -> bool:

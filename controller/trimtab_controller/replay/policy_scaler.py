@@ -17,119 +17,140 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
-from trimtab_controller.replay.capacity_fit import NEARBY, Floor
-from trimtab_controller.replay.hpa_scaler import Autoscaler
-from trimtab_controller.replay.replica_model import Curve, Look, Service
-from trimtab_controller.replay.simulator import Seeing
-from trimtab_controller.replay.timeline import History
+from trimtab_controller.replay.capacity_fit import LOAD_TOLERANCE_RATIO, ProvenLoadFloor
+from trimtab_controller.replay.hpa_scaler import SimulatedHpa
+from trimtab_controller.replay.replica_model import LoadCurve, ReplicaMetrics, ReplicaModel
+from trimtab_controller.replay.simulator import SimulationState
+from trimtab_controller.replay.timeline import Timeline
 
 BOUNDS = ("minReplicas", "maxReplicas")
-REST_SECONDS = 300.0
+MAX_SKIP_SECONDS = 300.0
 """The longest time between two decisions while nothing changes. Longer is faster, but delays scale-downs."""
-KEPT_SECONDS = 300.0
+PEAK_MEMORY_SECONDS = 300.0
 """How long the scaling rule remembers a peak, so that a lower load within this time cannot change its decision."""
-BROKEN = 1.5
+OVERLOADED_SLO_RATIO = 1.5
 """The simulated latency of an overloaded fleet before its backlog is added, as a multiple of the SLO."""
-NO_ROOM = 0.95
+SATURATED_SLO_RATIO = 0.95
 """The simulated latency at the highest observed load, as a multiple of the SLO. It discourages probing higher."""
-AGE_SECONDS = 10.0
+SAMPLE_AGE_SECONDS = 10.0
 
 
-class Steered:
+class PolicyScaler:
     """A scaler that simulates a policy adjusting the bounds of an HPA.
 
     Args:
-        service: predicts the replicas' metrics.
-        found: the existing autoscaler; None for an HPA that Trimtab creates.
+        replica_model: predicts the replicas' metrics.
+        autoscaler: the existing autoscaler; None for an HPA that Trimtab creates.
     """
 
     def __init__(
-        self, policy: LoadPolicy, rules: Scaling, history: History, service: Service, found: HpaView | None = None
+        self,
+        policy: LoadPolicy,
+        rules: Scaling,
+        history: Timeline,
+        replica_model: ReplicaModel,
+        autoscaler: HpaView | None = None,
     ) -> None:
         # The rules are those that its preset leads to.
         signals = policy.spec.signals.model_copy(update={"preset": None})
-        alone = {
+        scaling_only = {
             "scaling": rules,
             "signals": signals,
             "routing": None,
             "concurrency": None,
-            "interval": REST_SECONDS / 2.0,
+            "interval": MAX_SKIP_SECONDS / 2.0,
         }
-        self._policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=alone)})
+        self._policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=scaling_only)})
         targets = () if rules.cpu is None else (ResourceTarget("cpu", rules.cpu.target),)
         spec = HpaSpec(rules.scaleTargetRef.kind, rules.scaleTargetRef.name, rules.min.floor, rules.max.floor, targets)
-        self._hpa = HpaView(spec, name=rules.scaleTargetRef.name, created=True) if found is None else found
-        self._autoscaler, self._service, self._memory = Autoscaler(self._hpa, service), service, PolicyState()
+        self._hpa = HpaView(spec, name=rules.scaleTargetRef.name, created=True) if autoscaler is None else autoscaler
+        self._autoscaler, self._replica_model, self._memory = (
+            SimulatedHpa(self._hpa, replica_model),
+            replica_model,
+            PolicyState(),
+        )
         self._recent: list[tuple[float, float]] = []
         self.moves: list[tuple[float, str]] = []
         """When a bound moved, and why."""
-        self._over, self._apart = Curve(history, history.told), Curve(history, history.apart)
-        self._capacity, self._floor = service.capacity, Floor(service.capacity)
-        self._written, slo = history.per_request[1], policy.spec.slo
-        self._promised = dict(slo.tokens)
-        if not self._promised or "latency" in slo.model_fields_set:
-            self._promised[Signal.LATENCY_QUANTILE] = slo.latency
+        self._slo_ratio_curve, self._itl_curve = (
+            LoadCurve(history, history.live_slo_ratio),
+            LoadCurve(history, history.mean_itl_seconds),
+        )
+        self._capacity, self._floor = replica_model.capacity, ProvenLoadFloor(replica_model.capacity)
+        self._output_tokens, slo = history.per_request[1], policy.spec.slo
+        self._slo_targets = dict(slo.tokens)
+        if not self._slo_targets or "latency" in slo.model_fields_set:
+            self._slo_targets[Signal.LATENCY_QUANTILE] = slo.latency
 
-    def __call__(self, seeing: Seeing) -> int:
+    def __call__(self, state: SimulationState) -> int:
         """Run the policy on the simulated metrics if they may change its decision, then return the HPA's replica
         count.
         """
-        asked, look, hpa = len(seeing.replicas), self._service(seeing), self._hpa
-        if self._as_before(seeing):
-            return self._asked(seeing, look)
-        signals, serving = self._signals(look, len(seeing.ready), broke=seeing.broke), len(seeing.ready)
+        current, replica_metrics, hpa = len(state.replicas), self._replica_model(state), self._hpa
+        if self._can_skip_decision(state):
+            return self._desired_replicas(state, replica_metrics)
+        signals, serving = self._signals(replica_metrics, len(state.ready), broke=state.broke), len(state.ready)
         instances = tuple(
             Instance(one.name, one.name, signals, True, one.name, created_at=one.created_at, ready_at=one.ready_at)
             if n < serving
             else Instance(one.name, one.name, {}, ready=False, uid=one.name, created_at=one.created_at)
-            for n, one in enumerate(seeing.replicas)
+            for n, one in enumerate(state.replicas)
         )
         view = HpaView(
-            hpa.spec, hpa.name, scaler=hpa.scaler, current_replicas=asked, desired_replicas=asked, adopted=True,
-            created=hpa.created, cpu_percent=None if look.used is None else round(100.0 * look.used), least=hpa.least,
+            hpa.spec, hpa.name, scaler=hpa.scaler, current_replicas=current, desired_replicas=current, adopted=True,
+            created=hpa.created, cpu_percent=None if replica_metrics.used is None else round(100.0 * replica_metrics.used), least=hpa.least,
         )  # fmt: skip
-        stands = ServiceSnapshot(
-            self._policy.key, seeing.at, instances, hpa=Known(view), scale=Known(ScaleView(asked, asked))
+        snapshot = ServiceSnapshot(
+            self._policy.key, state.at, instances, hpa=Known(view), scale=Known(ScaleView(current, current))
         )
-        plan, self._memory = decide(self._policy, stands, self._memory)
+        plan, self._memory = decide(self._policy, snapshot, self._memory)
         if plan.hpa is not None:
             moved = (change for change in plan.changes if change.field in BOUNDS)
-            self.moves += [(seeing.at, f"{one.field} {one.before} -> {one.after}: {one.reason}") for one in moved]
+            self.moves += [(state.at, f"{one.field} {one.before} -> {one.after}: {one.reason}") for one in moved]
             self._hpa = replace(hpa, spec=plan.hpa.after)
-        return self._asked(seeing, look)
+        return self._desired_replicas(state, replica_metrics)
 
-    def _asked(self, seeing: Seeing, look: Look) -> int:
+    def _desired_replicas(self, state: SimulationState, replica_metrics: ReplicaMetrics) -> int:
         """Return the simulated HPA's replica count, raised if needed to keep per-replica load within what was
         observed.
         """
-        spec, least = self._hpa.spec, self._floor.after(seeing.load)
-        return max(self._autoscaler(spec, seeing, look), min(least, spec.max_replicas))
+        spec, least = self._hpa.spec, self._floor.after(state.load)
+        return max(self._autoscaler(spec, state, replica_metrics), min(least, spec.max_replicas))
 
-    def _as_before(self, seeing: Seeing) -> bool:
+    def _can_skip_decision(self, state: SimulationState) -> bool:
         """Return whether the fleet is healthy and its load is within that of a recent decision; if not, record this
         one.
         """
-        recent = self._recent = [(at, load) for at, load in self._recent if at > seeing.at - KEPT_SECONDS]
-        calm = not seeing.broke and len(seeing.ready) == len(seeing.replicas)
+        recent = self._recent = [(at, load) for at, load in self._recent if at > state.at - PEAK_MEMORY_SECONDS]
+        calm = not state.broke and len(state.ready) == len(state.replicas)
         if (
             calm
             and recent
-            and recent[-1][0] > seeing.at - REST_SECONDS
-            and seeing.load <= max(load for _, load in recent)
+            and recent[-1][0] > state.at - MAX_SKIP_SECONDS
+            and state.load <= max(load for _, load in recent)
         ):
             return True
-        recent.append((seeing.at, seeing.load))
+        recent.append((state.at, state.load))
         return False
 
-    def _signals(self, look: Look, serving: int, *, broke: bool) -> dict[Signal, Sample]:
+    def _signals(self, replica_metrics: ReplicaMetrics, serving: int, *, broke: bool) -> dict[Signal, Sample]:
         """Synthesize the samples that one replica would report under its simulated load."""
-        found = {Signal.RATE: look.rate, Signal.ERRORS: 0.0, Signal.IN_FLIGHT: look.inside, Signal.CPU: look.cpu}
-        if look.rate:
-            late = BROKEN + look.left / max(self._promised.values()) if broke else 0.0
-            if not self._capacity.reached and look.rate > (1.0 - NEARBY) * self._capacity.tried(serving):
-                late = NO_ROOM
-            over = max(self._over(look.rate) or 0.0, late)
-            found |= {signal: over * seconds for signal, seconds in self._promised.items()}
-        if self._written and (apart := self._apart(look.rate)) is not None:
-            found |= {Signal.TOKENS: look.rate * self._written, Signal.ITL_MEAN: apart}
-        return {signal: Fresh(value, AGE_SECONDS) for signal, value in found.items() if value is not None}
+        values = {
+            Signal.RATE: replica_metrics.rate,
+            Signal.ERRORS: 0.0,
+            Signal.IN_FLIGHT: replica_metrics.inside,
+            Signal.CPU: replica_metrics.cpu,
+        }
+        if replica_metrics.rate:
+            min_slo_ratio = (
+                OVERLOADED_SLO_RATIO + replica_metrics.left / max(self._slo_targets.values()) if broke else 0.0
+            )
+            if not self._capacity.reached and replica_metrics.rate > (
+                1.0 - LOAD_TOLERANCE_RATIO
+            ) * self._capacity.proven_rps(serving):
+                min_slo_ratio = SATURATED_SLO_RATIO
+            slo_ratio = max(self._slo_ratio_curve(replica_metrics.rate) or 0.0, min_slo_ratio)
+            values |= {signal: slo_ratio * seconds for signal, seconds in self._slo_targets.items()}
+        if self._output_tokens and (itl_seconds := self._itl_curve(replica_metrics.rate)) is not None:
+            values |= {Signal.TOKENS: replica_metrics.rate * self._output_tokens, Signal.ITL_MEAN: itl_seconds}
+        return {signal: Fresh(value, SAMPLE_AGE_SECONDS) for signal, value in values.items() if value is not None}

@@ -9,26 +9,26 @@ from math import isnan
 from statistics import median
 
 from trimtab_controller.replay.capacity_fit import Capacity
-from trimtab_controller.replay.simulator import Seeing
-from trimtab_controller.replay.timeline import History
+from trimtab_controller.replay.simulator import SimulationState
+from trimtab_controller.replay.timeline import Timeline
 
 BINS = 20
 """The number of load bins per curve. More follow the data closely, but each median gets noisier."""
 
 
-class Curve:
+class LoadCurve:
     """A metric's median as a function of per-replica load. Violation minutes are excluded, since they may lag."""
 
-    def __init__(self, history: History, values: Sequence[float], *, each: bool = False) -> None:
-        self._counts, found = each, []
+    def __init__(self, history: Timeline, values: Sequence[float], *, each: bool = False) -> None:
+        self._counts, points = each, []
         for load, ready, value, over in zip(history.load, history.ready, values, history.over, strict=True):
             if ready and over <= 1.0 and not isnan(load) and not isnan(value):
-                found.append((load / ready, value / ready if each else value))
-        found.sort()
-        size = max(1, len(found) // BINS)
-        parts = [found[n : n + size] for n in range(0, len(found), size)]
-        self._loads = [median(load for load, _ in part) for part in parts]
-        self._values = [median(value for _, value in part) for part in parts]
+                points.append((load / ready, value / ready if each else value))
+        points.sort()
+        size = max(1, len(points) // BINS)
+        bins = [points[n : n + size] for n in range(0, len(points), size)]
+        self._loads = [median(load for load, _ in part) for part in bins]
+        self._values = [median(value for _, value in part) for part in bins]
 
     def __call__(self, load: float) -> float | None:
         """Interpolate the metric at a per-replica load; None without data. Beyond the data, counts grow in
@@ -46,7 +46,7 @@ class Curve:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ReplicaMetrics:
     """The simulated metrics of one ready replica over the last minute. None means unknown.
 
     Args:
@@ -66,42 +66,47 @@ class Look:
     left: float
 
 
-class Service:
+class ReplicaModel:
     """A predictor of the metrics of a service's identical replicas."""
 
-    def __init__(self, history: History, capacity: Capacity) -> None:
+    def __init__(self, history: Timeline, capacity: Capacity) -> None:
         self.capacity = capacity
         self._curves = {
-            "inside": Curve(history, history.inside, each=True),
-            "wait": Curve(history, history.waiting, each=True),
-            "cpu": Curve(history, history.cpu),
-            "used": Curve(history, history.used),
+            "inside": LoadCurve(history, history.inside, each=True),
+            "wait": LoadCurve(history, history.waiting, each=True),
+            "cpu": LoadCurve(history, history.cpu),
+            "used": LoadCurve(history, history.used),
         }
-        self._full = [_full(history, values) for values in (history.cpu, history.used)]
+        self._full = [_median_when_overloaded(history, values) for values in (history.cpu, history.used)]
 
-    def tells(self, what: str) -> bool:
+    def can_predict(self, quantity: str) -> bool:
         """Return whether the history has the data to predict the named quantity."""
-        return what not in self._curves or self._curves[what](0.0) is not None
+        return quantity not in self._curves or self._curves[quantity](0.0) is not None
 
-    def __call__(self, seeing: Seeing) -> Look:
+    def __call__(self, state: SimulationState) -> ReplicaMetrics:
         """Predict one ready replica's metrics in a simulation state. Load beyond its capacity appears as queued
         requests.
         """
-        count, serves = len(seeing.ready), self.capacity.half
-        rate, left = seeing.load / count, 0.0
+        count, capacity_rps = len(state.ready), self.capacity.rps_at_half_breach
+        rate, backlog_seconds = state.load / count, 0.0
         if self.capacity.reached:
-            left = seeing.left / count
-            rate = serves if left else min(rate, serves)
+            backlog_seconds = state.left / count
+            rate = capacity_rps if backlog_seconds else min(rate, capacity_rps)
         inside, wait, cpu, used = (curve(rate) for curve in self._curves.values())
-        more = left * serves
-        if left:
+        queued = backlog_seconds * capacity_rps
+        if backlog_seconds:
             cpu, used = (full or usual for full, usual in zip(self._full, (cpu, used), strict=True))
-        return Look(
-            rate, None if inside is None else inside + more, None if wait is None else wait + more, cpu, used, left
+        return ReplicaMetrics(
+            rate,
+            None if inside is None else inside + queued,
+            None if wait is None else wait + queued,
+            cpu,
+            used,
+            backlog_seconds,
         )
 
 
-def _full(history: History, values: Sequence[float]) -> float | None:
+def _median_when_overloaded(history: Timeline, values: Sequence[float]) -> float | None:
     """Return a metric's median over the minutes that violated the SLO, or None if there were none."""
     broken = [value for value, over in zip(values, history.over, strict=True) if over > 1.0 and not isnan(value)]
     return median(broken) if broken else None

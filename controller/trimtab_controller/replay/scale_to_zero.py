@@ -9,14 +9,14 @@ from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.replay.simulator import Run
-from trimtab_controller.replay.timeline import History
+from trimtab_controller.replay.timeline import Timeline
 
-USUAL_SECONDS = 1800.0
+DEFAULT_IDLE_SECONDS = 1800.0
 """The idle time assumed for policies without `idleAfter`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Slept:
+class ScaleToZeroEstimate:
     """The estimated effect of scale to zero.
 
     Args:
@@ -32,22 +32,24 @@ class Slept:
     waited: int
 
 
-def sleep(history: History, run: Run, rules: Scaling, warm_up: float) -> Slept:
+def estimate_scale_to_zero(history: Timeline, run: Run, rules: Scaling, warm_up: float) -> ScaleToZeroEstimate:
     """Estimate what scale to zero would have saved on a run, and its cold starts. Minutes without data are not idle."""
-    saved, waited, wakes, quiet, waking = 0.0, 0.0, 0, 0, 0.0
-    idle_after = USUAL_SECONDS if rules.idleAfter is None else rules.idleAfter
+    saved_replica_minutes, waited, wakes, idle_minutes, startup_seconds_left = 0.0, 0.0, 0, 0, 0.0
+    idle_after = DEFAULT_IDLE_SECONDS if rules.idleAfter is None else rules.idleAfter
     minutes = zip(history.load, history.inside, history.seen, run.replicas, strict=True)
     for minute, (load, inside, seen, replicas) in enumerate(minutes):
         known, at = seen and not isnan(load), float(history.begins + MINUTE * minute)
         idle = known and load == 0.0 and not inside > 0.0 and schedule_floor(rules, at, MINUTE, warm_up) is None
-        if quiet * MINUTE >= idle_after:
+        if idle_minutes * MINUTE >= idle_after:
             if idle:
-                saved += 0.0 if isnan(replicas) else replicas
+                saved_replica_minutes += 0.0 if isnan(replicas) else replicas
             elif known:
-                wakes, waking = wakes + 1, warm_up
-        if waking > 0.0 and known:
-            waited += load * min(waking, MINUTE)
-            waking -= MINUTE
+                wakes, startup_seconds_left = wakes + 1, warm_up
+        if startup_seconds_left > 0.0 and known:
+            waited += load * min(startup_seconds_left, MINUTE)
+            startup_seconds_left -= MINUTE
         # While it sleeps, a gap in the figures is no request.
-        quiet = quiet + 1 if idle else quiet if not known and quiet * MINUTE >= idle_after else 0
-    return Slept(idle_after, saved * MINUTE / 3600.0, wakes, max(wakes, round(waited)))
+        idle_minutes = (
+            idle_minutes + 1 if idle else idle_minutes if not known and idle_minutes * MINUTE >= idle_after else 0
+        )
+    return ScaleToZeroEstimate(idle_after, saved_replica_minutes * MINUTE / 3600.0, wakes, max(wakes, round(waited)))

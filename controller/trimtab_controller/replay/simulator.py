@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from math import isnan
 
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.replay.capacity_fit import Backlog, Capacity, unexplained
-from trimtab_controller.replay.timeline import History
+from trimtab_controller.replay.capacity_fit import Backlog, Capacity, unexplained_violations
+from trimtab_controller.replay.timeline import Timeline
 
-HALF = 0.5
+VIOLATION_THRESHOLD = 0.5
 """A minute counts as an SLO violation above this predicted probability."""
 
 
@@ -24,7 +24,7 @@ class Replica:
 
 
 @dataclass(frozen=True, slots=True)
-class Seeing:
+class SimulationState:
     """What a scaler can observe at one instant of the simulation.
 
     Args:
@@ -43,7 +43,7 @@ class Seeing:
     ready: Sequence[Replica]
 
 
-Scaler = Callable[[Seeing], int]
+Scaler = Callable[[SimulationState], int]
 """A function that returns the desired replica count for a simulation state."""
 
 
@@ -81,36 +81,46 @@ class Run:
         return Run(self.replicas[first:last], self.over[first:last], self.serving[first:last])
 
 
-def play(history: History, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:
+def simulate(history: Timeline, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:
     """Simulate a scaler on the recorded load, starting from the actual replica count; `warm_up` is in seconds."""
-    first = next((int(count) for count in history.ran if not isnan(count) and count >= 1.0), 1)
+    initial_count = next((int(count) for count in history.ran if not isnan(count) and count >= 1.0), 1)
     since = history.begins - 86400.0
-    replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(first)]
-    made, last, asked, serving, over = first, 0.0, list[float](), list[float](), list[float | None]()
-    backlog, otherwise = Backlog(capacity), unexplained(capacity, history)
+    replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(initial_count)]
+    created_count, last_load, requested, serving, over = (
+        initial_count,
+        0.0,
+        list[float](),
+        list[float](),
+        list[float | None](),
+    )
+    backlog, unexplained_minutes = Backlog(capacity), unexplained_violations(capacity, history)
     for minute, load in enumerate(history.load):
         ends = float(history.begins + MINUTE * minute)
         at = ends - MINUTE
         if over and not isnan(load):
-            broke = (over[-1] or 0.0) > HALF
-            count = max(1, scaler(Seeing(at, last, broke, backlog.left, replicas, _ready(replicas, at))))
+            broke = (over[-1] or 0.0) > VIOLATION_THRESHOLD
+            count = max(
+                1, scaler(SimulationState(at, last_load, broke, backlog.left, replicas, _ready_replicas(replicas, at)))
+            )
             while len(replicas) < count:
-                replicas.append(Replica(f"replay-{made}", at, at + warm_up))
-                made += 1
+                replicas.append(Replica(f"replay-{created_count}", at, at + warm_up))
+                created_count += 1
             del replicas[count:]
-        whole = len(_ready(replicas, at))
-        served = whole + sum(max(0.0, ends - one.ready_at) for one in replicas[whole:]) / MINUTE
-        asked.append(float(len(replicas)))
+        ready_count = len(_ready_replicas(replicas, at))
+        served = ready_count + sum(max(0.0, ends - one.ready_at) for one in replicas[ready_count:]) / MINUTE
+        requested.append(float(len(replicas)))
         serving.append(served)
-        chance = backlog.after(load, served)
-        if minute in otherwise and chance is not None:  # its cause is not known, so more replicas may not help
-            chance = 1.0 if served <= history.ready[minute] else None
-        over.append(chance)
-        last = last if isnan(load) else load
-    return Run(tuple(asked), tuple(over), tuple(serving))
+        probability = backlog.after(load, served)
+        if (
+            minute in unexplained_minutes and probability is not None
+        ):  # its cause is not known, so more replicas may not help
+            probability = 1.0 if served <= history.ready[minute] else None
+        over.append(probability)
+        last_load = last_load if isnan(load) else load
+    return Run(tuple(requested), tuple(over), tuple(serving))
 
 
-def _ready(replicas: Sequence[Replica], at: float) -> Sequence[Replica]:
+def _ready_replicas(replicas: Sequence[Replica], at: float) -> Sequence[Replica]:
     """Return the replicas that are ready at a time. The oldest always counts as ready."""
     count = len(replicas)
     while count > 1 and replicas[count - 1].ready_at > at:

@@ -13,19 +13,19 @@ from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistor
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
 
-ANSWER_WEIGHT = 3.3
+OUTPUT_TOKEN_WEIGHT = 3.3
 """The cost of an output token in input tokens. It gives short and long prompts nearly the same capacity."""
-MUCH = 0.1
+LARGE_QUEUE_CHANGE_RATIO = 0.1
 """A change in queue length above this share of a minute's requests triggers smoothing of the arrival rate."""
-ENDING = 2
+DRAIN_MINUTES = 2
 """How long requests from a drained queue keep finishing."""
-LONGEST_GAP = 10
+MAX_GAP_MINUTES = 10
 """The longest gap over which replicas and load are carried forward. Longer covers more, but invents more data."""
-NO_COLUMNS = frozenset({"begins", "tokens", "per_request"})
+SCALAR_FIELDS = frozenset({"begins", "tokens", "per_request"})
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class Timeline:
     """A service's history with one value per minute, NaN where unknown.
 
     Args:
@@ -34,12 +34,12 @@ class History:
         ready: the replicas that were serving.
         load: the arrival rate in requests/s, weighted by request size if tokens are counted.
         over: the worst ratio of a measurement to its SLO target; above 1 is a violation.
-        told: that ratio as the controller measures it, with ITL per token rather than per request.
+        live_slo_ratio: that ratio as the controller measures it, with ITL per token rather than per request.
         inside: the in-flight requests.
         waiting: how many of those were queued.
         cpu: a replica's CPU usage as a ratio.
         used: its CPU usage as a ratio of the pod's request, as an HPA measures it.
-        apart: the mean inter-token latency in seconds.
+        mean_itl_seconds: the mean inter-token latency in seconds.
         seen: whether Prometheus has data for the minute.
         tokens: whether the load is weighted by tokens.
         per_request: the mean input and output tokens of a request.
@@ -51,12 +51,12 @@ class History:
     ready: tuple[float, ...]
     load: tuple[float, ...]
     over: tuple[float, ...]
-    told: tuple[float, ...]
+    live_slo_ratio: tuple[float, ...]
     inside: tuple[float, ...]
     waiting: tuple[float, ...]
     cpu: tuple[float, ...]
     used: tuple[float, ...]
-    apart: tuple[float, ...]
+    mean_itl_seconds: tuple[float, ...]
     seen: tuple[bool, ...]
     tokens: bool = False
     per_request: tuple[float, float] = (0.0, 0.0)
@@ -65,38 +65,41 @@ class History:
     def __len__(self) -> int:
         return len(self.load)
 
-    def part(self, first: int, last: int) -> History:
+    def part(self, first: int, last: int) -> Timeline:
         """Return the timeline for the minutes from index `first` up to, but excluding, `last`."""
-        columns = {f.name: getattr(self, f.name)[first:last] for f in fields(self) if f.name not in NO_COLUMNS}
+        columns = {f.name: getattr(self, f.name)[first:last] for f in fields(self) if f.name not in SCALAR_FIELDS}
         return replace(self, begins=self.begins + MINUTE * first, **columns)
 
 
-def history_of(past: MetricHistory, slo: Slo) -> History:
+def build_timeline(past: MetricHistory, slo: Slo) -> Timeline:
     """Derive per-minute replicas, load and SLO compliance from a service's raw metric history."""
-    rate, running = past.column(Column.RATE), _running(past)
+    rate, running = past.column(Column.RATE), _running_instances(past)
     serving = [
-        0.0 if isnan(served) and not isnan(there) else min(served, there)
-        for served, there in zip(past.column(Column.SERVING), running, strict=True)
+        0.0 if isnan(served) and not isnan(running_count) else min(served, running_count)
+        for served, running_count in zip(past.column(Column.SERVING), running, strict=True)
     ]
-    asked = past.column(Column.ASKED)
-    ran = [there if isnan(told) else max(told, 0.0) for told, there in zip(asked, running, strict=True)]
+    requested = past.column(Column.ASKED)
+    ran = [
+        running_count if isnan(told) else max(told, 0.0) for told, running_count in zip(requested, running, strict=True)
+    ]
     failed = [
-        min(some / every, 1.0) if every else nan for some, every in zip(past.column(Column.FAILED), rate, strict=True)
+        min(failures / total, 1.0) if total else nan
+        for failures, total in zip(past.column(Column.FAILED), rate, strict=True)
     ]
-    load, per_request = _load(past, failed)
-    seen = tuple(not isnan(r) and not isnan(there) for r, there in zip(rate, running, strict=True))
+    load, per_request = _arrival_rates(past, failed)
+    seen = tuple(not isnan(r) and not isnan(running_count) for r, running_count in zip(rate, running, strict=True))
     over, told = (
-        tuple(value if known else nan for value, known in zip(_over(past, slo, pace), seen, strict=True))
+        tuple(value if known else nan for value, known in zip(_slo_ratios(past, slo, pace), seen, strict=True))
         for pace in (Column.PACE, Column.ITL)
     )
-    return History(
+    return Timeline(
         past.begins,
-        tuple(_held(ran)),
-        tuple(_held(serving)),
-        tuple(_held(load)),
+        tuple(_forward_fill(ran)),
+        tuple(_forward_fill(serving)),
+        tuple(_forward_fill(load)),
         tuple(
-            share / slo.max_error_ratio if known and share > slo.max_error_ratio and not late > 1.0 else late
-            for late, share, known in zip(over, failed, seen, strict=True)
+            share / slo.max_error_ratio if known and share > slo.max_error_ratio and not slo_ratio > 1.0 else slo_ratio
+            for slo_ratio, share, known in zip(over, failed, seen, strict=True)
         ),
         told,
         tuple(past.column(Column.IN_FLIGHT)),
@@ -111,18 +114,18 @@ def history_of(past: MetricHistory, slo: Slo) -> History:
     )
 
 
-def _running(past: MetricHistory) -> list[float]:
+def _running_instances(past: MetricHistory) -> list[float]:
     """Return the instance count per minute, discounting instances missing from both the last scrape and the next
     minute.
     """
-    lately = past.column(Column.RUNNING)
-    each = zip(lately, past.column(Column.LAST_ROUND), [*lately[1:], nan], strict=True)
-    return [max(last, later) if last < there and later < there else there for there, last, later in each]
+    recent = past.column(Column.RUNNING)
+    minutes = zip(recent, past.column(Column.LAST_ROUND), [*recent[1:], nan], strict=True)
+    return [max(last, later) if last < count and later < count else count for count, last, later in minutes]
 
 
-def warm_up_seconds(history: History) -> float | None:
+def warm_up_seconds(history: Timeline) -> float | None:
     """Return the median time from a scale-up until its replicas were ready; None if none was observed."""
-    took = []
+    durations = []
     for minute, (before, after) in enumerate(pairwise(history.ran), 1):
         half = (before + after) / 2.0  # of many that start together, the last one is later than usual
         if not after > before or history.ready[minute] >= half:
@@ -131,77 +134,83 @@ def warm_up_seconds(history: History) -> float | None:
             if history.ran[later] < after:
                 break
             if history.ready[later] >= half:
-                took.append(float(MINUTE * (later - minute)))
+                durations.append(float(MINUTE * (later - minute)))
                 break
-    return median(took) if took else None
+    return median(durations) if durations else None
 
 
-def promised(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
+def slo_columns(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:
     """Return the history column and target seconds of each applicable latency SLO, by name. `pace` is ITL's column."""
-    found = {
+    columns = {
         str(signal): (pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()
     }
-    if not found or "latency" in slo.model_fields_set:
-        found["latency"] = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN, slo.latency
-    return found
+    if not columns or "latency" in slo.model_fields_set:
+        columns["latency"] = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN, slo.latency
+    return columns
 
 
-def _over(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
+def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     """Return each minute's worst ratio of latency to its SLO target: 0 when idle, NaN if data is insufficient."""
-    told = [
-        (past.column(column), seconds) for column, seconds in promised(past, slo, pace).values() if past.known(column)
+    targets = [
+        (past.column(column), seconds)
+        for column, seconds in slo_columns(past, slo, pace).values()
+        if past.known(column)
     ]
-    lately = [_held(list(column)) for column, _ in told]
-    inside, found = past.column(Column.IN_FLIGHT), []
+    filled = [_forward_fill(list(column)) for column, _ in targets]
+    inside, worst_ratios = past.column(Column.IN_FLIGHT), []
     for minute, rate in enumerate(past.column(Column.RATE)):
-        ratios = [ratio for column, seconds in told if not isnan(ratio := column[minute] / seconds)]
+        ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
         # Servers that hang finish nothing either.
         idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
         worst = max(ratios, default=0.0 if idle else nan)
-        partial = rate > 0.0 and any(isnan(column[minute]) for column in lately)
-        found.append(nan if partial and worst <= 1.0 else worst)
-    return found
+        partial = rate > 0.0 and any(isnan(column[minute]) for column in filled)
+        worst_ratios.append(nan if partial and worst <= 1.0 else worst)
+    return worst_ratios
 
 
-def _load(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
+def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[float], tuple[float, float]]:
     """Estimate the arrival rate per minute from completions and queue growth, weighted by tokens if available.
 
     Also returns the mean input and output tokens per request, or zeros.
     """
     rate, waiting = past.column(Column.RATE), past.column(Column.WAITING)
-    came, moved = list(rate), list[int]()
+    arrivals, queue_jumps = list(rate), list[int]()
     for minute, (before, after) in enumerate(pairwise(waiting), 1):
         if after != before and not isnan(after - before + rate[minute]):
-            came[minute] = max(0.0, came[minute] + (after - before) / MINUTE)
-            moved += [minute] * (abs(after - before) > MUCH * MINUTE * rate[minute])
+            arrivals[minute] = max(0.0, arrivals[minute] + (after - before) / MINUTE)
+            queue_jumps += [minute] * (abs(after - before) > LARGE_QUEUE_CHANGE_RATIO * MINUTE * rate[minute])
     # The rate covers more time than the step of the queue: where a long queue has gone, the two do not meet.
-    smooth = {minute: median(came[minute - 1 : minute + 2]) for minute in moved}
+    smooth = {minute: median(arrivals[minute - 1 : minute + 2]) for minute in queue_jumps}
     for minute, value in smooth.items():
-        came[minute] = came[minute] if isnan(value) else value
+        arrivals[minute] = arrivals[minute] if isnan(value) else value
     # What the servers had begun by then ends in the next minutes, and did not come in them.
-    for minute in (minute for minute in moved if waiting[minute] < waiting[minute - 1] and minute + 1 not in smooth):
-        last = minute + ENDING + 1
-        if last < len(came) and not isnan(came[minute] + came[last]):
-            came[minute + 1 : last] = (min(one, max(came[minute], came[last])) for one in came[minute + 1 : last])
+    for minute in (
+        minute for minute in queue_jumps if waiting[minute] < waiting[minute - 1] and minute + 1 not in smooth
+    ):
+        last = minute + DRAIN_MINUTES + 1
+        if last < len(arrivals) and not isnan(arrivals[minute] + arrivals[last]):
+            arrivals[minute + 1 : last] = (
+                min(one, max(arrivals[minute], arrivals[last])) for one in arrivals[minute + 1 : last]
+            )
     # Only minutes that have all three: a counter may have had another name.
-    served = (every if isnan(share) else every * (1.0 - share) for every, share in zip(rate, failed, strict=True))
+    served = (total if isnan(share) else total * (1.0 - share) for total, share in zip(rate, failed, strict=True))
     prompts = past.column(Column.PROMPT) if past.known(Column.PROMPT) else [0.0] * len(rate)
     each = enumerate(zip(served, prompts, past.column(Column.ANSWER), strict=True))
-    counted = {minute: three for minute, three in each if not isnan(sum(three))}
-    ended, read, written = (sum(three[n] for three in counted.values()) for n in range(3))
-    if not ended or not written:
-        return came, (0.0, 0.0)
-    usual = (read + ANSWER_WEIGHT * written) / ended
+    counted = {minute: counts for minute, counts in each if not isnan(sum(counts))}
+    total_requests, input_tokens, output_tokens = (sum(counts[n] for counts in counted.values()) for n in range(3))
+    if not total_requests or not output_tokens:
+        return arrivals, (0.0, 0.0)
+    mean_cost = (input_tokens + OUTPUT_TOKEN_WEIGHT * output_tokens) / total_requests
     for minute, (requests, prompt, answer) in counted.items():
-        came[minute] *= (prompt + ANSWER_WEIGHT * answer) / usual / requests if requests else 1.0
-    return came, (read / ended, written / ended)
+        arrivals[minute] *= (prompt + OUTPUT_TOKEN_WEIGHT * answer) / mean_cost / requests if requests else 1.0
+    return arrivals, (input_tokens / total_requests, output_tokens / total_requests)
 
 
-def _held(values: list[float]) -> list[float]:
+def _forward_fill(values: list[float]) -> list[float]:
     """Fill NaN values with the last known value, for up to ten minutes."""
-    found, last = [], -LONGEST_GAP
+    filled, last = [], -MAX_GAP_MINUTES
     for minute, value in enumerate(values):
         if not isnan(value):
             last = minute
-        found.append(values[last] if last >= 0 and minute - last <= LONGEST_GAP else value)
-    return found
+        filled.append(values[last] if last >= 0 and minute - last <= MAX_GAP_MINUTES else value)
+    return filled

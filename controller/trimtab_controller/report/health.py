@@ -9,7 +9,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 
 MISSED_INTERVALS = 3
 """Tick intervals without a finished tick before liveness fails. Fewer would restart a controller that is only slow."""
-SHORTEST_PATIENCE_SECONDS = 30.0
+MIN_LIVENESS_TIMEOUT_SECONDS = 30.0
 """The lower bound of the liveness timeout, for very short tick intervals."""
 
 
@@ -47,8 +47,8 @@ class Health:
     def alive(self) -> tuple[bool, str]:
         """Return whether the last tick is recent enough for the liveness probe, and a message."""
         age = self.clock.monotonic() - self.last_tick
-        patience = max(MISSED_INTERVALS * self.interval_seconds, SHORTEST_PATIENCE_SECONDS)
-        return age <= patience, f"last tick {age:.1f} s ago, at most {patience:.0f} s allowed"
+        timeout_seconds = max(MISSED_INTERVALS * self.interval_seconds, MIN_LIVENESS_TIMEOUT_SECONDS)
+        return age <= timeout_seconds, f"last tick {age:.1f} s ago, at most {timeout_seconds:.0f} s allowed"
 
     def ready(self) -> tuple[bool, str]:
         """Return whether policies are loaded and every system has responded at least once, and a message."""

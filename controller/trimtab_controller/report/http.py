@@ -19,21 +19,21 @@ from tornado.iostream import IOStream
 from trimtab_controller.errors import TrimtabError
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.recent_ticks import History
+from trimtab_controller.report.recent_ticks import RecentTicks
 
-MOST_CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 """Beyond this many connections the oldest is closed, so that a probe can always connect."""
-REQUEST_SECONDS = 5.0
+REQUEST_TIMEOUT_SECONDS = 5.0
 """The time allowed for a whole request to arrive, which stops slow clients from holding connections."""
-LONGEST_REQUEST_BYTES = 16_384
+MAX_REQUEST_BYTES = 16_384
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
-PAGE = {
+STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     "/page.css": ("page.css", "text/css; charset=utf-8"),
     "/page.js": ("page.js", "text/javascript; charset=utf-8"),
 }
-GUARDS = {
+SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
@@ -47,11 +47,11 @@ class _Server(HTTPServer):
     def initialize(self, *args: Any, **options: Any) -> None:
         """Initialize the Tornado server, and the bounded list of recent connections."""
         super().initialize(*args, **options)
-        self._newest: deque[IOStream] = deque(maxlen=MOST_CONNECTIONS)
+        self._newest: deque[IOStream] = deque(maxlen=MAX_CONNECTIONS)
 
     def handle_stream(self, stream: IOStream, address: tuple[Any, ...]) -> None:
         """Accept a connection, closing the oldest one if the limit is reached."""
-        if len(self._newest) == MOST_CONNECTIONS:
+        if len(self._newest) == MAX_CONNECTIONS:
             self._newest[0].close()
         self._newest.append(stream)
         super().handle_stream(stream, address)
@@ -60,7 +60,7 @@ class _Server(HTTPServer):
 class HttpServer:
     """The metrics, probe and dashboard server. It binds on construction, so that a port conflict fails early."""
 
-    def __init__(self, address: tuple[str, int], metrics: Metrics, health: Health, history: History) -> None:
+    def __init__(self, address: tuple[str, int], metrics: Metrics, health: Health, history: RecentTicks) -> None:
         host, port = address
         try:
             self._socket = socket.create_server(address, family=socket.AF_INET6 if ":" in host else socket.AF_INET)
@@ -96,22 +96,22 @@ class HttpServer:
         """Run the Tornado server on this thread's event loop until it is stopped, then close all connections."""
         asyncio.set_event_loop(self._loop)
         server = _Server(
-            self._answer,
+            self._handle_request,
             no_keep_alive=True,
-            idle_connection_timeout=REQUEST_SECONDS,
-            body_timeout=REQUEST_SECONDS,
-            max_header_size=LONGEST_REQUEST_BYTES,
-            max_body_size=LONGEST_REQUEST_BYTES,
+            idle_connection_timeout=REQUEST_TIMEOUT_SECONDS,
+            body_timeout=REQUEST_TIMEOUT_SECONDS,
+            max_header_size=MAX_REQUEST_BYTES,
+            max_body_size=MAX_REQUEST_BYTES,
         )
         self._loop.call_soon(server.add_socket, self._socket)
         self._loop.run_forever()
         server.stop()
         self._loop.run_until_complete(server.close_all_connections())
 
-    def _answer(self, request: HTTPServerRequest) -> None:
+    def _handle_request(self, request: HTTPServerRequest) -> None:
         """Route an HTTP request and write the response, with the security headers."""
         status, body, content_type = self._route(request)
-        headers = HTTPHeaders({"Content-Type": content_type, "Content-Length": str(len(body)), **GUARDS})
+        headers = HTTPHeaders({"Content-Type": content_type, "Content-Length": str(len(body)), **SECURITY_HEADERS})
         connection: Any = request.connection
         connection.write_headers(
             ResponseStartLine("HTTP/1.1", status, status.phrase), headers, b"" if request.method == "HEAD" else body
@@ -127,10 +127,10 @@ class HttpServer:
         if request.path in ("/healthz", "/readyz"):
             good, sentence = self._health.alive() if request.path == "/healthz" else self._health.ready()
             return HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE, f"{sentence}\n".encode(), TEXT
-        if request.path in PAGE:
-            name, content_type = PAGE[request.path]
+        if request.path in STATIC_FILES:
+            name, content_type = STATIC_FILES[request.path]
             return HTTPStatus.OK, files(__package__).joinpath("page", name).read_bytes(), content_type
-        document = self._look(request.path)
+        document = self._dashboard_data(request.path)
         if document is not None:
             return (
                 HTTPStatus.OK,
@@ -139,7 +139,7 @@ class HttpServer:
             )
         return HTTPStatus.NOT_FOUND, b"try /, /metrics, /healthz or /readyz\n", TEXT
 
-    def _look(self, path: str) -> dict[str, Any] | None:
+    def _dashboard_data(self, path: str) -> dict[str, Any] | None:
         """Return the dashboard's JSON for `/services` or `/services/<policy>`; None for an unknown policy."""
         if path == "/services":
             return {"services": self._history.overview(), "elsewhere": self._history.elsewhere}

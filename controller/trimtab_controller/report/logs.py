@@ -11,7 +11,7 @@ from structlog.typing import EventDict, Processor, WrappedLogger
 
 from trimtab_controller.terminal import printable
 
-QUIET = ("apscheduler", "urllib3", "kubernetes", "requests", "httpx")
+NOISY_LOGGERS = ("apscheduler", "urllib3", "kubernetes", "requests", "httpx")
 """Libraries that log every call. Only their errors are kept."""
 
 
@@ -33,11 +33,11 @@ def configure(log_format: str, log_level: str, stream: TextIO | None = None) -> 
         structlog.processors.StackInfoRenderer(),
     ]
     tail: list[Processor] = (
-        [_in_words, structlog.dev.ConsoleRenderer(colors=terminal, timestamp_key="ts", sort_keys=False)]
+        [_simplify_for_console, structlog.dev.ConsoleRenderer(colors=terminal, timestamp_key="ts", sort_keys=False)]
         if log_format == "console"
         else [
             structlog.processors.format_exc_info,
-            _first_keys_first,
+            _order_keys,
             structlog.processors.JSONRenderer(ensure_ascii=False, default=str),
             lambda _logger, _method, line: printable(str(line)),
         ]
@@ -56,11 +56,11 @@ def configure(log_format: str, log_level: str, stream: TextIO | None = None) -> 
     root = logging.getLogger()
     root.handlers = [handler]
     root.setLevel(log_level.upper())
-    for name in QUIET:
+    for name in NOISY_LOGGERS:
         logging.getLogger(name).setLevel(logging.ERROR)
 
 
-def _in_words(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+def _simplify_for_console(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
     """Prepare a log event for the console: condense a decision's details, and escape unprintable characters."""
     if "sentence" in event:
         done = "; ".join(f"{one['actuator']} {one['result']}: {one['detail']}" for one in event.get("outcomes", ()))
@@ -69,7 +69,7 @@ def _in_words(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDi
     return {key: printable(value) if isinstance(value, str) else value for key, value in event.items()}
 
 
-def _first_keys_first(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+def _order_keys(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
     """Move the timestamp, level, event, policy and sentence to the front of a log event."""
     first = {key: event[key] for key in ("ts", "level", "event", "policy", "sentence") if key in event}
     return {**first, **{key: value for key, value in event.items() if key not in first}}

@@ -24,13 +24,13 @@ from trimtab_controller.model.sample import Signal, count_by_freshness, fresh_si
 from trimtab_controller.model.snapshot import SYSTEMS, known
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.report.recent_ticks import History, Service, kind
+from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
 
 TICK_RESULTS = ("ok", "held", "failed")
 ACTUATORS = ("publish", "output", "hpa", "restore", "limit")
 FRESHNESS = ("fresh", "stale", "absent", "invalid")
 KUBERNETES = "Kubernetes"
-MOST_ENDPOINTS = 200
+MAX_ENDPOINT_SERIES = 200
 """The cap on per-instance series of one policy, which bounds cardinality. Redis and the journal have all weights."""
 _number: Callable[[float], str] = floatToGoString
 
@@ -47,8 +47,8 @@ class Metrics:
         history: the recent ticks, from which per-policy metrics are computed.
     """
 
-    def __init__(self, history: History | None = None) -> None:
-        self.history = history or History()
+    def __init__(self, history: RecentTicks | None = None) -> None:
+        self.history = history or RecentTicks()
         self.registry, self._of_process = CollectorRegistry(), CollectorRegistry()
         gauge, counter = partial(self._add, Gauge), partial(self._add, Counter)
         gauge("trimtab_build_info", "Always 1; the version is a label.", ["version"]).labels(__version__).set(1)
@@ -82,7 +82,7 @@ class Metrics:
         )
         self.actions = counter("trimtab_actions", "Writes by actuator and result.", ["actuator", "result"])
         self.journal = counter("trimtab_journal_records", "Decision records.", ["result"])
-        self._of_policies = [_OfPolicies(self.history, *metric) for metric in OF_POLICIES]
+        self._of_policies = [_PolicyCollector(self.history, *metric) for metric in POLICY_METRICS]
         for metric in self._of_policies:
             self.registry.register(metric)
         for result in ("kept", "lost"):
@@ -100,9 +100,9 @@ class Metrics:
         """Render all metrics in Prometheus' text exposition format."""
         return generate_latest(self._of_process) + b"".join(metric.render() for metric in self._of_policies)
 
-    def _add(self, made: Callable[..., M], *about: Any, **options: Any) -> M:
+    def _add(self, metric_type: Callable[..., M], *args: Any, **options: Any) -> M:
         """Create and register a process-level metric."""
-        metric = made(*about, **options, registry=self.registry)
+        metric = metric_type(*args, **options, registry=self.registry)
         self._of_process.register(metric)
         return metric
 
@@ -137,16 +137,16 @@ class Metrics:
             self.actions.labels(outcome.actuator, outcome.result.value).inc()
 
 
-class _OfPolicies:
+class _PolicyCollector:
     """A prometheus-client collector of one metric across all policies."""
 
     def __init__(
         self,
-        history: History,
+        history: RecentTicks,
         name: str,
         documentation: str,
         labels: str,
-        read: Callable[[Service, PolicyTick], Values],
+        read: Callable[[PolicyHistory, PolicyTick], Values],
     ) -> None:
         self._history, self._read = history, read
         self._labelnames = ("policy", *labels.split())
@@ -154,8 +154,8 @@ class _OfPolicies:
 
     def describe(self) -> Iterable[Family]:
         """Return the metric's family without samples, for registration."""
-        made = CounterMetricFamily if self._name.endswith("_total") else GaugeMetricFamily
-        return (made(self._name, self._documentation, labels=self._labelnames),)
+        family_type = CounterMetricFamily if self._name.endswith("_total") else GaugeMetricFamily
+        return (family_type(self._name, self._documentation, labels=self._labelnames),)
 
     def collect(self) -> Iterator[Family]:
         """Yield the metric's family with samples from each policy's last tick."""
@@ -185,14 +185,18 @@ class _OfPolicies:
 
     def _text(self, name: str, of_type: str, series: Iterable[tuple[str, Values, float]]) -> bytes:
         """Format one metric's HELP, TYPE and sample lines in the exposition format."""
-        places = ",".join(f'{label}="{{{self._labelnames.index(label)}}}"' for label in sorted(self._labelnames))
+        label_template = ",".join(
+            f'{label}="{{{self._labelnames.index(label)}}}"' for label in sorted(self._labelnames)
+        )
         lines = [f"# HELP {name} {self._documentation}\n# TYPE {name} {of_type}\n"]
         for policy, values, _ in series:  # the key of a policy has nothing to escape
             texts = "".join(chain.from_iterable(values))
-            labels = values if _escaped(texts) == texts else [tuple(map(_escaped, own)) for own in values]
+            labels = (
+                values if _escaped(texts) == texts else [tuple(map(_escaped, label_values)) for label_values in values]
+            )
             lines += [
-                f"{name}{{{places.format(policy, *own)}}} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
-                for own, value in zip(labels, values.values(), strict=True)
+                f"{name}{{{label_template.format(policy, *label_values)}}} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
+                for label_values, value in zip(labels, values.values(), strict=True)
                 if value is not None
             ]
         return "".join(lines).encode()
@@ -203,23 +207,23 @@ def _escaped(text: str) -> str:
     return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 
-def _samples(_: Service, tick: PolicyTick) -> Values:
+def _sample_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Count a tick's samples by freshness: fresh, stale, absent or invalid."""
     counts = count_by_freshness(instance.signals for instance in tick.service.instances)
     return {(state,): counts.get(state, 0) for state in FRESHNESS}
 
 
-def _responses(_: Service, tick: PolicyTick) -> Values:
+def _instance_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return each instance's latency at the SLO's quantile, or its mean if there is no quantile."""
     seconds: dict[tuple[str, ...], float | None] = {}
     quantile, mean = Signal.LATENCY_QUANTILE, Signal.LATENCY
-    for instance in tick.service.instances[:MOST_ENDPOINTS]:
+    for instance in tick.service.instances[:MAX_ENDPOINT_SERIES]:
         value = fresh_signal_value(instance.signals, quantile)
         seconds[instance.name,] = fresh_signal_value(instance.signals, mean) if value is None else value
     return seconds
 
 
-def _queue(_: Service, tick: PolicyTick) -> Values:
+def _queue_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the queue's request counts by state: waiting, running and, for deferred jobs, due and late."""
     queue = known(tick.service.queue)
     if queue is None:
@@ -231,19 +235,19 @@ def _queue(_: Service, tick: PolicyTick) -> Values:
     return {("waiting",): queue.depth, ("running",): queue.in_flight, **due}
 
 
-def _weights(_: Service, tick: PolicyTick) -> Values:
+def _endpoint_weights(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the endpoint weights that a tick published, by instance; empty if it was not applied."""
     rows = (tick.applied and tick.plan.publish and tick.plan.publish.endpoints) or ()
-    return {(row.instance,): row.weight for row in rows[:MOST_ENDPOINTS]}
+    return {(row.instance,): row.weight for row in rows[:MAX_ENDPOINT_SERIES]}
 
 
-def _states(_: Service, tick: PolicyTick) -> Values:
+def _endpoint_state_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Count the endpoints in a tick's ranking by state."""
     counts = Count(row.state for row in (tick.plan.publish and tick.plan.publish.endpoints) or ())
     return {(state.value,): counts[state] for state in EndpointState if counts}
 
 
-def _replicas(_: Service, tick: PolicyTick) -> Values:
+def _hpa_replica_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the HPA's minimum, maximum and current replicas; empty if the HPA is unknown."""
     hpa = known(tick.service.hpa)
     if hpa is None:
@@ -251,7 +255,7 @@ def _replicas(_: Service, tick: PolicyTick) -> Values:
     return {("min",): hpa.spec.min_replicas, ("max",): hpa.spec.max_replicas, ("current",): hpa.current_replicas}
 
 
-def _would_set(_: Service, tick: PolicyTick) -> Values:
+def _would_set(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the limit and replica bounds that an unapplied tick would have written; empty if it was applied."""
     if tick.applied:
         return {}
@@ -260,33 +264,33 @@ def _would_set(_: Service, tick: PolicyTick) -> Values:
     return {("limit",): None if publish is None else publish.limit, **bounds}
 
 
-def _panic(_: Service, tick: PolicyTick) -> Values:
+def _panic(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return 1 if the tick's ranking is in panic mode and 0 if not; empty without a ranking."""
     return {(): int(tick.plan.publish.panic)} if tick.plan.publish and tick.plan.publish.endpoints else {}
 
 
 # fmt: off
-OF_POLICIES: tuple[tuple[str, str, str, Callable[[Service, PolicyTick], Values]], ...] = (
+POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick], Values]], ...] = (
     ("trimtab_changes_total", "Numbers changed.", "kind", lambda s, _: {(k,): n for k, n in dict(s.changed).items()}),
-    ("trimtab_samples", "Samples of the last tick.", "freshness", _samples),
-    ("trimtab_endpoint_weight_ratio", "Weight.", "instance", _weights),
+    ("trimtab_samples", "Samples of the last tick.", "freshness", _sample_counts),
+    ("trimtab_endpoint_weight_ratio", "Weight.", "instance", _endpoint_weights),
     ("trimtab_limit_requests", "Concurrency limit.", "", lambda s, _: {(): s.limit}),
     ("trimtab_overloaded", "1 while more replicas are needed and none can be added.", "",
         lambda _, tick: {(): int(tick.plan.overload is not None)}),
-    ("trimtab_hpa_replicas", "The HPA's bounds and replicas.", "of", _replicas),
+    ("trimtab_hpa_replicas", "The HPA's bounds and replicas.", "of", _hpa_replica_counts),
     ("trimtab_desired_replicas", "Replicas that the service needs now; no series while that is not known.", "",
         lambda _, tick: {(): tick.plan.desired_replicas}),
     ("trimtab_held", "1 while an actuator is held.", "actuator reason",
-        lambda _, tick: {(kind(hold.field), hold.reason.code.name): 1 for hold in tick.plan.holds}),
+        lambda _, tick: {(change_kind(hold.field), hold.reason.code.name): 1 for hold in tick.plan.holds}),
     ("trimtab_would_set", "What would be written, were the policy enforced by this replica: limit, min, max.", "of", _would_set),
     ("trimtab_ranking_expires_timestamp_seconds", "When the ranking in Redis expires, unless it is published again.", "",
         lambda s, _: {(): s.expires}),
     ("trimtab_panic", "1 while more than half of the instances fail and all weights are equal.", "", _panic),
-    ("trimtab_response_time_seconds", "Response time of an instance at the SLO's quantile, as it was read.", "instance", _responses),
+    ("trimtab_response_time_seconds", "Response time of an instance at the SLO's quantile, as it was read.", "instance", _instance_latencies),
     ("trimtab_slo_seconds", "Response time that the policy asks for.", "",
         lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.latency}),
-    ("trimtab_queue_requests", "Requests in the queue.", "state", _queue),
-    ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _states),
+    ("trimtab_queue_requests", "Requests in the queue.", "state", _queue_counts),
+    ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _endpoint_state_counts),
 )
 """Each per-policy metric's name, help text, extra label names, and the function that computes its values."""
 # fmt: on

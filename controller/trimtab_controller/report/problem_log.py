@@ -14,15 +14,15 @@ REMIND_AFTER_SECONDS = 600.0
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenProblem:
     """An ongoing problem: its message, when it began, and when it was last logged."""
 
     message: str
     since: float
-    said_at: float
+    logged_at: float
 
 
-Name = tuple[str, str]
+ProblemKey = tuple[str, str]
 """The system, and the policy key if only that policy is affected, else an empty string."""
 
 
@@ -39,11 +39,11 @@ class ProblemLog:
     """A logger of the start, continuation and end of each system's and policy's problems."""
 
     log: FilteringBoundLogger
-    _open: dict[Name, _Open] = field(default_factory=dict)
+    _open: dict[ProblemKey, _OpenProblem] = field(default_factory=dict)
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop the ongoing problems of policies that are not in `kept`, without logging a recovery."""
-        self._open = {name: told for name, told in self._open.items() if not name[1] or name[1] in kept}
+        self._open = {name: problem for name, problem in self._open.items() if not name[1] or name[1] in kept}
 
     def report(self, problems: Iterable[Problem], at: float, waiting: Collection[str] = ()) -> None:
         """Log new problems, reminders of long-running ones, and recoveries.
@@ -52,25 +52,29 @@ class ProblemLog:
             at: the current Unix time.
             waiting: the policies that this tick skipped, whose problems may not be over.
         """
-        now: dict[Name, str] = {}
+        current: dict[ProblemKey, str] = {}
         for problem in problems:
-            now.setdefault((problem.system, problem.policy), problem)
-        for name, line in now.items():
+            current.setdefault((problem.system, problem.policy), problem)
+        for name, line in current.items():
             open_problem = self._open.get(name)
             if open_problem is None:
-                self._open[name] = _Open(line, at, at)
+                self._open[name] = _OpenProblem(line, at, at)
                 self.log.warning("problem", **_fields(name), message=line)
-            elif at - open_problem.said_at >= REMIND_AFTER_SECONDS:
-                open_problem.message, open_problem.said_at = line, at
+            elif at - open_problem.logged_at >= REMIND_AFTER_SECONDS:
+                open_problem.message, open_problem.logged_at = line, at
                 self.log.warning("problem", **_fields(name), message=line, for_seconds=round(at - open_problem.since))
         # While a system is down it is not known whether a policy's own trouble with it is over.
-        over = [name for name in self._open if name not in now and (name[0], "") not in now and name[1] not in waiting]
-        for name in over:
+        recovered = [
+            name
+            for name in self._open
+            if name not in current and (name[0], "") not in current and name[1] not in waiting
+        ]
+        for name in recovered:
             ended = self._open.pop(name)
             self.log.info("recovered", **_fields(name), after_seconds=round(at - ended.since, 1))
 
 
-def _fields(name: Name) -> dict[str, str]:
+def _fields(name: ProblemKey) -> dict[str, str]:
     """Build the log fields for a problem: its system and, if any, its policy."""
     system, policy = name
     return {"system": system, "policy": policy} if policy else {"system": system}

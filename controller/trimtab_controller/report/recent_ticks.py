@@ -27,23 +27,23 @@ from trimtab_controller.model.tick_record import (
 )
 from trimtab_controller.policy.schema import LoadPolicy
 
-MOST_TICKS = 240
+MAX_TICKS = 240
 """The ticks kept per policy: one hour at the default interval."""
-MOST_TICKS_OF_ALL = 120_000
+MAX_TOTAL_TICKS = 120_000
 """The ticks kept across all policies, which bounds memory. With over 500 policies, each keeps fewer."""
-MOST_MOVES = 50
-MOST_LINES = 40
+MAX_CHANGES = 50
+MAX_CHARTED_INSTANCES = 40
 """The instances that get their own chart line: unhealthy ones first, then those with the largest weight."""
-AHEAD_SECONDS = 86_400.0
+SCHEDULE_LOOKAHEAD_SECONDS = 86_400.0
 FIGURES = tuple(dashboard_figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 0.0, ()))))
-KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
+CHANGE_KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
 """Change counters that start at 0, so that an alert sees the first change as an increase."""
 _EJECTED = frozenset({Code.Failing, Code.Slow})
-_Past: TypeAlias = "tuple[float, tuple[str, ...], array[float]]"
+_PackedTick: TypeAlias = "tuple[float, tuple[str, ...], array[float]]"
 
 
 @dataclass(slots=True)
-class Service:
+class PolicyHistory:
     """One policy's recent ticks and reporting state.
 
     Args:
@@ -53,26 +53,26 @@ class Service:
         changed: the number of applied changes, by kind.
         limit: the concurrency limit that this replica last set.
         expires: when the ranking in Redis expires.
-        told: the blocked changes, failures and changes of the last tick, to avoid logging them again.
-        kept_at: when a journal record was last written.
+        last_summary: the blocked changes, failures and changes of the last tick, to avoid logging them again.
+        journaled_at: when a journal record was last written.
         reporting: the instances that have reported metrics.
-        dark: those of them that had no fresh sample in the last tick.
+        silent_instances: those of them that had no fresh sample in the last tick.
     """
 
     policy: LoadPolicy | None = None
     since: float = 0.0
     last: PolicyTick | None = None
-    past: deque[_Past] = field(default_factory=lambda: deque(maxlen=MOST_TICKS))
-    moves: deque[tuple[float, bool, Change]] = field(default_factory=lambda: deque(maxlen=MOST_MOVES))
+    past: deque[_PackedTick] = field(default_factory=lambda: deque(maxlen=MAX_TICKS))
+    moves: deque[tuple[float, bool, Change]] = field(default_factory=lambda: deque(maxlen=MAX_CHANGES))
     standing: tuple[str, float] = ("", 0.0)
     changed: Counter[str] = field(default_factory=Counter)
     limit: int | None = None
     expires: float | None = None
-    told: tuple[object, object] = (((), ()), ())
-    kept_at: float = 0.0
+    last_summary: tuple[object, object] = (((), ()), ())
+    journaled_at: float = 0.0
     overloaded: bool = False
     reporting: set[str] = field(default_factory=set)
-    dark: set[str] = field(default_factory=set)
+    silent_instances: set[str] = field(default_factory=set)
 
     def add(self, tick: PolicyTick) -> None:
         """Record a tick: update the charts' data, the recent changes, the SLO status and the change counters."""
@@ -83,7 +83,7 @@ class Service:
         now, _ = slo_status(tick)
         if now != self.standing[0]:
             self.standing = now, plan.at
-        self.past.append((plan.at, *self._lines(tick)))
+        self.past.append((plan.at, *self._pack_chart_values(tick)))
         # The chart shows how weights move.
         self.moves.extend(
             (plan.at, tick.applied, change)
@@ -98,15 +98,15 @@ class Service:
             self.expires = None
         if tick.applied:
             if not self.changed:
-                self.changed.update(dict.fromkeys(KINDS, 0))
-            self.changed.update([kind(change.field) for change in plan.changes])
+                self.changed.update(dict.fromkeys(CHANGE_KINDS, 0))
+            self.changed.update([change_kind(change.field) for change in plan.changes])
 
-    def _lines(self, tick: PolicyTick) -> tuple[tuple[str, ...], array[float]]:
+    def _pack_chart_values(self, tick: PolicyTick) -> tuple[tuple[str, ...], array[float]]:
         """Return the names of a tick's charted instances, and an array of its figures, weights and latencies."""
         shares, service = current_weights(tick), tick.service
         names = tuple([instance.name for instance in service.instances])
-        if len(names) > MOST_LINES or not service.instances_complete:
-            names = tuple(row["instance"] for row in instance_rows(tick)[:MOST_LINES])
+        if len(names) > MAX_CHARTED_INSTANCES or not service.instances_complete:
+            names = tuple(row["instance"] for row in instance_rows(tick)[:MAX_CHARTED_INSTANCES])
         if self.past and self.past[-1][1] == names:
             names = self.past[-1][1]  # one tuple for many ticks
         seconds = {
@@ -146,31 +146,31 @@ class Service:
         }
 
 
-class History:
+class RecentTicks:
     """The recent ticks of all active policies, by policy key."""
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.clock = clock
-        self.services: dict[str, Service] = {}
+        self.services: dict[str, PolicyHistory] = {}
         self.elsewhere: Mapping[str, str] = {}
         """By policy, the replica that looks after it instead of this one."""
 
     def keep(self, policies: Iterable[LoadPolicy]) -> None:
         """Track exactly these policies, dropping others' history and resizing each buffer to fit the total limit."""
-        in_force = {policy.key: policy for policy in policies}
-        most = min(MOST_TICKS, max(1, MOST_TICKS_OF_ALL // max(1, len(in_force))))
-        services = {key: self.services.get(key) or self._new_service() for key in in_force}
+        active = {policy.key: policy for policy in policies}
+        max_ticks = min(MAX_TICKS, max(1, MAX_TOTAL_TICKS // max(1, len(active))))
+        services = {key: self.services.get(key) or self._new_service() for key in active}
         for key, service in services.items():
-            service.policy = in_force[key]
-            if service.past.maxlen != most:
-                service.past = deque(service.past, most)
+            service.policy = active[key]
+            if service.past.maxlen != max_ticks:
+                service.past = deque(service.past, max_ticks)
         self.services = services
 
-    def _new_service(self) -> Service:
+    def _new_service(self) -> PolicyHistory:
         """Create an empty policy history whose counters start now."""
-        return Service(since=self.clock.time())
+        return PolicyHistory(since=self.clock.time())
 
-    def add(self, tick: TickReport) -> list[tuple[Service, PolicyTick]]:
+    def add(self, tick: TickReport) -> list[tuple[PolicyHistory, PolicyTick]]:
         """Record a finished tick for each of its policies, and return each one's history with its part of the tick."""
         parts = [(self.services.setdefault(part.plan.policy, self._new_service()), part) for part in tick.parts()]
         for service, part in parts:
@@ -179,7 +179,7 @@ class History:
 
     def overview(self) -> list[dict[str, Any]]:
         """Return a short JSON summary of each policy, for the dashboard's front page."""
-        return [_short(service) for service in tuple(self.services.values()) if service.policy is not None]
+        return [_summarize(service) for service in tuple(self.services.values()) if service.policy is not None]
 
     def service(self, policy: str, now: float) -> dict[str, Any] | None:
         """Return one policy's dashboard details, or the name of the replica that handles it; None if it is unknown."""
@@ -190,56 +190,59 @@ class History:
             return None
         return {
             **service.latest(),
-            "schedules": _schedules(service.policy, now),
-            "moves": [_move(*move) for move in reversed(tuple(service.moves))],
-            "past": _past(tuple(service.past)),
+            "schedules": _upcoming_windows(service.policy, now),
+            "moves": [_change_as_json(*move) for move in reversed(tuple(service.moves))],
+            "past": _unpack_series(tuple(service.past)),
         }
 
 
-def kind(what: str) -> str:
+def change_kind(what: str) -> str:
     """Return the first word of a change's field, such as `weight`, which keeps instance names out of metric labels."""
     return what.partition(" ")[0]
 
 
-def _short(service: Service) -> dict[str, Any]:
+def _summarize(service: PolicyHistory) -> dict[str, Any]:
     """Summarize a policy's last tick and last change for the overview, with fewer instances and columns."""
     latest, moves = service.latest(), tuple(service.moves)
     rows = latest.get("instances")
     if rows is not None:
         columns = ("instance", "state", "weight", "latency", "age")
-        latest |= {"instances": [{key: row[key] for key in columns} for row in rows[:MOST_LINES]], "count": len(rows)}
-    return {**latest, "move": _move(*moves[-1]) if moves else None}
+        latest |= {
+            "instances": [{key: row[key] for key in columns} for row in rows[:MAX_CHARTED_INSTANCES]],
+            "count": len(rows),
+        }
+    return {**latest, "move": _change_as_json(*moves[-1]) if moves else None}
 
 
-def _move(at: float, written: bool, change: Change) -> dict[str, Any]:
+def _change_as_json(at: float, written: bool, change: Change) -> dict[str, Any]:
     """Convert a change, with its time, reason and whether it was written, to a JSON object."""
     why = {"why": str(change.reason), "code": change.reason.code.name}
     return {"at": at, "written": written, "field": change.field, "before": change.before, "after": change.after, **why}
 
 
-def _schedules(policy: LoadPolicy, now: float) -> list[dict[str, Any]]:
+def _upcoming_windows(policy: LoadPolicy, now: float) -> list[dict[str, Any]]:
     """List the policy's schedule windows that are open now or within the next 24 hours."""
     schedules = () if policy.spec.scaling is None else policy.spec.scaling.schedules
     return [
         {"name": s.name, "opens_at": w.opens_at, "closes_at": w.closes_at, "min_replicas": s.minReplicas}
         for s in schedules
-        for w in s.windows(now, now + AHEAD_SECONDS)
+        for w in s.windows(now, now + SCHEDULE_LOOKAHEAD_SECONDS)
     ]
 
 
-def _past(ticks: tuple[_Past, ...]) -> dict[str, Any]:
+def _unpack_series(ticks: tuple[_PackedTick, ...]) -> dict[str, Any]:
     """Convert packed ticks into one time series per figure and instance, with None for unknown values."""
     at = [tick[0] for tick in ticks]
-    own = {name: [_number(values[place]) for _, _, values in ticks] for place, name in enumerate(FIGURES)}
+    own = {name: [_json_number(values[place]) for _, _, values in ticks] for place, name in enumerate(FIGURES)}
     lines: dict[str, dict[str, list[float | None]]] = {}
     for place, (_, names, values) in enumerate(ticks):
         for number, name in enumerate(names):
             line = lines.setdefault(name, {"weight": [None] * len(at), "latency": [None] * len(at)})
-            line["weight"][place] = _number(values[len(FIGURES) + 2 * number])
-            line["latency"][place] = _number(values[len(FIGURES) + 2 * number + 1])
+            line["weight"][place] = _json_number(values[len(FIGURES) + 2 * number])
+            line["latency"][place] = _json_number(values[len(FIGURES) + 2 * number + 1])
     return {"at": at, **own, "instances": lines}
 
 
-def _number(value: float) -> float | None:
+def _json_number(value: float) -> float | None:
     """Round a float to four decimals for JSON, converting NaN to None."""
     return None if isnan(value) else round(value, 4)

@@ -20,20 +20,20 @@ from trimtab_controller.model.tick_record import decision_detail, decision_summa
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.problem_log import ProblemLog, systems_down
-from trimtab_controller.report.recent_ticks import Service
+from trimtab_controller.report.recent_ticks import PolicyHistory
 
-AGAIN_SECONDS = 300.0
+JOURNAL_REPEAT_SECONDS = 300.0
 """How often an unchanged decision is journaled again. Shorter gives fresher inputs but a larger journal."""
-MANY = 10
+MIN_POLICIES_TO_GROUP = 10
 """If this many policies fail for the same reason, they share one log line."""
 NOTABLE = frozenset({Result.REFUSED, Result.FAILED})
-MOST_NAMED = 3
+MAX_NAMED_INSTANCES = 3
 """The number of instances that a message about missing metrics lists by name."""
-SYSTEM_OF = {"publish": "Redis", "hpa": "Kubernetes", "event": "Kubernetes"}
+SYSTEM_BY_ACTUATOR = {"publish": "Redis", "hpa": "Kubernetes", "event": "Kubernetes"}
 
 
 @dataclass(slots=True)
-class Explainer:
+class TickReporter:
     """The reporter of ticks, which logs and journals a decision only when it is new or due for a repeat.
 
     `keep` writes a record to the journal, and returns an error message or None.
@@ -52,12 +52,12 @@ class Explainer:
     def explain(self, tick: TickReport) -> None:
         """Report a finished tick: log its decisions and problems, and update the metrics, health and journal."""
         parts = self.metrics.history.add(tick)
-        gaps = [line for service, part in parts if (line := gap(part.service, service))]
+        gaps = [line for service, part in parts if (line := detect_silent_instances(part.service, service))]
         read = frozenset(tick.snapshot.asked) - systems_down(tick.snapshot.problems)
-        problems = [*tick.snapshot.problems, *gaps, *_failures(tick.outcomes, read)]
+        problems = [*tick.snapshot.problems, *gaps, *_write_problems(tick.outcomes, read)]
         for service, part in parts:
-            self._decision(service, part, problems)
-            self._overload(service, part.plan)
+            self._report_decision(service, part, problems)
+            self._log_overload(service, part.plan)
         for outcome in tick.outcomes:
             if outcome.result is Result.REPLACED:
                 self.log.warning("replaced", policy=outcome.policy, message=outcome.detail)
@@ -74,7 +74,7 @@ class Explainer:
         self.metrics.last_tick.set(tick.at)
         self.health.tick_done(len(tick.plans), systems_asked, failed)
 
-    def _overload(self, service: Service, plan: Plan) -> None:
+    def _log_overload(self, service: PolicyHistory, plan: Plan) -> None:
         """Log a warning when a service becomes overloaded, and a message when it recovers."""
         was, now = service.overloaded, plan.overload
         service.overloaded = now is not None
@@ -89,28 +89,32 @@ class Explainer:
         elif now is None and was:
             self.log.info("overload over", policy=plan.policy)
 
-    def _decision(self, service: Service, tick: PolicyTick, problems: list[Problem]) -> None:
+    def _report_decision(self, service: PolicyHistory, tick: PolicyTick, problems: list[Problem]) -> None:
         """Log a policy's decision if it differs from the last one, and journal it if it is new, applied or due."""
         # Log a repeated hold only once, and likewise a change that an observe-only policy plans in every tick.
         # Waiting for the next step is never logged.
         plan = tick.plan
         holds = tuple((h.field, h.reason.code) for h in plan.holds if h.reason.code not in WAITING)
-        news = (holds, tuple((o.actuator, o.result) for o in tick.outcomes if o.result in NOTABLE))
+        summary = (holds, tuple((o.actuator, o.result) for o in tick.outcomes if o.result in NOTABLE))
         changes = tuple((c.field, c.before, c.after) for c in plan.changes)
-        told, service.told = service.told, (news, changes)
-        is_news = news != told[0] or (bool(changes) and changes != told[1])
+        previous, service.last_summary = service.last_summary, (summary, changes)
+        is_news = summary != previous[0] or (bool(changes) and changes != previous[1])
         if is_news:
             self.log.info("decision", **decision_summary(tick))
-        at, lasts = tick.service.at, bool(changes or plan.holds)
-        if self.keep and lasts and (is_news or (changes and tick.applied) or at - service.kept_at >= AGAIN_SECONDS):
-            service.kept_at = at
+        at, has_content = tick.service.at, bool(changes or plan.holds)
+        if (
+            self.keep
+            and has_content
+            and (is_news or (changes and tick.applied) or at - service.journaled_at >= JOURNAL_REPEAT_SECONDS)
+        ):
+            service.journaled_at = at
             problem = self.keep(at, {**decision_summary(tick), **decision_detail(tick)})
             self.metrics.journal.labels("lost" if problem else "kept").inc()
             if problem:
                 problems.append(Problem("journal", problem))
 
 
-def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Problem]:
+def _write_problems(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Problem]:
     """Convert failed writes into problems: per policy, or one for the system if all writes to it failed.
 
     Args:
@@ -119,7 +123,7 @@ def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Probl
     failed: dict[str, dict[str, str]] = defaultdict(dict)
     served = set[str]()
     for outcome in outcomes:
-        system = outcome.system or SYSTEM_OF.get(outcome.actuator, outcome.actuator)
+        system = outcome.system or SYSTEM_BY_ACTUATOR.get(outcome.actuator, outcome.actuator)
         if outcome.result is Result.FAILED:
             failed[system].setdefault(outcome.policy, outcome.detail)
         else:
@@ -129,8 +133,12 @@ def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Probl
         if system in served or (system == "Kubernetes" and system in read):
             # What is written for all of them together has no policy.
             same = Counter(detail for policy, detail in policies.items() if policy)
-            problems += [Problem(system, d, policy=p) for p, d in policies.items() if same[d] < MANY]
-            shared = {detail: policy for policy, detail in policies.items() if policy and same[detail] >= MANY}
+            problems += [Problem(system, d, policy=p) for p, d in policies.items() if same[d] < MIN_POLICIES_TO_GROUP]
+            shared = {
+                detail: policy
+                for policy, detail in policies.items()
+                if policy and same[detail] >= MIN_POLICIES_TO_GROUP
+            }
             problems += [
                 Problem(system, f"{same[d]} policies, such as {p}: {d}", partial=True) for d, p in shared.items()
             ]
@@ -139,28 +147,30 @@ def _failures(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list[Probl
     return problems
 
 
-def gap(seen: ServiceSnapshot, service: Service) -> Problem | None:
+def detect_silent_instances(snapshot: ServiceSnapshot, service: PolicyHistory) -> Problem | None:
     """Return a problem that names instances which used to report metrics but have had none for two ticks, or None.
 
     Updates the tracking sets in `service`. One missed tick is tolerated, since a scrape may have failed.
     """
-    if seen.metrics_problem is not None:
+    if snapshot.metrics_problem is not None:
         return None
-    serving = {i.name: i for i in seen.instances if i.serving}
+    serving = {i.name: i for i in snapshot.instances if i.serving}
     reporting = {name for name, instance in serving.items() if any_fresh(instance.signals)}
     silent = service.reporting - reporting
-    if seen.instances_complete:
+    if snapshot.instances_complete:
         silent &= serving.keys()
-    dark = sorted(silent & service.dark)
-    service.reporting, service.dark = reporting | silent, silent
-    if not dark:
+    still_silent = sorted(silent & service.silent_instances)
+    service.reporting, service.silent_instances = reporting | silent, silent
+    if not still_silent:
         return None
-    named = ", ".join(dark[:MOST_NAMED]) + (f" and {len(dark) - MOST_NAMED} more" if len(dark) > MOST_NAMED else "")
-    why = _why(serving[dark[0]]) if dark[0] in serving else "no series answered"
-    return Problem("Prometheus", f"no fresh sample of {named}: {why}; nothing is lowered", policy=seen.policy)
+    named = ", ".join(still_silent[:MAX_NAMED_INSTANCES]) + (
+        f" and {len(still_silent) - MAX_NAMED_INSTANCES} more" if len(still_silent) > MAX_NAMED_INSTANCES else ""
+    )
+    why = _silence_reason(serving[still_silent[0]]) if still_silent[0] in serving else "no series answered"
+    return Problem("Prometheus", f"no fresh sample of {named}: {why}; nothing is lowered", policy=snapshot.policy)
 
 
-def _why(instance: Instance) -> str:
+def _silence_reason(instance: Instance) -> str:
     """Explain why an instance has no fresh metrics, from its first invalid sample or else its first sample."""
     samples: list[Sample] = list(instance.signals.values())
     worst = next((s for s in samples if isinstance(s, Invalid)), samples[0] if samples else None)

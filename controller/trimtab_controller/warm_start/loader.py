@@ -21,33 +21,33 @@ from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.range_queries import build_history_queries, read_history
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
-from trimtab_controller.warm_start.seed import NEEDED, recalled
+from trimtab_controller.warm_start.seed import SEED_COLUMNS, seed_state
 
 DAY_SECONDS = 86400
-PATIENCE_SECONDS = 60.0
+LOAD_TIMEOUT_SECONDS = 60.0
 """The time allowed for one policy's history. Longer tolerates a slow Prometheus, but delays the other policies."""
-USEFUL_SECONDS = 600.0
+MAX_QUEUE_SECONDS = 600.0
 """A policy that has waited longer is skipped, since it has begun to learn from live traffic."""
 
 
-class Recall:
+class WarmStartLoader:
     """A background loader of initial scaling state from Prometheus history."""
 
     def __init__(self, settings: Settings, log: FilteringBoundLogger, clock: Clock = SYSTEM_CLOCK) -> None:
         self._settings = settings
         self._log = log
         self._clock = clock
-        self._found: dict[str, ReplicasState] = {}
-        self._asked: dict[str, float] = {}
+        self._loaded: dict[str, ReplicasState] = {}
+        self._requested_at: dict[str, float] = {}
         self._waiting: deque[LoadPolicy] = deque()
         self._reading = False
         self._lock = threading.Lock()
 
     def begin(self, policy: LoadPolicy) -> None:
         """Queue a scaling policy for loading in the background, unless it has been queued before."""
-        if policy.spec.scaling is None or policy.key in self._asked:
+        if policy.spec.scaling is None or policy.key in self._requested_at:
             return
-        self._asked[policy.key] = self._clock.monotonic()
+        self._requested_at[policy.key] = self._clock.monotonic()
         with self._lock:
             self._waiting.append(policy)
             if not self._reading:
@@ -56,14 +56,14 @@ class Recall:
 
     def take(self, policy: str) -> ReplicasState | None:
         """Remove and return a policy's loaded state; None if none is ready."""
-        return self._found.pop(policy, None)
+        return self._loaded.pop(policy, None)
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop the requests and results of every policy whose key is not in `kept`."""
-        for key in [*self._asked]:
+        for key in [*self._requested_at]:
             if key not in kept:
-                self._asked.pop(key)
-                self._found.pop(key, None)
+                self._requested_at.pop(key)
+                self._loaded.pop(key, None)
 
     def _next_policy(self) -> LoadPolicy | None:
         """Return the next policy to read; None tells the reading thread to end."""
@@ -74,42 +74,44 @@ class Recall:
     def _run(self) -> None:
         """Load each queued policy's initial state and log the outcome, until the queue is empty."""
         while policy := self._next_policy():
-            since = self._asked.get(policy.key)
+            since = self._requested_at.get(policy.key)
             if since is None:
                 continue
             try:
-                found = self._recalled(policy, self._clock.monotonic() - since)
+                state = self._load_state(policy, self._clock.monotonic() - since)
             except Exception as error:  # noqa: BLE001 - the daemon goes on without it
                 why = str(error) if isinstance(error, TrimtabError) else repr(error)
-                if policy.key in self._asked:
+                if policy.key in self._requested_at:
                     self._log.warning("no past", policy=policy.key, message=why, effect="it learns within an hour")
                 continue
-            if policy.key not in self._asked:  # it was forgotten meanwhile
+            if policy.key not in self._requested_at:  # it was forgotten meanwhile
                 continue
-            if found is None:
+            if state is None:
                 self._log.info("no past", policy=policy.key, message="it tells nothing of one replica under load")
             else:
-                self._found[policy.key] = found
+                self._loaded[policy.key] = state
                 self._log.info("past read", policy=policy.key, seconds=round(self._clock.monotonic() - since, 1))
 
-    def _recalled(self, policy: LoadPolicy, waited: float) -> ReplicasState | None:
+    def _load_state(self, policy: LoadPolicy, waited_seconds: float) -> ReplicasState | None:
         """Read a policy's last day from Prometheus and derive its initial scaling state; None if the data is
         insufficient.
         """
-        if waited > USEFUL_SECONDS:
-            raise TimedOut("Prometheus", f"the past of other policies took {waited:.0f} s")
+        if waited_seconds > MAX_QUEUE_SECONDS:
+            raise TimedOut("Prometheus", f"the past of other policies took {waited_seconds:.0f} s")
         server = PrometheusServer(
             policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings, self._clock
         )
         try:
             server.begin()
-            patience = Deadline.after(PATIENCE_SECONDS, self._clock)
+            deadline = Deadline.after(LOAD_TIMEOUT_SECONDS, self._clock)
             until = int(self._clock.time()) // MINUTE * MINUTE
-            asked = build_history_queries(server, policy, until - DAY_SECONDS, until)
-            queries = {column: query for column, query in asked.queries.items() if column in NEEDED}
-            past = read_history(server, replace(asked, queries=queries, patience=patience), until - DAY_SECONDS, until)
+            history_queries = build_history_queries(server, policy, until - DAY_SECONDS, until)
+            queries = {column: query for column, query in history_queries.queries.items() if column in SEED_COLUMNS}
+            past = read_history(
+                server, replace(history_queries, queries=queries, patience=deadline), until - DAY_SECONDS, until
+            )
         finally:
             server.close()
-        if patience.expired():
-            raise TimedOut("Prometheus", f"a day of history takes longer than {PATIENCE_SECONDS:.0f} s")
-        return recalled(policy, past)
+        if deadline.expired():
+            raise TimedOut("Prometheus", f"a day of history takes longer than {LOAD_TIMEOUT_SECONDS:.0f} s")
+        return seed_state(policy, past)

@@ -11,17 +11,17 @@ from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.replay.timeline import history_of
+from trimtab_controller.replay.timeline import build_timeline
 
-HOUR = 60
+ARRIVAL_HISTORY_MINUTES = 60
 """How much of the recent arrival rate is seeded."""
-SHOWN = {
+SUMMED_SIGNALS = {
     Signal.RATE: Column.RATE,
     Signal.IN_FLIGHT: Column.IN_FLIGHT,
     Signal.TOKENS: Column.ANSWER,
 }
 """Signals whose history columns are sums over the instances."""
-SAME = {
+AVERAGED_SIGNALS = {
     Signal.TTFT: Column.TTFT,
     Signal.ITL: Column.ITL,
     Signal.ITL_MEAN: Column.ITL_MEAN,
@@ -29,36 +29,45 @@ SAME = {
     Signal.LATENCY_QUANTILE: Column.QUANTILE,
 }
 """Signals whose history columns apply to each instance as they are."""
-NEEDED = frozenset({Column.RUNNING, Column.SERVING, Column.WAITING, Column.FAILED, *SHOWN.values(), *SAME.values()})
+SEED_COLUMNS = frozenset(
+    {
+        Column.RUNNING,
+        Column.SERVING,
+        Column.WAITING,
+        Column.FAILED,
+        *SUMMED_SIGNALS.values(),
+        *AVERAGED_SIGNALS.values(),
+    }
+)
 
 
-def recalled(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
+def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     """Learn a replica's capacity and the last hour's arrival rates from history; None if no capacity can be learned."""
     past = past.trimmed()
-    history = history_of(past, policy.spec.slo)
-    alone = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
-    policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=alone)})
-    sums = [(signal, past.column(column)) for signal, column in SHOWN.items()]
-    means = [(signal, past.column(column)) for signal, column in SAME.items()]
+    history = build_timeline(past, policy.spec.slo)
+    scaling_only = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
+    policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=scaling_only)})
+    sums = [(signal, past.column(column)) for signal, column in SUMMED_SIGNALS.items()]
+    means = [(signal, past.column(column)) for signal, column in AVERAGED_SIGNALS.items()]
     means.append((Signal.ERRORS, history.failed))
     memory = PolicyState()
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:
             continue
-        found = {signal: values[minute] / ready for signal, values in sums}
-        found |= {signal: values[minute] for signal, values in means}
-        signals = {signal: Fresh(value, 0.0) for signal, value in found.items() if not isnan(value)}
+        values_by_signal = {signal: values[minute] / ready for signal, values in sums}
+        values_by_signal |= {signal: values[minute] for signal, values in means}
+        signals = {signal: Fresh(value, 0.0) for signal, value in values_by_signal.items() if not isnan(value)}
         # The history has only fleet totals, so one average replica represents them all.
-        one = Instance("replica", "replica", signals, True, "replica")
+        instance = Instance("replica", "replica", signals, True, "replica")
         at = float(past.begins + MINUTE * minute)
-        _, memory = decide(policy, ServiceSnapshot(policy.key, at, (one,)), memory)
+        _, memory = decide(policy, ServiceSnapshot(policy.key, at, (instance,)), memory)
     learned = memory.replicas
     if learned.capacity is None or memory.at is None:
         return None
-    first = max(0, len(history) - HOUR)
-    came = tuple(
+    first = max(0, len(history) - ARRIVAL_HISTORY_MINUTES)
+    rate_history = tuple(
         (float(history.begins + MINUTE * minute), load)
         for minute, load in enumerate(history.load[first:], first)
         if not isnan(load)
     )
-    return ReplicasState(arrivals=ArrivalsState(memory.at, rate_history=came), capacity=learned.capacity)
+    return ReplicasState(arrivals=ArrivalsState(memory.at, rate_history=rate_history), capacity=learned.capacity)

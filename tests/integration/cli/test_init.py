@@ -12,7 +12,7 @@ from support.virtual_controller import run_commands_on
 from lab.clock import VirtualClock
 from lab.prometheus import PrometheusServer
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.commands.init.discovery import scraped
+from trimtab_controller.commands.init.discovery import find_model_servers
 from trimtab_controller.observe.prometheus import PrometheusServer as Client
 from trimtab_controller.settings import Settings
 
@@ -124,7 +124,9 @@ def test_a_server_is_found_from_its_first_scrape_on(prometheus):
     )
     with closing(server):
         server.begin()
-        found = scraped(lambda query: server.ask(query, SCRAPES[0] + 0.001, Deadline.after(PATIENCE_SECONDS)))
+        found = find_model_servers(
+            lambda query: server.ask(query, SCRAPES[0] + 0.001, Deadline.after(PATIENCE_SECONDS))
+        )
     assert sum(one.preset.name == "vllm" for one in found) == 4
 
 

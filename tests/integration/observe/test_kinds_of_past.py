@@ -6,7 +6,7 @@ import time
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
 from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
@@ -141,10 +141,10 @@ def told(backfilled_prometheus, tmp_path_factory):
         patch.setattr(
             "trimtab_controller.commands.replay.from_prometheus.print_safe", lambda words, *_: said.append(words)
         )
-        look_back(
+        run_backtests(
             Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
             (),
-            Wanted(told=str(folder), since="1d ago", as_json=True),
+            ReplayOptions(told=str(folder), since="1d ago", as_json=True),
         )
     found = json.loads(said.pop())["services"]
     return {service["policy"].partition("/")[2]: service for service in found}, said

@@ -14,11 +14,11 @@ from support.eventually import PATIENCE_SECONDS
 from support.pages import commands
 
 from lab.emulator.emulator import Emulator
-from trimtab_controller.commands.replay.from_prometheus import Wanted, look_back
+from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
 from trimtab_controller.errors import ConfigError
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
-from trimtab_controller.warm_start.loader import Recall
+from trimtab_controller.warm_start.loader import WarmStartLoader
 
 pytestmark = pytest.mark.integration
 
@@ -98,9 +98,9 @@ def replay(url, tmp_path, monkeypatch, capsys):
 
     def run(*names, settings=None, **more):
         more = {"told": "mine", "since": "1d ago", **more}
-        wanted = Wanted(as_json=True, **more)
+        wanted = ReplayOptions(as_json=True, **more)
         assert (
-            look_back(
+            run_backtests(
                 settings or Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
                 names,
                 wanted,
@@ -192,10 +192,10 @@ def test_a_file_is_enough_and_says_the_same_again(replay, refusing_address):
 def test_days_in_the_file_that_answer_other_questions_are_named(url, began, tmp_path, capsys):
     old = {"of": "models/llm", "mark": "other", "begins": began - 3 * 86400, "columns": {"rate": [1.0]}}
     (tmp_path / "history").write_text(json.dumps(old))
-    look_back(
+    run_backtests(
         Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
         (),
-        Wanted(told="mine", since="4d ago", save="history"),
+        ReplayOptions(told="mine", since="4d ago", save="history"),
     )
     assert "the first 3.0 days in the file were read with other `signals`" in capsys.readouterr().err
 
@@ -228,13 +228,13 @@ class Told:
 
 def test_a_policy_begins_with_what_its_past_tells(url):
     policy, log = LoadPolicy.model_validate(yaml.safe_load(POLICY)), Told()
-    recall = Recall(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
+    recall = WarmStartLoader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
     for _ in range(3):
         recall.begin(policy)  # as each tick does until something is known
     assert log.lines.get(timeout=PATIENCE_SECONDS)[0] == "past read"
     state = recall.take(policy.key)
-    assert 0.5 * SERVES < state.target.held < 1.1 * SERVES
-    assert len(state.arrivals.minutes) == 60
+    assert 0.5 * SERVES < state.capacity.safe_throughput < 1.1 * SERVES
+    assert len(state.arrivals.rate_history) == 60
     assert recall.take(policy.key) is None
     assert log.lines.empty()
 
@@ -250,7 +250,7 @@ def test_a_past_that_cannot_be_read_is_told_and_changes_nothing(url, refusing_ad
     text = POLICY.replace("service: llm", given.get("selector", "service: llm"))
     policy, log = LoadPolicy.model_validate(yaml.safe_load(text)), Told()
     asked_url = f"http://{refusing_address}" if given.get("is_down") else url
-    recall = Recall(Settings(prometheus_url=asked_url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
+    recall = WarmStartLoader(Settings(prometheus_url=asked_url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
     recall.begin(policy)
     event, fields = log.lines.get(timeout=PATIENCE_SECONDS)
     assert event == "no past"
@@ -262,7 +262,7 @@ def test_a_service_without_a_past_costs_the_others_nothing(url, tmp_path, capsys
     (tmp_path / "a.yaml").write_text(POLICY.replace("name: llm", "name: other").replace("service: llm", "service: no"))
     (tmp_path / "b.yaml").write_text(POLICY)
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
-    assert look_back(settings, (), Wanted(told=str(tmp_path), since="1d ago", as_json=True)) == 1
+    assert run_backtests(settings, (), ReplayOptions(told=str(tmp_path), since="1d ago", as_json=True)) == 1
     said = capsys.readouterr()
     assert [service["policy"] for service in json.loads(said.out)["services"]] == ["models/llm"], said.err
     assert 'has no series up{namespace="models",service="no"} in this time' in said.err
@@ -279,7 +279,7 @@ def test_a_prometheus_that_was_installed_just_now_says_how_much_it_has(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)
-    assert look_back(settings, (), Wanted(told=told)) == 1
+    assert run_backtests(settings, (), ReplayOptions(told=told)) == 1
     what = "models/llm" if told else "metrics"
     said = re.search(
         rf"Prometheus has (\d+) seconds of {what}; replay needs at least 5 minutes", capsys.readouterr().err
@@ -319,4 +319,4 @@ def test_one_clear_line_says_what_is_wrong(tmp_path, monkeypatch, name, wanted, 
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)
     with pytest.raises(ConfigError, match=words):
-        look_back(Settings(kubernetes="off"), (name,), Wanted(told="mine", **wanted))
+        run_backtests(Settings(kubernetes="off"), (name,), ReplayOptions(told="mine", **wanted))

@@ -9,7 +9,7 @@ from support.remote_write import sample, write
 
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.commands.init.discovery import scraped
+from trimtab_controller.commands.init.discovery import find_model_servers
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.model.sample import Signal
@@ -99,7 +99,7 @@ def test_init_and_replay_read_rewritten_names(url, observe):
     store(url, "collected", "p", VLLM, underscores)
     histories = []
     with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
-        targets = scraped(lambda query: server.ask(query, NOW, Deadline.after(PATIENCE_SECONDS)))
+        targets = find_model_servers(lambda query: server.ask(query, NOW, Deadline.after(PATIENCE_SECONDS)))
         for service in ("plain", "collected"):
             made = observe(service, "vllm", slo={"itl": "50ms"})[0]
             asked = range_queries.build_history_queries(server, made, NOW - 900, NOW)

@@ -20,7 +20,7 @@ from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.recent_ticks import MOST_TICKS, History
+from trimtab_controller.report.recent_ticks import MAX_TICKS, RecentTicks
 
 KEY, START, INTERVAL = "models/web", 1_700_000_000.0, 15.0
 HOSTILE = "<img src=x onerror=document.title='taken'>"
@@ -59,7 +59,7 @@ def played(history, rules, latencies, ticks=8):
 
 @pytest.fixture
 def history():
-    return History()
+    return RecentTicks()
 
 
 @pytest.fixture
@@ -211,9 +211,9 @@ def test_a_thousand_instances_make_a_short_page(history, url, tmp_path):
 
 def test_the_past_is_bounded_and_goes_with_its_policy(history, url):
     history.keep([policy()])
-    played(history, policy(), {"web-a": 0.1, "web-b": 0.2}, ticks=MOST_TICKS + 5)
+    played(history, policy(), {"web-a": 0.1, "web-b": 0.2}, ticks=MAX_TICKS + 5)
     past = ask(f"{url}/services/{KEY}")["past"]
-    assert len(past["at"]) == MOST_TICKS
+    assert len(past["at"]) == MAX_TICKS
     assert past["instances"]["web-b"]["latency"][-1] == 0.2
     history.keep([])
     assert ask(f"{url}/services")["services"] == []

@@ -8,7 +8,13 @@ import yaml
 from lab.clock import VirtualClock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.commands.init import templates
-from trimtab_controller.commands.init.discovery import SIGNS, ModelServer, Service, scraped, services
+from trimtab_controller.commands.init.discovery import (
+    DISTINGUISHING_METRICS,
+    DiscoveredService,
+    ModelServer,
+    find_model_servers,
+    group_into_services,
+)
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, read_cluster
 from trimtab_controller.observe.prometheus_response import QueryResult
@@ -32,7 +38,7 @@ def found(targets, workloads=(), scalers=()):
         workloads={("models", pod): ("Deployment", name) for pod, name in dict(workloads).items()},
         scalers={("models", ("Deployment", name)): AutoscalerInfo(HPA, name, 1, 4) for name in scalers},
     )
-    fleet, unclear = services(targets, cluster, nothing)
+    fleet, unclear = group_into_services(targets, cluster, nothing)
     return {service.name: (dict(service.target.selector), service.instances) for service in fleet}, unclear
 
 
@@ -48,12 +54,12 @@ def exporting(*metrics):
 
 
 def told_by(name):
-    return (*load_preset(name).requires, *SIGNS.get(name, ()))
+    return (*load_preset(name).requires, *DISTINGUISHING_METRICS.get(name, ()))
 
 
 @pytest.mark.parametrize("name", KNOWN)
 def test_a_server_is_known_by_the_metrics_that_its_preset_requires(name):
-    (target,) = scraped(exporting(*told_by(name)))
+    (target,) = find_model_servers(exporting(*told_by(name)))
     assert target.preset.name == name
 
 
@@ -61,20 +67,20 @@ def test_a_server_is_known_by_the_metrics_that_its_preset_requires(name):
     ("special", "general"), [("vllm", "fastapi"), ("triton-trtllm", "triton"), ("dynamo", "vllm"), ("tei", "fastapi")]
 )
 def test_of_several_that_fit_the_one_that_says_most_of_the_server(special, general):
-    (target,) = scraped(exporting(*told_by(special), *told_by(general)))
+    (target,) = find_model_servers(exporting(*told_by(special), *told_by(general)))
     assert target.preset.name == special
 
 
 def test_what_has_a_part_of_the_metrics_is_no_such_server():
-    assert scraped(exporting("vllm:num_requests_running")) == []
+    assert find_model_servers(exporting("vllm:num_requests_running")) == []
 
 
 def test_any_web_service_is_no_fastapi_server():
-    assert scraped(exporting("http_request_duration_seconds_count")) == []
+    assert find_model_servers(exporting("http_request_duration_seconds_count")) == []
 
 
 def test_a_server_is_known_by_native_histograms_too():
-    (target,) = scraped(exporting("vllm:num_requests_running", "vllm:e2e_request_latency_seconds"))
+    (target,) = find_model_servers(exporting("vllm:num_requests_running", "vllm:e2e_request_latency_seconds"))
     assert target.preset.name == "vllm"
 
 
@@ -108,8 +114,10 @@ def test_one_podmonitor_may_select_several_services():
 )
 def test_the_window_holds_four_scrapes(every, window):
     (target,) = pods("a", service="llm")
-    service = Service("models", "llm", target._replace(every=every), 1, "pod", "http://{pod_ip}:8000", None, None, ())
-    assert yaml.safe_load(templates.policy(service))["spec"]["signals"]["window"] == window
+    service = DiscoveredService(
+        "models", "llm", target._replace(every=every), 1, "pod", "http://{pod_ip}:8000", None, None, ()
+    )
+    assert yaml.safe_load(templates.render_policy(service))["spec"]["signals"]["window"] == window
 
 
 @pytest.mark.parametrize(
@@ -124,15 +132,15 @@ def test_the_window_holds_four_scrapes(every, window):
 )
 def test_the_slo_is_a_round_time_above_what_the_service_does(preset, slow, latency):
     (target,) = pods("a", service="llm", preset=preset)
-    service = Service("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", slow, None, ())
-    assert yaml.safe_load(templates.policy(service))["spec"]["slo"] == {"latency": latency}
+    service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", slow, None, ())
+    assert yaml.safe_load(templates.render_policy(service))["spec"]["slo"] == {"latency": latency}
 
 
 def test_a_server_of_llms_promises_what_is_measured_of_tokens():
     (target,) = pods("a", service="llm")
     tokens = {Signal.TTFT: 0.6, Signal.ITL: 0.021}
-    service = Service("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", 4.8, None, (), tokens)
-    text = templates.policy(service)
+    service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", 4.8, None, (), tokens)
+    text = templates.render_policy(service)
     assert yaml.safe_load(text)["spec"]["slo"] == {"ttft": "1s", "itl": "50ms"}
     assert "95 % took up to ttft 0.6 s and itl 0.021 s" in text
 
@@ -148,7 +156,7 @@ def test_a_server_of_llms_promises_what_is_measured_of_tokens():
 )
 def test_clients_reach_a_server_where_it_answers(preset, instances, endpoint):
     targets = [ModelServer(load_preset(preset), {"job": "model", "instance": name}, 15.0) for name in instances]
-    ((service,), _) = services(targets, ClusterInventory(), nothing)
+    ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
     assert service.endpoint == endpoint
 
 
@@ -236,19 +244,19 @@ def test_the_address_has_the_port_that_answers_and_not_the_one_that_is_scraped(s
     preset, scraped_port = server
     cluster = read_cluster(Kube(pod(**has), service), ["models"], Deadline.after(5, VirtualClock()))
     targets = pods("llm-0", preset=preset, service="llm", instance=f"10.0.0.1:{scraped_port}")
-    ((service,), _) = services(targets, cluster, nothing)
+    ((service,), _) = group_into_services(targets, cluster, nothing)
     assert service.endpoint == f"http://{{pod_ip}}:{port}"
 
 
 def test_a_server_that_is_also_scraped_through_its_sidecar_is_one():
     targets = [t for port in (8000, 15020) for t in pods("llm-0", service="llm", instance=f"10.0.0.1:{port}")]
-    ((service,), _) = services(targets, ClusterInventory(), nothing)
+    ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
     assert (service.key, service.endpoint, service.instances) == ("pod", "http://{pod_ip}:8000", 1)
 
 
 def test_each_rank_of_a_pod_is_an_instance():
     targets = [t for rank in range(8) for t in pods("llm-0", service="llm", instance=f"10.0.0.1:{8000 + rank}")]
-    ((service,), _) = services(targets, ClusterInventory(), nothing)
+    ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
     assert (service.key, service.endpoint, service.instances) == ("instance", "http://{instance}", 8)
 
 
@@ -263,9 +271,9 @@ def test_each_rank_of_a_pod_is_an_instance():
 )
 def test_the_autoscaler_is_found_whatever_it_scales(one, target):
     cluster = read_cluster(Kube(one, target=target), ["models"], Deadline.after(5, VirtualClock()))
-    ((service,), _) = services(pods("llm-0", service="llm"), cluster, nothing)
+    ((service,), _) = group_into_services(pods("llm-0", service="llm"), cluster, nothing)
     assert service.scaler.name == "llm"
-    assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in templates.policy(service)
+    assert f"scaleTargetRef: {{kind: {target[0]}, name: llm}}" in templates.render_policy(service)
     (advice,) = templates.manifest_advice([service])
     assert "remove minReplicas from the manifest of HPA models/llm." in advice
 
@@ -274,10 +282,10 @@ def test_an_hpa_that_another_controller_owns_is_left_to_it():
     kube = Kube(pod(), target=("StatefulSet", "llm"))
     (hpa,) = kube.answers["/apis/autoscaling/v2/namespaces/models/horizontalpodautoscalers"]
     hpa["metadata"]["ownerReferences"] = [{"kind": "InferenceService", "name": "iris", "controller": True}]
-    ((service,), _) = services(
+    ((service,), _) = group_into_services(
         pods("llm-0", service="llm"), read_cluster(kube, ["models"], Deadline.after(5, VirtualClock())), nothing
     )
-    assert "belongs to InferenceService iris" in templates.policy(service)
+    assert "belongs to InferenceService iris" in templates.render_policy(service)
     assert templates.manifest_advice([service]) == []
 
 
@@ -285,6 +293,6 @@ def test_a_canary_behind_the_same_service_leaves_the_stable_ones_autoscaler():
     targets = pods("a", "b", service="llm")
     workloads = {("models", "a"): ("Deployment", "stable"), ("models", "b"): ("Deployment", "canary")}
     scalers = {("models", ("Deployment", "stable")): AutoscalerInfo(HPA, "stable", 1, 4)}
-    ((service,), _) = services(targets, ClusterInventory(workloads=workloads, scalers=scalers), nothing)
+    ((service,), _) = group_into_services(targets, ClusterInventory(workloads=workloads, scalers=scalers), nothing)
     assert service.instances == 2
     assert service.scaler.name == "stable"

@@ -7,8 +7,8 @@ import pytest
 from journal_world import KEY, NOW
 
 from trimtab_controller.commands.explain import explain
-from trimtab_controller.commands.explain_text import Style, text
-from trimtab_controller.commands.time_args import ago, instant
+from trimtab_controller.commands.explain_text import Style, format_explanation
+from trimtab_controller.commands.time_args import format_age, parse_time
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.settings import Settings
 
@@ -28,10 +28,10 @@ def test_the_text_for_people(settings, capsys):
 
 def test_a_narrow_page_has_a_block_per_instance(settings, capsys):
     shown = run(settings, capsys, as_json=True)
-    lines = text(shown, Style(width=60)).splitlines()
+    lines = format_explanation(shown, Style(width=60)).splitlines()
     assert "  b" in lines
     assert any(line.startswith("    capacity: ") for line in lines)
-    assert "\x1b[1mWEIGHTS\x1b[0m" in text(shown, Style(60, colour=True))
+    assert "\x1b[1mWEIGHTS\x1b[0m" in format_explanation(shown, Style(60, colour=True))
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,9 @@ def test_what_the_bounds_do_by_themselves_is_said(settings, capsys, bounds, aske
     proposals = [{"field": name, "after": n, **row} for name, n in sets.items() if n is not None]
     scale = {"unknown": "403"} if asked is None else {"spec_replicas": asked, "status_replicas": asked}
     inputs = {**shown["record"]["inputs"], "scale": scale}
-    told = text({**shown, "record": {**shown["record"], "proposals": proposals, "inputs": inputs}}, Style())
+    told = format_explanation(
+        {**shown, "record": {**shown["record"], "proposals": proposals, "inputs": inputs}}, Style()
+    )
     line = next((line for line in told.splitlines() if "these bounds" in line), "")
     assert line.partition("these bounds ")[2] == words
 
@@ -127,11 +129,11 @@ def test_a_journal_without_records_says_so(settings, tmp_path, state):
     ],
 )
 def test_times_as_people_write_them(words, expected):
-    assert instant(words, NOW) == expected
+    assert parse_time(words, NOW) == expected
 
 
 @pytest.mark.parametrize(
     ("seconds", "words"), [(-1.0, "0 s"), (12.0, "12 s"), (300.0, "5 min"), (7200.0, "2 h"), (200000.0, "2 days")]
 )
 def test_ages_in_words(seconds, words):
-    assert ago(seconds) == words
+    assert format_age(seconds) == words

@@ -2,7 +2,7 @@
 
 from math import isnan, nan
 
-from trimtab_controller.commands.replay.history_file import Store, joined
+from trimtab_controller.commands.replay.history_file import HistoryFile, merge_histories
 from trimtab_controller.model.metric_history import Column, MetricHistory
 
 
@@ -11,16 +11,16 @@ def rates(begins, *values):
 
 
 def test_a_minute_that_is_forgotten_later_stays_known():
-    whole = joined("models/llm", [rates(60, 1.0, 2.0, 3.0), rates(120, nan, 4.0, 5.0)])
+    whole = merge_histories("models/llm", [rates(60, 1.0, 2.0, 3.0), rates(120, nan, 4.0, 5.0)])
     assert list(whole.column(Column.RATE)) == [1.0, 2.0, 4.0, 5.0]
 
 
 def test_a_file_gives_back_what_was_kept_and_passes_over_half_a_line(tmp_path):
     path = tmp_path / "history"
-    Store(path).add("a", rates(60, 1.0, nan, 3.0))
+    HistoryFile(path).add("a", rates(60, 1.0, nan, 3.0))
     with path.open("a") as file:
         file.write('{"of": "models/llm", "mark": "a", "beg')
-    store = Store(path)
+    store = HistoryFile(path)
     assert len(store.problems) == 1
     found = store.find("models/llm", "a", 60, 180).column(Column.RATE)
     assert (found[0], isnan(found[1]), found[2]) == (1.0, True, 3.0)

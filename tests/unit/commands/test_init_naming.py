@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from trimtab_controller.commands.init import command, templates
-from trimtab_controller.commands.init.discovery import ModelServer, Service
+from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
 from trimtab_controller.observe.cluster_inventory import ClusterInventory
 from trimtab_controller.policy.load import load_paths
 from trimtab_controller.policy.presets import load_preset
@@ -16,7 +16,7 @@ from trimtab_controller.settings import Settings
 def service(namespace, name, label=None):
     labels = {"namespace": namespace, "service": name if label is None else label, "pod": "p"}
     server = ModelServer(load_preset("vllm"), labels, 15.0)
-    return Service(namespace, name, server, 1, "pod", "http://{pod_ip}:8000", 1.0, None, ())
+    return DiscoveredService(namespace, name, server, 1, "pod", "http://{pod_ip}:8000", 1.0, None, ())
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_a_dangling_link_is_not_followed_out_of_the_folder(run_init, tmp_path):
 
 
 def test_kustomizations_keep_yaml_special_namespaces_as_text():
-    files = templates.installation(["2026.a.yaml"], "../manifests", Counter({"2026": 2, "no": 1}), {}, "")
+    files = templates.render_installation(["2026.a.yaml"], "../manifests", Counter({"2026": 2, "no": 1}), {}, "")
     root = yaml.safe_load(files["kustomization.yaml"])
     assert root["resources"] == ["../manifests/base", "no"]
     assert yaml.safe_load(root["transformers"][0])["metadata"]["namespace"] == "2026"

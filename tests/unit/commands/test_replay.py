@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 from journal_world import KEY, NOW
 
-from trimtab_controller.commands.replay.from_journal import run
+from trimtab_controller.commands.replay.from_journal import replay_journal
 from trimtab_controller.errors import ConfigError, TrimtabError
-from trimtab_controller.journal.read import after
+from trimtab_controller.journal.read import records_after
 from trimtab_controller.replay.journal_replay import snapshot_of
 from trimtab_controller.settings import Settings
 
 
 def replayed(settings, capsys, **more):
-    assert run(settings, KEY, since=more.pop("since", None), as_json=True, now=NOW) == 0
+    assert replay_journal(settings, KEY, since=more.pop("since", None), as_json=True, now=NOW) == 0
     return json.loads(capsys.readouterr().out)
 
 
@@ -38,7 +38,7 @@ def test_an_edited_policy_shows_which_numbers_would_be_others(settings, capsys):
     numbers = {name: pair for step in shown["differ"] for name, pair in step["numbers"].items()}
     assert numbers["limit"]["now"] > numbers["limit"]["then"]
     assert abs(numbers["weight a"]["now"] - 1 / 3) < abs(numbers["weight a"]["then"] - 1 / 3)
-    assert run(settings, "model-service", since="2026-11-27T14:00:10Z", as_json=False, now=NOW) == 0
+    assert replay_journal(settings, "model-service", since="2026-11-27T14:00:10Z", as_json=False, now=NOW) == 0
     text = capsys.readouterr().out
     assert text.startswith(
         "models/model-service  2 of 2 records replayed, 2026-11-27T14:00:15Z to 2026-11-27T14:00:30Z"
@@ -47,7 +47,7 @@ def test_an_edited_policy_shows_which_numbers_would_be_others(settings, capsys):
 
 
 def test_a_record_becomes_the_snapshot_that_made_it(settings):
-    records = after(Path(settings.journal), KEY, 0.0)
+    records = records_after(Path(settings.journal), KEY, 0.0)
     snapshot = snapshot_of(records[-1])
     b = next(i for i in snapshot.instances if i.name == "b")
     assert {s.value: type(x).__name__ for s, x in b.signals.items()} == {
@@ -74,7 +74,7 @@ def test_a_record_becomes_the_snapshot_that_made_it(settings):
 )
 def test_one_clear_line_says_what_is_wrong(settings, more, since, error, words):
     with pytest.raises(error, match=words):
-        run(replace(settings, **more), KEY, since=since, as_json=False, now=NOW)
+        replay_journal(replace(settings, **more), KEY, since=since, as_json=False, now=NOW)
 
 
 def test_a_policy_that_only_the_journal_knows_cannot_decide(settings, tmp_path):
@@ -82,4 +82,4 @@ def test_a_policy_that_only_the_journal_knows_cannot_decide(settings, tmp_path):
     (Path(settings.policies) / "model-service.yaml").replace(tmp_path / "none" / "x.txt")
     empty = Settings(policies=str(tmp_path / "none"), journal=settings.journal)
     with pytest.raises(ConfigError):
-        run(empty, KEY, since=None, as_json=False, now=NOW)
+        replay_journal(empty, KEY, since=None, as_json=False, now=NOW)

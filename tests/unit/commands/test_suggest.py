@@ -4,15 +4,15 @@ import re
 
 import pytest
 
-from trimtab_controller.commands.replay.policy_edit import write
-from trimtab_controller.commands.replay.report_html import page, service
+from trimtab_controller.commands.replay.policy_edit import apply_suggestion
+from trimtab_controller.commands.replay.report_html import render_page, render_service
 from trimtab_controller.errors import ConfigError
 from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.replay.backtest import Replayed
+from trimtab_controller.replay.backtest import BacktestResult
 from trimtab_controller.replay.capacity_fit import Capacity
 from trimtab_controller.replay.simulator import Run
-from trimtab_controller.replay.suggest import Change
-from trimtab_controller.replay.timeline import History
+from trimtab_controller.replay.suggest import SuggestedChange
+from trimtab_controller.replay.timeline import Timeline
 
 HEAD = """\
 # mine
@@ -49,7 +49,7 @@ def test_one_number_is_changed(tmp_path, before, after):
     path = tmp_path / "llm.yaml"
     path.write_text(HEAD + before)
     item = PolicyStore(tmp_path).load().loaded[0]
-    assert str(path) in write(item.source, Change("minReplicas", 6, 2, Run((), ())))
+    assert str(path) in apply_suggestion(item.source, SuggestedChange("minReplicas", 6, 2, Run((), ())))
     assert path.read_text() == HEAD + after
     assert PolicyStore(tmp_path).load().policies[0].spec.scaling.min.floor == 2
 
@@ -59,15 +59,19 @@ def test_a_policy_without_a_file_is_not_written(tmp_path):
     item = PolicyStore(tmp_path).load().loaded[0]
     (tmp_path / "llm.yaml").unlink()
     with pytest.raises(ConfigError, match="write minReplicas: 2 into"):
-        write(item.source, Change("minReplicas", 6, 2, Run((), ())))
+        apply_suggestion(item.source, SuggestedChange("minReplicas", 6, 2, Run((), ())))
 
 
 def test_the_page_loads_nothing_and_takes_text_as_text():
-    history = History(60, (2.0,) * 300, (2.0,) * 300, (5.0,) * 300, (0.5,) * 300, (), (), (), (), (), (), (True,) * 300)
+    history = Timeline(
+        60, (2.0,) * 300, (2.0,) * 300, (5.0,) * 300, (0.5,) * 300, (), (), (), (), (), (), (True,) * 300
+    )
     runs = {"ran": Run(history.ran, (0.0,) * 300), "policy": Run((1.0,) * 300, (0.0,) * 299 + (None,))}
     moves = ((60.0, "minReplicas 2 -> 1: <script>calm</script>"),)
-    verdict = Replayed("models/llm", history, 1.0, Capacity(6.0, True), 60.0, None, runs, notes=("<b>",), moves=moves)
-    text = page([service(verdict, 2.5)])
+    verdict = BacktestResult(
+        "models/llm", history, 1.0, Capacity(6.0, True), 60.0, None, runs, notes=("<b>",), moves=moves
+    )
+    text = render_page([render_service(verdict, 2.5)])
     assert "It would have saved 50% of the replica-hours, about 12 dollars" in text
     assert "&lt;script&gt;calm" in text
     assert not re.findall(r"<script|<b>|src=|href=|url\(|@import", text)

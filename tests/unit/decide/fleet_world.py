@@ -9,7 +9,7 @@ from decide_world import demand_policy, instance, snapshot
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
-from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
 from trimtab_controller.model.sample import Absent, Signal
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, Known, ResourceTarget, ScaleView
 from trimtab_controller.model.state import PolicyState
@@ -58,7 +58,7 @@ class Fleet:
             Pod(f"{n}", ready=n < ready, started_at=start, ready_changed_at=start + (n < ready) * WARM)
             for n, start in enumerate(self.started)
         )
-        found = Seen(
+        found = SyncInputs(
             Replicas(len(pods), len(pods)), pods, ({p.name: PodMetric(cpu, self.at, 30.0) for p in pods[:ready]},)
         )
         done, self.history = sync(

@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.schedule import floor
+from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
-from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.sample import Signal, Stale
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import PolicyState
@@ -83,7 +83,7 @@ def test_a_run_under_schedules_demand_and_faults(rules, at, loads, running):
         pods = tuple(Pod(f"p{n}") for n in range(running))
         used = {p.name: PodMetric(round(1000 * min(full, 1.0))) for p in pods}
         spec = Hpa((Utilization(70),), low, high)
-        done, history = sync(spec, Seen(Replicas(running, running), pods, (used,)), history, at=at)
+        done, history = sync(spec, SyncInputs(Replicas(running, running), pods, (used,)), history, at=at)
         assert not done.bypassed or done.desired > running or running > scaling.max.floor
         running, at = done.desired, at + 15.0
 
@@ -93,7 +93,7 @@ def test_the_floor_of_schedules_never_goes_down_on_the_way_to_a_window(rules, at
     scaling = rules.spec.scaling
     only = [scaling.model_copy(update={"schedules": [s]}) for s in scaling.schedules]
     for one in only:
-        found = [floor(one, at + 15.0 * n, 15.0, one.warmUp) for n in range(60)]
+        found = [schedule_floor(one, at + 15.0 * n, 15.0, one.warmUp) for n in range(60)]
         sizes = [0 if f is None else f.replicas for f in found]
         peak = sizes.index(max(sizes))
         rising = sizes[:peak]

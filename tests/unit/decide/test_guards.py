@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.proposal import Move
-from trimtab_controller.decide.replicas.guards import MAX, MIN, Limits, at_once, guarded_bounds
+from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext, guard_bounds, replicas_forced_by_bounds
 from trimtab_controller.hpa_model.behavior import Behavior, Event, History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
-from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState
 
@@ -18,7 +18,7 @@ RESTED = ReplicasState(hpa_seen_at=0.0)
 
 
 def limits(rules, asked, running, missing=None):
-    return Limits(rules, 1e6, RESTED, asked, running, missing)
+    return GuardContext(rules, 1e6, RESTED, asked, running, missing)
 
 
 @st.composite
@@ -51,9 +51,9 @@ def test_within_one_sync_a_guarded_write_starts_no_more_than_a_step_and_stops_no
     world, cpu, behavior, recommended, missing
 ):
     rules, low, high, most, asked, exist = world
-    safe_low, safe_high = guarded_bounds(low, high, limits(rules, asked, most, missing))
+    safe_low, safe_high = guard_bounds(low, high, limits(rules, asked, most, missing))
     pods = tuple(Pod(f"{n}") for n in range(asked))
-    seen = Seen(Replicas(asked, exist), pods, ({p.name: PodMetric(10 * cpu) for p in pods},))
+    seen = SyncInputs(Replicas(asked, exist), pods, ({p.name: PodMetric(10 * cpu) for p in pods},))
     history = History(tuple(Event(900.0, n) for n in recommended))
 
     def replicas(low, high):
@@ -66,15 +66,15 @@ def test_within_one_sync_a_guarded_write_starts_no_more_than_a_step_and_stops_no
     # What a lower min lets go is for the HPA's own metrics to stop, and no more than a step of it.
     assert after >= min(asked, before, unsteered), "no pod stops that the plain HPA would have kept"
     assert after >= min(asked, before) - (step if safe_low.fewer else 0)
-    at_rest = at_once(low.before, high.before, asked)
-    assert at_once(safe_low.after, safe_high.after, asked) >= min(asked, at_rest)
+    at_rest = replicas_forced_by_bounds(low.before, high.before, asked)
+    assert replicas_forced_by_bounds(safe_low.after, safe_high.after, asked) >= min(asked, at_rest)
 
 
 @given(st.integers(0, 60), counts, counts)
 def test_the_rule_is_the_models(asked, one, other):
     low, high = sorted((one, other))
-    found, _ = sync(Hpa((), low, high), Seen(Replicas(asked, asked), (), ()), History(), at=1000.0)
-    assert at_once(low, high, asked) == found.desired
+    found, _ = sync(Hpa((), low, high), SyncInputs(Replicas(asked, asked), (), ()), History(), at=1000.0)
+    assert replicas_forced_by_bounds(low, high, asked) == found.desired
 
 
 @pytest.mark.parametrize(
@@ -94,5 +94,5 @@ def test_the_rule_is_the_models(asked, one, other):
 def test_writes_that_would_start_or_stop_pods_at_once(stands, wanted, asked, most, expected):
     spec = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 1, "to": 40}, "maxReplicas": {"from": 1, "to": 40}}
     low, high = (Move(name, *pair) for name, pair in zip((MIN, MAX), zip(stands, wanted, strict=True), strict=True))
-    low, high = guarded_bounds(low, high, limits(policy(scaling=spec).spec.scaling, asked, most))
+    low, high = guard_bounds(low, high, limits(policy(scaling=spec).spec.scaling, asked, most))
     assert (low.after, high.after) == expected

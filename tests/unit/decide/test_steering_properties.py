@@ -12,7 +12,7 @@ from test_floors_properties import START, broken, schedules
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, PodMetric, Replicas, Utilization
-from trimtab_controller.hpa_model.sync import Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
 from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, CpuTargetState, PodStartup
 from trimtab_controller.model.snapshot import Known, ResourceTarget
 from trimtab_controller.model.state import PolicyState
@@ -60,7 +60,7 @@ def whole_memories(draw):
     replicas = replace(
         memory.replicas,
         arrivals=draw(st.none() | came),
-        target=draw(st.none() | work),
+        capacity=draw(st.none() | work),
         cpu_target=draw(tuned),
         warm_ups=tuple(draw(pods)),
     )
@@ -172,7 +172,7 @@ def test_a_run_with_faults_and_restarts_against_the_model_of_the_hpa(rules, at, 
             low, high, cpu = after.min_replicas, after.max_replicas, cpu_of(after)
         pods = tuple(Pod(f"p{n}") for n in range(running))
         used = {p.name: PodMetric(round(1000 * min(full, 1.0))) for p in pods}
-        found = Seen(Replicas(running, running), pods, (used,))
+        found = SyncInputs(Replicas(running, running), pods, (used,))
         steered, history = sync(Hpa((Utilization(cpu),), low, high), found, history, at=at)
         assert not steered.bypassed or steered.desired > running or running > scaling.max.floor
         assert steered.desired <= max(running, low) + max(step, 4, running), "the HPA's own rate, or a step of ours"

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.replicas.guards import at_once
+from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
 from trimtab_controller.hpa_model.behavior import Behavior, Direction, History, RatePolicy, Select
 from trimtab_controller.hpa_model.replica_calculator import (
     AverageValue,
@@ -13,7 +13,7 @@ from trimtab_controller.hpa_model.replica_calculator import (
     Timing,
     Utilization,
 )
-from trimtab_controller.hpa_model.sync import Controller, Hpa, Seen, sync
+from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
 
 SLOW = Direction((RatePolicy("Pods", 1, 60.0),), window_seconds=0.0)
 
@@ -21,7 +21,7 @@ SLOW = Direction((RatePolicy("Pods", 1, 60.0),), window_seconds=0.0)
 def look(replicas, percent, failed=()):
     pods = tuple(Pod(f"p{i}") for i in range(replicas))
     reads = [{p.name: PodMetric(percent * 10) for p in pods} if percent is not None else Failed("down")]
-    return Seen(Replicas(replicas, replicas), pods, (*reads, *failed))
+    return SyncInputs(Replicas(replicas, replicas), pods, (*reads, *failed))
 
 
 def run(hpa, replicas, percents, *, every=15.0, controller=None):
@@ -95,7 +95,7 @@ def test_a_run(behavior, start, percents, expected):
 def test_bounds_beyond_what_runs_act_at_once(least, most, current, percent, expected):
     hpa = simple(least, most, Behavior(up=SLOW, down=SLOW))
     done, _ = sync(hpa, look(current, percent), History(), at=0.0)
-    assert done.desired == at_once(least, most, current) == expected
+    assert done.desired == replicas_forced_by_bounds(least, most, current) == expected
     assert done.bypassed == (expected != current)
 
 
@@ -138,7 +138,7 @@ def test_a_fleet_put_to_sleep_by_the_hpa_wakes_and_one_switched_off_does_not():
     hpa = Hpa((AverageValue(1000),), 0, 10)
 
     def seen(count, value):
-        return Seen(Replicas(count, count), tuple(Pod(f"p{i}") for i in range(count)), (value,))
+        return SyncInputs(Replicas(count, count), tuple(Pod(f"p{i}") for i in range(count)), (value,))
 
     _, history = sync(hpa, seen(1, 1000), History(), at=-15.0, controller=gate)
     done, history = sync(hpa, seen(1, 0), history, at=0.0, controller=gate)

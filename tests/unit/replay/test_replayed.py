@@ -5,16 +5,16 @@ from math import isnan, nan
 import pytest
 from past_world import BEGINS, past, policy
 
-from trimtab_controller.commands.replay.report import as_text, words
+from trimtab_controller.commands.replay.report import as_text, conclusions
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 from trimtab_controller.policy.base import Slo
-from trimtab_controller.replay.backtest import _trust, replayed
-from trimtab_controller.replay.baselines import fixed, last_week
-from trimtab_controller.replay.capacity_fit import Capacity, fit, told
+from trimtab_controller.replay.backtest import _score_on_holdout, run_backtest
+from trimtab_controller.replay.baselines import best_fixed_target, simulate_last_week
+from trimtab_controller.replay.capacity_fit import Capacity, breach_probabilities, fit_capacity
 from trimtab_controller.replay.simulator import Run
 from trimtab_controller.replay.suggest import suggest
-from trimtab_controller.replay.timeline import history_of, warm_up_seconds
+from trimtab_controller.replay.timeline import build_timeline, warm_up_seconds
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 SLO = policy().spec.slo
@@ -31,7 +31,7 @@ SLO = policy().spec.slo
     ],
 )
 def test_the_capacity_of_a_replica_is_found_where_the_limit_was_met(given, serves):
-    found = fit(history_of(past(**given), SLO))
+    found = fit_capacity(build_timeline(past(**given), SLO))
     assert found.reached
     assert found.per_second == pytest.approx(serves, rel=0.05)
 
@@ -39,11 +39,11 @@ def test_the_capacity_of_a_replica_is_found_where_the_limit_was_met(given, serve
 def test_figures_that_lag_behind_a_quick_load_make_no_replica_smaller():
     world = past(ran=lambda minute: 5 if minute // 10 % 2 else 9)
     world.columns["ttft"][:] = [nan, *world.columns["ttft"][:-1]]
-    assert fit(history_of(world, SLO)).per_second > 0.85 * 3.5
+    assert fit_capacity(build_timeline(world, SLO)).per_second > 0.85 * 3.5
 
 
 def test_a_limit_that_was_never_met_is_no_limit():
-    found = fit(history_of(past(peak=12.0), SLO))
+    found = fit_capacity(build_timeline(past(peak=12.0), SLO))
     assert not found.reached
     assert 1.7 < found.per_second <= 2.1, "the most that was served for ten minutes"
 
@@ -52,18 +52,18 @@ def test_bad_minutes_that_do_not_answer_to_the_load_are_no_limit():
     world = past(peak=12.0)
     for minute in range(0, 2880, 60):
         world.columns["ttft"][minute] = 9.0
-    assert not fit(history_of(world, SLO)).reached
+    assert not fit_capacity(build_timeline(world, SLO)).reached
 
 
 def test_what_broke_the_slo_for_another_reason_is_not_said_to_be_cured():
     world = past(days=0.5, ran=3, peak=9.0)
     for minute in range(0, 720, 20):
         world.columns["ttft"][minute] = 9.0
-    verdict = replayed(policy(minReplicas=6), world)
+    verdict = run_backtest(policy(minReplicas=6), world)
     ran, ours = verdict.runs["ran"], verdict.runs["policy"]
     assert ran.minutes_over == 36
     assert ours.minutes_over + ours.minutes_unknown >= 36
-    assert next(words(verdict, None)).startswith("No gain here: this policy would have needed 95% more"), (
+    assert next(conclusions(verdict, None)).startswith("No gain here: this policy would have needed 95% more"), (
         "36 of 720 minutes do not count"
     )
 
@@ -72,22 +72,25 @@ def test_nor_is_it_where_a_limit_was_met_too():
     world, nights = past(), [*range(20, 300, 20), *range(1460, 1740, 20)]
     for minute in nights:
         world.columns["ttft"][minute] = 9.0
-    verdict = replayed(policy(), world)
+    verdict = run_backtest(policy(), world)
     assert verdict.capacity.reached
     assert all(verdict.runs["policy"].over[minute] in {1.0, None} for minute in nights)
 
 
 def test_fewer_replicas_than_were_seen_break_the_slo_sooner_and_more_of_them_no_later():
-    capacity = Capacity(10.0, reached=True, spread=0.04, among=4.0)
-    one, two, four, nine = (told(capacity, [9.0 * count], [count])[0] for count in (1.0, 2.0, 4.0, 9.0))
+    capacity = Capacity(10.0, reached=True, spread=0.04, observed_replicas=4.0)
+    one, two, four, nine = (breach_probabilities(capacity, [9.0 * count], [count])[0] for count in (1.0, 2.0, 4.0, 9.0))
     assert one == pytest.approx(0.5)
     assert one > two > four == pytest.approx(nine)
-    assert fit(history_of(past(ran=5), SLO)).among == 5
+    assert fit_capacity(build_timeline(past(ran=5), SLO)).observed_replicas == 5
 
 
 def test_a_load_that_many_replicas_served_is_not_promised_of_few():
-    capacity = fit(history_of(past(peak=12.0, ran=6), SLO))
-    one, two, six, nine = (told(capacity, [capacity.half * count], [count])[0] for count in (1.0, 2.0, 6.0, 9.0))
+    capacity = fit_capacity(build_timeline(past(peak=12.0, ran=6), SLO))
+    one, two, six, nine = (
+        breach_probabilities(capacity, [capacity.rps_at_half_breach * count], [count])[0]
+        for count in (1.0, 2.0, 6.0, 9.0)
+    )
     assert (capacity.reached, one, two, six, nine) == (False, None, None, 0.0, 0.0)
 
 
@@ -102,18 +105,20 @@ def test_a_load_that_many_replicas_served_is_not_promised_of_few():
 def test_one_replica_alone_needs_more_room_the_fewer_requests_it_has_at_a_time(inside, share):
     world = past(peak=12.0, ran=6)
     world.columns[Column.IN_FLIGHT][:] = [inside] * 2880
-    capacity = fit(history_of(world, SLO))
-    assert capacity.tried(1.0) / capacity.half == pytest.approx(share, abs=0.01)
+    capacity = fit_capacity(build_timeline(world, SLO))
+    assert capacity.proven_rps(1.0) / capacity.rps_at_half_breach == pytest.approx(share, abs=0.01)
 
 
 @pytest.mark.parametrize("name", ["policy", "fixed"])
 def test_nor_does_any_scaler_save_by_it(name):
-    verdict = replayed(policy(minReplicas=1), past(days=0.6, ran=16, peak=12.0))
+    verdict = run_backtest(policy(minReplicas=1), past(days=0.6, ran=16, peak=12.0))
     run, load, capacity = verdict.runs[name], verdict.history.load, verdict.capacity
     assert min(run.replicas) < 8
     assert "peaks even out less" in as_text(verdict, None)
     assert all(
-        count * capacity.tried(count) >= came for count, came in zip(run.replicas[1:], load, strict=False) if count < 12
+        count * capacity.proven_rps(count) >= came
+        for count, came in zip(run.replicas[1:], load, strict=False)
+        if count < 12
     )
 
 
@@ -121,7 +126,7 @@ def test_nor_does_any_scaler_save_by_it(name):
     ("least", "doubts"), [pytest.param(1, True, id="near the limit"), pytest.param(12, False, id="with much room")]
 )
 def test_it_is_told_where_the_bad_minutes_depend_on_a_limit_that_was_found_just_right(least, doubts):
-    verdict = replayed(policy(minReplicas=least), past(days=0.7))
+    verdict = run_backtest(policy(minReplicas=least), past(days=0.7))
     assert verdict.capacity.reached
     assert ("if it is so much less" in as_text(verdict, None)) is doubts
 
@@ -131,14 +136,14 @@ def test_what_ends_after_a_long_queue_did_not_come_then():
     world = past(days=0.1, tokens=lambda _: (nan, nan))
     world.columns["rate"][:] = [16.0 if 50 < minute <= 61 else 10.0 if minute == 62 else 4.0 for minute in range(144)]
     world.columns["waiting"][:] = [720.0 * (60 - minute) if 50 <= minute < 60 else 0.0 for minute in range(144)]
-    assert history_of(world, SLO).load[52:70] == pytest.approx([4.0] * 18)
+    assert build_timeline(world, SLO).load[52:70] == pytest.approx([4.0] * 18)
 
 
 def test_load_is_counted_in_tokens_where_the_server_counts_them():
     # On the second day requests are twice as large: by requests, the limit would lie at two loads at once.
     world = past(tokens=lambda minute: (340.0, 200.0) if minute < 1440 else (680.0, 400.0), peak=18.0)
-    history = history_of(world, SLO)
-    trust = _trust(history)
+    history = build_timeline(world, SLO)
+    trust = _score_on_holdout(history)
     assert history.tokens
     assert trust.right >= 0.95 * trust.minutes
 
@@ -148,12 +153,12 @@ def test_how_long_a_new_replica_takes_is_seen():
     for minute in range(2880):
         if minute >= 4:
             world.columns["serving"][minute] = min(world.columns["running"][minute - 4 : minute + 1])
-    assert warm_up_seconds(history_of(world, SLO)) == 240.0
-    assert warm_up_seconds(history_of(past(), SLO)) is None
+    assert warm_up_seconds(build_timeline(world, SLO)) == 240.0
+    assert warm_up_seconds(build_timeline(past(), SLO)) is None
 
 
 def test_a_policy_saves_at_night_and_keeps_the_slo():
-    verdict = replayed(policy(), past(days=0.6, ran=8, peak=24.0))
+    verdict = run_backtest(policy(), past(days=0.6, ran=8, peak=24.0))
     ran, ours = verdict.runs["ran"], verdict.runs["policy"]
     assert ours.hours < 0.9 * ran.hours
     assert ours.minutes_over <= 10
@@ -161,7 +166,7 @@ def test_a_policy_saves_at_night_and_keeps_the_slo():
 
 
 def test_outside_of_what_was_seen_nothing_is_promised():
-    verdict = replayed(policy(), past(days=0.6, ran=8, peak=12.0))
+    verdict = run_backtest(policy(), past(days=0.6, ran=8, peak=12.0))
     ours, most = verdict.runs["policy"], verdict.capacity.per_second
     each = [load / count for load, count in zip(verdict.history.load, ours.replicas, strict=True)]
     assert all(over is None for load, over in zip(each, ours.over, strict=True) if load > 1.05 * most)
@@ -181,20 +186,20 @@ def test_a_history_that_cannot_tell_is_refused(column, words):
     world = past(days=0.1)
     world.columns[column][:] = [float("nan")] * 144
     with pytest.raises(ValueError, match=words):
-        replayed(policy(), world)
+        run_backtest(policy(), world)
 
 
 def test_means_are_not_taken_for_the_slowest_requests():
     given, world = policy(), past(days=0.2)
     slo = Slo.model_validate({"latency": "2s"})
     world.columns["latency"][:] = world.columns["ttft"]
-    verdict = replayed(given.model_copy(update={"spec": given.spec.model_copy(update={"slo": slo})}), world)
+    verdict = run_backtest(given.model_copy(update={"spec": given.spec.model_copy(update={"slo": slo})}), world)
     assert "minutes over the SLO (mean)" in as_text(verdict, None)
     assert "more than 5% of the requests may miss it" in verdict.notes[0]
 
 
 def test_gaps_are_told_and_long_ones_cost_nothing():
-    verdict = replayed(policy(), past(days=0.5, gap=range(300, 600)))
+    verdict = run_backtest(policy(), past(days=0.5, gap=range(300, 600)))
     assert verdict.covered == pytest.approx(420 / 720)
     assert verdict.runs["ran"].hours == pytest.approx(6 * (420 + 10) / 60, rel=0.002)
     assert verdict.runs["ran"].minutes_unknown == 300
@@ -214,20 +219,20 @@ def hpa(*metrics, low=2, targets=(), scaler=HPA, **more):
 
 
 def test_the_best_fixed_target_is_chosen_on_the_first_half():
-    history = history_of(past(days=1.0, ran=8), SLO)
+    history = build_timeline(past(days=1.0, ran=8), SLO)
     capacity, ours = Capacity(3.5, reached=True), Run(history.ran, (False,) * 1440)
-    target, run = fixed(history, capacity, 180.0, (1, 12), ours)
+    target, run = best_fixed_target(history, capacity, 180.0, (1, 12), ours)
     assert run.part(0, 720).minutes_over == 0
     assert run.hours < ours.hours
     assert target < 3.5
 
 
 def test_last_week_is_the_forecast_from_the_second_week_on():
-    history, capacity = history_of(past(days=7.5, ran=8), SLO), Capacity(3.5, reached=True)
-    run, week = last_week(history, capacity, 180.0, (1, 12)), 7 * 1440
+    history, capacity = build_timeline(past(days=7.5, ran=8), SLO), Capacity(3.5, reached=True)
+    run, week = simulate_last_week(history, capacity, 180.0, (1, 12)), 7 * 1440
     assert run.replicas[1:week] == history.ran[1:week]
     assert run.part(week, len(history)).hours < history.ran[0] * 12
-    assert last_week(history.part(0, week), capacity, 180.0, (1, 12)) is None
+    assert simulate_last_week(history.part(0, week), capacity, 180.0, (1, 12)) is None
 
 
 CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}
@@ -261,7 +266,7 @@ def test_what_scales_llm_servers_as_a_rule_is_played(metric):
     """Each of them lets ten run in a replica, or two come a second: so each needs half of the load in replicas."""
     world = past(days=0.5, ran=5, peak=16.0)
     world.columns["waiting"][:] = [0.0] * 720
-    run = replayed(policy(), world, hpa(metric)).runs["hpa"]
+    run = run_backtest(policy(), world, hpa(metric)).runs["hpa"]
     needed = [max(load / 2.0, 2.0) for load in world.columns["rate"]]
     assert run.part(60, 720).hours == pytest.approx(sum(needed[60:]) / 60.0, rel=0.2)
 
@@ -278,7 +283,7 @@ def test_what_scales_llm_servers_as_a_rule_is_played(metric):
     ],
 )  # fmt: skip
 def test_what_is_not_played_is_named(found, words):
-    verdict = replayed(policy(), past(days=0.1, ran=8), found)
+    verdict = run_backtest(policy(), past(days=0.1, ran=8), found)
     assert "hpa" not in verdict.runs
     assert any(words in note and "does not tell" in note for note in verdict.notes), verdict.notes
 
@@ -287,7 +292,7 @@ def test_an_hpa_keeps_its_behavior():
     world = past(days=0.5, ran=8, peak=24.0)
     world.columns["cpuUsed"][:] = [load / 8 / 3.5 for load in world.columns["rate"]]
     slow = {"scaleDown": {"selectPolicy": "Disabled"}}
-    quick, kept = (replayed(policy(), world, hpa(CPU, targets=(70,), behavior=b)).runs["hpa"] for b in (None, slow))
+    quick, kept = (run_backtest(policy(), world, hpa(CPU, targets=(70,), behavior=b)).runs["hpa"] for b in (None, slow))
     assert min(quick.replicas) < 8 <= min(kept.replicas)
 
 
@@ -301,7 +306,7 @@ def test_an_hpa_keeps_its_behavior():
 )
 def test_the_change_that_brings_most_is_suggested(scaling, world, field):
     made = policy(**scaling)
-    verdict = replayed(made, past(days=0.6, **world))
+    verdict = run_backtest(made, past(days=0.6, **world))
     change = suggest(made, verdict)
     assert (change and change.field) == field
     if field == "minReplicas":
@@ -321,7 +326,7 @@ def refusing(world, serves=3.5):
 
 
 def test_requests_that_were_refused_are_over_the_slo_and_part_of_the_load():
-    verdict = replayed(policy(), refusing(past(days=1.0, peak=36.0)))
+    verdict = run_backtest(policy(), refusing(past(days=1.0, peak=36.0)))
     assert verdict.capacity.reached
     assert verdict.capacity.per_second == pytest.approx(3.5, rel=0.1)
     assert max(verdict.history.load) > 36.0
@@ -335,7 +340,7 @@ def test_tokens_that_were_counted_for_a_part_of_the_time_change_no_load(missing)
     world = past(days=0.5)
     for column in missing:
         world.columns[column][:500] = [nan] * 500
-    found = history_of(world, SLO)
+    found = build_timeline(world, SLO)
     assert found.load == pytest.approx(world.columns["rate"])
     assert found.per_request == pytest.approx((340.0, 200.0))
 
@@ -353,14 +358,14 @@ def test_a_part_of_the_slo_that_has_no_figures_was_not_kept(without, pace, over)
     world.columns["pace"][:] = [pace] * world.minutes
     for minute in without:
         world.columns["ttft"][minute] = nan
-    found = history_of(world, Slo(ttft="2s", itl="100ms")).over
+    found = build_timeline(world, Slo(ttft="2s", itl="100ms")).over
     assert [None if isnan(found[minute]) else found[minute] > 1.0 for minute in without] == over
 
 
 def test_a_part_of_the_slo_that_never_had_figures_is_named():
     given = policy()
     given = given.model_copy(update={"spec": given.spec.model_copy(update={"slo": Slo(ttft="2s", itl="100ms")})})
-    notes = replayed(given, past(days=0.25)).notes
+    notes = run_backtest(given, past(days=0.25)).notes
     assert "this history has no figures of `slo.itl`: the SLO is judged without it" in notes
 
 
@@ -370,4 +375,4 @@ def test_a_part_of_the_slo_that_never_had_figures_is_named():
 def test_a_minute_in_which_nothing_finished_keeps_the_slo_only_without_requests(inside, known):
     world = past(days=0.1)
     world.columns["rate"][50], world.columns["ttft"][50], world.columns["inFlight"][50] = 0.0, nan, inside
-    assert (history_of(world, SLO).over[50] == 0.0) is known
+    assert (build_timeline(world, SLO).over[50] == 0.0) is known

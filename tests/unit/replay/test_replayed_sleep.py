@@ -7,10 +7,10 @@ from past_world import BEGINS, past, policy
 
 from trimtab_controller.commands.replay.report import as_json, as_text
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.replay.backtest import replayed
-from trimtab_controller.replay.scale_to_zero import sleep
+from trimtab_controller.replay.backtest import run_backtest
+from trimtab_controller.replay.scale_to_zero import estimate_scale_to_zero
 from trimtab_controller.replay.simulator import Run
-from trimtab_controller.replay.timeline import History
+from trimtab_controller.replay.timeline import Timeline
 
 
 def slept(loads, *, inside=None, idle_after=600.0, warm_up=90.0, replicas=2.0, schedules=()):
@@ -20,9 +20,9 @@ def slept(loads, *, inside=None, idle_after=600.0, warm_up=90.0, replicas=2.0, s
     unknown = [(nan,) * len(told)] * 4
     seen = tuple(load is not None for load in loads)
     inside = tuple(inside or (0.0,) * len(told))
-    history = History(BEGINS, rest[0], rest[1], told, unknown[0], unknown[1], inside, *unknown, seen)
+    history = Timeline(BEGINS, rest[0], rest[1], told, unknown[0], unknown[1], inside, *unknown, seen)
     rules = policy(minReplicas=0, idleAfter=f"{idle_after:g}s", schedules=list(schedules)).spec.scaling
-    found = sleep(history, Run((replicas,) * len(told), (0.0,) * len(told)), rules, warm_up)
+    found = estimate_scale_to_zero(history, Run((replicas,) * len(told), (0.0,) * len(told)), rules, warm_up)
     return round(found.hours * 60.0 / replicas), found.wakes, found.waited
 
 
@@ -56,10 +56,12 @@ def test_the_verdict_tells_it():
     for minute in range(600):  # nobody asks at night
         for column in (Column.RATE, Column.IN_FLIGHT, Column.PROMPT, Column.ANSWER):
             world.columns[column][minute] = 0.0
-    verdict = replayed(policy(minReplicas=0, idleAfter="1h"), world)
+    verdict = run_backtest(policy(minReplicas=0, idleAfter="1h"), world)
     told = as_json(verdict)["sleep"]
     assert told["idle_after_seconds"] == 3600.0
     assert told["replica_hours"] >= 8.0
     assert told["wakes"] == 1
     assert "`minReplicas: 0` with `idleAfter: 60m` would save" in as_text(verdict, None)
-    assert "idleAfter" not in as_text(replayed(policy(), past(days=1.0)), None), "no word where it would save nothing"
+    assert "idleAfter" not in as_text(run_backtest(policy(), past(days=1.0)), None), (
+        "no word where it would save nothing"
+    )

@@ -6,8 +6,8 @@ from math import nan
 import pytest
 from past_world import past, policy
 
-from trimtab_controller.replay.capacity_fit import fit
-from trimtab_controller.replay.timeline import history_of, warm_up_seconds
+from trimtab_controller.replay.capacity_fit import fit_capacity
+from trimtab_controller.replay.timeline import build_timeline, warm_up_seconds
 
 SLO = policy().spec.slo
 SERVES = 3.5
@@ -21,7 +21,7 @@ def waves(loads, replicas, slow):
         world.columns["rate"][minute] = loads[n] * 4 * SERVES * rng.gauss(1.0, 0.01)
         world.columns["running"][minute] = world.columns["serving"][minute] = replicas[n]
         world.columns["ttft"][minute] = slow.get(n, 0.5)
-    return history_of(world, SLO)
+    return build_timeline(world, SLO)
 
 
 @pytest.mark.parametrize(
@@ -42,9 +42,9 @@ def waves(loads, replicas, slow):
     ],
 )
 def test_bad_minutes_of_another_load_make_no_replica_smaller(loads, replicas, slow):
-    found = fit(waves(loads, replicas, slow))
+    found = fit_capacity(waves(loads, replicas, slow))
     assert found.reached
-    assert found.half == pytest.approx(SERVES, rel=0.03)
+    assert found.rps_at_half_breach == pytest.approx(SERVES, rel=0.03)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_replica_counts_until_it_goes(running, last_round, ran):
     world = past(days=4 / 1440)
     world.columns["running"][:] = world.columns["serving"][:] = running
     world.columns["lastRound"][:] = last_round
-    history = history_of(world, SLO)
+    history = build_timeline(world, SLO)
     assert list(history.ran) == list(history.ready) == ran
 
 
@@ -68,4 +68,4 @@ def test_of_many_that_start_together_the_usual_one_tells_how_long_it_takes():
     world = past(days=8 / 1440)
     world.columns["running"][:] = [2, 12, 12, 12, 12, 12, 12, 12]
     world.columns["serving"][:] = [2, 2, 2, 3, 10, 11, 11, 12]
-    assert warm_up_seconds(history_of(world, SLO)) == 180.0
+    assert warm_up_seconds(build_timeline(world, SLO)) == 180.0

@@ -13,7 +13,7 @@ from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.tick_reporter import AGAIN_SECONDS, Explainer
+from trimtab_controller.report.tick_reporter import JOURNAL_REPEAT_SECONDS, TickReporter
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from trimtab_controller.report.tick_reporter import AGAIN_SECONDS, Explainer
 )
 def test_a_hold_is_told_again_when_its_reason_is_another(first, second, told):
     with structlog.testing.capture_logs() as logs:
-        explainer = Explainer(
+        explainer = TickReporter(
             log=structlog.get_logger(),
             metrics=Metrics(),
             health=Health(15.0),
@@ -40,7 +40,7 @@ def test_a_hold_is_told_again_when_its_reason_is_another(first, second, told):
 
 
 def explainer_with(**given):
-    return Explainer(
+    return TickReporter(
         log=structlog.get_logger(),
         metrics=Metrics(),
         health=Health(15.0),
@@ -80,9 +80,9 @@ def test_the_journal_keeps_what_is_news_with_its_detail_and_what_lasts_once_in_a
     explainer = explainer_with(keep=lambda at, record: kept.append((at, record)))
     held = Plan("models/web", 1.0, holds=(Hold("minReplicas", Code.Paused(why="x")),))
     with structlog.testing.capture_logs() as logs:
-        for at, plan in ((0.0, held), (15.0, held), (AGAIN_SECONDS, held), (400.0, Plan("models/web", 1.0))):
+        for at, plan in ((0.0, held), (15.0, held), (JOURNAL_REPEAT_SECONDS, held), (400.0, Plan("models/web", 1.0))):
             explainer.explain(one_tick(plan=plan, at=at))
-    assert [(at, record["inputs"]["instances"]) for at, record in kept] == [(0.0, {}), (AGAIN_SECONDS, {})]
+    assert [(at, record["inputs"]["instances"]) for at, record in kept] == [(0.0, {}), (JOURNAL_REPEAT_SECONDS, {})]
     assert len([entry for entry in logs if entry["event"] == "decision"]) == 2  # held, and no longer held
     assert "inputs" not in logs[0]
     assert 'trimtab_journal_records_total{result="kept"} 2.0' in explainer.metrics.render().decode()

@@ -11,7 +11,7 @@ from trimtab_controller.errors import TrimtabError
 from trimtab_controller.report.health import Health
 from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
-from trimtab_controller.report.recent_ticks import History
+from trimtab_controller.report.recent_ticks import RecentTicks
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def server(clock, monkeypatch):
     """A server whose timeouts only expire when the test advances the clock."""
     monkeypatch.setattr("asyncio.new_event_loop", lambda: VirtualEventLoop(clock, auto_advance=False))
     monkeypatch.setattr("tornado.ioloop.IOLoop.time", lambda _loop: clock.time())
-    server = HttpServer(("127.0.0.1", 0), Metrics(), Health(15.0, clock), History())
+    server = HttpServer(("127.0.0.1", 0), Metrics(), Health(15.0, clock), RecentTicks())
     server.start()
     yield server
     server.stop()
@@ -55,7 +55,7 @@ def test_routes(server):
 
 def test_a_taken_port_is_one_line(server):
     with pytest.raises(TrimtabError, match=rf"cannot listen on 127.0.0.1:{server.port}: Address already in use"):
-        HttpServer(("127.0.0.1", server.port), Metrics(), Health(15.0), History())
+        HttpServer(("127.0.0.1", server.port), Metrics(), Health(15.0), RecentTicks())
 
 
 def slow(server):

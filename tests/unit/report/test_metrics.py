@@ -17,7 +17,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.report.metrics import MOST_ENDPOINTS, Metrics
+from trimtab_controller.report.metrics import MAX_ENDPOINT_SERIES, Metrics
 
 ACTED = ("models/a", "models/b")
 PROMISED = LoadPolicy.model_validate(
@@ -121,10 +121,10 @@ def test_a_policy_that_is_not_due_keeps_its_series_and_one_that_is_gone_loses_th
 
 
 def test_a_large_fleet_has_the_series_of_its_heaviest_endpoints_and_counts_all():
-    names = [f"i{number:04}" for number in range(MOST_ENDPOINTS + 50)]
+    names = [f"i{number:04}" for number in range(MAX_ENDPOINT_SERIES + 50)]
     metrics = Metrics()
     text = told(metrics, service_of(), [plan_of(*names)], ACTED)
-    assert text.count("trimtab_endpoint_weight_ratio{") == MOST_ENDPOINTS
+    assert text.count("trimtab_endpoint_weight_ratio{") == MAX_ENDPOINT_SERIES
     assert f'trimtab_endpoints{{policy="models/a",state="serving"}} {len(names)}.0' in text
 
 

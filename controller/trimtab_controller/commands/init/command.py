@@ -17,7 +17,7 @@ from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.commands.init import discovery, scaled_object, templates
-from trimtab_controller.commands.init.discovery import Service
+from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.table import table
 from trimtab_controller.errors import ConfigError, DependencyError
@@ -27,7 +27,7 @@ from trimtab_controller.policy.load import load_paths
 from trimtab_controller.settings import Settings, Url, flag_name
 from trimtab_controller.terminal import print_safe
 
-PATIENCE_SECONDS = 60.0
+DISCOVERY_TIMEOUT_SECONDS = 60.0
 MANIFESTS = Path("manifests")
 """The installation manifests, relative to the root of a clone."""
 
@@ -41,7 +41,7 @@ def init(
     image: str,
     overwrite: bool,
     as_json: bool,
-    scaled: bool = False,
+    with_scaled_objects: bool = False,
 ) -> int:
     """Discover model servers, print them, and write their policies into `folder`. Return 1 if none is found, else 0.
 
@@ -49,29 +49,35 @@ def init(
         given: the settings that were passed as flags, which are repeated in the suggested next command.
         only: the namespaces to search; empty for all.
         image: the image to install; empty for the one in `MANIFESTS`.
-        scaled: also write a ScaledObject for each service without an autoscaler.
+        with_scaled_objects: also write a ScaledObject for each service without an autoscaler.
 
     Raises:
         TrimtabError: Prometheus is unavailable, or the folder cannot be written.
     """
-    cluster, fleet, problems = look(settings, only, SYSTEM_CLOCK.time())
-    asked = bool(cluster.ports) and not cluster.refused
-    files = {file_name(service): templates.policy(service, asked=asked) for service in fleet}
-    url = _inside("Prometheus", settings.prometheus_url, cluster.prometheus(), [])
-    objects = scaled_object.files(fleet, url, problems) if scaled else {}
-    rows = [_row(service) for service in fleet]
+    cluster, fleet, problems = discover_fleet(settings, only, SYSTEM_CLOCK.time())
+    cluster_known = bool(cluster.ports) and not cluster.refused
+    files = {file_name(service): templates.render_policy(service, cluster_known=cluster_known) for service in fleet}
+    url = _in_cluster_url("Prometheus", settings.prometheus_url, cluster.prometheus(), [])
+    objects = scaled_object.render_files(fleet, url, problems) if with_scaled_objects else {}
+    rows = [_summary_row(service) for service in fleet]
     installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
     if fleet and cluster.ports and MANIFESTS.is_dir() and not installed:
-        homes = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(["default"])
+        namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
+            ["default"]
+        )
         redis = [
-            port for port in cluster.redis() if port.namespace in homes
+            port for port in cluster.redis() if port.namespace in namespace_counts
         ]  # a Redis elsewhere may belong to another application
         urls = {
-            "TRIMTAB_PROMETHEUS_URL": _inside("Prometheus", settings.prometheus_url, cluster.prometheus(), problems),
-            "TRIMTAB_REDIS_URL": _inside("Redis", settings.redis_url, redis, problems),
+            "TRIMTAB_PROMETHEUS_URL": _in_cluster_url(
+                "Prometheus", settings.prometheus_url, cluster.prometheus(), problems
+            ),
+            "TRIMTAB_REDIS_URL": _in_cluster_url("Redis", settings.redis_url, redis, problems),
         }
         policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
-        files |= templates.installation(policies, os.path.relpath(MANIFESTS, folder), homes, urls, image)
+        files |= templates.render_installation(
+            policies, os.path.relpath(MANIFESTS, folder), namespace_counts, urls, image
+        )
     elif fleet and cluster.ports and not installed:
         problems.append(f"no {templates.KUSTOMIZATION} was written: run this in the root of a clone of Trimtab")
     files |= objects
@@ -83,10 +89,10 @@ def init(
         problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(existing))}")
     if installed and new:
         problems.append(
-            f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: {', '.join(new)}. "
+            f"to install the new ones too, add them to `render_files` in {folder / templates.KUSTOMIZATION}: {', '.join(new)}. "
             "A new namespace needs rights, too: docs/install.md"
         )
-    _write(folder, new)
+    _write_files(folder, new)
     problems += _check_folder(folder, fleet, kept)
     advice = templates.manifest_advice(fleet)
     if as_json:
@@ -104,7 +110,7 @@ def init(
     return 0 if fleet else 1
 
 
-def _check_folder(folder: Path, fleet: Sequence[Service], kept: set[str]) -> list[str]:
+def _check_folder(folder: Path, fleet: Sequence[DiscoveredService], kept: set[str]) -> list[str]:
     """Report policies that cannot be loaded, and services whose file name is taken by a policy for other series."""
     if not fleet:
         return []
@@ -134,11 +140,13 @@ def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[s
         print_safe(sentence)
 
 
-def look(settings: Settings, only: Sequence[str], at: float) -> tuple[ClusterInventory, list[Service], list[str]]:
+def discover_fleet(
+    settings: Settings, only: Sequence[str], at: float
+) -> tuple[ClusterInventory, list[DiscoveredService], list[str]]:
     """Discover model services from Prometheus at Unix time `at`; return the cluster inventory, services and
     warnings.
     """
-    deadline, problems, kube = Deadline.after(PATIENCE_SECONDS), list[str](), None
+    deadline, problems, kube = Deadline.after(DISCOVERY_TIMEOUT_SECONDS), list[str](), None
     try:
         kube = KubeApi.connect(settings)
     except ConfigError as error:
@@ -147,50 +155,59 @@ def look(settings: Settings, only: Sequence[str], at: float) -> tuple[ClusterInv
     ask = partial(server.ask, at=at, deadline=deadline)
     try:
         server.begin()
-        everywhere = discovery.scraped(ask)
+        all_targets = discovery.find_model_servers(ask)
     except DependencyError as error:
         ports = read_cluster(kube, (), deadline).prometheus() if kube else []
-        ways = [f". To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports]
-        raise type(error)(error.system, "".join([error.message, *ways[:1]])) from error
-    targets = [target for target in everywhere if not only or target.labels.get("namespace") in only]
+        hints = [f". To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports]
+        raise type(error)(error.system, "".join([error.message, *hints[:1]])) from error
+    targets = [target for target in all_targets if not only or target.labels.get("namespace") in only]
     namespaces = {target.labels["namespace"] for target in targets if "namespace" in target.labels}
     cluster = read_cluster(kube, namespaces, deadline) if kube else ClusterInventory()
     clusters = Counter(target.labels["cluster"] for target in targets if "cluster" in target.labels)
     if len(clusters) > 1:  # one Thanos or Mimir for all of them
-        here = Counter(t.labels["cluster"] for t in targets if "cluster" in t.labels and t.place in cluster.workloads)
-        this = here.most_common(1)[0][0] if here else None
-        targets = [target for target in targets if target.labels.get("cluster") == this]
-        which = f"this one is {this}" if here else "Kubernetes does not tell which one this is: give its --kubeconfig"
+        local_counts = Counter(
+            t.labels["cluster"] for t in targets if "cluster" in t.labels and t.place in cluster.workloads
+        )
+        local_cluster = local_counts.most_common(1)[0][0] if local_counts else None
+        targets = [target for target in targets if target.labels.get("cluster") == local_cluster]
+        which = (
+            f"this one is {local_cluster}"
+            if local_counts
+            else "Kubernetes does not tell which one this is: give its --kubeconfig"
+        )
         problems.append(f"Prometheus knows the clusters {', '.join(sorted(clusters))}; {which}")
-    fleet, unclear = discovery.services(targets, cluster, ask)
+    fleet, skipped = discovery.group_into_services(targets, cluster, ask)
     fleet, renamed = assign_names(fleet)
-    problems += [*cluster.refused, *unclear, *renamed]
-    if not fleet and not unclear:
+    problems += [*cluster.refused, *skipped, *renamed]
+    if not fleet and not skipped:
         where = f" in {' or '.join(only)}" if only else ""
         problems.append(f"{settings.prometheus_url} has no metrics of a known model server{where}")
-        others = {target.labels["namespace"] for target in everywhere if "namespace" in target.labels} - set(only)
+        others = {target.labels["namespace"] for target in all_targets if "namespace" in target.labels} - set(only)
         advice = "let it scrape your model servers: docs/presets.md has the port and path of each kind"
         if others:
             advice = f"there are model servers in {', '.join(sorted(others))}"
-        problems += discovery.similar(ask, only) or [advice]
+        problems += discovery.suggest_other_servers(ask, only) or [advice]
     return cluster, fleet, problems
 
 
-def _row(service: Service) -> dict[str, Any]:
+def _summary_row(service: DiscoveredService) -> dict[str, Any]:
     """Summarize a discovered service for the output table: its server type, autoscaler and what Trimtab would do."""
-    scaler, would = service.scaler, "publish endpoint weights"
-    steered = scaler and scaler.low and not scaler.owner
+    scaler, action = service.scaler, "publish endpoint weights"
+    is_managed = scaler and scaler.low and not scaler.owner
     return {
         "service": f"{service.namespace}/{service.name}",
         "server": service.target.preset.name,
         "instances": service.instances,
-        "scaled_by": "; ".join(f"{one.scaler.word} {one.name}, {one.low} to {one.high}" for one in service.scalers)
+        "scaled_by": "; ".join(
+            f"{autoscaler.scaler.word} {autoscaler.name}, {autoscaler.low} to {autoscaler.high}"
+            for autoscaler in service.scalers
+        )
         or None,
-        "trimtab_would": f"{would}, raise minReplicas when load needs it" if steered else would,
+        "trimtab_would": f"{action}, raise minReplicas when load needs it" if is_managed else action,
     }
 
 
-def _inside(system: str, url: Url, ports: Sequence[ServicePort], problems: list[str]) -> str:
+def _in_cluster_url(system: str, url: Url, ports: Sequence[ServicePort], problems: list[str]) -> str:
     """Replace a localhost URL with the address of the first matching Service, so that it works from a pod.
 
     Other URLs are returned unchanged. If there is no such Service, a warning is added to `problems`.
@@ -206,7 +223,7 @@ def _inside(system: str, url: Url, ports: Sequence[ServicePort], problems: list[
     return parts._replace(netloc=f"{ports[0].service}.{ports[0].namespace}:{ports[0].port}").geturl()
 
 
-def _write(folder: Path, files: Mapping[str, str]) -> None:
+def _write_files(folder: Path, files: Mapping[str, str]) -> None:
     """Write text files under a folder, creating directories as needed; raise `ConfigError` if that fails."""
     try:
         for name, text in files.items():

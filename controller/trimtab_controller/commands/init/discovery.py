@@ -18,23 +18,23 @@ from trimtab_controller.observe.spelling import respelled_preset, spellings_of
 from trimtab_controller.policy.presets import Preset, load_preset, preset_names
 from trimtab_controller.policy.signals import fill_placeholders
 
-Ask = Callable[[str], QueryResult[Labels]]
-KEYS = ("pod", "kubernetes_pod_name", "instance")
+RunQuery = Callable[[str], QueryResult[Labels]]
+INSTANCE_KEY_LABELS = ("pod", "kubernetes_pod_name", "instance")
 """Labels that may identify an instance, in order of preference."""
-GROUPS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
+GROUPING_LABELS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
 """Labels that distinguish services within one job if there is no `service` label, as with a PodMonitor."""
-EXPORTERS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})
+METRICS_ONLY_PORTS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})
 """Ports on which Triton, KServe, Dynamo, Knative and Istio expose metrics but serve no requests."""
 _RAY = "its requests come through Ray's own proxy, which chooses a replica itself. To watch it, write a policy with `preset: {}`"
-FRONTED = {
+PROXIED_PRESETS = {
     "dynamo": "its requests come through Dynamo's frontend, which chooses a worker itself",
     "ray-serve-llm": _RAY.format("ray-serve-llm"),
     "ray-serve": _RAY.format("ray-serve"),
 }
 """Presets of servers that sit behind their own proxy, with the reason. If several match, the first wins."""
-SIGNS = {"fastapi": ("http_request_duration_highr_seconds_count",)}
+DISTINGUISHING_METRICS = {"fastapi": ("http_request_duration_highr_seconds_count",)}
 """Extra metrics needed to recognize a preset whose required ones are also exported by unrelated services."""
-_ONE = "cluster, job, instance, namespace, pod"
+_TARGET_IDENTITY_LABELS = "cluster, job, instance, namespace, pod"
 """The labels that together identify a scrape target."""
 
 
@@ -49,7 +49,7 @@ class ModelServer(NamedTuple):
     @property
     def key(self) -> str:
         """The name of the label that identifies this server, such as `pod`."""
-        return next((name for name in KEYS if name in self.labels), "instance")
+        return next((name for name in INSTANCE_KEY_LABELS if name in self.labels), "instance")
 
     @property
     def place(self) -> tuple[str, str]:
@@ -59,17 +59,17 @@ class ModelServer(NamedTuple):
     @property
     def selector(self) -> dict[str, str]:
         """The labels that select this server's service: by Service if it has one, else by job and application."""
-        names = ("namespace", "service") if "service" in self.labels else ("namespace", "job", *GROUPS)
+        names = ("namespace", "service") if "service" in self.labels else ("namespace", "job", *GROUPING_LABELS)
         return {name: self.labels[name] for name in ("cluster", *names) if name in self.labels}
 
 
-class Service(NamedTuple):
+class DiscoveredService(NamedTuple):
     """A group of model servers that serve the same requests.
 
     Args:
         key: the label that identifies an instance.
         endpoint: the endpoint template by which clients reach an instance.
-        slow: the last hour's p95 latency in seconds; NaN if there were no requests, None if it is not measured.
+        p95_seconds: the last hour's p95 latency in seconds; NaN if there were no requests, None if it is not measured.
         workload: the workload that runs all instances, or the only one that is autoscaled.
         tokens: the last hour's p95 TTFT and ITL in seconds, where measured.
         scalers: the autoscalers of its workloads.
@@ -81,7 +81,7 @@ class Service(NamedTuple):
     instances: int
     key: str
     endpoint: str
-    slow: float | None
+    p95_seconds: float | None
     workload: Workload | None
     scalers: tuple[AutoscalerInfo, ...]
     tokens: Mapping[Signal, float] = MappingProxyType({})
@@ -92,28 +92,32 @@ class Service(NamedTuple):
         return self.scalers[0] if len(self.scalers) == 1 else None
 
 
-def scraped(ask: Ask) -> list[ModelServer]:
+def find_model_servers(run_query: RunQuery) -> list[ModelServer]:
     """Find every scrape target that exports a preset's required metrics, and assign it the most specific preset."""
     presets = [load_preset(name) for name in preset_names()]
     presets = [
-        preset for preset in presets if preset.name in FRONTED or ("kubernetes" in preset.extends and preset.port)
+        preset
+        for preset in presets
+        if preset.name in PROXIED_PRESETS or ("kubernetes" in preset.extends and preset.port)
     ]
     # Servers of LLMs have general HTTP metrics too: what says most of a server comes first.
-    first = {name: place for place, name in enumerate(FRONTED)}
+    first = {name: place for place, name in enumerate(PROXIED_PRESETS)}
     presets.sort(
         key=lambda preset: (first.get(preset.name, len(first)), Signal.CPU in preset.queries, -len(preset.requires))
     )
     servers: list[ModelServer] = []
     places = set[tuple[str | None, ...]]()
     for preset in (variant for original in presets for variant in _variants(original.name)):
-        models = {place: names for place, names in _exporting(ask, preset).items() if place not in places}
+        models = {
+            place: names for place, names in _targets_matching_preset(run_query, preset).items() if place not in places
+        }
         places |= models.keys()
         if models:
-            either = " or ".join(_lately(preset.requires[0]))
+            either = " or ".join(_recent_series_queries(preset.requires[0]))
             # The age of the newest sample just before the next one: the scrape interval, also of a target that is new.
             age = "time() - timestamp(up)"
-            every = f"(max_over_time(({age})[5m:1s]) or {age}) and up and on ({_ONE}) ({either})"
-            targets = ((series, models.get(_one(series.labels))) for series in ask(every).series)
+            every = f"(max_over_time(({age})[5m:1s]) or {age}) and up and on ({_TARGET_IDENTITY_LABELS}) ({either})"
+            targets = ((series, models.get(_target_identity(series.labels))) for series in run_query(every).series)
             servers += [
                 ModelServer(preset, series.labels, series.value, names)
                 for series, names in targets
@@ -127,34 +131,34 @@ def _variants(name: str) -> list[Preset]:
     return [respelled_preset(name, spelling) for spelling in spellings_of(name)]
 
 
-def _exporting(ask: Ask, preset: Preset) -> dict[tuple[str | None, ...], frozenset[str]]:
+def _targets_matching_preset(run_query: RunQuery, preset: Preset) -> dict[tuple[str | None, ...], frozenset[str]]:
     """Find the targets that export all of a preset's identifying metrics; return each one's model names."""
-    wanted = (*preset.requires, *SIGNS.get(preset.name, ()))
+    wanted = (*preset.requires, *DISTINGUISHING_METRICS.get(preset.name, ()))
     # By exact names, as Google's managed Prometheus refuses a matcher on them.
     query = " or ".join(
-        f'label_replace(group by ({MODEL_LABEL}, {_ONE}) ({series}), "metric", "{name}", "", "")'
+        f'label_replace(group by ({MODEL_LABEL}, {_TARGET_IDENTITY_LABELS}) ({series}), "metric", "{name}", "", "")'
         for name in wanted
-        for series in _lately(name)
+        for series in _recent_series_queries(name)
     )
     metrics, models = (
         defaultdict[tuple[str | None, ...], set[str]](set),
         defaultdict[tuple[str | None, ...], set[str]](set),
     )
-    for series in ask(query).series:
-        metrics[_one(series.labels)].add(series.labels.get("metric", ""))
-        models[_one(series.labels)].update(filter(None, [series.labels.get(MODEL_LABEL)]))
+    for series in run_query(query).series:
+        metrics[_target_identity(series.labels)].add(series.labels.get("metric", ""))
+        models[_target_identity(series.labels)].update(filter(None, [series.labels.get(MODEL_LABEL)]))
     return {place: frozenset(models[place]) for place, names in metrics.items() if names.issuperset(wanted)}
 
 
-def _lately(name: str) -> list[str]:
+def _recent_series_queries(name: str) -> list[str]:
     """Build PromQL for a metric's last value within five minutes, also under its native histogram name."""
     return [f"last_over_time({spelling}[5m])" for spelling in dict.fromkeys([name, name.removesuffix("_count")])]
 
 
-def similar(ask: Ask, only: Sequence[str]) -> list[str]:
+def suggest_other_servers(run_query: RunQuery, only: Sequence[str]) -> list[str]:
     """Return hints for when no model server was found: targets that are down, and jobs with request-like metrics."""
     where = matcher("namespace", only) if only else ""
-    down = [series.labels.get("job") for series in ask(f"group by (job) (up{{{where}}} == 0)").series]
+    down = [series.labels.get("job") for series in run_query(f"group by (job) (up{{{where}}} == 0)").series]
     hints = [f"targets of job {job} are down: see Status > Targets in Prometheus" for job in down]
     required = {
         metric: name
@@ -166,7 +170,7 @@ def similar(ask: Ask, only: Sequence[str]) -> list[str]:
     others = ".*(request|infer|predict).*(duration|latency).*_count"
     http = f'__name__=~"{"|".join(required)}|{others}",namespace!~"kube-system|default|monitoring"'
     try:
-        candidates = ask(f"topk(5, count by (job, __name__) ({{{http},{where}}}))").series
+        candidates = run_query(f"topk(5, count by (job, __name__) ({{{http},{where}}}))").series
     except Rejected:  # Google's managed Prometheus takes exact names only
         candidates = ()
     for series in candidates:
@@ -176,32 +180,34 @@ def similar(ask: Ask, only: Sequence[str]) -> list[str]:
     return hints
 
 
-def services(targets: Iterable[ModelServer], cluster: ClusterInventory, ask: Ask) -> tuple[list[Service], list[str]]:
+def group_into_services(
+    targets: Iterable[ModelServer], cluster: ClusterInventory, run_query: RunQuery
+) -> tuple[list[DiscoveredService], list[str]]:
     """Group scrape targets into services; return those, and a message for each service that was skipped."""
     groups: dict[tuple[Any, ...], list[ModelServer]] = defaultdict(list)
     for target in targets:
         # A Service may lead to several workloads; what one PodMonitor selects need not serve the same model.
-        apart = None if "service" in target.selector else cluster.workloads.get(target.place)
-        groups[tuple(target.selector.items()), apart].append(target)
-    fleet, left_out, taken = [], [], set[tuple[str, str]]()
-    alike = Counter(selector for selector, _ in groups)
+        workload = None if "service" in target.selector else cluster.workloads.get(target.place)
+        groups[tuple(target.selector.items()), workload].append(target)
+    fleet, skipped, taken = [], [], set[tuple[str, str]]()
+    selector_counts = Counter(selector for selector, _ in groups)
     for (selector, _), group in sorted(groups.items(), key=lambda item: (-len(item[1]), str(item[0]))):
         places = {target.place for target in group}
         if places <= taken:  # scraped by way of two Services
             continue
         taken |= places
-        parts = _by_model(group, cluster)
+        parts = _group_by_model(group, cluster)
         for part in parts:
-            service = _service(part, cluster, ask, shared=len(parts) > 1)
-            behind = max(cluster.no_traffic_reasons.get(target.place, "") for target in part)
-            if why := behind or _unclear(service, alone=alike[selector] == 1, models=parts):
-                left_out.append(f"{service.namespace}/{service.name} is left out: {why}")
+            service = _build_service(part, cluster, run_query, shared=len(parts) > 1)
+            no_traffic_reason = max(cluster.no_traffic_reasons.get(target.place, "") for target in part)
+            if why := no_traffic_reason or _skip_reason(service, alone=selector_counts[selector] == 1, models=parts):
+                skipped.append(f"{service.namespace}/{service.name} is left out: {why}")
             else:
                 fleet.append(service)
-    return _named_apart(fleet), [*dict.fromkeys(left_out)]
+    return _disambiguate_names(fleet), [*dict.fromkeys(skipped)]
 
 
-def _by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[list[ModelServer]]:
+def _group_by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[list[ModelServer]]:
     """Partition servers by the models that they serve. A server that names no model joins its workload's group."""
     parts: list[tuple[frozenset[str], list[ModelServer]]] = []
     for target in group:
@@ -218,9 +224,9 @@ def _by_model(group: Sequence[ModelServer], cluster: ClusterInventory) -> list[l
     return groups
 
 
-def _unclear(service: Service, *, alone: bool, models: Sequence[Sequence[ModelServer]]) -> str | None:
+def _skip_reason(service: DiscoveredService, *, alone: bool, models: Sequence[Sequence[ModelServer]]) -> str | None:
     """Return why no policy can be written for a service, such as an ambiguous selector; None if one can."""
-    if why := FRONTED.get(service.target.preset.name):
+    if why := PROXIED_PRESETS.get(service.target.preset.name):
         return why
     if service.scaler is not None:  # Kubernetes tells its pods, by the workload that is scaled
         return None
@@ -232,7 +238,9 @@ def _unclear(service: Service, *, alone: bool, models: Sequence[Sequence[ModelSe
     return None
 
 
-def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, shared: bool) -> Service:
+def _build_service(
+    group: list[ModelServer], cluster: ClusterInventory, run_query: RunQuery, *, shared: bool
+) -> DiscoveredService:
     """Describe a group of servers as one service: its name, endpoint, workload, autoscalers and recent latency."""
     target = max(group, key=lambda target: target.every)
     preset, selector, namespace = target.preset, target.selector, target.place[0]
@@ -251,17 +259,17 @@ def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, s
     response_times: dict[Signal, list[float]] = {}
     for signal in (Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.ITL):
         query = fill_placeholders(preset.queries.get(signal, ""), **placeholders)
-        response_times[signal] = [series.value for series in (ask(query).series if query else ())]
-    slow = response_times.pop(Signal.LATENCY_QUANTILE)
-    key, endpoint = _address(group, cluster)
-    return Service(
+        response_times[signal] = [series.value for series in (run_query(query).series if query else ())]
+    latencies = response_times.pop(Signal.LATENCY_QUANTILE)
+    key, endpoint = _choose_key_and_endpoint(group, cluster)
+    return DiscoveredService(
         namespace=namespace,
-        name=_slug(next(named[name] for name in (*titles, *GROUPS, "job") if name in named)),
+        name=_slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "job") if name in named)),
         target=target,
         instances=len({(target.place, target.labels.get(key)) for target in group}),
         key=key,
         endpoint=endpoint,
-        slow=max(filter(math.isfinite, slow), default=math.nan if slow else None),
+        p95_seconds=max(filter(math.isfinite, latencies), default=math.nan if latencies else None),
         workload=workload,
         scalers=tuple(cluster.scalers[namespace, one] for one in scaled),
         tokens={
@@ -272,16 +280,16 @@ def _service(group: list[ModelServer], cluster: ClusterInventory, ask: Ask, *, s
     )
 
 
-def _named_apart(found: Sequence[Service]) -> list[Service]:
+def _disambiguate_names(fleet: Sequence[DiscoveredService]) -> list[DiscoveredService]:
     """Rename services that share a name within a namespace after their Prometheus job, and sort them."""
-    names = Counter(service[:2] for service in found)
-    apart = [
+    names = Counter(service[:2] for service in fleet)
+    renamed = [
         service._replace(name=_slug(service.target.labels.get("job", service.name)))
         if names[service[:2]] > 1
         else service
-        for service in found
+        for service in fleet
     ]
-    return sorted(apart, key=lambda service: service[:2])
+    return sorted(renamed, key=lambda service: service[:2])
 
 
 def _slug(title: str) -> str:
@@ -289,7 +297,7 @@ def _slug(title: str) -> str:
     return re.sub(r"[^a-z0-9.-]+", "-", title.rpartition("/")[2].lower()).strip("-.")
 
 
-def _address(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str]:
+def _choose_key_and_endpoint(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str]:
     """Choose the label that identifies an instance, and the endpoint template by which clients reach it."""
     preset, key = group[0].preset, group[0].key
     ports: dict[tuple[str, str], set[int]] = defaultdict(set)
@@ -299,30 +307,38 @@ def _address(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[s
             ports[target.place].add(int(port))
     # A server may also be scraped through its sidecar.
     answering = [
-        own - {*EXPORTERS, *cluster.pod_ports.get(place, PodPorts()).non_serving} or own for place, own in ports.items()
+        own - {*METRICS_ONLY_PORTS, *cluster.pod_ports.get(place, PodPorts()).non_serving} or own
+        for place, own in ports.items()
     ]
     if any(len(own) > 1 for own in answering):  # one server for each rank of a pod
         return "instance", "http://{instance}"
-    scraped = {port for own in answering for port in own}
-    if len(scraped) > 1:  # several servers on one machine
+    scraped_ports = {port for own in answering for port in own}
+    if len(scraped_ports) > 1:  # several servers on one machine
         return key, "http://{instance}"
-    doors = next((cluster.pod_ports[target.place] for target in group if target.place in cluster.pod_ports), PodPorts())
-    return key, f"http://{{pod_ip}}:{_port(preset.port, next(iter(scraped), None), doors)}"
+    pod_ports = next(
+        (cluster.pod_ports[target.place] for target in group if target.place in cluster.pod_ports), PodPorts()
+    )
+    return key, f"http://{{pod_ip}}:{_choose_serving_port(preset.port, next(iter(scraped_ports), None), pod_ports)}"
 
 
-def _port(usual: int | None, scraped: int | None, doors: PodPorts) -> int | None:
+def _choose_serving_port(preset_port: int | None, scraped_port: int | None, pod_ports: PodPorts) -> int | None:
     """Choose a server's request port: a Service's target port, else the preset's if declared, else the scraped one."""
-    exporters = {*EXPORTERS, *doors.non_serving}
-    targets, declared = ([port for port in ports if port not in exporters] for ports in (doors.targets, doors.declared))
+    exporters = {*METRICS_ONLY_PORTS, *pod_ports.non_serving}
+    targets, declared = (
+        [port for port in ports if port not in exporters] for ports in (pod_ports.targets, pod_ports.declared)
+    )
     if targets:
-        return next((port for port in (scraped, usual) if port in targets), usual if usual in declared else targets[0])
-    if usual in declared:
-        return usual
-    if scraped is not None and scraped not in exporters:
-        return scraped
-    return next(iter(declared), scraped if scraped in doors.non_serving else usual)
+        return next(
+            (port for port in (scraped_port, preset_port) if port in targets),
+            preset_port if preset_port in declared else targets[0],
+        )
+    if preset_port in declared:
+        return preset_port
+    if scraped_port is not None and scraped_port not in exporters:
+        return scraped_port
+    return next(iter(declared), scraped_port if scraped_port in pod_ports.non_serving else preset_port)
 
 
-def _one(labels: Labels) -> tuple[str | None, ...]:
+def _target_identity(labels: Labels) -> tuple[str | None, ...]:
     """Return the values of the labels that identify a scrape target."""
-    return tuple(labels.get(name) for name in _ONE.split(", "))
+    return tuple(labels.get(name) for name in _TARGET_IDENTITY_LABELS.split(", "))

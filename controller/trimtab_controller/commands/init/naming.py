@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Sequence
 
-from trimtab_controller.commands.init.discovery import Service
+from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.policy.base import DNS_NAME
 from trimtab_controller.policy.schema import DNS_LABEL
 
@@ -17,22 +17,22 @@ MAX_FILE_NAME_LENGTH = 253
 _DIGEST_LENGTH = 6
 
 
-def file_name(service: Service) -> str:
+def file_name(service: DiscoveredService) -> str:
     """Return the name of the policy file of a service that has passed through `assign_names`."""
     return f"{service.namespace}.{service.name}.yaml"
 
 
-def has_real_namespace(service: Service) -> bool:
+def has_real_namespace(service: DiscoveredService) -> bool:
     """Return whether the service's namespace is the one in its labels, and so may exist in Kubernetes."""
     return service.namespace == service.target.place[0]
 
 
-def assign_names(fleet: Sequence[Service]) -> tuple[list[Service], list[str]]:
+def assign_names(fleet: Sequence[DiscoveredService]) -> tuple[list[DiscoveredService], list[str]]:
     """Give every service a valid and unique name, and return a notice for each one that was renamed.
 
     Valid names are kept. Suffixes are derived from the labels, so a service gets the same file on every run.
     """
-    named: dict[str, Service] = {}
+    named: dict[str, DiscoveredService] = {}
     notices = []
     for service in sorted(fleet, key=lambda service: (not _is_valid(service), _identity(service))):
         renamed = service if _is_valid(service) else _sanitize(service)
@@ -50,13 +50,13 @@ def assign_names(fleet: Sequence[Service]) -> tuple[list[Service], list[str]]:
     return sorted(named.values(), key=lambda service: (service.namespace, service.name)), notices
 
 
-def _is_valid(service: Service) -> bool:
+def _is_valid(service: DiscoveredService) -> bool:
     """Return whether a service's namespace and name are valid in a policy and short enough for a file name."""
     is_well_formed = re.fullmatch(DNS_LABEL, service.namespace) and re.fullmatch(DNS_NAME, service.name)
     return bool(is_well_formed) and len(file_name(service)) <= MAX_FILE_NAME_LENGTH
 
 
-def _sanitize(service: Service) -> Service:
+def _sanitize(service: DiscoveredService) -> DiscoveredService:
     """Rewrite an invalid namespace or name as a valid slug with a stable hash suffix."""
     namespace = service.namespace
     if not re.fullmatch(DNS_LABEL, namespace):
@@ -68,7 +68,7 @@ def _sanitize(service: Service) -> Service:
     return _with_suffix(renamed._replace(name=_slug(service.name)), _digest(_identity(service)))
 
 
-def _with_suffix(service: Service, suffix: str) -> Service:
+def _with_suffix(service: DiscoveredService, suffix: str) -> DiscoveredService:
     """Append a suffix to a service's name, truncating the name so that its file name stays within the limit."""
     room = MAX_FILE_NAME_LENGTH - len(file_name(service._replace(name="")))
     return service._replace(name=_join(service.name or "service", suffix, room))
@@ -84,7 +84,7 @@ def _slug(text: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
 
 
-def _identity(service: Service) -> str:
+def _identity(service: DiscoveredService) -> str:
     """Serialize a service's selector and workload as a string that is stable across runs."""
     return json.dumps([sorted(service.target.selector.items()), service.workload])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from trimtab_controller.commands.init import templates
-from trimtab_controller.commands.init.discovery import Service
+from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import file_name
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo
 from trimtab_controller.observe.promql import matchers
@@ -15,13 +15,13 @@ from trimtab_controller.scaler.triggers import movable_target
 
 FOLDER = "scaled-objects"
 """The subfolder for ScaledObjects, where the policy loader does not read them."""
-START = 16
+INITIAL_TARGET_REQUESTS = 16
 """The initial target of in-flight requests per replica."""
-BETWEEN = "[4, 256]"
+TARGET_REQUESTS_RANGE = "[4, 256]"
 """The range within which Trimtab may tune that target."""
 
 
-def files(fleet: Iterable[Service], prometheus: str, problems: list[str]) -> dict[str, str]:
+def render_files(fleet: Iterable[DiscoveredService], prometheus: str, problems: list[str]) -> dict[str, str]:
     """Render a ScaledObject and a matching policy for each eligible service; return their contents by path.
 
     Args:
@@ -31,28 +31,32 @@ def files(fleet: Iterable[Service], prometheus: str, problems: list[str]) -> dic
     texts = {}
     for service in fleet:
         name = file_name(service)
-        if why := _refusal(service):
+        if why := _skip_reason(service):
             problems.append(f"{service.namespace}/{service.name}: no ScaledObject is written: {why}")
             continue
         workload, replicas = (service.workload or ("", ""))[1], service.instances
-        steered = service._replace(scalers=(AutoscalerInfo(SCALED_OBJECT, workload, replicas, 2 * replicas),))
-        texts[f"{FOLDER}/{name}"] = _text(service, prometheus)
+        with_autoscaler = service._replace(scalers=(AutoscalerInfo(SCALED_OBJECT, workload, replicas, 2 * replicas),))
+        texts[f"{FOLDER}/{name}"] = _render_scaled_object(service, prometheus)
         texts[name] = (
-            f"{templates.policy(steered)}    requests: {{between: {BETWEEN}}}  # how many one replica may have inside\n"
+            f"{templates.render_policy(with_autoscaler)}    requests: {{between: {TARGET_REQUESTS_RANGE}}}  # how many one replica may have inside\n"
         )
     return texts
 
 
-def _refusal(service: Service) -> str:
+def _skip_reason(service: DiscoveredService) -> str:
     """Return why no ScaledObject can be written for a service; empty if one can."""
     if service.scalers:
         return " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers) + " scales it"
     if service.workload is None or service.workload[0] not in DEFAULT_API_VERSIONS:
         return "Kubernetes tells of nothing that runs it and can be scaled"
-    return "" if _metric(service) else f"{service.target.preset.name} has no metric that counts running requests"
+    return (
+        ""
+        if _running_requests_metric(service)
+        else f"{service.target.preset.name} has no metric that counts running requests"
+    )
 
 
-def _text(service: Service, prometheus: str) -> str:
+def _render_scaled_object(service: DiscoveredService, prometheus: str) -> str:
     """Render the YAML of a service's ScaledObject, with a Prometheus trigger on running requests."""
     kind, name = service.workload or ("", "")
     return f"""\
@@ -69,23 +73,23 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: {prometheus}  # as KEDA reaches it
-        query: {templates.quote(_query(service))}
-        threshold: "{START}"  # requests inside one replica; with `mode: enforce` Trimtab moves it to what it learns
+        query: {templates.quote(_trigger_query(service))}
+        threshold: "{INITIAL_TARGET_REQUESTS}"  # requests inside one replica; with `mode: enforce` Trimtab moves it to what it learns
         ignoreNullValues: "false"  # without series KEDA keeps the replicas; by default it would read 0
 """
 
 
-def _metric(service: Service) -> str:
+def _running_requests_metric(service: DiscoveredService) -> str:
     """Return the metric of the service's preset that counts running requests; empty if there is none."""
-    return next((metric for metric in service.target.preset.requires if _counts(metric)), "")
+    return next((metric for metric in service.target.preset.requires if _counts_running_requests(metric)), "")
 
 
-def _counts(metric: str) -> bool:
+def _counts_running_requests(metric: str) -> bool:
     """Return whether a metric is recognized as a count of running requests, whose target Trimtab can tune."""
     trigger = {"type": "prometheus", "metadata": {"query": f"sum({metric})", "threshold": "1"}}
     return movable_target(trigger) is not None
 
 
-def _query(service: Service) -> str:
+def _trigger_query(service: DiscoveredService) -> str:
     """Build the PromQL that sums a service's running requests."""
-    return f"sum({_metric(service)}{{{matchers([service.target.selector])}}})"
+    return f"sum({_running_requests_metric(service)}{{{matchers([service.target.selector])}}})"

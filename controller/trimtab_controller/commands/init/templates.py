@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from trimtab_controller.commands.init.discovery import Service
+from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
@@ -15,7 +15,7 @@ from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 KUSTOMIZATION = "kustomization.yaml"
-PROMISES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
+SLO_STEPS_SECONDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
 """The round values from which a generated latency target is chosen."""
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
@@ -33,24 +33,29 @@ def quote(text: str) -> str:
     return '"' + "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in escaped) + '"'
 
 
-def policy(service: Service, *, asked: bool = True) -> str:
+def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> str:
     """Render a discovered service's policy as YAML, with a comment on each choice.
 
-    `asked` tells whether the cluster inventory is complete.
+    `cluster_known` tells whether the cluster inventory is complete.
     """
-    target, slow = service.target, service.slow
+    target, p95_seconds = service.target, service.p95_seconds
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
-    every = round_scrape_interval(target.every)
-    if slow is None or math.isnan(slow):  # where CPU says nothing, it is a server of LLMs
-        promised = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
-        why = "its response times are not measured" if slow is None else "there were no requests in the last hour"
+    scrape_seconds = round_scrape_interval(target.every)
+    if p95_seconds is None or math.isnan(p95_seconds):  # where CPU says nothing, it is a server of LLMs
+        targets = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
+        why = (
+            "its response times are not measured" if p95_seconds is None else "there were no requests in the last hour"
+        )
     elif service.tokens:  # the response time of an LLM is as long as its answer
-        promised = {str(signal): _promise(seconds) for signal, seconds in service.tokens.items()}
+        targets = {str(signal): _suggest_slo_seconds(seconds) for signal, seconds in service.tokens.items()}
         times = " and ".join(f"{signal} {seconds:.2g} s" for signal, seconds in service.tokens.items())
         why = f"95 % took up to {times} in the last hour"
     else:
-        promised, why = {"latency": _promise(slow)}, f"95 % took up to {slow:.2g} s in the last hour"
-    slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in promised.items())
+        targets, why = (
+            {"latency": _suggest_slo_seconds(p95_seconds)},
+            f"95 % took up to {p95_seconds:.2g} s in the last hour",
+        )
+    slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in targets.items())
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
@@ -64,24 +69,24 @@ spec:
     endpoint: "{service.endpoint}"  # where clients reach an instance
   signals:
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
-    window: {math.ceil(4 * every / 60)}m  # at least four scrapes: they come every {every:.0f} s
+    window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
   slo: {{{slo}}}  # {why}: set what you promise
   routing: {{}}  # endpoint weights for clients, in Redis
-{_scaling(service, asked=asked)}"""
+{_render_scaling(service, cluster_known=cluster_known)}"""
 
 
-def _promise(seconds: float) -> float:
+def _suggest_slo_seconds(seconds: float) -> float:
     """Return the smallest round latency target that is at least 1.5 times the measured latency, up to 600 s."""
-    return next((promise for promise in PROMISES if promise >= 1.5 * seconds), PROMISES[-1])
+    return next((promise for promise in SLO_STEPS_SECONDS if promise >= 1.5 * seconds), SLO_STEPS_SECONDS[-1])
 
 
-def _scaling(service: Service, *, asked: bool) -> str:
+def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
     """Render a policy's `scaling` section, or a YAML comment that explains why it has none."""
     autoscaler = service.scaler
     if len(service.scalers) > 1:
-        several = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
-        return f"  # no `scaling`: its instances are scaled by {several}, and a policy steers one\n"
-    if not asked and autoscaler is None:
+        names = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
+        return f"  # no `scaling`: its instances are scaled by {names}, and a policy steers one\n"
+    if not cluster_known and autoscaler is None:
         return "  # no `scaling`: Kubernetes did not tell whether there is an autoscaler\n"
     if autoscaler is None or service.workload is None:
         return "  # no `scaling`: no autoscaler was found, and Trimtab would create one\n"
@@ -95,7 +100,7 @@ def _scaling(service: Service, *, asked: bool) -> str:
     return text
 
 
-def manifest_advice(fleet: Sequence[Service]) -> list[str]:
+def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
     """Return how to keep deployments from resetting the minimums that the generated policies move."""
     moved = [
         (autoscaler.scaler, f"{service.namespace}/{autoscaler.name}")
@@ -116,7 +121,7 @@ def manifest_advice(fleet: Sequence[Service]) -> list[str]:
     return advice
 
 
-def installation(
+def render_installation(
     policies: Sequence[str], manifests: str, namespaces: Counter[str], urls: Mapping[str, str], image: str
 ) -> dict[str, str]:
     """Render the kustomize files that install Trimtab with these policies; return their contents by path.

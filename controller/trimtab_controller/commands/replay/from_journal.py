@@ -9,20 +9,22 @@ from pathlib import Path
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK
-from trimtab_controller.commands.explain import key_of
-from trimtab_controller.commands.table import plain, table
-from trimtab_controller.commands.time_args import instant
+from trimtab_controller.commands.explain import resolve_policy_key
+from trimtab_controller.commands.table import format_value, table
+from trimtab_controller.commands.time_args import parse_time
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import records_after
 from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.replay.journal_replay import Replayed, has_inputs, replay
+from trimtab_controller.replay.journal_replay import ReplayedDecision, has_inputs, replay
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
-MOST_SHOWN = 40
+MAX_ROWS = 40
 
 
-def run(settings: Settings, policy: str, *, since: str | None, as_json: bool, now: datetime | None = None) -> int:
+def replay_journal(
+    settings: Settings, policy: str, *, since: str | None, as_json: bool, now: datetime | None = None
+) -> int:
     """Rerun a policy on the journal's recorded inputs, and print the decisions that differ. Return exit code 0.
 
     Args:
@@ -37,35 +39,35 @@ def run(settings: Settings, policy: str, *, since: str | None, as_json: bool, no
     if not settings.journal:
         raise ConfigError("replay needs a journal: --journal DIR (TRIMTAB_JOURNAL), where the daemon keeps its records")
     folder = Path(settings.journal)
-    key = key_of(settings, folder, policy)
-    rules = next((p for p in PolicyStore(Path(settings.policies)).load().policies if p.key == key), None)
-    if rules is None:
+    key = resolve_policy_key(settings, folder, policy)
+    current_policy = next((p for p in PolicyStore(Path(settings.policies)).load().policies if p.key == key), None)
+    if current_policy is None:
         raise ConfigError(f"{key}: the journal knows it, the folder {settings.policies} has no such policy")
-    begun = 0.0 if since is None else instant(since, now or SYSTEM_CLOCK.now().astimezone())
-    records = records_after(folder, key, begun)
-    replayed = list(replay(rules, records))
+    start_time = 0.0 if since is None else parse_time(since, now or SYSTEM_CLOCK.now().astimezone())
+    records = records_after(folder, key, start_time)
+    replayed = list(replay(current_policy, records))
     if not replayed:
         then = "" if since is None else f" since {since}"
         raise TrimtabError(
             f"journal {folder}: nothing was changed or held for {key}{then}, so there is nothing to replay"
         )
-    found = [(step, step.differences()) for step in replayed]
+    comparisons = [(step, step.differences()) for step in replayed]
     if as_json:
-        print_safe(json.dumps(_shown(key, records, found), indent=2, ensure_ascii=False))
+        print_safe(json.dumps(_to_json(key, records, comparisons), indent=2, ensure_ascii=False))
     else:
-        print_safe(_text(key, records, found))
+        print_safe(_to_text(key, records, comparisons))
     return 0
 
 
-Found = list[tuple[Replayed, dict[str, tuple[Any, Any]]]]
+Comparisons = list[tuple[ReplayedDecision, dict[str, tuple[Any, Any]]]]
 
 
-def _shown(key: str, records: list[dict[str, Any]], found: Found) -> dict[str, Any]:
+def _to_json(key: str, records: list[dict[str, Any]], comparisons: Comparisons) -> dict[str, Any]:
     """Build the JSON report of the replayed decisions whose values differ from the recorded ones."""
     return {
         "policy": key,
         "records": len(records),
-        "replayed": len(found),
+        "replayed": len(comparisons),
         "differ": [
             {
                 "at": step.record["at"],
@@ -73,35 +75,35 @@ def _shown(key: str, records: list[dict[str, Any]], found: Found) -> dict[str, A
                 "then": step.record["sentence"],
                 "now": step.plan.sentence(),
             }
-            for step, differences in found
+            for step, differences in comparisons
             if differences
         ],
     }
 
 
-def _text(key: str, records: list[dict[str, Any]], found: Found) -> str:
+def _to_text(key: str, records: list[dict[str, Any]], comparisons: Comparisons) -> str:
     """Render a table of the values that differ between recorded and replayed decisions, with a summary."""
-    differ = [(step, differences) for step, differences in found if differences]
+    differ = [(step, differences) for step, differences in comparisons if differences]
     rows = [
-        (_time(step.record["at"]), name, plain(then), plain(now))
+        (_format_utc(step.record["at"]), name, format_value(then), format_value(now))
         for step, differences in differ
         for name, (then, now) in sorted(differences.items())
     ]
-    span = f"{_time(found[0][0].record['at'])} to {_time(found[-1][0].record['at'])}"
-    lines = [f"{key}  {len(found)} of {len(records)} records replayed, {span}"]
+    span = f"{_format_utc(comparisons[0][0].record['at'])} to {_format_utc(comparisons[-1][0].record['at'])}"
+    lines = [f"{key}  {len(comparisons)} of {len(records)} records replayed, {span}"]
     if rows:
-        lines.append(table(("AT", "WHAT", "THEN", "NOW"), rows[:MOST_SHOWN], "  "))
-    if len(rows) > MOST_SHOWN:
-        lines.append(f"  and {len(rows) - MOST_SHOWN} more")
+        lines.append(table(("AT", "WHAT", "THEN", "NOW"), rows[:MAX_ROWS], "  "))
+    if len(rows) > MAX_ROWS:
+        lines.append(f"  and {len(rows) - MAX_ROWS} more")
     counts = Counter(name.partition(" ")[0] for _, differences in differ for name in differences)
     summary = ", ".join(f"{name} {count} times" for name, count in sorted(counts.items()))
     lines.append(f"  other numbers in {len(differ)} of them" + (f": {summary}" if summary else ""))
-    left = sum(not has_inputs(record) for record in records)
-    if left:
-        lines.append(f"  {left} records hold no whole inputs and were left out")
+    incomplete_count = sum(not has_inputs(record) for record in records)
+    if incomplete_count:
+        lines.append(f"  {incomplete_count} records hold no whole inputs and were left out")
     return "\n".join(lines)
 
 
-def _time(at: float) -> str:
+def _format_utc(at: float) -> str:
     """Format a Unix time as RFC 3339 in UTC."""
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")

@@ -13,7 +13,7 @@ from typing import Any
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.commands.replay.workers import Recalled
+from trimtab_controller.commands.replay.workers import BacktestInput
 from trimtab_controller.errors import ConfigError, NotFound
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, known
@@ -30,18 +30,18 @@ from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe, printable
 
 DAY_SECONDS = 86400
-PATIENCE_SECONDS = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class SavedChunk:
     """A saved chunk of history. `mark` is the fingerprint of the queries that produced it."""
 
     mark: str
     past: MetricHistory
 
 
-class Store:
+class HistoryFile:
     """A cache of histories in a JSON Lines file, with one line per policy and day.
 
     Args:
@@ -53,7 +53,7 @@ class Store:
         self.policies: dict[str, LoadedPolicy] = {}
         self.scalers: dict[str, HpaView] = {}
         self.problems: list[str] = []
-        self._kept: dict[str, list[Kept]] = {}
+        self._kept: dict[str, list[SavedChunk]] = {}
         self._path = None if must_exist else path
         if path is None:
             return
@@ -77,22 +77,22 @@ class Store:
 
     def pieces(self, policy: str, mark: str) -> list[MetricHistory]:
         """Return a policy's saved chunks that have this query fingerprint, in the order in which they were saved."""
-        return [one.past for one in self._kept.get(policy, ()) if one.mark == mark]
+        return [chunk.past for chunk in self._kept.get(policy, ()) if chunk.mark == mark]
 
     def left_out(self, past: MetricHistory, since: int) -> list[str]:
         """Return a warning if a day or more of saved history is unusable because other queries produced it."""
-        kept = (one.past.trimmed() for one in self._kept.get(past.policy, ()))
-        first = max(min((one.begins for one in kept if one.minutes), default=inf), since)
+        kept = (chunk.past.trimmed() for chunk in self._kept.get(past.policy, ()))
+        first = max(min((chunk.begins for chunk in kept if chunk.minutes), default=inf), since)
         days = (past.trimmed().begins - first) / DAY_SECONDS
         other = "were read with other `signals`, another `slo.quantile` or another version of Trimtab"
         return [f"the first {days:.1f} days in the file {other}: they are left out"] if days >= 1.0 else []
 
-    def recalled(self, policies: Iterable[LoadPolicy], since: float, until: float) -> Iterator[Recalled]:
+    def recalled(self, policies: Iterable[LoadPolicy], since: float, until: float) -> Iterator[BacktestInput]:
         """Yield each policy's saved history for a period, from the chunks with the most recent query fingerprint."""
         for policy in policies:
             kept = self._kept.get(policy.key, [])
-            past = joined(policy.key, self.pieces(policy.key, kept[-1].mark) if kept else [])
-            yield Recalled(policy, past.between(since, until), self.scalers.get(policy.key))
+            past = merge_histories(policy.key, self.pieces(policy.key, kept[-1].mark) if kept else [])
+            yield BacktestInput(policy, past.between(since, until), self.scalers.get(policy.key))
 
     def add_policy(self, item: LoadedPolicy) -> None:
         """Append a policy to the file unless it is already saved unchanged, so that the file is self-contained."""
@@ -101,19 +101,19 @@ class Store:
         ):
             self._write({"policy": serialize_policies([item])})
 
-    def add_scaler(self, policy: str, found: HpaView) -> None:
+    def add_scaler(self, policy: str, autoscaler: HpaView) -> None:
         """Append the settings of a policy's autoscaler that the simulation needs to the file."""
-        spec: dict[str, Any] = {"kind": found.spec.target_kind, "name": found.spec.target_name}
-        spec |= {"min": found.spec.min_replicas, "max": found.spec.max_replicas}
-        spec |= {"targets": {target.name: target.percent for target in found.spec.targets}}
-        told = {
-            "name": found.name,
-            "is": found.scaler.kind,
-            "metrics": [*found.metrics],
-            "behavior": found.behavior,
-            "least": found.least,
+        spec: dict[str, Any] = {"kind": autoscaler.spec.target_kind, "name": autoscaler.spec.target_name}
+        spec |= {"min": autoscaler.spec.min_replicas, "max": autoscaler.spec.max_replicas}
+        spec |= {"targets": {target.name: target.percent for target in autoscaler.spec.targets}}
+        details = {
+            "name": autoscaler.name,
+            "is": autoscaler.scaler.kind,
+            "metrics": [*autoscaler.metrics],
+            "behavior": autoscaler.behavior,
+            "least": autoscaler.least,
         }
-        self._write({"scaler_of": policy, "spec": spec, "created": found.created, **told})
+        self._write({"scaler_of": policy, "spec": spec, "created": autoscaler.created, **details})
 
     def add(self, mark: str, past: MetricHistory) -> None:
         """Append a chunk of history, with its query fingerprint, to the file."""
@@ -128,20 +128,20 @@ class Store:
 
     def _load(self, path: Path) -> None:
         """Load every line of a history file, noting invalid lines; raise `ConfigError` if all are invalid."""
-        found = 0
+        valid_lines = 0
         with path.open(encoding="utf-8") as file:
             for number, text in enumerate(file, 1):
                 if not text.strip():
                     continue
                 try:
-                    self._take(json.loads(text))
-                    found += 1
+                    self._load_line(json.loads(text))
+                    valid_lines += 1
                 except (ValueError, KeyError, TypeError, AttributeError):
                     self.problems.append(f"{path}:{number}: no line of a history, left out")
-        if not found and self.problems:
+        if not valid_lines and self.problems:
             raise ConfigError(f"{path}: it is no history of trimtab")
 
-    def _take(self, line: dict[str, Any]) -> None:
+    def _load_line(self, line: dict[str, Any]) -> None:
         """Load one parsed line of a history file: a policy, an autoscaler or a chunk of history."""
         if "policy" in line:
             for item in deserialize_policies(line["policy"]):
@@ -165,10 +165,10 @@ class Store:
             for name, values in line["columns"].items()
         }
         past = MetricHistory(str(line["of"]), int(line["begins"]), columns)
-        self._kept.setdefault(past.policy, []).append(Kept(str(line["mark"]), past))
+        self._kept.setdefault(past.policy, []).append(SavedChunk(str(line["mark"]), past))
 
 
-def joined(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
+def merge_histories(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
     """Merge chunks into one continuous history. Where they overlap, the later chunk's non-NaN values win."""
     parts = [part for part in parts if part.minutes]
     if not parts:
@@ -185,16 +185,16 @@ def joined(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
     return MetricHistory(policy, begins, columns)
 
 
-def from_prometheus(
-    settings: Settings, policies: Iterable[LoadedPolicy], store: Store, since: int, until: int
-) -> Iterator[Recalled]:
+def fetch_histories(
+    settings: Settings, policies: Iterable[LoadedPolicy], store: HistoryFile, since: int, until: int
+) -> Iterator[BacktestInput]:
     """Yield each service's history, reading from Prometheus the days that are not yet in the history file.
 
     Raises:
         DependencyError: Prometheus is unavailable. The days read so far stay saved.
     """
     policies, servers = list(policies), dict[str, PrometheusServer]()
-    scalers, problems = _scalers(settings, [item.policy for item in policies])
+    scalers, problems = _read_autoscalers(settings, [item.policy for item in policies])
     for problem in problems:
         print_safe(f"trimtab: {problem}", sys.stderr)
     try:
@@ -208,61 +208,61 @@ def from_prometheus(
             if policy.key in scalers:
                 store.add_scaler(policy.key, scalers[policy.key])
             try:
-                asked = build_history_queries(
-                    servers[url], policy, since, until, by_cpu=_by_cpu(scalers.get(policy.key))
+                queries = build_history_queries(
+                    servers[url], policy, since, until, by_cpu=_scales_on_cpu(scalers.get(policy.key))
                 )
             except NotFound as error:  # another service may well have a past
-                yield Recalled(
+                yield BacktestInput(
                     policy,
                     MetricHistory(policy.key, since),
                     None,
-                    [_young(servers[url], policy, until) or error.message],
+                    [_short_history_warning(servers[url], policy, until) or error.message],
                 )
                 continue
-            days, parts = [*_days(since, until)], list[MetricHistory]()
+            days, parts = [*_split_by_utc_day(since, until)], list[MetricHistory]()
             for number, (first, last) in enumerate(days):
                 _progress(policy.key, number, len(days))
-                past = store.find(policy.key, asked.mark, first, last)
+                past = store.find(policy.key, queries.mark, first, last)
                 if past is None:
-                    past = read_history(servers[url], asked, first, last)
-                    store.add(asked.mark, past)
+                    past = read_history(servers[url], queries, first, last)
+                    store.add(queries.mark, past)
                 parts.append(past)
             _progress(policy.key, len(days), len(days))
-            past = joined(policy.key, [*store.pieces(policy.key, asked.mark), *parts]).between(since, until)
-            if not past.known(Column.RATE) and (young := _young(servers[url], policy, until)):
-                past, asked.problems = MetricHistory(policy.key, since), [young]
-            asked.problems += store.left_out(past, since)
-            yield Recalled(policy, past, scalers.get(policy.key), asked.problems)
+            past = merge_histories(policy.key, [*store.pieces(policy.key, queries.mark), *parts]).between(since, until)
+            if not past.known(Column.RATE) and (young := _short_history_warning(servers[url], policy, until)):
+                past, queries.problems = MetricHistory(policy.key, since), [young]
+            queries.problems += store.left_out(past, since)
+            yield BacktestInput(policy, past, scalers.get(policy.key), queries.problems)
     finally:
         for server in servers.values():
             server.close()
 
 
-def _young(server: PrometheusServer, policy: LoadPolicy, until: int) -> str | None:
+def _short_history_warning(server: PrometheusServer, policy: LoadPolicy, until: int) -> str | None:
     """Return a message if Prometheus has scraped the policy's service too briefly to replay it, else None."""
     return explain_short_history(server, policy.key, until, f"up{{{matchers([policy.spec.instances.selector])}}}")
 
 
-def _scalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[str, HpaView], list[str]]:
+def _read_autoscalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[str, HpaView], list[str]]:
     """Read each policy's current autoscaler from Kubernetes; return them by policy key, with any errors."""
-    asked = [policy for policy in policies if policy.spec.scaling is not None]
+    scaled_policies = [policy for policy in policies if policy.spec.scaling is not None]
     try:
-        kube = KubeApi.connect(settings) if asked else None
+        kube = KubeApi.connect(settings) if scaled_policies else None
     except ConfigError as error:
         return {}, [str(error)]
     if kube is None:
         return {}, []
-    views, problems = read_kubernetes(kube, asked, Deadline.after(PATIENCE_SECONDS))
-    found = {key: scaler for key, view in views.items() if (scaler := known(view.hpa)) is not None}
-    return found, [*problems]
+    views, problems = read_kubernetes(kube, scaled_policies, Deadline.after(TIMEOUT_SECONDS))
+    autoscalers = {key: scaler for key, view in views.items() if (scaler := known(view.hpa)) is not None}
+    return autoscalers, [*problems]
 
 
-def _by_cpu(found: HpaView | None) -> bool:
+def _scales_on_cpu(autoscaler: HpaView | None) -> bool:
     """Return whether there is an autoscaler and it has a CPU metric."""
-    return found is not None and any(trigger.counts == (CPU,) for trigger in triggers_of(found)[0])
+    return autoscaler is not None and any(trigger.counts == (CPU,) for trigger in triggers_of(autoscaler)[0])
 
 
-def _days(since: int, until: int) -> Iterator[tuple[int, int]]:
+def _split_by_utc_day(since: int, until: int) -> Iterator[tuple[int, int]]:
     """Split a period into (first minute, last minute) pairs per UTC day, so that repeated runs reuse saved chunks."""
     while since <= until:
         last = min(until, since // DAY_SECONDS * DAY_SECONDS + DAY_SECONDS - MINUTE)

@@ -8,13 +8,13 @@ from typing import Any
 
 from trimtab_controller.errors import ConfigError
 from trimtab_controller.policy.cross_validation import PolicySource
-from trimtab_controller.replay.backtest import Replayed
-from trimtab_controller.replay.suggest import Change
+from trimtab_controller.replay.backtest import BacktestResult
+from trimtab_controller.replay.suggest import SuggestedChange
 
-VALUE = r"(?:\{[^}]*\}|\d+)"
+REPLICAS_VALUE_PATTERN = r"(?:\{[^}]*\}|\d+)"
 
 
-def suggestion(change: Change | None) -> dict[str, Any] | None:
+def suggestion_as_json(change: SuggestedChange | None) -> dict[str, Any] | None:
     """Convert a suggested change and its simulated result to a JSON object; None stays None."""
     if change is None:
         return None
@@ -27,18 +27,18 @@ def suggestion(change: Change | None) -> dict[str, Any] | None:
     }
 
 
-def suggested(verdict: Replayed, change: Change | None) -> str:
+def suggestion_as_text(result: BacktestResult, change: SuggestedChange | None) -> str:
     """Describe a suggested change and its effect on replica-hours and SLO violations in one line."""
     if change is None:
         return "Suggested: nothing. No single change would have brought more."
-    now = verdict.runs["policy"]
-    saved = (now.hours - change.run.hours) / now.hours
+    current = result.runs["policy"]
+    saved = (current.hours - change.run.hours) / current.hours
     hours = f"{abs(saved):.0%} {'fewer' if saved >= 0.0 else 'more'} replica-hours than with the policy as it is"
-    over = f"{change.run.minutes_over} minutes over the SLO instead of {now.minutes_over}"
+    over = f"{change.run.minutes_over} minutes over the SLO instead of {current.minutes_over}"
     return f"Suggested: {change.field} {change.before} -> {change.after}. It would have meant {hours}, and {over}."
 
 
-def write(source: PolicySource, change: Change) -> str:
+def apply_suggestion(source: PolicySource, change: SuggestedChange) -> str:
     """Edit or insert the suggested field in the policy's file, and return a message that names the line.
 
     Raises:
@@ -50,7 +50,7 @@ def write(source: PolicySource, change: Change) -> str:
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
         if place in source.document.lines:
             number = source.document.lines[place] - 1
-            new, found = re.subn(rf"\b{change.field}:\s*{VALUE}", line, lines[number], count=1)
+            new, found = re.subn(rf"\b{change.field}:\s*{REPLICAS_VALUE_PATTERN}", line, lines[number], count=1)
         else:
             number = source.document.lines["spec", "scaling", "scaleTargetRef"] - 1
             new, found = re.subn(r"^(\s*)scaleTargetRef:.*\n", rf"\g<0>\g<1>{line}\n", lines[number], count=1)

@@ -11,22 +11,22 @@ from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 
-from trimtab_controller.commands.replay.policy_edit import suggested, suggestion
+from trimtab_controller.commands.replay.policy_edit import suggestion_as_json, suggestion_as_text
 from trimtab_controller.commands.replay.report import as_json, as_text
-from trimtab_controller.commands.replay.report_html import service
+from trimtab_controller.commands.replay.report_html import render_service
 from trimtab_controller.errors import TrimtabError
 from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.schema import LoadPolicy
-from trimtab_controller.replay.backtest import replayed
-from trimtab_controller.replay.suggest import Change, suggest
+from trimtab_controller.replay.backtest import run_backtest
+from trimtab_controller.replay.suggest import SuggestedChange, suggest
 
-PLAYERS = 2
+MAX_WORKERS = 2
 """Backtests that run while the next history is read. More would be faster, but need too much memory for a laptop."""
 
 
 @dataclass(slots=True)
-class Recalled:
+class BacktestInput:
     """One service's policy, metric history and current autoscaler, and any problems in reading them."""
 
     policy: LoadPolicy
@@ -36,7 +36,7 @@ class Recalled:
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class RenderedReport:
     """A backtest's report as text, as JSON (`document`) and as HTML (`part`).
 
     Args:
@@ -47,50 +47,52 @@ class Judged:
     text: str = ""
     document: str = ""
     part: str = ""
-    change: Change | None = None
+    change: SuggestedChange | None = None
     refused: str = ""
 
 
-def judge(one: Recalled, gpu_hour: float | None, *, changes: bool) -> Judged:
+def backtest_and_render(inputs: BacktestInput, gpu_hour: float | None, *, with_suggestion: bool) -> RenderedReport:
     """Backtest one service and render its report in every format, optionally with a suggested policy change."""
     try:
-        verdict = replayed(one.policy, one.past, one.scaler)
+        result = run_backtest(inputs.policy, inputs.past, inputs.scaler)
     except ValueError as error:
-        return Judged(refused=str(error))
-    document, text, change = as_json(verdict), as_text(verdict, gpu_hour), None
-    if changes:
-        change = suggest(one.policy, verdict, one.scaler)
-        document["suggestion"] = suggestion(change)
-        text += f"\n{suggested(verdict, change)}"
-    return Judged(text, json.dumps(document, ensure_ascii=False), service(verdict, gpu_hour), change)
+        return RenderedReport(refused=str(error))
+    document, text, change = as_json(result), as_text(result, gpu_hour), None
+    if with_suggestion:
+        change = suggest(inputs.policy, result, inputs.scaler)
+        document["suggestion"] = suggestion_as_json(change)
+        text += f"\n{suggestion_as_text(result, change)}"
+    return RenderedReport(text, json.dumps(document, ensure_ascii=False), render_service(result, gpu_hour), change)
 
 
-def judged(
-    services: Iterable[Recalled], gpu_hour: float | None, *, changes: bool, many: bool
-) -> Iterator[tuple[Recalled, Judged]]:
+def backtest_all(
+    services: Iterable[BacktestInput], gpu_hour: float | None, *, with_suggestion: bool, many: bool
+) -> Iterator[tuple[BacktestInput, RenderedReport]]:
     """Backtest the services concurrently and yield each with its report, in order. `many` enables worker processes."""
-    waiting = deque[tuple[Recalled, Future[Judged]]]()
+    pending = deque[tuple[BacktestInput, Future[RenderedReport]]]()
 
-    def told(at_most: int) -> Iterator[tuple[Recalled, Judged]]:
+    def drain(at_most: int) -> Iterator[tuple[BacktestInput, RenderedReport]]:
         """Yield the finished reports in order, waiting until at most `at_most` are pending."""
-        while len(waiting) > at_most or (waiting and waiting[0][1].done()):
-            one, verdict = waiting.popleft()
-            yield one, verdict.result()
+        while len(pending) > at_most or (pending and pending[0][1].done()):
+            inputs, future = pending.popleft()
+            yield inputs, future.result()
 
-    with _players(many=many) as players:
+    with _create_executor(many=many) as executor:
         try:
-            for one in services:
-                waiting.append((one, players.submit(judge, one, gpu_hour, changes=changes)))
-                yield from told(PLAYERS)
+            for inputs in services:
+                pending.append(
+                    (inputs, executor.submit(backtest_and_render, inputs, gpu_hour, changes=with_suggestion))
+                )
+                yield from drain(MAX_WORKERS)
         except TrimtabError:  # still report the services that were read
-            yield from told(0)
+            yield from drain(0)
             raise
-        yield from told(0)
+        yield from drain(0)
 
 
-def _players(*, many: bool) -> ProcessPoolExecutor | ThreadPoolExecutor:
+def _create_executor(*, many: bool) -> ProcessPoolExecutor | ThreadPoolExecutor:
     """Create a process pool if there are many services and enough CPUs, and a single worker thread otherwise."""
-    if not many or (os.cpu_count() or 1) < PLAYERS:
+    if not many or (os.cpu_count() or 1) < MAX_WORKERS:
         return ThreadPoolExecutor(1)
     # With the default SIGINT handler, Ctrl-C ends the workers without a traceback.
-    return ProcessPoolExecutor(PLAYERS, get_context("spawn"), signal.signal, (signal.SIGINT, signal.SIG_DFL))
+    return ProcessPoolExecutor(MAX_WORKERS, get_context("spawn"), signal.signal, (signal.SIGINT, signal.SIG_DFL))
