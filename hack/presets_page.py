@@ -7,32 +7,34 @@ from trimtab_controller.policy.presets import Preset, load_preset, preset_names
 
 _HEAD = """# Presets
 
-`signals.preset` names one of these. A preset holds one query per signal, and the metrics without which it does not fit the server.
-Its name leads to what it needs; from there a link leads to its queries. This page is written from `controller/trimtab_controller/policy/presets/*.yaml`, and a test keeps it in step.
+A preset, selected with `signals.preset`, provides one PromQL query per signal for a model server.
+Each section below lists its required metrics and caveats, and links to its queries.
+This page is generated from `controller/trimtab_controller/policy/presets/*.yaml`.
 """
 
 _SIGNALS = """## Signals
 
-A ✓ is a query of the preset's own; a + comes from a preset that it extends. An empty cell is a signal that the server does not export, or that says
-nothing about its load, as CPU does for LLM servers: their processes spin. Give such a signal as PromQL beside the preset ([policies](policies.md#specsignals)).
+A ✓ marks the preset's own query, and a + one that it inherits. An empty cell is a signal that the server
+does not expose or that does not reflect its load, such as CPU for LLM servers, which busy-wait.
+You can add such a signal as [PromQL in the policy](policies.md#specsignals).
 """
 
-_NOTES = """## For all presets
+_NOTES = """## Common behaviour
 
-- **Address.** Without `instances.endpoint` clients find an instance at `http://{pod_ip}:PORT`, with the preset's port, else 8000. The label
-  `instance` has the port of the metrics, which is often another one: write `{pod_ip}` and the port.
-- **In flight** is Little's law where a server counts its response times: seconds of work finished per second. A gauge shows one
-  instant, and weights made of it wander; it counts only where nothing was finished in the window. With it, an instance's capacity is
-  1 ÷ its mean response time.
-- **Scraped twice.** Into each sum Trimtab puts `max without (...)` with the labels of the targets, such as `job` and `service`: a series
-  that two scrapes made counts once.
+- **Endpoint.** The default `instances.endpoint` is `http://{pod_ip}:PORT`, with the preset's port or 8000.
+  The `instance` label contains the metrics port, which often differs, so use `{pod_ip}` and an explicit port.
+- **Requests in flight** are derived by Little's law if the server exposes latency counters. A gauge is a point
+  sample that makes the weights oscillate, so it is used only if no request completed in the window.
+  A server's capacity is then 1 ÷ its mean latency.
+- **Duplicate scrapes.** Each sum is wrapped in `max without (...)` over the target labels, such as `job` and
+  `service`, so a series that is scraped twice counts once.
 """
 
 
 def presets_page() -> str:
     """The whole text of docs/presets.md."""
     presets = [load_preset(name) for name in preset_names()]
-    lines = [_HEAD, "| preset | for | port | metrics |", "|---|---|---|---|"]
+    lines = [_HEAD, "| preset | server | port | metrics path |", "|---|---|---|---|"]
     lines += [f"| [`{p.name}`](#{p.name}) | {p.summary} | {p.port or ''} | {_code(p.metrics)} |" for p in presets]
     lines += ["", _SIGNALS, f"| preset | {' | '.join(_code(signal.value) for signal in Signal)} |"]
     lines += ["|---|" + ":-:|" * len(Signal)]
@@ -60,10 +62,10 @@ def _mark(query: str | None, inherited: str | None) -> str:
 
 def _section(preset: Preset) -> list[str]:
     """What it needs, and where its queries are."""
-    first = f"[Queries](../controller/policy/presets/{preset.name}.yaml)"
+    first = f"[Queries](../controller/trimtab_controller/policy/presets/{preset.name}.yaml)"
     if preset.extends:
         first += f", and those of {', '.join(f'[`{base}`](#{base})' for base in preset.extends)}"
-    first += f". Requires {', '.join(map(_code, preset.requires))}. Names from: {preset.source}."
+    first += f". Requires {', '.join(map(_code, preset.requires))}. Source of the metric names: {preset.source}."
     return [f"## {preset.name}", "", first, *([""] if preset.notes else []), *(f"- {note}" for note in preset.notes)]
 
 

@@ -95,12 +95,12 @@ def test_a_part_of_a_policy_is_valid_in_a_policy(field, section):
     assert len(load_strict([PolicyFile("page.yaml", yaml.safe_dump(whole).encode())])) == 1
 
 
-def test_the_readme_has_the_figures_of_the_gateways_page():
+def test_the_readme_figures_match_the_benchmarks_page():
     rows = [
         re.findall(r"^\| .* \| \d\.\d+ \| \d\.\d+ \|$", (ROOT / page).read_text(), re.MULTILINE)
-        for page in ("README.md", "docs/gateway.md")
+        for page in ("README.md", "docs/benchmarks.md")
     ]
     assert len(rows[0]) == 3
     assert set(rows[0]) < set(rows[1])
     (cost,) = re.findall(r"adds .* median", (ROOT / "README.md").read_text())
-    assert cost in (ROOT / "docs" / "gateway.md").read_text()
+    assert cost in (ROOT / "docs" / "benchmarks.md").read_text()

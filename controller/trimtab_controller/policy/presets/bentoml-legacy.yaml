@@ -8,8 +8,8 @@ requires:
   - bentoml_api_server_request_total
 notes:
   - >-
-    BentoML counts health checks as requests; here they are left out. Their path is in the label `endpoint`, which
-    Prometheus calls `exported_endpoint` where a ServiceMonitor or PodMonitor has set `endpoint` to the port.
+    BentoML counts health checks as requests, so the preset excludes them by the label `endpoint`. Prometheus renames
+    that label to `exported_endpoint` when a ServiceMonitor or PodMonitor sets `endpoint` to the port; both are handled.
 age: |-
   max by ($by) (timestamp(bentoml_api_server_request_total{$selector}))
 queries:

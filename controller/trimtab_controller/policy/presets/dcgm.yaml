@@ -5,14 +5,14 @@ requires:
   - up
 notes:
   - >-
-    Works with honorLabels on or off: the pod that uses the GPU is in `pod` or in `exported_pod`. Without the
-    kubelet's pod-resources socket the exporter knows no pods, and there is no signal.
+    Works with or without honorLabels, reading the GPU's pod from `pod` or `exported_pod`. The exporter needs the
+    kubelet's pod-resources socket to attribute GPUs to pods; without it there is no signal.
   - >-
-    Prefers DCGM_FI_PROF_GR_ENGINE_ACTIVE, which is right under MIG too, to DCGM_FI_DEV_GPU_UTIL. A GPU looks busy
-    at batch size 1, so for LLMs prefer the server's own KV-cache use.
+    Prefers DCGM_FI_PROF_GR_ENGINE_ACTIVE, which is also correct under MIG, to DCGM_FI_DEV_GPU_UTIL. A GPU looks busy
+    even at batch size 1, so for LLMs prefer the server's own KV cache usage.
   - >-
-    Series are joined to the server's targets (`up`) by namespace and pod, as in the preset kubernetes. On its own
-    it suits a policy with PromQL for the rest.
+    Series are joined to the server's targets (`up`) by namespace and pod, as in the kubernetes preset. When used alone,
+    supply the other signals as PromQL.
 age: |-
   max by ($by) (
     group by ($by, namespace, pod) (up{$pods})

@@ -6,13 +6,13 @@ requires:
   - dynamo_component_request_duration_seconds_count
 notes:
   - >-
-    In older releases the histogram ends at 10 s. Where the quantile is above that, the mean is read instead if it is higher.
+    In older releases the latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
   - >-
     Needs `DYN_SYSTEM_PORT`, which Dynamo's operator sets to 9090.
   - >-
-    Clients reach workers through Dynamo's frontend, which chooses one itself: leave `routing` out.
+    Dynamo's frontend does its own load balancing across workers, so omit `routing`.
   - >-
-    Errors are those of the engine; answers that could not be sent on are mostly users who stopped them.
+    Only engine errors are counted. Failures to deliver a response are mostly client cancellations.
 age: |-
   max by ($by) (timestamp(dynamo_component_request_duration_seconds_count{$selector,dynamo_endpoint="generate"}))
 queries:

@@ -5,10 +5,10 @@ requires:
   - envoy_cluster_upstream_rq_time_count
 notes:
   - >-
-    Envoy counts per cluster, not per host: set `instances.key: envoy_cluster_name` and give each model server, or
-    each group of equal ones, a cluster of its own.
+    Envoy exposes metrics per cluster, not per host. Set `instances.key: envoy_cluster_name`, and define one cluster for
+    each model server or group of identical servers.
   - >-
-    Several Envoys in front of one cluster are summed. Metrics are on the admin port, wherever that is.
+    Metrics from several Envoys in front of one cluster are summed. They are served on Envoy's admin port.
 age: |-
   max by ($by) (timestamp(envoy_cluster_upstream_rq_time_count{$selector}))
 queries:

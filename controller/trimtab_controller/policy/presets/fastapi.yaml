@@ -7,15 +7,16 @@ requires:
   - http_request_duration_seconds_count
 notes:
   - >-
-    With several workers in one pod (`uvicorn --workers`, gunicorn) set `PROMETHEUS_MULTIPROC_DIR` to an empty folder.
-    Without it each scrape reads another worker, and all rates are wrong.
+    With several workers in one pod (`uvicorn --workers`, gunicorn), set `PROMETHEUS_MULTIPROC_DIR` to an empty
+    directory. Otherwise each scrape reaches a different worker, and all rates are wrong.
   - >-
-    With `should_instrument_requests_inprogress=True` an instance that finishes nothing tells what is stuck in it.
+    Set `should_instrument_requests_inprogress=True` so that a server that completes nothing still reports its requests
+    in flight.
   - >-
-    The quantile comes from the high-resolution histogram, which has no labels and so includes health checks; the
-    other histogram ends at 1 s.
+    The quantile comes from the high-resolution histogram, which has no labels and so includes health checks; the other
+    histogram ends at 1 s.
   - >-
-    Handlers /metrics, /health* and unmatched paths are not counted.
+    /metrics, /health* and unmatched paths are excluded.
 age: |-
   max by ($by) (timestamp(http_request_duration_seconds_count{$selector}))
 queries:

@@ -8,11 +8,12 @@ requires:
   - fastdeploy:e2e_request_latency_seconds_count
 notes:
   - >-
-    Metrics are on the port of `--metrics-port`, 8001 unless told otherwise.
+    Metrics are served on `--metrics-port`, 8001 by default.
   - >-
-    In older releases the histograms of tokens end at 1 s.
+    In older releases the token latency histograms end at 1 s.
   - >-
-    The server counts no failed requests: take errors from istio or envoy by giving `errors` as PromQL.
+    The server does not count failed requests. To get an error rate, set `errors` to a PromQL query on Istio or Envoy
+    metrics.
 age: |-
   max by ($by) (timestamp(fastdeploy:num_requests_running{$selector}))
 queries:

@@ -6,14 +6,14 @@ requires:
   - istio_requests_total
 notes:
   - >-
-    In ambient mode there are no sidecars, and waypoints count per service, not per pod: use the server's own preset.
+    Ambient mode has no sidecars, and waypoints report per service rather than per pod. Use the server's own preset
+    instead.
   - >-
-    Figures are those of the receiving sidecar (reporter="destination"), so its pods must be scraped with a `pod`
-    label.
+    Metrics come from the receiving sidecar (reporter="destination"), so its pods must be scraped with a `pod` label.
   - >-
-    gRPC failures answer with HTTP 200: for gRPC give `errors` as PromQL with grpc_response_status!="0".
+    gRPC failures have HTTP status 200. For gRPC, set `errors` to a PromQL query with grpc_response_status!="0".
   - >-
-    In flight is Little's law over finished requests.
+    Requests in flight are derived from completed requests by Little's law.
 age: |-
   max by ($by) (timestamp(istio_requests_total{$selector,reporter="destination"}))
 queries:

@@ -8,10 +8,10 @@ requires:
   - revision_app_request_latencies_count
 notes:
   - >-
-    Names differ between releases and between ways to scrape (some have a prefix such as queue_proxy_): run
-    `trimtab plan` and check that each signal has a value.
+    Metric names vary by release and scrape method, and some have a prefix such as queue_proxy_. Run `trimtab plan` and
+    check that each signal has a value.
   - >-
-    In flight is Little's law over finished requests.
+    Requests in flight are derived from completed requests by Little's law.
 age: |-
   max by ($by) (timestamp(revision_app_request_count{$selector}))
 queries:

@@ -10,12 +10,13 @@ notes:
     Needs `request-metrics-protocol: prometheus` in config-observability. Early releases with OpenTelemetry used other
     names; older ones need knative-legacy.
   - >-
-    There is no queue signal: kn_serving_queue_depth counts running requests too, and stays up when the last one ends.
+    There is no queue signal, because kn_serving_queue_depth includes running requests and is not reset when the last
+    one ends.
   - >-
-    Clients that break off a streamed answer count as 500. For streamed answers, take errors from the model server or
-    istio by giving `errors` as PromQL.
+    A client disconnect during a streamed response counts as 500. For streaming, set `errors` to a PromQL query on the
+    model server's or Istio's metrics.
   - >-
-    The histogram ends at 10 s. Where the quantile is above that, the mean is read instead if it is higher.
+    The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
 age: |-
   max by ($by) (timestamp(kn_serving_invocation_duration_seconds_count{$selector}))
 queries:

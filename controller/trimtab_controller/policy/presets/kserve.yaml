@@ -7,17 +7,19 @@ requires:
   - request_predict_seconds_count
 notes:
   - >-
-    With `--workers` above 1 each scrape reads another process, and all rates are wrong: run more replicas instead.
+    With `--workers` above 1, each scrape reaches a different process and all rates are wrong. Run more replicas
+    instead.
   - >-
     The mean covers pre-processing, prediction and post-processing; the quantile covers prediction alone.
   - >-
-    The server counts no failed requests: take errors from knative or istio by giving `errors` as PromQL.
+    The server does not count failed requests. To get an error rate, set `errors` to a PromQL query on Knative or Istio
+    metrics.
   - >-
-    Requests to its OpenAI routes are not counted: where vLLM answers them, use the preset vllm.
+    Requests to the OpenAI routes are not counted. If vLLM serves them, use the vllm preset.
   - >-
-    In flight is Little's law over finished requests.
+    Requests in flight are derived from completed requests by Little's law.
   - >-
-    The server's histogram ends at 10 s. Where the quantile is above that, the mean is read instead if it is higher.
+    The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
 age: |-
   max by ($by) (timestamp(request_predict_seconds_count{$selector}))
 queries:

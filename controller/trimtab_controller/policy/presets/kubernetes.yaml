@@ -4,28 +4,26 @@ requires:
   - up
 notes:
   - >-
-    Needs the kubelet's cAdvisor metrics, kube-state-metrics, and targets (`up`) of the server that carry
-    `namespace` and `pod`. Kubelet series know no Service: they are found by namespace, and an instance takes those
-    of its own pod.
+    Needs the kubelet's cAdvisor metrics, kube-state-metrics, and `namespace` and `pod` labels on the server's targets
+    (`up`). Kubelet series have no Service label, so they are selected by namespace and matched to servers by pod.
   - >-
     kube-state-metrics must be scraped with honorLabels: true, or its series carry its own namespace and pod.
   - >-
-    CPU is the slope over two minutes whatever the policy's window, because kubelets are scraped every 30 s or more
-    seldom. It is that of the samples there are: a rate would spread them over the whole window, and read little more
-    than half when the kubelet is lost for a minute.
+    CPU is the slope over two minutes regardless of the policy's window, because kubelets are scraped every 30 s or less
+    often. The slope uses only the samples that exist; a rate would spread them over the whole window, and report about
+    half the usage after a one-minute kubelet outage.
   - >-
-    There is no CPU until the server has answered its scrapes, and its containers have run, for these two minutes, and
-    none once the kubelet has been lost for one. Beside a request rate that is whole already, half the CPU would look
-    like twice the capacity.
+    There is no CPU signal until the server has been running and scraped for two minutes, or after the kubelet has been
+    unreachable for one. Combined with a complete request rate, a partial CPU value would overstate capacity by up to
+    two times.
   - >-
-    CPU covers twice the time of the default window. So request rate ÷ CPU reads the capacity up to half too high while the
-    load rises, and too low while it falls. With `window: 2m` both cover the same time.
+    The CPU range is twice the default window, so capacity (request rate ÷ CPU) is overestimated by up to 50 % while
+    load rises, and underestimated while it falls. Set `window: 2m` to align them.
   - >-
-    A container without a limit counts by its request, and one without either not at all. Where most of the use is by
-    such containers, as with limits of the whole pod, there is no CPU or memory signal.
+    A container without a limit is measured against its request, and one with neither is ignored. If ignored containers
+    account for most of the usage, as with pod-level limits, there is no CPU or memory signal.
   - >-
-    Presets of servers that run one per pod include this one; on its own it suits a policy with PromQL for the
-    rest.
+    Presets for servers that run one per pod extend this one. When used alone, supply the other signals as PromQL.
 age: |-
   max by ($by) (
     group by ($by, namespace, pod) (up{$pods})

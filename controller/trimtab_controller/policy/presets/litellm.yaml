@@ -5,17 +5,19 @@ requires:
   - litellm_deployment_total_requests_total
 notes:
   - >-
-    Set `instances.key: model_id`, the label that names a deployment behind the proxy in all of its metrics, and
-    `instances.endpoint: "{api_base}"`. List the hosts in `instances.allow`.
+    Set `instances.key: model_id`, which identifies a deployment in all of the proxy's metrics, and `instances.endpoint:
+    "{api_base}"`. List the hosts in `instances.allow`.
   - >-
     The proxy needs `callbacks: [prometheus]`, and `require_auth_for_metrics_endpoint: false` unless Prometheus sends
     its key.
   - >-
-    Errors are timeouts, rate limits, refused keys, missing models and answers 5xx. Other 4xx are faults of the request.
+    Timeouts, rate limits, authentication failures, missing models and 5xx responses count as errors. Other 4xx
+    responses are client errors.
   - >-
-    Older proxies count response times per model, without `model_id`: then only the rate and errors of a deployment are known.
+    Older proxies report latency per model, without `model_id`. Only a deployment's request rate and errors are then
+    available.
   - >-
-    CPU and memory belong to other hosts, so these signals are left out.
+    There are no CPU or memory signals, because the deployments run on other hosts.
 age: |-
   max by ($by) (timestamp(litellm_deployment_total_requests_total{$selector}))
 queries:

@@ -7,10 +7,11 @@ requires:
   - llamacpp:requests_processing
 notes:
   - >-
-    A server that routes to several models answers /metrics for one of them only: add `params: {model: [NAME]}` to the scrape.
+    A server that routes to several models exposes metrics for only one per scrape. Add `params: {model: [NAME]}` to the
+    scrape configuration.
   - >-
-    Needs `--metrics`. It counts neither requests nor response times, so endpoint weights stay equal: put Envoy or Istio in
-    front and use their preset where instances differ.
+    Needs `--metrics`. The server exposes neither request counts nor latency, so weights stay equal. If your servers
+    differ, put Envoy or Istio in front of them and use that preset.
 age: |-
   max by ($by) (timestamp(llamacpp:requests_processing{$selector}))
 queries:

@@ -10,7 +10,8 @@ notes:
   - >-
     Metrics are on by default since 0.11; before that add `--enable-metrics`.
   - >-
-    The server counts no failed requests: take errors from istio or envoy by giving `errors` as PromQL.
+    The server does not count failed requests. To get an error rate, set `errors` to a PromQL query on Istio or Envoy
+    metrics.
 age: |-
   max by ($by) (timestamp(lmdeploy:num_requests_running{$selector}))
 queries:

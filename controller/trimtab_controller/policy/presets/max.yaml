@@ -7,9 +7,9 @@ requires:
   - maxserve_request_time_milliseconds_count
 notes:
   - >-
-    `max serve` tells its metrics on port 8001, or on that of `MAX_SERVE_METRICS_ENDPOINT_PORT`.
+    `max serve` exposes metrics on port 8001, or on `MAX_SERVE_METRICS_ENDPOINT_PORT`.
   - >-
-    Errors are answers 5xx. A user who breaks off a streamed answer is none.
+    5xx responses count as errors. Client disconnects during a stream do not.
 age: |-
   max by ($by) (timestamp(maxserve_request_time_milliseconds_count{$selector}))
 queries:

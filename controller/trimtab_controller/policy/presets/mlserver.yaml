@@ -7,11 +7,11 @@ requires:
   - rest_server_request_duration_seconds_count
 notes:
   - >-
-    Readiness probes of a model, /v2/models/NAME/ready, count as requests; those of the server do not.
+    Model readiness probes (/v2/models/NAME/ready) count as requests; server probes do not.
   - >-
-    Counts requests over HTTP; those over gRPC are under other names.
+    Only HTTP requests are counted. gRPC requests have different metric names.
   - >-
-    The server's histogram ends at 10 s. Where the quantile is above that, the mean is read instead if it is higher.
+    The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
 age: |-
   max by ($by) (timestamp(rest_server_request_duration_seconds_count{$selector}))
 queries:

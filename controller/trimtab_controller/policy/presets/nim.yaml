@@ -8,10 +8,10 @@ requires:
   - e2e_request_latency_seconds_count
 notes:
   - >-
-    NIM 2 exports the metrics of its engine, at /v1/metrics: use the preset vllm or sglang there.
+    NIM 2 exposes its engine's metrics at /v1/metrics. Use the vllm or sglang preset for it.
   - >-
-    The names are vLLM's without their prefix. NIM counts no failed requests: take errors from istio or envoy by giving
-    `errors` as PromQL.
+    Metric names are vLLM's without the prefix. NIM does not count failed requests; to get an error rate, set `errors`
+    to a PromQL query on Istio or Envoy metrics.
 age: |-
   max by ($by) (timestamp(num_requests_running{$selector}))
 queries:

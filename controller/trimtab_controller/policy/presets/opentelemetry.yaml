@@ -6,12 +6,13 @@ requires:
   - http_server_request_duration_seconds_count
 notes:
   - >-
-    Needs the stable names: in Python set `OTEL_SEMCONV_STABILITY_OPT_IN=http`, or use the preset opentelemetry-legacy.
+    Needs the stable metric names. In Python, set `OTEL_SEMCONV_STABILITY_OPT_IN=http`, or use the opentelemetry-legacy
+    preset.
   - >-
-    Routes /metrics and /health* are not counted. The series must carry the labels of `instances.selector` and `instances.key`:
-    scrape the pods, or let the collector keep their resource attributes.
+    /metrics and /health* are excluded. The series must have the labels in `instances.selector` and `instances.key`, so
+    either scrape the pods or have the collector keep their resource attributes.
   - >-
-    The server's histogram ends at 10 s. Where the quantile is above that, the mean is read instead if it is higher.
+    The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
 age: |-
   max by ($by) (timestamp(http_server_request_duration_seconds_count{$selector}))
 queries:

@@ -8,11 +8,13 @@ requires:
   - ovms_request_time_us_count
 notes:
   - >-
-    Needs `--metrics_enable` and `--rest_port`, on which the metrics are too.
+    Needs `--metrics_enable` and `--rest_port`, which also serves the metrics.
   - >-
-    Of MediaPipe graphs, as LLMs are, the server tells no response times: put Envoy or Istio in front and use their preset.
+    The server exposes no latency for MediaPipe graphs, which include LLMs. Put Envoy or Istio in front and use that
+    preset.
   - >-
-    A pipeline of models counts its own request and one for each model: add a `name` label to the selector to count one of them.
+    A pipeline counts one request for itself and one for each model. Add a `name` label to the selector to count only
+    one of them.
 age: |-
   max by ($by) (timestamp(ovms_requests_success{$selector}))
 queries:

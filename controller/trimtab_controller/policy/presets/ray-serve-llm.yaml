@@ -5,10 +5,10 @@ requires:
   - ray_vllm_e2e_request_latency_seconds_count
 notes:
   - >-
-    Set `instances.key: WorkerId`, the label that names an engine. Clients reach engines through Ray's own proxy only, so
-    leave `routing` out.
+    Set `instances.key: WorkerId`, which identifies an engine. Engines are reachable only through Ray's proxy, so omit
+    `routing`.
   - >-
-    Where Ray asks for a token, Prometheus must send it; else its targets are down with 401.
+    If Ray requires a token, Prometheus must send it, or its scrapes fail with 401.
   - >-
     Failed requests are counted by ray-serve, under other labels.
 age: |-

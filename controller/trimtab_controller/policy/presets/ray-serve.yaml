@@ -5,15 +5,15 @@ requires:
   - ray_serve_deployment_processing_latency_ms_count
 notes:
   - >-
-    Set `instances.key: replica`, the label that names a Ray Serve replica. Clients reach replicas through Ray's own
-    proxy only, so leave `routing` out.
+    Set `instances.key: replica`, which identifies a Ray Serve replica. Replicas are reachable only through Ray's proxy,
+    so omit `routing`.
   - >-
-    Where Ray asks for a token, Prometheus must send it; else its targets are down with 401.
+    If Ray requires a token, Prometheus must send it, or its scrapes fail with 401.
   - >-
-    The queue is on the side of the handles, not of the replicas, so there is no queue signal. Utilisation exists
-    in new releases only.
+    There is no queue signal, because requests queue in the deployment handles rather than in the replicas. Only recent
+    releases expose utilisation.
   - >-
-    Several replicas may share one pod, so CPU and memory per instance are not known.
+    There are no CPU or memory signals, because several replicas may share one pod.
 age: |-
   max by ($by) (timestamp(ray_serve_deployment_processing_latency_ms_count{$selector}))
 queries:

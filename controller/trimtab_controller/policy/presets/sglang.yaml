@@ -10,10 +10,11 @@ notes:
   - >-
     Needs `--enable-metrics`.
   - >-
-    Errors are POST requests answered with 5xx. sglang:num_aborted_requests_total counts users who stop an answer, and is no error rate.
+    POST requests with a 5xx response count as errors. sglang:num_aborted_requests_total counts client cancellations,
+    and is not used.
   - >-
-    Gauges count each data-parallel rank once, however many schedulers report; keep labels such as tp_rank out of
-    the selector, since the counters have none.
+    Gauges count each data-parallel rank once, however many schedulers report it. Keep labels such as tp_rank out of the
+    selector, because the counters do not have them.
   - >-
     With prefill and decode disaggregated, requests that wait for KV cache, its transfer or the bootstrap handshake
     count as queued.

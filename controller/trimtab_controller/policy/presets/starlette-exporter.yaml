@@ -7,12 +7,12 @@ requires:
   - starlette_request_duration_seconds_count
 notes:
   - >-
-    With several workers in one pod (`uvicorn --workers`, gunicorn) set `PROMETHEUS_MULTIPROC_DIR` to an empty folder.
-    Without it each scrape reads another worker, and all rates are wrong.
+    With several workers in one pod (`uvicorn --workers`, gunicorn), set `PROMETHEUS_MULTIPROC_DIR` to an empty
+    directory. Otherwise each scrape reaches a different worker, and all rates are wrong.
   - >-
-    Handlers /metrics and /health* are not counted, nor is the scrape itself among the requests in flight.
+    /metrics and /health* are excluded, and the scrape itself does not count as a request in flight.
   - >-
-    The server's histogram ends at 10 s. Where the quantile is above that, the mean is read instead if it is higher.
+    The latency histogram ends at 10 s. Above that, the mean is used as the quantile if it is higher.
 age: |-
   max by ($by) (timestamp(starlette_request_duration_seconds_count{$selector}))
 queries:

@@ -8,10 +8,10 @@ requires:
   - te_request_duration_count
 notes:
   - >-
-    The image answers on port 80; started without it, text-embeddings-router answers on 3000.
+    The container image listens on port 80. Outside the image, text-embeddings-router listens on 3000.
   - >-
-    Errors are failed and refused inferences; invalid requests and clients that went away are none. The server counts each
-    text of a failed batch, so there are never more errors than requests without success.
+    Failed and rejected inferences count as errors; invalid requests and client disconnects do not. The server counts
+    each text in a failed batch, so errors are capped at the number of unsuccessful requests.
 age: |-
   max by ($by) (timestamp(te_request_count{$selector}))
 queries:

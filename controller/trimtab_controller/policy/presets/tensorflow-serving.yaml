@@ -10,9 +10,9 @@ notes:
   - >-
     Needs `--rest_api_port`, and `--monitoring_config_file` with `prometheus_config { enable: true }`.
   - >-
-    Errors are those of the server; requests that are wrong, or for a model that is not there, are none.
+    Only server errors are counted, not invalid requests or requests for an unknown model.
   - >-
-    In flight is Little's law over finished requests.
+    Requests in flight are derived from completed requests by Little's law.
 age: |-
   max by ($by) (timestamp(:tensorflow:serving:request_count{$selector}))
 queries:

@@ -8,10 +8,10 @@ requires:
   - tgi_request_duration_count
 notes:
   - >-
-    The image answers on port 80; started without it, text-generation-launcher answers on 3000.
+    The container image listens on port 80. Outside the image, text-generation-launcher listens on 3000.
   - >-
-    Errors are failed and refused generations. Invalid requests and clients that went away are none, and requests that are
-    still being answered count for nothing yet.
+    Failed and rejected generations count as errors. Invalid requests, client disconnects and requests still in progress
+    do not.
 age: |-
   max by ($by) (timestamp(tgi_request_count{$selector}))
 queries:

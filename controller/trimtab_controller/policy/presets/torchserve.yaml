@@ -8,14 +8,14 @@ requires:
   - ts_inference_latency_microseconds
 notes:
   - >-
-    Before 0.8 failures and the GPU are written to a log only: there are no signals for them.
+    Before 0.8, failures and GPU metrics are only logged, so those signals are unavailable.
   - >-
-    Metrics are told to the machine itself only, unless `metrics_address=http://0.0.0.0:8082` is set.
+    Metrics are served on localhost only, unless `metrics_address=http://0.0.0.0:8082` is set.
   - >-
     Needs `metrics_mode=prometheus` in config.properties; the default writes metrics to a log.
   - >-
-    The inference latency already includes the time in TorchServe's queue. In flight and queue are Little's law
-    over finished requests.
+    The inference latency includes time in TorchServe's queue. Requests in flight and queued are derived from completed
+    requests by Little's law.
   - >-
     GPU utilisation is sampled every 60 s, so it lags behind the other signals; without a GPU it has no series.
 age: |-

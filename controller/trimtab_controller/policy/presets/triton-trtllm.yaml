@@ -8,14 +8,14 @@ requires:
   - nv_inference_request_success
 notes:
   - >-
-    For the backend in C++; those in Python and with the LLM API do not export nv_trt_llm_request_metrics. With
-    `decoupled: true` the response times are too short, as Triton stops the clock early: promise `ttft`, which needs
-    `--metrics-config histogram_latencies=true`.
+    For the C++ backend only; the Python and LLM API backends do not expose nv_trt_llm_request_metrics. With `decoupled:
+    true`, Triton stops timing early and under-reports latency. Use a `ttft` SLO instead, which needs `--metrics-config
+    histogram_latencies=true`.
   - >-
-    Latency, rate and errors are those of the model named tensorrt_llm, the backend's own name for it: each
-    request passes it once, whether it came through an ensemble, through BLS or directly.
+    Latency, rate and errors are read from the model named tensorrt_llm, the backend's default. Every request passes
+    through it once, whether it came through an ensemble, through BLS or directly.
   - >-
-    There is no quantile: give latencyQuantile as PromQL if the server exports summaries.
+    There is no latency quantile. If the server exposes summaries, set `latencyQuantile` to a PromQL query.
 age: |-
   max by ($by) (timestamp(nv_trt_llm_request_metrics{$selector}))
 queries:

@@ -8,22 +8,22 @@ requires:
   - nv_inference_request_duration_us
 notes:
   - >-
-    Not for decoupled models, which answer in parts, as those of the vLLM backend do: Triton stops their clock before they have
-    answered, so the response times are far too short. With the vLLM backend use the preset vllm and
-    `endpoint: "http://{pod_ip}:8000"`.
+    Not for decoupled (streaming) models, including those of the vLLM backend: Triton stops timing before they finish,
+    and greatly under-reports latency. With the vLLM backend, use the vllm preset and `endpoint:
+    "http://{pod_ip}:8000"`.
   - >-
-    The time to the first token is that to the first response, and needs `--metrics-config histogram_latencies=true`.
+    Time to first token is the time to the first response, and needs `--metrics-config histogram_latencies=true`.
   - >-
-    The quantile needs `--metrics-config summary_latencies=true` and one of the quantiles that Triton is told to
-    export (0.5, 0.9, 0.95, 0.99, 0.999 by default); otherwise it has no series.
+    The latency quantile needs `--metrics-config summary_latencies=true`, and `slo.quantile` must be one that Triton
+    exports (0.5, 0.9, 0.95, 0.99 or 0.999 by default).
   - >-
-    In flight is Little's law over finished requests (the sum of their durations per second), so it lags by one
-    request.
+    Requests in flight are derived from completed requests by Little's law, so the value lags by one request duration.
   - >-
-    An ensemble counts its own request and one for each of its steps; add a `model` label to the selector to count
-    one model only. The GPUs' utilisation has no such label: give `utilisation` as PromQL then, with `$pods` for the selector.
+    An ensemble counts one request for itself and one for each step. Add a `model` label to the selector to count only
+    one model. GPU utilisation has no such label, so then set `utilisation` to a PromQL query that uses `$pods` as its
+    selector.
   - >-
-    Utilisation is the mean over the GPUs of the server; for LLMs prefer triton-trtllm, since a GPU looks busy at
+    Utilisation is the mean over the server's GPUs. For LLMs, prefer triton-trtllm, because a GPU looks busy even at
     batch size 1.
 age: |-
   max by ($by) (timestamp(nv_inference_request_success{$selector}))

@@ -9,8 +9,8 @@ notes:
   - >-
     Needs `return_perf_metrics: true` in the server's options, and `enable_iter_perf_stats: true` for the queue.
   - >-
-    Errors and queue came with 1.3; older releases do not tell them. Before 1.2 the names have no prefix: write a policy
-    with PromQL there.
+    The error and queue metrics need release 1.3 or later. Before 1.2, metric names have no prefix, and you need custom
+    PromQL.
 age: |-
   max by ($by) (timestamp(trtllm_e2e_request_latency_seconds_count{$selector}))
 queries:

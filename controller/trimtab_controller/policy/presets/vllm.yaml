@@ -8,16 +8,17 @@ requires:
   - vllm:e2e_request_latency_seconds_count
 notes:
   - >-
-    With speculative decoding one observation of `itl` covers several tokens. vLLM before 0.11 calls the metric
-    vllm:time_per_output_token_seconds, which is read too.
+    With speculative decoding, one `itl` observation covers several tokens. Before vLLM 0.11 the metric is named
+    vllm:time_per_output_token_seconds, which is also supported.
   - >-
-    Errors come from the HTTP front end (http_requests_total); vllm:request_success_total counts ends of all kinds
-    and is no error rate. An instance without the front end has no error signal. The front end in Rust
-    (`VLLM_USE_RUST_FRONTEND=1`) counts users who hang up before the first byte as 5xx, too.
+    Errors come from the HTTP frontend (http_requests_total), because vllm:request_success_total counts every kind of
+    completion. A server without the frontend has no error signal. The Rust frontend (`VLLM_USE_RUST_FRONTEND=1`) also
+    counts client disconnects before the first byte as 5xx.
   - >-
     A pod with several engines exports one series per engine; they are summed.
   - >-
-    Keep `model_name` out of the selector: http_requests_total does not have it, so errors would not be known.
+    Keep `model_name` out of the selector. http_requests_total does not have that label, so the error signal would be
+    missing.
   - >-
     After `POST /sleep` the pod stays ready, but `awake` is 0: the server gets no requests and counts as no capacity.
     Releases without vllm:engine_sleep_state count as awake.
