@@ -1,10 +1,10 @@
-# Puts the policy files of this folder into the ConfigMap that the controller mounts. To add yours: write it here, check it
-# with `trimtab validate policies`, name it in `files`, take out the examples that you do not use, and apply the overlay again.
+# Builds the ConfigMap that the controller mounts. To add a policy, put it in this directory, check it
+# with `trimtab validate policies`, list it in `files`, remove the examples that you do not use, and re-apply the overlay.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 configMapGenerator:
   - name: trimtab-policies
     files: [fastapi.yaml, generic.yaml, triton.yaml, vllm.yaml]
 generatorOptions:
-  # A stable name: the running controller takes changed files up by itself, with no rollout.
+  # Keep the name stable: the controller reloads changed files without a rollout.
   disableNameSuffixHash: true

@@ -1,11 +1,11 @@
 # yaml-language-server: $schema=./policy.schema.json
-# NVIDIA Triton with one plain model. An ensemble counts once more for each of its steps: with ensembles, add the
+# NVIDIA Triton with a single model. An ensemble counts an extra request for each step, so for ensembles add the
 # label of the outer model to the selector.
 apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {name: vision, namespace: models}
 spec:
-  mode: observe                       # decides and reports, and writes nothing; then `enforce`
+  mode: observe                       # report only; change to `enforce` to apply decisions
   instances:
     selector: {namespace: models, service: vision}
     endpoint: "http://{pod_ip}:8000"  # use {pod_ip}:8001 for gRPC clients
@@ -15,7 +15,7 @@ spec:
   routing: {}
   concurrency:
     queue: vision_requests
-    perInstance: 8                    # copies of the model times the preferred batch size is a good start
+    perInstance: 8                    # a good start is model instances times the preferred batch size
     max: 400
   scaling:
     scaleTargetRef: {name: vision}

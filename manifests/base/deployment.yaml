@@ -5,7 +5,7 @@ metadata:
   labels: { app.kubernetes.io/name: trimtab }
 spec:
   replicas: 1
-  strategy: { type: Recreate } # one writer at a time; components/leader-election makes it two with a Lease
+  strategy: { type: Recreate } # prevents two writers; components/leader-election adds a standby
   selector:
     matchLabels: { app.kubernetes.io/name: trimtab }
   template:
@@ -18,7 +18,7 @@ spec:
       serviceAccountName: trimtab
       automountServiceAccountToken: true
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30 # longer than one tick
+      terminationGracePeriodSeconds: 30 # long enough to finish an evaluation
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -34,7 +34,7 @@ spec:
             - { name: TRIMTAB_PROMETHEUS_URL, value: "http://prometheus-operated.monitoring:9090" }
             - { name: TRIMTAB_REDIS_URL, value: "redis://redis:6379/0" }
             - { name: TRIMTAB_LOG_FORMAT, value: json }
-            - { name: TRIMTAB_JOURNAL, value: /var/lib/trimtab/journal } # kubectl exec deploy/trimtab -- python -m controller explain POLICY
+            - { name: TRIMTAB_JOURNAL, value: /var/lib/trimtab/journal } # kubectl exec deploy/trimtab -- trimtab explain POLICY
             - name: TRIMTAB_IDENTITY
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: TRIMTAB_LEASE_NAMESPACE
@@ -55,13 +55,13 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: { cpu: 50m, memory: 128Mi }
-            limits: { memory: 256Mi } # no CPU limit: a throttled controller is a late one
+            limits: { memory: 256Mi } # no CPU limit, because throttling delays evaluations
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           volumeMounts:
-            # The folder, not single files by subPath: those would never see a change.
+            # Mount the whole directory, because subPath mounts are never updated.
             - { name: policies, mountPath: /etc/trimtab/policies, readOnly: true }
             - { name: tmp, mountPath: /tmp }
             - { name: journal, mountPath: /var/lib/trimtab/journal }
@@ -71,4 +71,4 @@ spec:
         - name: tmp
           emptyDir: { sizeLimit: 16Mi }
         - name: journal
-          emptyDir: { sizeLimit: 128Mi } # the journal keeps itself below 105 MiB
+          emptyDir: { sizeLimit: 128Mi } # the journal's retention keeps it below 105 MiB

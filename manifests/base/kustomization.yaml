@@ -1,4 +1,4 @@
-# The controller, with the least it needs. Apply an overlay, or this with `kubectl apply -n NAMESPACE -k manifests/base`.
+# A minimal controller installation. Apply an overlay, or apply this directly with `kubectl apply -n NAMESPACE -k manifests/base`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,4 +1,4 @@
-# What the controller may do in a namespace whose services it steers. Every verb is used; a test proves both ways.
+# The controller's permissions in a managed namespace. A test checks that they are sufficient and that every verb is used.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -6,7 +6,7 @@ metadata:
 rules:
   - apiGroups: [autoscaling]
     resources: [horizontalpodautoscalers]
-    # list: observe; get: look again just before a write; create and patch: server-side apply needs both.
+    # list: observe. get: re-read just before a write. create and patch: server-side apply needs both.
     # watch: restore a minimum that a deployment lowers, before the HPA acts on it.
     verbs: [get, list, watch, create, patch]
   - apiGroups: [keda.sh]
@@ -15,7 +15,7 @@ rules:
   - apiGroups: [autoscaling.aibrix.ai]
     resources: [podautoscalers]
     verbs: [get, list, watch, patch]
-  # How many replicas a workload has, whatever its kind: Deployment, LeaderWorkerSet, Rollout. patch: to 0 and back, with `idleAfter`.
+  # get: read the replica count of any kind of workload. patch: scale to zero and back, with `idleAfter`.
   - apiGroups: ["*"]
     resources: ["*/scale"]
     verbs: [get, patch]
@@ -24,7 +24,7 @@ rules:
     verbs: [list]
   - apiGroups: [events.k8s.io]
     resources: [events]
-    # list: name why pods are not created, from their FailedCreate Events. Optional.
+    # list: report why pods are not created, from their FailedCreate Events. Optional.
     verbs: [create, list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -35,4 +35,4 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: trimtab }
 subjects:
   - kind: ServiceAccount
     name: trimtab
-    namespace: trimtab # where the controller runs; edit it when that is another one
+    namespace: trimtab # the controller's namespace; change it if yours differs

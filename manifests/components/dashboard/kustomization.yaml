@@ -1,4 +1,4 @@
-# A Grafana dashboard. The sidecar of kube-prometheus-stack's Grafana, and of Grafana's own chart, picks it up by its label; without the sidecar,
+# A Grafana dashboard, labelled for discovery by the sidecar in kube-prometheus-stack or the Grafana chart. Without the sidecar,
 # import trimtab.json. In an overlay: `components: [../../components/dashboard]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -1,4 +1,4 @@
-# Envoy and its picker in each pod: if the picker dies, its Envoy goes on alone; if Envoy dies, the other pod serves.
+# Each pod runs Envoy and a picker. If the picker fails, Envoy falls back to least-request; if Envoy fails, the other pod serves.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -33,7 +33,7 @@ spec:
       initContainers:
         - name: picker
           image: trimtab:0.2.0
-          restartPolicy: Always # a sidecar: it starts before Envoy and ends after it
+          restartPolicy: Always # a native sidecar: starts before Envoy and stops after it
           args: [gateway, models/model-service, "--listen=0.0.0.0:9002", --tls]
           env:
             - { name: TRIMTAB_REDIS_URL, value: "redis://redis:6379/0" }
@@ -59,8 +59,8 @@ spec:
             - { name: http, containerPort: 10000 }
             - { name: admin, containerPort: 9901 }
           lifecycle:
-            preStop: { sleep: { seconds: 300 } } # clients connect anew within a minute, over HTTP/2 when they are idle for so long; answers have the rest to end
-          readinessProbe: # ready once it has the list of servers
+            preStop: { sleep: { seconds: 300 } } # clients reconnect within a minute (HTTP/2: after a minute of idleness); the rest lets responses drain
+          readinessProbe: # ready once Envoy has received the endpoint list
             httpGet: { path: /ready, port: admin }
             periodSeconds: 3
             timeoutSeconds: 3
@@ -70,7 +70,7 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: { cpu: 100m, memory: 128Mi }
-            limits: { memory: 1Gi } # it holds the bodies of requests that may have to be sent again
+            limits: { memory: 1Gi } # request bodies are buffered for retries
           securityContext: *restricted
           volumeMounts:
             - { name: config, mountPath: /etc/envoy, readOnly: true }

@@ -1,10 +1,10 @@
-# Envoy beside `trimtab gateway`: it asks the picker for each request, and takes the list of servers from it. Without the picker it goes on with
+# Envoy configuration for `trimtab gateway`, which picks the server for each request and supplies the endpoint list. If the picker is down, Envoy uses
 # least-request over the last list.
 node: { id: gateway, cluster: trimtab }
 admin:
   address: { socket_address: { address: 0.0.0.0, port_value: 9901 } }
-  allow_paths: [{ exact: /ready }, { prefix: /stats }, { prefix: /clusters }] # nothing that changes anything
-overload_manager: # bodies that may be sent again stay in memory until the answer ends: new requests get 503 before Kubernetes ends the container
+  allow_paths: [{ exact: /ready }, { prefix: /stats }, { prefix: /clusters }] # read-only admin paths
+overload_manager: # bodies are buffered for retries until the response ends, so shed new requests with 503 before the container is OOM-killed
   refresh_interval: 0.25s
   resource_monitors:
     - name: envoy.resource_monitors.fixed_heap
@@ -19,8 +19,8 @@ static_resources:
   listeners:
     - name: gateway
       address: { socket_address: { address: 0.0.0.0, port_value: 10000 } }
-      continue_on_listener_filters_timeout: true # a client may connect long before it asks
-      listener_filters: # tells HTTP/2 from HTTP/1
+      continue_on_listener_filters_timeout: true # a client may connect long before it sends a request
+      listener_filters: # distinguishes HTTP/2 from HTTP/1
         - name: envoy.filters.listener.http_inspector
           typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.listener.http_inspector.v3.HttpInspector }
       filter_chains:
@@ -29,8 +29,8 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: gateway
-                stream_idle_timeout: 3600s # a long answer may have no bytes for minutes
-                common_http_protocol_options: { max_connection_duration: 60s } # then clients connect anew after an answer, also to a new replica
+                stream_idle_timeout: 3600s # a long response may send nothing for minutes
+                common_http_protocol_options: { max_connection_duration: 60s } # makes clients reconnect between responses, which spreads them to new replicas
                 http1_safe_max_connection_duration: true
                 http_protocol_options: { accept_http_10: true }
                 upgrade_configs: [{ upgrade_type: websocket }]
@@ -38,18 +38,18 @@ static_resources:
                   virtual_hosts:
                     - name: all
                       domains: ["*"]
-                      include_attempt_count_in_response: true # tells the picker that a server could not be reached
+                      include_attempt_count_in_response: true # lets the picker detect unreachable servers
                       include_request_attempt_count: true # for x-trimtab-attempt
                       response_headers_to_remove: [x-trimtab-attempt]
-                      request_body_buffer_limit: 67108864 # so much of a body can be sent again, to the next server
+                      request_body_buffer_limit: 67108864 # the largest body that can be retried on another server
                       routes:
                         - match: { prefix: / }
                           route:
                             cluster: servers
-                            timeout: 0s # the client's own limit holds
-                            retry_policy: # only requests that no server has started on
+                            timeout: 0s # the client's own timeout applies
+                            retry_policy: # retry only requests that no server has started processing
                               retry_on: connect-failure,refused-stream,retriable-headers
-                              retriable_headers: # a refusal of the first attempt, if the picker's retry budget allows it
+                              retriable_headers: # retry a rejected first attempt, if the picker's retry budget allows it
                                 - { name: x-trimtab-attempt, string_match: { exact: 429 1 yes } }
                                 - { name: x-trimtab-attempt, string_match: { exact: 503 1 yes } }
                               num_retries: 3
@@ -64,9 +64,9 @@ static_resources:
                       grpc_service: { envoy_grpc: { cluster_name: picker } }
                       failure_mode_allow: true
                       message_timeout: 0.2s
-                      max_message_timeout: 3600s # the picker asks for more while a service wakes
+                      max_message_timeout: 3600s # the picker extends the timeout during a cold start
                       processing_mode: { request_header_mode: SEND, response_header_mode: SEND, response_trailer_mode: SEND }
-                      forward_rules: # the picker needs no more, and sees no key of a client
+                      forward_rules: # forward only the headers that the picker needs, so it never sees client credentials
                         allowed_headers: { patterns: [{ exact: ":status" }, { exact: content-type }, { exact: x-envoy-attempt-count }, { exact: x-session-id }] }
                       metadata_options:
                         forwarding_namespaces: { untyped: [envoy.lb] }
@@ -123,7 +123,7 @@ static_resources:
                   - name: envoy.filters.http.router
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
-                      upstream_http_filters: # num_retries alone cannot allow three connection attempts but only one refusal
+                      upstream_http_filters: # num_retries alone cannot allow three connection attempts but only one rejection
                         - name: envoy.filters.http.header_mutation
                           typed_config:
                             "@type": type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation
@@ -136,7 +136,7 @@ static_resources:
                                       value: "%RESP(:status)% %REQ(x-envoy-attempt-count)% %DYNAMIC_METADATA(envoy.lb:trimtab-may-retry)%"
                         - name: envoy.filters.http.upstream_codec
                           typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec }
-                access_log: &failed_streams # tells the picker of streams that the server cut or ended with an error event
+                access_log: &failed_streams # reports streams that the server cut or ended with an error event to the picker
                   - name: envoy.access_loggers.http_grpc
                     filter:
                       or_filter:
@@ -150,9 +150,9 @@ static_resources:
                       common_config:
                         log_name: failed_streams
                         grpc_service: { envoy_grpc: { cluster_name: picker } }
-                        buffer_size_bytes: 0 # sent at once, while the picker still has the request
+                        buffer_size_bytes: 0 # flush immediately, while the picker still tracks the request
         - filter_chain_match: { application_protocols: [h2c] }
-          filters: # HTTP/2: httpx breaks off all streams of a connection when it is told to leave, so it is told only when there are none
+          filters: # HTTP/2: httpx aborts all streams of a connection on GOAWAY, so only idle connections are closed
             - name: envoy.filters.network.http_connection_manager
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
@@ -162,7 +162,7 @@ static_resources:
                 route_config: *routes
                 http_filters: *filters
                 access_log: *failed_streams
-    - name: waking # the only server that the picker lists while the service sleeps: should the picker die, what waited in it tries here until there is one
+    - name: waking # the only endpoint listed while the service is scaled to zero; if the picker dies, waiting requests retry here until a server exists
       internal_listener: {}
       filter_chains:
         - filters:
@@ -181,7 +181,7 @@ static_resources:
                           route:
                             cluster: waking
                             timeout: 0s
-                            retry_policy: # for ten minutes: each time after up to a second
+                            retry_policy: # retry for ten minutes, with up to a second between attempts
                               retry_on: connect-failure
                               num_retries: 1200
                               retry_back_off: { base_interval: 1s, max_interval: 1s }
@@ -194,14 +194,14 @@ static_resources:
       eds_cluster_config:
         eds_config: &discovery
           resource_api_version: V3
-          initial_fetch_timeout: 0s # not ready before the list is there
+          initial_fetch_timeout: 0s # stay unready until the endpoint list arrives
           api_config_source: { api_type: GRPC, transport_api_version: V3, grpc_services: [{ envoy_grpc: { cluster_name: picker } }] }
       connect_timeout: 1s
-      upstream_connection_options: { tcp_keepalive: { keepalive_time: 10, keepalive_interval: 5, keepalive_probes: 3 } } # a node may vanish without a word
+      upstream_connection_options: { tcp_keepalive: { keepalive_time: 10, keepalive_interval: 5, keepalive_probes: 3 } } # detects nodes that disappear without closing connections
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          common_http_protocol_options: { idle_timeout: 1s } # before the server closes: uvicorn does after 5 s, gunicorn after 2 s
+          common_http_protocol_options: { idle_timeout: 1s } # shorter than the servers' keep-alive timeouts: 5 s in uvicorn, 2 s in gunicorn
           explicit_http_config: { http_protocol_options: {} }
       circuit_breakers: &unlimited
         thresholds: [{ max_connections: 1000000, max_pending_requests: 1000000, max_requests: 1000000, max_retries: 1000000 }]

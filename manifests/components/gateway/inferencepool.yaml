@@ -1,5 +1,5 @@
-# For clusters that have a gateway of the Gateway API Inference Extension: it asks Trimtab's picker for each request. Not part of the component:
-# edit the labels and port of your pods and the gateway's name, and type `kubectl apply -f`.
+# Connects a Gateway API Inference Extension gateway to Trimtab's picker. This file is not part of the component:
+# set your pods' labels and port and the gateway's name, then run `kubectl apply -f`.
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
 metadata:
@@ -12,7 +12,7 @@ spec:
   endpointPickerRef:
     name: trimtab-gateway
     port: { number: 9002 }
-    failureMode: FailOpen # without the picker, the gateway spreads new requests by itself; a picker that crashes still cuts responses in progress
+    failureMode: FailOpen # without the picker, the gateway balances new requests itself; a picker that crashes still cuts responses in progress
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute

@@ -1,5 +1,5 @@
-# One URL for the servers of a policy, http://trimtab-gateway: docs/gateway.md. Edit the policy's name and Redis in deployment.yaml, and add
-# to an overlay `components: [../../components/gateway]`.
+# A load balancer for one policy's servers, at http://trimtab-gateway (docs/gateway.md). Set the policy name and Redis URL in deployment.yaml, and add
+# `components: [../../components/gateway]` to an overlay.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

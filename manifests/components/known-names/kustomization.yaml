@@ -1,5 +1,5 @@
-# Narrows the Role to the workloads that your policies name, and the HPAs and ScaledObjects that scale them: edit `resourceNames`, and add to an overlay
-# `components: [../../components/known-names]`. Trimtab then creates no HPA: that right cannot be limited to a name.
+# Restricts the Role to specific workloads and their HPAs and ScaledObjects. Edit `resourceNames`, and add to an overlay:
+# `components: [../../components/known-names]`. Trimtab can then no longer create HPAs, because RBAC cannot restrict `create` by name.
 # `list` and `watch` stay namespace-wide: Trimtab watches the whole collection, which reveals nothing that `list` does not.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

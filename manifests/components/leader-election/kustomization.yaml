@@ -1,4 +1,4 @@
-# Two replicas on two nodes, if there are, of which the holder of the Lease acts. Add to an overlay: `components: [../../components/leader-election]`.
+# A leader and a standby, on different nodes if possible, elected through a Lease. Add to an overlay: `components: [../../components/leader-election]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -5,7 +5,7 @@ metadata:
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [create] # a create cannot be limited to a name
+    verbs: [create] # RBAC cannot restrict `create` by name
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames: [trimtab-controller]

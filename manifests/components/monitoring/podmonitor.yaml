@@ -8,6 +8,6 @@ spec:
     matchLabels: { app.kubernetes.io/name: trimtab }
   podMetricsEndpoints:
     - port: http
-      honorLabels: true # `instance` is the server that a metric is about, not Trimtab's own pod
+      honorLabels: true # `instance` identifies the model server, not the controller's pod
       path: /metrics
       interval: 15s

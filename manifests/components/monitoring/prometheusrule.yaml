@@ -1,4 +1,4 @@
-# What each alert means and what to do is in docs/alerts.md. A release makes its address here whole. Tested with promtool: tests/unit/manifests.
+# The runbooks are in docs/alerts.md; the release workflow makes their URLs absolute. Tested with promtool in tests/unit/manifests.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -16,7 +16,7 @@ spec:
             runbook_url: docs/alerts.md#trimtababsent
             summary: No Trimtab is scraped; clients and HPAs go on with its last values.
         - alert: TrimtabNoLeader
-          expr: sum by (namespace) (trimtab_leader) < 0.9999 # the sum of shares is not exactly 1
+          expr: sum by (namespace) (trimtab_leader) < 0.9999 # with sharding, the fractions do not sum to exactly 1
           for: 2m
           labels: { severity: critical }
           annotations:
@@ -65,7 +65,7 @@ spec:
             runbook_url: docs/alerts.md#trimtabactionsfailing
             summary: Writes by {{ $labels.actuator }} fail on {{ $labels.pod }}.
         - alert: TrimtabHeld
-          # Not what a person has decided (paused, at 0, another controller's), nor that the next step is not due yet.
+          # Excludes intentional holds (paused, at zero, owned by another controller) and cooldowns.
           expr: trimtab_held{reason!~"Paused|LeftAlone|AtZero|NoUtilization|NotCounted|Cooldown|RecentDemand|ReplicasComing|Unused|Asleep"} == 1
           for: 30m
           labels: { severity: warning }

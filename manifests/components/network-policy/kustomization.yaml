@@ -1,4 +1,4 @@
-# Who may reach the controller, and what it may reach. Add to an overlay: `components: [../../components/network-policy]`.
+# Restricts the controller's ingress and egress. Add to an overlay: `components: [../../components/network-policy]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

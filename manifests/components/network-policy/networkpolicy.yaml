@@ -7,7 +7,7 @@ spec:
     matchLabels: { app.kubernetes.io/name: trimtab }
   policyTypes: [Ingress, Egress]
   ingress:
-    - from: # where Prometheus runs; the kubelet's probes come from the pod's own node, which is always let in
+    - from: # Prometheus' namespace; kubelet probes come from the pod's own node, which is always allowed
         - namespaceSelector:
             matchLabels: { kubernetes.io/metadata.name: monitoring }
         - namespaceSelector: # where KEDA runs: its metrics-api trigger reads /metrics
@@ -15,11 +15,11 @@ spec:
       ports:
         - { port: http }
   egress:
-    - ports: # edit those of Prometheus and Redis when yours differ
+    - ports: # change the Prometheus and Redis ports if yours differ
         - { port: 53, protocol: UDP }
         - { port: 53 }
-        - { port: 443 } # the API server, by its Service
-        - { port: 6443 } # and by its own address
+        - { port: 443 } # the API server, through its Service
+        - { port: 6443 } # the API server, directly
         - { port: 9090 } # Prometheus
         - { port: 6379 } # Redis
-        - { port: 26379 } # and its Sentinels
+        - { port: 26379 } # Redis Sentinel

@@ -19,7 +19,7 @@ patches:
                   - { name: redis-password, mountPath: /etc/trimtab/redis, readOnly: true }
             volumes:
               - { name: redis-password, secret: { secretName: trimtab-redis } }
-  - target: { kind: Deployment, name: trimtab-gateway } # if it is there
+  - target: { kind: Deployment, name: trimtab-gateway } # if the gateway component is installed
     patch: |
       apiVersion: apps/v1
       kind: Deployment

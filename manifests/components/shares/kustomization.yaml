@@ -1,4 +1,4 @@
-# Three replicas that all act, each on its share of the policies. Add it after leader-election: `components: [../../components/leader-election, ../../components/shares]`.
+# Shards the policies across three active replicas. Add it after leader-election: `components: [../../components/leader-election, ../../components/shares]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,4 +1,4 @@
-# The controller beside the services it steers, all in one namespace. Edit the four values, then
+# Runs the controller in the same namespace as the services that it manages. Edit the four values, then run
 # `kubectl apply -k manifests/overlays/single-namespace`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
