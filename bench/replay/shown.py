@@ -43,5 +43,5 @@ def show(path: str) -> int:
     (policies / "llm.yaml").write_text(policy_text(fleet, 2 * most))
     with prometheus_of(truth.text()) as lab:
         settings = Settings(prometheus_url=Url(lab.url), kubernetes="off")
-        wanted = ReplayOptions(told=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True)
+        wanted = ReplayOptions(policy_folder=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True)
         return run_backtests(settings, (), wanted)

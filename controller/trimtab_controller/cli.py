@@ -112,7 +112,7 @@ def _replay(arguments: argparse.Namespace) -> int:
         return run_backtests(
             settings,
             arguments.policy,
-            ReplayOptions(told=policy_folder, since=arguments.since, as_json=as_json, **options_given),
+            ReplayOptions(policy_folder=policy_folder, since=arguments.since, as_json=as_json, **options_given),
         )
     return replay_journal(settings, arguments.policy[0], since=arguments.since, as_json=as_json)
 

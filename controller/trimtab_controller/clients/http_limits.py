@@ -187,8 +187,6 @@ class _TrackedConnection(HTTPConnection):
 class _TrackedTlsConnection(_TrackedConnection, HTTPSConnection):
     """An HTTPS connection that the active limits can interrupt."""
 
-    pass
-
 
 class _TrackedPool(HTTPConnectionPool):
     """A pool of interruptible HTTP connections."""

@@ -144,7 +144,7 @@ def told(backfilled_prometheus, tmp_path_factory):
         run_backtests(
             Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
             (),
-            ReplayOptions(told=str(folder), since="1d ago", as_json=True),
+            ReplayOptions(policy_folder=str(folder), since="1d ago", as_json=True),
         )
     found = json.loads(said.pop())["services"]
     return {service["policy"].partition("/")[2]: service for service in found}, said

@@ -97,7 +97,7 @@ def replay(url, tmp_path, monkeypatch, capsys):
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)
 
     def run(*names, settings=None, **more):
-        more = {"told": "mine", "since": "1d ago", **more}
+        more = {"policy_folder": "mine", "since": "1d ago", **more}
         wanted = ReplayOptions(as_json=True, **more)
         assert (
             run_backtests(
@@ -178,14 +178,14 @@ def test_the_hpa_is_played_as_it_stands_in_the_cluster_and_kept_in_the_file(repl
     runs = json.loads(first)["services"][0]["runs"]
     assert runs["hpa"]["replica_hours"] == pytest.approx(4 * HOURS, rel=0.02)
     offline = Settings(prometheus_url=f"http://{refusing_address}", kubernetes="off")
-    assert replay(settings=offline, from_file="with-hpa", since=None, told=None) == first
+    assert replay(settings=offline, from_file="with-hpa", since=None, policy_folder=None) == first
 
 
 def test_a_file_is_enough_and_says_the_same_again(replay, refusing_address):
     first = replay(save="history")
     offline = Settings(prometheus_url=f"http://{refusing_address}", kubernetes="off")
-    assert replay(settings=offline, from_file="history", since=None, told=None) == first
-    assert replay(settings=offline, from_file="history", since=None, told=None) == first
+    assert replay(settings=offline, from_file="history", since=None, policy_folder=None) == first
+    assert replay(settings=offline, from_file="history", since=None, policy_folder=None) == first
 
 
 @pytest.mark.usefixtures("replay")
@@ -195,7 +195,7 @@ def test_days_in_the_file_that_answer_other_questions_are_named(url, began, tmp_
     run_backtests(
         Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off"),
         (),
-        ReplayOptions(told="mine", since="4d ago", save="history"),
+        ReplayOptions(policy_folder="mine", since="4d ago", save="history"),
     )
     assert "the first 3.0 days in the file were read with other `signals`" in capsys.readouterr().err
 
@@ -208,7 +208,7 @@ def test_an_interrupted_call_goes_on_where_it_stopped(replay, tmp_path):
 
 
 def test_without_a_policy_there_is_one_for_each_model_server_that_is_found(replay):
-    service = json.loads(replay(told=None))["services"][0]
+    service = json.loads(replay(policy_folder=None))["services"][0]
     assert service["policy"] == "models/llm"
     assert "the policy has no `scaling`" in service["notes"][-2]
     assert service["runs"]["policy"]["replica_hours"] > 0
@@ -262,7 +262,7 @@ def test_a_service_without_a_past_costs_the_others_nothing(url, tmp_path, capsys
     (tmp_path / "a.yaml").write_text(POLICY.replace("name: llm", "name: other").replace("service: llm", "service: no"))
     (tmp_path / "b.yaml").write_text(POLICY)
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
-    assert run_backtests(settings, (), ReplayOptions(told=str(tmp_path), since="1d ago", as_json=True)) == 1
+    assert run_backtests(settings, (), ReplayOptions(policy_folder=str(tmp_path), since="1d ago", as_json=True)) == 1
     said = capsys.readouterr()
     assert [service["policy"] for service in json.loads(said.out)["services"]] == ["models/llm"], said.err
     assert 'has no series up{namespace="models",service="no"} in this time' in said.err
@@ -279,7 +279,7 @@ def test_a_prometheus_that_was_installed_just_now_says_how_much_it_has(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)
-    assert run_backtests(settings, (), ReplayOptions(told=told)) == 1
+    assert run_backtests(settings, (), ReplayOptions(policy_folder=told)) == 1
     what = "models/llm" if told else "metrics"
     said = re.search(
         rf"Prometheus has (\d+) seconds of {what}; replay needs at least 5 minutes", capsys.readouterr().err
@@ -319,4 +319,4 @@ def test_one_clear_line_says_what_is_wrong(tmp_path, monkeypatch, name, wanted, 
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)
     with pytest.raises(ConfigError, match=words):
-        run_backtests(Settings(kubernetes="off"), (name,), ReplayOptions(told="mine", **wanted))
+        run_backtests(Settings(kubernetes="off"), (name,), ReplayOptions(policy_folder="mine", **wanted))

@@ -25,8 +25,8 @@ def run_init(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(command.KubeApi, "connect", lambda _settings: None)
         monkeypatch.setattr(command, "read_cluster", lambda *_arguments: ClusterInventory())
         monkeypatch.setattr(command.PrometheusServer, "begin", lambda _server: None)
-        monkeypatch.setattr(command.discover, "scraped", lambda _ask: [])
-        monkeypatch.setattr(command.discover, "services", lambda *_arguments: (fleet, []))
+        monkeypatch.setattr(command.discovery, "find_model_servers", lambda _ask: [])
+        monkeypatch.setattr(command.discovery, "group_into_services", lambda *_arguments: (fleet, []))
         assert (
             command.init(Settings(), tmp_path / "fleet", {}, only=(), image="", overwrite=overwrite, as_json=False) == 0
         )

@@ -89,7 +89,7 @@ def init(
         problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(existing))}")
     if installed and new:
         problems.append(
-            f"to install the new ones too, add them to `render_files` in {folder / templates.KUSTOMIZATION}: {', '.join(new)}. "
+            f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: {', '.join(new)}. "
             "A new namespace needs rights, too: docs/install.md"
         )
     _write_files(folder, new)

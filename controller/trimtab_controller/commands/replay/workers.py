@@ -81,7 +81,7 @@ def backtest_all(
         try:
             for inputs in services:
                 pending.append(
-                    (inputs, executor.submit(backtest_and_render, inputs, gpu_hour, changes=with_suggestion))
+                    (inputs, executor.submit(backtest_and_render, inputs, gpu_hour, with_suggestion=with_suggestion))
                 )
                 yield from drain(MAX_WORKERS)
         except TrimtabError:  # still report the services that were read
