@@ -1,4 +1,4 @@
-"""`trimtab gateway`: the picker, the list of servers and a health check on one port, until SIGTERM."""
+"""The `trimtab gateway` server: endpoint picker, endpoint discovery, access log and health check on one port."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.shutdown import drain
 
 POLL_SECONDS = 0.2
+"""Interval for pushing updates and polling the hold queue. A shorter one reacts sooner and costs idle CPU."""
 POLLS_PER_SECOND = 5
 
 
 def services(
     balancer: AsyncBalancer, watches: WatchRegistry, hold_queue: HoldQueue
 ) -> dict[bytes, Callable[[], GrpcStream]]:
-    """All calls that can be made here, by path."""
+    """Map each gRPC method path that the gateway serves to a factory for its stream handler."""
     requests: dict[str, ext_proc.ExtProcStream] = {}
     return {
         ext_proc.PATH: partial(ext_proc.ExtProcStream, balancer, hold_queue, requests),
@@ -46,15 +47,14 @@ async def serve(
     *,
     clock: Clock = SYSTEM_CLOCK,
 ) -> None:
-    """Answer Envoy on `listen`, HOST:PORT, until SIGTERM or SIGINT. With a certificate, TLS is answered there, too.
+    """Serve Envoy's gRPC services on `listen` (HOST:PORT) until SIGTERM or SIGINT, with TLS if there is a certificate.
 
-    The first signal drains the responses in progress, and a second one stops at once.
-
-    So many requests may wait for a service that sleeps, each for so long. That wait is measured on `clock`;
-    connection timeouts are measured on the running event loop's clock.
+    The first signal drains the responses in progress, and a second one stops at once. During a cold start, up to
+    `wait_requests` requests are held for `wait_seconds` each, measured on `clock`. Connection timeouts use the event
+    loop's clock.
 
     Raises:
-        RuntimeError: it cannot listen there.
+        RuntimeError: the address cannot be bound.
     """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -68,7 +68,8 @@ async def serve(
         except OSError as error:
             raise RuntimeError(f"cannot listen there: {error.strerror or error}") from error
         async with listener:
-            last_line, polls = "", 0
+            last_line = ""
+            polls = 0
             while not stop.is_set():
                 watches.push_updates()
                 hold_queue.poll()
@@ -85,7 +86,7 @@ async def serve(
 
 
 def _log_status_change(balancer: AsyncBalancer, last_line: str) -> str:
-    """One line when something else is known than the last one said; that line."""
+    """Summarize the balancer's status in one line, log it if it differs from `last_line`, and return it."""
     status = balancer.status()
     problems = [status.fault] if status.fault else []
     problems += [

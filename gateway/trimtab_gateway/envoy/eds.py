@@ -1,8 +1,6 @@
-"""Tells Envoy which servers there are: its endpoint discovery service (EDS), from what the balancer knows."""
+"""Envoy's endpoint discovery service (EDS), which publishes the balancer's endpoints to the proxy."""
 
 from __future__ import annotations
-
-from typing import Any
 
 from trimtab import AsyncBalancer
 from trimtab.balancer import State
@@ -13,30 +11,33 @@ from trimtab_gateway.grpc.stream import WatchRegistry, WatchStream
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 
-WAKING, UNREACHABLE_ADDRESS = "waking", "127.0.0.1:1"
-"""Envoy's own listener, and its cluster, for a service that sleeps; and a port where nobody is. See envoy.yaml."""
+WAKING = "waking"
+"""Name of the internal listener and cluster in envoy.yaml that retry requests during a cold start."""
+UNREACHABLE_ADDRESS = "127.0.0.1:1"
+"""An address that refuses connections, so that Envoy keeps retrying until a real server exists."""
 SCALED_TO_ZERO_VERSION = f"servers: {WAKING}"
 
 
 class EdsStream(WatchStream):
-    """The servers, and again whenever they change. Envoy asks for the next list as soon as it has one, naming the last."""
+    """One EDS subscription. Envoy acknowledges each endpoint list by requesting the next one with its nonce."""
 
     def __init__(self, watches: WatchRegistry, balancer: AsyncBalancer, hold_queue: HoldQueue) -> None:
         super().__init__(watches)
         self._balancer = balancer
         self._hold_queue = hold_queue
-        self._request: Any = None
+        self._request: DiscoveryRequest | None = None
 
     def on_request(self, message: bytes) -> None:
-        """For the servers of some clusters; each is this policy's."""
+        """Store Envoy's discovery request. Every cluster that it names gets this policy's endpoints."""
         self._request = parse_message(DiscoveryRequest, message)
         if not self._request.response_nonce and self._request.version_info == SCALED_TO_ZERO_VERSION:
-            self._hold_queue.adopt_proxy_held_requests()  # this Envoy knows it from another picker, and may have what waited there
+            self._hold_queue.adopt_proxy_held_requests()  # a previous picker sent this version
 
     def push_updates(self) -> None:
-        """Answer if Envoy waits for a list, and has another one."""
-        request, version = self._request, self._version()
-        if request is None or version in (None, request.response_nonce):
+        """Send the endpoint list if Envoy has a request pending and its own list is out of date."""
+        request = self._request
+        version = self._version()
+        if request is None or version is None or version == request.response_nonce:
             return
         response = DiscoveryResponse(version_info=version, nonce=version, type_url=request.type_url)
         for cluster in request.resource_names:
@@ -45,11 +46,11 @@ class EdsStream(WatchStream):
         self.send(response.SerializeToString())
 
     def is_acknowledged(self) -> bool:
-        """Envoy asks for the next list once it has this one."""
+        """Return whether Envoy has acknowledged the current endpoint list."""
         return self._request is not None and self._request.response_nonce == self._version()
 
     def _version(self) -> str | None:
-        """The list as text, which is its own version; None while none is known, for that is not the same as no server."""
+        """Return the endpoint list as text, which doubles as its EDS version, or None before any ranking is known."""
         status = self._balancer.status()
         if status.state is State.NONE:
             return None
@@ -59,6 +60,7 @@ class EdsStream(WatchStream):
 
 
 def _load_assignment(cluster: str, addresses: list[str]) -> bytes:
+    """Serialize a ClusterLoadAssignment that lists these addresses for an Envoy cluster."""
     assignment = ClusterLoadAssignment(cluster_name=cluster)
     group = assignment.endpoints.add()
     for address in addresses:
@@ -67,5 +69,6 @@ def _load_assignment(cluster: str, addresses: list[str]) -> bytes:
             target.envoy_internal_address.server_listener_name = WAKING
             continue
         host, _, port = (UNREACHABLE_ADDRESS if address == WAKING else address).rpartition(":")
-        target.socket_address.address, target.socket_address.port_value = host.strip("[]"), int(port)
+        target.socket_address.address = host.strip("[]")
+        target.socket_address.port_value = int(port)
     return bytes(assignment.SerializeToString())

@@ -1,6 +1,7 @@
-"""Chooses a server for each request that a proxy asks about, and counts the request there until its answer has ended.
+"""The endpoint picker: choose a server for each request, and count it as in flight until its response ends.
 
-Speaks Envoy's external processing, as the Endpoint Picker Protocol of the Gateway API Inference Extension describes it. A call is one request.
+This implements Envoy's external processing (ext_proc) as specified by the Endpoint Picker Protocol of the Gateway API
+Inference Extension. Each gRPC stream carries one HTTP request.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from functools import lru_cache
 from http import HTTPStatus
 from ipaddress import ip_address
 from secrets import token_hex
-from typing import Any
+from typing import Final
+from weakref import WeakSet
 
 from trimtab import AsyncBalancer, NoEndpoints, TrimtabError
 from trimtab.balancer import State, Ticket
@@ -19,7 +21,18 @@ from trimtab.balancer.base import has_alternative, retry_budget
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab.integrations.target import SESSION_HEADER, parse_endpoint
 from trimtab_gateway.admission import HoldQueue
-from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse, namespace_of, parse_message
+from trimtab_gateway.envoy.protos import (
+    HeadersResponse,
+    HttpHeaders,
+    HttpStatus,
+    ImmediateResponse,
+    ProcessingRequest,
+    ProcessingResponse,
+    ProtocolConfiguration,
+    Value,
+    namespace_of,
+    parse_message,
+)
 from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError, GrpcStream
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
@@ -31,18 +44,23 @@ REQUEST_ID = "trimtab-request"
 MAY_RETRY = "trimtab-may-retry"
 """Metadata that lets Envoy retry a 429 or 503 once. The picker keeps the retry budget."""
 ABORTED_STATUS = 499
-"""What a stream counts as if it ends early and the proxy does not say why. Like any 4xx, that blames only an outlier."""
+"""Status recorded for a response that ends early for an unknown reason. Like any 4xx, it only blames outliers."""
 LOG_GRACE_SECONDS = 0.02
-"""How long an ended event stream stays in flight. If Envoy had the whole response early, its log entry comes just after the end."""
+"""Time for which a finished event stream stays in flight, because its access log entry may arrive just after."""
 FULL_DUPLEX_STREAMED = 4
+"""The ext_proc body mode in which the processor must echo each chunk."""
 PROXY_TIMEOUT_MARGIN_SECONDS = 10
-"""The proxy waits so much longer than a request does here."""
-BODIES, TRAILERS = ("request_body", "response_body"), ("request_trailers", "response_trailers")
+"""Added to the proxy's timeout for a held request, so that the picker's 503 comes first."""
+BODIES: Final = ("request_body", "response_body")
+TRAILERS: Final = ("request_trailers", "response_trailers")
+
+_connections_reporting_servers: WeakSet[object] = WeakSet()
+"""Connections whose gateway has been seen to report which server answered."""
 
 
 @lru_cache(maxsize=4096)
 def envoy_address(endpoint: str) -> str:
-    """`http://10.0.0.7:8000` -> `10.0.0.7:8000`, as Envoy names a server; empty if it is no such address."""
+    """Convert an endpoint URL to Envoy's IP:PORT form. Return "" unless it is plain HTTP with an IP address."""
     with suppress(TrimtabError, ValueError):
         parts = parse_endpoint(endpoint)
         ip_address(parts.hostname or "")
@@ -52,7 +70,7 @@ def envoy_address(endpoint: str) -> str:
 
 
 class ExtProcStream(GrpcStream):
-    """One request, from its headers to the end of its answer or of the client's patience."""
+    """One proxied HTTP request, from its headers until the response ends or the client disconnects."""
 
     def __init__(self, balancer: AsyncBalancer, hold_queue: HoldQueue, in_flight: dict[str, ExtProcStream]) -> None:
         super().__init__()
@@ -60,17 +78,17 @@ class ExtProcStream(GrpcStream):
         self._id = ""
         self._balancer = balancer
         self._hold_queue = hold_queue
-        self._held_message: Any = None  # while it waits for a server
+        self._held_message: ProcessingRequest | None = None  # request headers, during a cold start
         self._ticket: Ticket | None = None
         self._status = 0  # of the server's response; 0 if the client gave up first
         self._may_retry = False
         self._scanner: ErrorEventScanner | None = None
         self._awaits_body_end = False
         self._may_be_logged = False
-        self._body_modes: Any = None  # how the proxy sends bodies
+        self._body_modes: ProtocolConfiguration | None = None  # how the proxy sends bodies
 
     def on_message(self, data: bytes) -> None:
-        """The next part of the request or of its answer."""
+        """Handle one ext_proc message: route on request headers, record the response status, and pass bodies on."""
         message = parse_message(ProcessingRequest, data)
         if message.HasField("request_headers"):
             if self._hold_queue.is_holding or self._balancer.asleep:
@@ -92,7 +110,7 @@ class ExtProcStream(GrpcStream):
             self.send(response.SerializeToString())
 
     def on_stream_closed(self) -> None:
-        """The answer has ended, or the client has gone."""
+        """Leave the hold queue and release the in-flight count, after a short grace period for event streams."""
         if self._held_message is not None:
             self._hold_queue.remove(self)
         if self._may_be_logged:
@@ -101,6 +119,7 @@ class ExtProcStream(GrpcStream):
             self._release_ticket()
 
     def _release_ticket(self) -> None:
+        """Stop counting the request as in flight, and report its response status to the balancer."""
         self._in_flight.pop(self._id, None)
         if self._ticket is None:
             return
@@ -112,12 +131,12 @@ class ExtProcStream(GrpcStream):
             self._ticket.release(None)
 
     def stream_failed(self, status: int) -> None:
-        """Count the response as one with this status, although its headers said otherwise."""
+        """Record `status` as the outcome of a response that failed after its headers reported success."""
         if self._ticket is not None and self._status:
             self._ticket.release_with_status(status)
 
-    def _on_response_body(self, message: Any) -> None:
-        """Follow a response body that the proxy sends through the picker, as gateways with an InferencePool do."""
+    def _on_response_body(self, message: ProcessingRequest) -> None:
+        """Scan a chunk of the response body for error events, and note whether the body is complete."""
         body = message.response_body
         if body.end_of_stream or message.HasField("response_trailers"):
             self._awaits_body_end = False
@@ -140,27 +159,38 @@ class ExtProcStream(GrpcStream):
         self.reject()
         self.finish()
 
-    def _hold(self, message: Any) -> None:
+    def _hold(self, message: ProcessingRequest) -> None:
+        """Pause the request in the hold queue and extend the proxy's timeout, or answer 503 if the queue is full."""
         if not self._hold_queue.hold(self):
             self.send(_retry_later_response(self._hold_queue.retry_after()))
             return
-        self._held_message, self.paused = message, True
-        timeout_override = ProcessingResponse(
-            override_message_timeout={"seconds": int(self._hold_queue.timeout_seconds) + PROXY_TIMEOUT_MARGIN_SECONDS}
-        )
+        self._held_message = message
+        self.paused = True
+        timeout_override = ProcessingResponse()
+        timeout_seconds = int(self._hold_queue.timeout_seconds) + PROXY_TIMEOUT_MARGIN_SECONDS
+        timeout_override.override_message_timeout.seconds = timeout_seconds
         self.send(timeout_override.SerializeToString())
 
     def dispatch(self) -> None:
-        """There is a server now."""
-        message, self._held_message = self._held_message, None
-        self.resume(lambda: self.send(self._pick_endpoint(message)))
+        """Pick a server for a held request and resume it, now that the cold start is over."""
+        message = self._held_message
+        self._held_message = None
+        if message is not None:
+            self.resume(lambda: self.send(self._pick_endpoint(message)))
 
     def reject(self) -> None:
-        """It has waited for too long."""
+        """Answer a held request with 503 and Retry-After."""
         self._held_message = None
         self.resume(lambda: self.send(_retry_later_response(self._hold_queue.retry_after())))
 
-    def _pick_endpoint(self, message: Any) -> bytes:
+    def _pick_endpoint(self, message: ProcessingRequest) -> bytes:
+        """Pick a server, honouring the subset hint and session header, and return the serialized ext_proc response.
+
+        The response is a 503 if no server qualifies.
+
+        Raises:
+            GrpcError: no ranking is known yet, so the proxy should choose by itself.
+        """
         if message.HasField("protocol_config"):
             self._body_modes = message.protocol_config
         hint = _metadata(message, "envoy.lb.subset_hint").get(SUBSET)
@@ -172,7 +202,7 @@ class ExtProcStream(GrpcStream):
             self._ticket = self._balancer.pick(exclude=exclude, key=key)
         except NoEndpoints as error:
             if self._balancer.status().state is State.NONE:
-                # Not known is not none: the proxy's own choice is better than a refusal. Should it sleep, the proxy keeps the request.
+                # Without a ranking, fail open: the proxy picks a server itself, or holds the request if there is none.
                 self._balancer.ask_for_servers()
                 raise GrpcError(UNAVAILABLE, str(error)) from error
             return bytes(_NO_SERVER)
@@ -183,14 +213,16 @@ class ExtProcStream(GrpcStream):
         self._in_flight[self._id] = self
         return _routing_response(envoy_address(self._ticket.endpoint), self._id, may_retry=self._may_retry)
 
-    def _on_response_headers(self, message: Any) -> None:
+    def _on_response_headers(self, message: ProcessingRequest) -> None:
+        """Record the response status and any retry, and move the in-flight count if a different server answered."""
         served_value = _metadata(message, "envoy.lb").get(SERVED)
         served = "" if served_value is None else served_value.string_value
         if served:
-            self.connection.names_servers = True
+            _connections_reporting_servers.add(self.connection)
         status = _int_header(message.response_headers, ":status")
-        # A gateway that names servers has answered by itself when it names none.
-        is_from_server = status < HTTPStatus.BAD_REQUEST or served or not self.connection.names_servers
+        # If a gateway normally reports the server but does not here, it generated the error itself.
+        reports_servers = self.connection in _connections_reporting_servers
+        is_from_server = status < HTTPStatus.BAD_REQUEST or served or not reports_servers
         self._status = status if is_from_server else 0
         self._expect_body(message.response_headers)
         attempts = _int_header(message.response_headers, "x-envoy-attempt-count")
@@ -205,7 +237,8 @@ class ExtProcStream(GrpcStream):
         except NoEndpoints:
             self._ticket = None
 
-    def _expect_body(self, headers: Any) -> None:
+    def _expect_body(self, headers: HttpHeaders) -> None:
+        """Prepare to detect failures in the body of a 2xx response, by scanning it or through Envoy's access log."""
         if not HTTPStatus.OK <= self._status < HTTPStatus.MULTIPLE_CHOICES or headers.end_of_stream:
             return
         has_events = is_event_stream(_header_value(headers, "content-type"))
@@ -216,31 +249,33 @@ class ExtProcStream(GrpcStream):
             self._may_be_logged = has_events
 
     def _is_full_duplex(self, body: str) -> bool:
-        """Whether it must be sent back. Without a word on it, it must, as the Inference Extension demands."""
+        """Return whether chunks of this body must be echoed to the proxy. That is the Inference Extension's default."""
         return self._body_modes is None or getattr(self._body_modes, f"{body}_mode") == FULL_DUPLEX_STREAMED
 
     def _endpoints_except(self, addresses: set[str]) -> list[str]:
+        """Return the balancer's endpoints whose IP:PORT is not in `addresses`."""
         return [name for name in self._balancer.status().endpoints if envoy_address(name) not in addresses]
 
 
-_CONTINUE_RESPONSE_HEADERS = ProcessingResponse(response_headers={}).SerializeToString()
+_CONTINUE_RESPONSE_HEADERS = ProcessingResponse(response_headers=HeadersResponse()).SerializeToString()
 _NO_SERVER = ProcessingResponse(
-    immediate_response={"status": {"code": 503}, "body": b"no model server is ready\n"}
+    immediate_response=ImmediateResponse(status=HttpStatus(code=503), body=b"no model server is ready\n")
 ).SerializeToString()
 
 
 def _retry_later_response(seconds: int) -> bytes:
-    """The answer that refuses a request, and says when to come back."""
+    """Serialize an ext_proc response that rejects the request with 503 and a Retry-After of `seconds`."""
     response = ProcessingResponse()
     response.immediate_response.status.code = 503
     response.immediate_response.body = b"the model is starting; try again in %d s\n" % seconds
     header = response.immediate_response.headers.set_headers.add().header
-    header.key, header.raw_value = "retry-after", b"%d" % seconds
+    header.key = "retry-after"
+    header.raw_value = b"%d" % seconds
     return bytes(response.SerializeToString())
 
 
 def _routing_response(destination: str, request_id: str, *, may_retry: bool) -> bytes:
-    """Return the answer that sends a request to a server."""
+    """Serialize the ext_proc response that routes a request to `destination`."""
     return _routing_template(destination, may_retry=may_retry).replace(_ID_PLACEHOLDER, request_id.encode())
 
 
@@ -250,10 +285,11 @@ _ID_PLACEHOLDER = b"?" * 16
 
 @lru_cache(maxsize=4096)
 def _routing_template(destination: str, *, may_retry: bool) -> bytes:
-    """Return the answer that names the destination as a header and as metadata, without the request's id."""
+    """Serialize a routing response for `destination` with a placeholder for the request id, so it can be cached."""
     response = ProcessingResponse()
     header = response.request_headers.response.header_mutation.set_headers.add().header
-    header.key, header.raw_value = DESTINATION, destination.encode()
+    header.key = DESTINATION
+    header.raw_value = destination.encode()
     metadata = response.dynamic_metadata.fields.add(key="envoy.lb").value.struct_value
     metadata.fields.add(key=DESTINATION).value.string_value = destination
     metadata.fields.add(key=REQUEST_ID).value.string_value = _ID_PLACEHOLDER.decode()
@@ -261,20 +297,20 @@ def _routing_template(destination: str, *, may_retry: bool) -> bytes:
     return bytes(response.SerializeToString())
 
 
-def _metadata(message: Any, namespace: str) -> dict[str, Any]:
-    """What the proxy says of a request under this name."""
+def _metadata(message: ProcessingRequest, namespace: str) -> dict[str, Value]:
+    """Return the dynamic metadata that the proxy attached to a message under this namespace."""
     return namespace_of(message.metadata_context, namespace)
 
 
-def _header_value(headers: Any, name: str) -> str | None:
-    """The first value, whatever the case of its name: Envoy gives lower case, others what the client wrote."""
+def _header_value(headers: HttpHeaders, name: str) -> str | None:
+    """Return the first value of an HTTP header, or None. `name` is lower case and is matched case-insensitively."""
     for header in headers.headers.headers:
         if header.key.lower() == name:
             return header.raw_value.decode("latin-1") or str(header.value)
     return None
 
 
-def _int_header(headers: Any, name: str) -> int:
-    """0 if it is absent, or none."""
+def _int_header(headers: HttpHeaders, name: str) -> int:
+    """Return an HTTP header's value as an integer, or 0 if it is absent or not a number."""
     text = _header_value(headers, name) or ""
     return int(text) if text.isdecimal() and len(text) < 10 else 0

@@ -1,4 +1,4 @@
-"""gRPC's health check, for probes and gateways. The names are those of the Endpoint Picker Protocol."""
+"""The gRPC health service, with the service names of the Endpoint Picker Protocol."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from trimtab.balancer import State
 from trimtab_gateway.envoy.protos import HealthCheckRequest, HealthCheckResponse, parse_message
 from trimtab_gateway.grpc.stream import NOT_FOUND, GrpcError, GrpcStream, WatchRegistry, WatchStream
 
-CHECK, WATCH = b"/grpc.health.v1.Health/Check", b"/grpc.health.v1.Health/Watch"
-SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
+CHECK = b"/grpc.health.v1.Health/Check"
+WATCH = b"/grpc.health.v1.Health/Watch"
+SERVING = 1
+NOT_SERVING = 2
+SERVICE_UNKNOWN = 3
 LIVENESS_SERVICES = ("", "liveness")
 READINESS_SERVICES = ("readiness", "envoy.service.ext_proc.v3.ExternalProcessor")
 
 
 def serving_status(balancer: AsyncBalancer, name: str) -> int:
-    """Who answers is alive. It is ready once it knows servers to choose from."""
+    """Return the gRPC health status of a service name. Liveness always passes; readiness needs known endpoints."""
     if name in LIVENESS_SERVICES:
         return SERVING
     if name in READINESS_SERVICES:
@@ -23,38 +26,39 @@ def serving_status(balancer: AsyncBalancer, name: str) -> int:
 
 
 class HealthCheckStream(GrpcStream):
-    """Asked once."""
+    """A unary Health/Check call."""
 
     def __init__(self, balancer: AsyncBalancer) -> None:
         super().__init__()
         self._balancer = balancer
 
     def on_message(self, message: bytes) -> None:
-        """The name that is asked for."""
+        """Reply with the health status of the requested service, or fail with NOT_FOUND if it is unknown."""
         name = parse_message(HealthCheckRequest, message).service
         status = serving_status(self._balancer, name)
         if status == SERVICE_UNKNOWN:
-            raise GrpcError(NOT_FOUND, f"there is no {name!r}")
+            raise GrpcError(NOT_FOUND, f"unknown service {name!r}")
         self.send(HealthCheckResponse(status=status).SerializeToString())
 
 
 class HealthWatchStream(WatchStream):
-    """Told at once, and whenever it changes."""
+    """A Health/Watch call, which receives the status at once and after each change."""
 
     def __init__(self, watches: WatchRegistry, balancer: AsyncBalancer) -> None:
         super().__init__(watches)
         self._balancer = balancer
-        self._name, self._last_status = "", 0
+        self._name = ""
+        self._last_status = 0
 
     def on_request(self, message: bytes) -> None:
-        """The name that is asked for."""
+        """Store the name of the service to watch."""
         self._name = parse_message(HealthCheckRequest, message).service
 
     def on_half_close(self) -> None:
-        """It goes on listening."""
+        """Keep the watch open after the client has finished sending."""
 
     def push_updates(self) -> None:
-        """Say what has changed."""
+        """Send the health status if it has changed since it was last sent."""
         if (status := serving_status(self._balancer, self._name)) != self._last_status:
             self._last_status = status
             self.send(HealthCheckResponse(status=status).SerializeToString())

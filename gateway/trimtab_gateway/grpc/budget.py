@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from trimtab_gateway.grpc.stream import GrpcStream
+from trimtab_gateway.grpc.stream import GrpcStream
 
 BUDGET_BYTES = 16 << 20
 """Total size of the large messages that are received at once. More adds concurrency and costs memory."""
@@ -44,9 +41,11 @@ class ReceiveBudget:
         return admitted
 
     def _fits(self, size_bytes: int) -> bool:
+        """Return whether a message of this size fits into the remaining budget."""
         # A message that exceeds the whole budget is received alone.
         return not self._reservations or self.reserved_bytes + size_bytes <= BUDGET_BYTES
 
     def _admit(self, stream: GrpcStream, size_bytes: int) -> None:
+        """Reserve `size_bytes` of the budget for a stream."""
         self._reservations[stream] = size_bytes
         self.reserved_bytes += size_bytes

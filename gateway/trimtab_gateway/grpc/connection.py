@@ -1,6 +1,6 @@
-"""gRPC calls over HTTP/2, the server's side: flow control, and a limit on everything that a peer may send.
+"""The receiving side of a gRPC server's HTTP/2 connection: frame parsing, flow control and limits on peers.
 
-Each request of Envoy is a call of its own, so what happens for each is kept short, with one write for all that a read has brought.
+Envoy opens a stream for each request, so the per-stream path is short, and all responses to one read share one write.
 """
 
 from __future__ import annotations
@@ -40,11 +40,15 @@ from trimtab_gateway.grpc.writer import (
 )
 
 MAX_CONCURRENT_STREAMS = 10_000
-"""At a time in one connection. Proxies open another one for more."""
+"""Open streams per connection. Proxies open another connection when they need more."""
 CONNECTION_WINDOW_BYTES = 1 << 24
-"""Bytes that a peer may send in all its calls before it is told to go on."""
-HANDSHAKE_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, IDLE_TIMEOUT_SECONDS = 10, 60, 600
-"""A connection is closed when it says nothing at first, takes no answers, or has no calls for so long."""
+"""The connection's receive window. A larger window needs fewer WINDOW_UPDATE frames."""
+HANDSHAKE_TIMEOUT_SECONDS = 10
+"""Time for a new peer to complete TLS or send the HTTP/2 preface."""
+WRITE_TIMEOUT_SECONDS = 60
+"""Time after which a peer that does not read its responses is disconnected."""
+IDLE_TIMEOUT_SECONDS = 600
+"""Time after which a silent connection without streams is closed."""
 MAX_AGE_SECONDS = 60
 """Age at which a connection gets GOAWAY; its open calls continue.
 
@@ -56,7 +60,7 @@ _DRAIN_PING = b"leaving!"
 
 
 class GrpcServer:
-    """All connections and what they share. `services` are the calls that can be made, by path."""
+    """The open connections and their shared memory budget. `services` maps each gRPC path to a stream factory."""
 
     def __init__(self, services: Mapping[bytes, Callable[[], GrpcStream]]) -> None:
         self.services = services
@@ -65,20 +69,21 @@ class GrpcServer:
         self.budget = ReceiveBudget()
 
     def create_connection(self) -> Connection:
-        """For the event loop: the protocol of one more connection."""
+        """Create the asyncio protocol for a newly accepted connection."""
         return Connection(self)
 
     def check_timeouts(self) -> None:
-        """To be called each second: lets go of connections that are of no use."""
+        """Close or drain the connections that have timed out. Call this once a second."""
         for connection in list(self.connections):
             connection.check_timeouts()
 
 
 class Connection(ConnectionWriter):
-    """One peer."""
+    """An HTTP/2 connection from one gRPC client, which parses frames and dispatches them to streams."""
 
     def __init__(self, server: GrpcServer) -> None:
         super().__init__(server)
+        self._server = server
         self._buffer = b""
         self._paths = PathDecoder()
         self._partial_headers: tuple[int, int, bytearray] | None = None  # headers that are not complete
@@ -86,13 +91,11 @@ class Connection(ConnectionWriter):
         self._got_preface = self._paused = False
         self._age_seconds = 0
         self._sent_goaway = False
-        self.names_servers = False
-        """Whether this gateway says which server has answered. The picker finds out."""
 
-    # The event loop's words
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Say what may be sent here."""
+        """Register the connection, and send the server's SETTINGS and initial receive window."""
         self._transport = cast("asyncio.Transport", transport)
         self._server.connections.add(self)
         limits = (
@@ -106,27 +109,28 @@ class Connection(ConnectionWriter):
         self._flush()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """All its calls have ended."""
+        """Unregister the connection and close all its streams."""
         self._closed = True
         self._server.connections.discard(self)
         self._close_all_streams()
 
     def pause_writing(self) -> None:
-        """The peer takes nothing: until it does, nothing is read of it either."""
+        """Stop reading from a peer that is not reading its responses, to apply backpressure."""
         self._paused = True
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """It does again."""
+        """Resume reading now that the write buffer has drained."""
         self._paused = False
         if not self._closed:
             self._transport.resume_reading()
 
     def data_received(self, data: bytes) -> None:
-        """Act on all whole frames, and keep the rest."""
+        """Process all complete frames and buffer the remainder. Send GOAWAY on a protocol error."""
         if self._closed:
             return
-        self._silent_seconds, self._reading = 0, True
+        self._silent_seconds = 0
+        self._reading = True
         try:
             self._buffer = self._process_frames(self._buffer + data if self._buffer else data)
         except Http2Error as error:
@@ -137,10 +141,10 @@ class Connection(ConnectionWriter):
             self._reading = False
         self._flush()
 
-    # When to part
+    # Timeouts and shutdown
 
     def check_timeouts(self) -> None:
-        """One more second has passed."""
+        """Count one more second, then abort the connection if it is stuck or idle, or drain it if it is too old."""
         self._silent_seconds += 1
         self._age_seconds += 1
         if (
@@ -153,7 +157,7 @@ class Connection(ConnectionWriter):
             self.start_draining()
 
     def start_draining(self) -> None:
-        """Ask the peer for no more calls. It may have sent some: they are served until it has answered the ping."""
+        """Begin a graceful shutdown with GOAWAY and PING. New streams are served until the PING is acknowledged."""
         if self._sent_goaway or self._closed:
             return
         self._sent_goaway = True
@@ -165,23 +169,26 @@ class Connection(ConnectionWriter):
         return any(stream.needs_draining() for stream in self._streams.values())
 
     def abort(self) -> None:
-        """Close it at once."""
+        """Close the connection immediately, discarding unsent data."""
         self._transport.abort()
 
-    # What a peer sends
+    # Incoming frames
 
     def _process_frames(self, data: bytes) -> bytes:
-        """The rest."""
-        offset, size = 0, len(data)
+        """Check the preface, dispatch each complete HTTP/2 frame in `data`, and return the unparsed remainder."""
+        offset = 0
+        size = len(data)
         if not self._got_preface:
             if not PREFACE.startswith(data[: len(PREFACE)]):
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR)
             if size < len(PREFACE):
                 return data
-            self._got_preface, offset = True, len(PREFACE)
+            self._got_preface = True
+            offset = len(PREFACE)
         while size - offset >= FRAME_HEADER.size:
             length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
-            begin, frame_type = offset + FRAME_HEADER.size, length_and_type & 0xFF
+            frame_type = length_and_type & 0xFF
+            begin = offset + FRAME_HEADER.size
             end = begin + (length_and_type >> 8)
             if end - begin > MAX_FRAME_BYTES:
                 raise Http2Error(ErrorCode.FRAME_SIZE_ERROR)
@@ -189,13 +196,15 @@ class Connection(ConnectionWriter):
                 break
             if (self._partial_headers is not None) != (frame_type == FrameKind.CONTINUATION):
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR)
-            if handler := _FRAME_HANDLERS.get(frame_type):  # others mean nothing here
+            if handler := _FRAME_HANDLERS.get(frame_type):  # other frame types are ignored
                 handler(self, flags, stream_id & MAX_INT31, data[begin:end])
             offset = end
         return data[offset:]
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        size, payload = len(payload), strip_padding(payload, flags)
+        """Handle a DATA frame: deliver or buffer its gRPC messages, and update the receive windows."""
+        size = len(payload)  # padding counts towards flow control
+        payload = strip_padding(payload, flags)
         self._consumed_bytes += size
         if self._consumed_bytes >= CONNECTION_WINDOW_BYTES // 2:
             self._pending_frames.append(window_update(0, self._consumed_bytes))
@@ -222,14 +231,14 @@ class Connection(ConnectionWriter):
             self._replenish_window(stream)
 
     def _reassemble_messages(self, stream: GrpcStream, payload: bytes) -> None:
-        """Part of a message, or several."""
+        """Append `payload` to a stream's receive buffer, and deliver each complete gRPC message unless it is paused."""
         stream.receive_buffer += payload
         self._server.buffered_bytes += len(payload)
         while len(stream.receive_buffer) >= MESSAGE_PREFIX.size and stream.trailers is None and not stream.paused:
             compressed, size = MESSAGE_PREFIX.unpack_from(stream.receive_buffer)
             end = MESSAGE_PREFIX.size + size
             if compressed:
-                stream.finish(UNIMPLEMENTED, "compressed messages are not understood")
+                stream.finish(UNIMPLEMENTED, "compressed messages are not supported")
             elif size > MAX_BUFFERED_BYTES:
                 stream.finish(RESOURCE_EXHAUSTED, f"a message is larger than {MAX_BUFFERED_BYTES >> 20} MiB")
             elif len(stream.receive_buffer) >= end:
@@ -243,7 +252,7 @@ class Connection(ConnectionWriter):
         self._shed_if_over_limit(stream)
 
     def resume(self, stream: GrpcStream, action: Callable[[], None]) -> None:
-        """End the pause of a call with this, and go on with what has come meanwhile."""
+        """Unpause a stream, run `action`, and deliver the messages that were buffered during the pause."""
         stream.paused = False
         stream.was_paused = True
         self._run_handler(stream, action)
@@ -253,11 +262,13 @@ class Connection(ConnectionWriter):
         self._flush()
 
     def _half_close(self, stream: GrpcStream) -> None:
+        """Record that the peer has finished sending on a stream, and notify the stream's handler."""
         stream.half_closed = True
         if stream.trailers is None:
             self._run_handler(stream, stream.on_half_close)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle a HEADERS frame: process the header block, or keep it until its CONTINUATION frames arrive."""
         payload = strip_padding(payload, flags)
         if flags & Flag.PRIORITIZED:
             payload = payload[5:]
@@ -267,20 +278,23 @@ class Connection(ConnectionWriter):
             self._partial_headers = flags, stream_id, bytearray(payload)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Append a CONTINUATION frame to the pending header block, and process the block once it is complete."""
         headers_flags, headers_stream_id, block = cast("tuple[int, int, bytearray]", self._partial_headers)
         if stream_id != headers_stream_id:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR)
         block += payload
         if len(block) > MAX_HEADER_BYTES or not (
             payload or flags & Flag.END_HEADERS
-        ):  # there could be any number of empty ones
+        ):  # empty frames could go on for ever
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM)
         if flags & Flag.END_HEADERS:
             self._partial_headers = None
             self._on_header_block(headers_flags, stream_id, bytes(block))
 
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
-        """A call begins, or its last headers have come."""
+        """Open a stream for the gRPC method in a complete header block, or treat the block as an open stream's
+        trailers.
+        """
         path = self._paths.read(block)
         if existing := self._streams.get(stream_id):
             if existing.half_closed or not flags & Flag.END_STREAM:
@@ -295,19 +309,22 @@ class Connection(ConnectionWriter):
             self._last_stream_id = stream_id
             service = self._server.services.get(path)
             stream = service() if service else GrpcStream()
-            stream.connection, stream.stream_id, stream.send_window = self, stream_id, self._initial_send_window
+            stream.connection = self
+            stream.stream_id = stream_id
+            stream.send_window = self._initial_send_window
             self._streams[stream_id] = stream
             if service is None:
-                stream.finish(UNIMPLEMENTED, f"there is no {path.decode('latin-1')}")
+                stream.finish(UNIMPLEMENTED, f"unknown method {path.decode('latin-1')}")
             elif flags & Flag.END_STREAM:
                 self._half_close(stream)
 
     def _require_opened(self, stream_id: int) -> None:
-        """A frame may come late, for a call that has ended here. There may be none for a call that has not begun."""
+        """Raise Http2Error if the client never opened this stream. Late frames for a closed stream are allowed."""
         if stream_id > self._last_stream_id or stream_id % 2 == 0:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR)
 
     def _on_rst_stream(self, _flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle a RST_STREAM frame by closing the stream."""
         check_size(payload, 4)
         if stream := self._streams.get(stream_id):
             self._close_stream(stream)
@@ -315,23 +332,24 @@ class Connection(ConnectionWriter):
             self._require_opened(stream_id)
 
     def _on_settings(self, flags: int, _stream_id: int, payload: bytes) -> None:
+        """Apply and acknowledge the peer's SETTINGS, or note that it has acknowledged ours."""
         if flags & Flag.ACK:
             self._paths.disable_dynamic_table()
             return
         if len(payload) % SETTING.size:
             raise Http2Error(ErrorCode.FRAME_SIZE_ERROR)
-        self._pending_frames.append(
-            frame(FrameKind.SETTINGS, Flag.ACK, 0)
-        )  # before anything that only the new ones allow
+        self._pending_frames.append(frame(FrameKind.SETTINGS, Flag.ACK, 0))  # precedes frames that rely on them
         for name, value in SETTING.iter_unpack(payload):
             if name == Setting.INITIAL_WINDOW_SIZE:
-                increment_bytes, self._initial_send_window = value - self._initial_send_window, value
+                increment_bytes = value - self._initial_send_window
+                self._initial_send_window = value
                 for stream in list(self._streams.values()):
                     self._grow_stream_window(stream, increment_bytes)
                 if value > MAX_INT31:
                     raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR)
 
     def _on_ping(self, flags: int, _stream_id: int, payload: bytes) -> None:
+        """Acknowledge a PING, or send the final GOAWAY when the peer acknowledges the PING of a graceful shutdown."""
         check_size(payload, 8)
         if not flags & Flag.ACK:
             self._pending_frames.append(frame(FrameKind.PING, Flag.ACK, 0, payload))
@@ -340,12 +358,15 @@ class Connection(ConnectionWriter):
             self._is_draining = True
 
     def _on_goaway(self, _flags: int, _stream_id: int, _payload: bytes) -> None:
+        """Handle a GOAWAY frame: close the connection once its open streams have finished."""
         self._is_draining = True
 
     def _on_push_promise(self, _flags: int, _stream_id: int, _payload: bytes) -> None:
+        """Reject a PUSH_PROMISE frame as a protocol error, because clients may not send one."""
         raise Http2Error(ErrorCode.PROTOCOL_ERROR)
 
     def _on_window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle a WINDOW_UPDATE frame by growing the send window of the connection or of one stream."""
         check_size(payload, 4)
         increment_bytes = int.from_bytes(payload, "big") & MAX_INT31
         if not increment_bytes:
@@ -359,7 +380,7 @@ class Connection(ConnectionWriter):
 
 
 _FRAME_HANDLERS = {
-    FrameKind.DATA: Connection._on_data,  # noqa: SLF001 - here it is the same class
+    FrameKind.DATA: Connection._on_data,  # noqa: SLF001 - the dispatch table of Connection
     FrameKind.HEADERS: Connection._on_headers,  # noqa: SLF001
     FrameKind.RST_STREAM: Connection._on_rst_stream,  # noqa: SLF001
     FrameKind.SETTINGS: Connection._on_settings,  # noqa: SLF001

@@ -1,4 +1,4 @@
-"""HTTP/2's frames and headers, as RFC 9113 and RFC 7541 have them: what a gRPC server needs of them."""
+"""The parts of HTTP/2 framing (RFC 9113) and HPACK (RFC 7541) that a gRPC server needs."""
 
 from __future__ import annotations
 
@@ -11,46 +11,59 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 
 class FrameKind:
-    """Of a frame."""
+    """HTTP/2 frame types."""
 
     DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 
 
 class Flag:
-    """Of a frame, by its kind."""
+    """HTTP/2 frame flags. Their meaning depends on the frame type."""
 
-    END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 0x1, 0x1, 0x4, 0x8, 0x20
+    END_STREAM = 0x1
+    ACK = 0x1
+    END_HEADERS = 0x4
+    PADDED = 0x8
+    PRIORITIZED = 0x20
 
 
 class Setting:
-    """What a side may ask of the other."""
+    """Identifiers of HTTP/2 settings."""
 
-    HEADER_TABLE_SIZE, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_HEADER_LIST_SIZE = 0x1, 0x3, 0x4, 0x6
+    HEADER_TABLE_SIZE = 0x1
+    MAX_CONCURRENT_STREAMS = 0x3
+    INITIAL_WINDOW_SIZE = 0x4
+    MAX_HEADER_LIST_SIZE = 0x6
 
 
 class ErrorCode:
-    """Why a stream or a connection ends."""
+    """HTTP/2 error codes for RST_STREAM and GOAWAY."""
 
-    NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR = 0x0, 0x1, 0x3, 0x5, 0x6
-    REFUSED_STREAM, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 0x7, 0x9, 0xB
+    NO_ERROR = 0x0
+    PROTOCOL_ERROR = 0x1
+    FLOW_CONTROL_ERROR = 0x3
+    STREAM_CLOSED = 0x5
+    FRAME_SIZE_ERROR = 0x6
+    REFUSED_STREAM = 0x7
+    COMPRESSION_ERROR = 0x9
+    ENHANCE_YOUR_CALM = 0xB
 
 
 MAX_FRAME_BYTES = 16384
-"""The largest frame in both directions, which is what HTTP/2 has by default."""
+"""The largest frame payload in either direction, which is HTTP/2's default."""
 MAX_HEADER_BYTES = 16384
-"""The headers of one call, packed and unpacked."""
+"""The largest header block of one stream, both compressed and decompressed."""
 DEFAULT_WINDOW_BYTES = 65535
-"""What may be sent before the first Kind.WINDOW_UPDATE."""
+"""HTTP/2's flow-control window before any SETTINGS or WINDOW_UPDATE."""
 MAX_INT31 = (1 << 31) - 1
-"""The largest number of a stream, and the largest window."""
+"""The largest stream id and the largest flow-control window."""
 
 FRAME_HEADER = Struct(">IBI")
-"""Of a frame: length and type, flags, number of the stream."""
+"""Layout of a frame header: length and type, flags, stream id."""
 SETTING = Struct(">HI")
 
 
 class Http2Error(Exception):
-    """The peer broke the protocol's rules, or a limit: the connection ends with this error code."""
+    """A protocol violation or exceeded limit, which closes the connection with the error `code`."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -58,32 +71,32 @@ class Http2Error(Exception):
 
 
 def frame(frame_type: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """One frame, for the stream of this number."""
+    """Serialize an HTTP/2 frame."""
     return FRAME_HEADER.pack(len(payload) << 8 | frame_type, flags, stream_id) + payload
 
 
 def uint32(value: int) -> bytes:
-    """As error codes and windows are written."""
+    """Encode a value as a big-endian 32-bit integer."""
     return value.to_bytes(4, "big")
 
 
 def rst_stream(stream_id: int, code: int) -> bytes:
-    """The end of one stream."""
+    """Serialize a RST_STREAM frame that terminates a stream with an error code."""
     return frame(FrameKind.RST_STREAM, 0, stream_id, uint32(code))
 
 
 def goaway(last_stream_id: int, code: int = ErrorCode.NO_ERROR) -> bytes:
-    """No streams after this one."""
+    """Serialize a GOAWAY frame, which announces that no stream after `last_stream_id` will be processed."""
     return frame(FrameKind.GOAWAY, 0, 0, uint32(last_stream_id) + uint32(code))
 
 
 def window_update(stream_id: int, increment_bytes: int) -> bytes:
-    """So many bytes more may be sent: in this stream, or in all when it is 0."""
+    """Serialize a WINDOW_UPDATE frame for one stream, or for the connection if `stream_id` is 0."""
     return frame(FrameKind.WINDOW_UPDATE, 0, stream_id, uint32(increment_bytes))
 
 
 def strip_padding(payload: bytes, flags: int) -> bytes:
-    """What a frame carries."""
+    """Return a frame's payload without its padding. Raise Http2Error if the padding length is invalid."""
     if not flags & Flag.PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
@@ -92,20 +105,21 @@ def strip_padding(payload: bytes, flags: int) -> bytes:
 
 
 def check_size(payload: bytes, size: int) -> None:
-    """Some frames have always the same size."""
+    """Raise Http2Error unless a frame's payload is exactly `size` bytes long."""
     if len(payload) != size:
         raise Http2Error(ErrorCode.FRAME_SIZE_ERROR)
 
 
 def encode_headers(*pairs: tuple[str, str]) -> bytes:
-    """Headers that change nothing in the peer's table, so they may be made beforehand."""
+    """HPACK-encode (name, value) pairs without the dynamic table, so that the result can be reused."""
     return bytes(Encoder().encode([NeverIndexedHeaderTuple(*pair) for pair in pairs]))
 
 
 class PathDecoder:
-    """Reads the path in a peer's headers.
+    """An HPACK decoder that extracts only the `:path` of each request.
 
-    The peer is asked to keep no table of earlier headers. Once it knows, the same bytes always mean the same, and are decoded once only.
+    The server's SETTINGS disable the dynamic table. Once the peer complies, equal header blocks have equal meaning, so
+    results can be cached.
     """
 
     def __init__(self) -> None:
@@ -113,11 +127,11 @@ class PathDecoder:
         self._is_stateless = False
 
     def disable_dynamic_table(self) -> None:
-        """The peer has taken note. Its next headers tell that it has thrown its table away."""
+        """Require an empty HPACK dynamic table from now on, as the peer has acknowledged that setting."""
         self._decoder.max_allowed_table_size = 0
 
     def read(self, block: bytes) -> bytes:
-        """Empty if there is none."""
+        """Return the `:path` in an HPACK header block, or b"" if it has none. Raise Http2Error if it is malformed."""
         try:
             if self._is_stateless:
                 return _decode_path_cached(block)
@@ -129,6 +143,7 @@ class PathDecoder:
 
 
 def _decode_path(decoder: Decoder, block: bytes) -> bytes:
+    """Decode an HPACK header block and return its `:path`, or b"" if it has none."""
     return next((bytes(value) for name, value in decoder.decode(block, raw=True) if name == b":path"), b"")
 
 
@@ -138,4 +153,5 @@ _STATELESS_DECODER.header_table_size = _STATELESS_DECODER.max_allowed_table_size
 
 @lru_cache(maxsize=1024)
 def _decode_path_cached(block: bytes) -> bytes:
+    """Return the `:path` of a header block that uses no dynamic table, and cache the result."""
     return _decode_path(_STATELESS_DECODER, block)

@@ -1,4 +1,4 @@
-"""Where peers come in. With a certificate the port takes TLS and plain HTTP/2 alike: a peer's first byte tells which."""
+"""The TCP listener. With a certificate, one port accepts both TLS and plaintext, told apart by the first byte."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from trimtab_gateway.grpc.tls import Certificate
 TLS_HANDSHAKE_BYTE = b"\x16"
 BACKLOG = 1024
 KEEPALIVE_OPTIONS = ((socket.TCP_KEEPCNT, 3), (socket.TCP_KEEPINTVL, 10), (getattr(socket, "TCP_KEEPIDLE", 0x10), 30))
-"""A peer whose node has vanished is noticed within a minute, and its requests are counted no more."""
+"""TCP keepalive that detects a vanished peer within a minute, so its requests stop counting as in flight."""
 
 
 class Listener:
-    """An open port, HOST:PORT. Use it in `async with`.
+    """An async context manager that accepts connections on HOST:PORT.
 
     Raises:
-        OSError: it cannot listen there.
+        OSError: the address cannot be bound.
     """
 
     def __init__(
@@ -48,23 +48,27 @@ class Listener:
             sock.close()
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine as a background task that is cancelled when the listener closes."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _accept_forever(self, listening: socket.socket) -> None:
+        """Accept connections on a listening socket until cancelled, pausing for a second after an error."""
         while True:
             try:
                 peer, _ = await asyncio.get_running_loop().sock_accept(listening)
-            except OSError as error:  # no more files may be open
-                getLogger("gateway").warning("no connection can be accepted: %s", error)
+            except OSError as error:  # typically out of file descriptors
+                getLogger("gateway").warning("cannot accept a connection: %s", error)
                 await asyncio.sleep(1.0)
             else:
                 self._start_task(self._set_up_connection(peer))
 
     async def _set_up_connection(self, peer: socket.socket) -> None:
-        loop, context = asyncio.get_running_loop(), None
-        with ExitStack() as stack, suppress(OSError, TimeoutError):  # it has gone, or says nothing
+        """Set TCP options on an accepted socket, detect TLS, and hand the socket to the protocol."""
+        loop = asyncio.get_running_loop()
+        context = None
+        with ExitStack() as stack, suppress(OSError, TimeoutError):  # the peer disconnected or is silent
             stack.callback(peer.close)
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -82,7 +86,7 @@ class Listener:
 
 
 async def _peek_first_byte(peer: socket.socket) -> bytes:
-    """It stays there to be read."""
+    """Wait for a socket's first byte and return it without consuming it."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     loop.add_reader(peer, ready.set)
@@ -94,15 +98,16 @@ async def _peek_first_byte(peer: socket.socket) -> bytes:
 
 
 def _bind_sockets(host: str, port: int) -> list[socket.socket]:
-    """Listening on all addresses of a host. `0.0.0.0` is every address of this one, also those of IPv6."""
-    if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():  # noqa: S104 - what the user wants
+    """Open a listening socket on each address of `host`. A wildcard host gets one dual-stack socket if possible."""
+    if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():  # noqa: S104 - requested by the user
         with suppress(OSError):
             return [socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=BACKLOG)]
-    sockets, last_error = [], OSError(f"{host} has no address")
+    sockets = []
+    last_error = OSError(f"{host} has no address")
     for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         try:
             sockets.append(socket.create_server((str(address[0]), port), family=family, backlog=BACKLOG))
-        except OSError as error:  # a machine may know ::1, and have no IPv6
+        except OSError as error:  # a host may resolve ::1 without supporting IPv6
             last_error = error
     if not sockets:
         raise last_error

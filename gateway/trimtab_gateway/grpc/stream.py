@@ -1,117 +1,136 @@
-"""What a service is to a peer: gRPC calls, each with its messages and its end."""
+"""Base classes for gRPC call handlers: one object per stream, which receives messages and sends responses."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from trimtab_gateway.grpc.connection import Connection
-
-OK, NOT_FOUND, RESOURCE_EXHAUSTED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE = 0, 5, 8, 12, 13, 14
+# gRPC status codes
+OK = 0
+NOT_FOUND = 5
+RESOURCE_EXHAUSTED = 8
+UNIMPLEMENTED = 12
+INTERNAL = 13
+UNAVAILABLE = 14
 
 
 class GrpcError(Exception):
-    """Ends a call with a gRPC status and a sentence."""
+    """An error that a handler raises to end its stream with a gRPC status."""
 
     def __init__(self, status: int, details: str) -> None:
         super().__init__(details)
         self.status = status
 
 
-class GrpcStream:
-    """One call of a peer. What its messages mean is a subclass's to say; raising `GrpcError` ends it."""
+class StreamTransport(Protocol):
+    """The operations that a stream needs from its HTTP/2 connection."""
 
-    connection: Connection
+    def send(self, stream: GrpcStream, message: bytes) -> None:
+        """Send one gRPC message on a stream."""
+
+    def finish(self, stream: GrpcStream, status: int, details: str) -> None:
+        """End a stream with a gRPC status."""
+
+    def resume(self, stream: GrpcStream, action: Callable[[], None]) -> None:
+        """Unpause a stream, run `action`, and deliver its buffered messages."""
+
+    def replenish(self, stream: GrpcStream) -> None:
+        """Grow a stream's receive window so that the peer can continue sending."""
+
+
+class GrpcStream:
+    """One gRPC call. Subclasses handle its messages, and may raise `GrpcError` to end it."""
+
+    connection: StreamTransport
     stream_id: int
-    send_window: int  # what the peer takes now
+    send_window: int  # bytes that flow control allows us to send
 
     def __init__(self) -> None:
-        self.headers_sent = False  # the answer's headers are sent
-        self.half_closed = False  # the peer has sent all
-        self.consumed_bytes = 0  # bytes since the peer was last told to go on
-        self.receive_buffer = bytearray()  # of a message
-        self.send_buffer = bytearray()  # for the peer to take more
-        self.trailers: bytes | None = None  # headers that end the answer
-        self.paused = False  # what the peer sends is kept until `resume`
+        self.headers_sent = False
+        self.half_closed = False  # the peer has finished sending
+        self.consumed_bytes = 0  # received since the last WINDOW_UPDATE
+        self.receive_buffer = bytearray()  # incomplete or undelivered messages
+        self.send_buffer = bytearray()  # blocked by flow control
+        self.trailers: bytes | None = None  # set once the response is finished
+        self.paused = False  # incoming messages are buffered until `resume`
         self.was_paused = False
-        self.has_large_window = False  # its receive window has grown from FIRST_WINDOW to CALL_WINDOW
+        self.has_large_window = False  # the receive window has grown beyond its initial size
 
     def on_message(self, message: bytes) -> None:
-        """One whole message."""
+        """Handle one complete message from the client. Subclasses must override this."""
         raise NotImplementedError
 
     def on_half_close(self) -> None:
-        """There will be no more messages."""
+        """Finish the call with OK, now that the client has stopped sending."""
         self.finish()
 
     def on_stream_closed(self) -> None:
-        """It is over, for whatever reason."""
+        """Clean up after the stream has closed for any reason. The default does nothing."""
 
     def needs_draining(self) -> bool:
         """Return whether shutdown must wait for this call, because closing it would break a client's request."""
         return False
 
     def shed(self, reason: str) -> None:
-        """End the call because the picker is buffering too much."""
+        """End the call because the server is buffering too much."""
         self.finish(RESOURCE_EXHAUSTED, reason)
 
     def send(self, message: bytes) -> None:
-        """Answer with one message."""
+        """Send one serialized response message to the client."""
         self.connection.send(self, message)
 
     def resume(self, action: Callable[[], None]) -> None:
-        """End a pause with this, and go on with what has come meanwhile."""
+        """Unpause the stream, run `action`, and deliver the messages that were buffered during the pause."""
         self.connection.resume(self, action)
 
     def finish(self, status: int = OK, details: str = "") -> None:
-        """End the answer."""
+        """End the call with a gRPC status code and message."""
         self.connection.finish(self, status, details)
 
 
 class WatchRegistry(set["WatchStream"]):
-    """Calls that last, and are answered anew whenever something has changed."""
+    """The open long-lived streams that receive an update whenever the state changes."""
 
     def push_updates(self) -> None:
-        """To be called often: answers those that something has changed for."""
+        """Let every watch stream send its pending update. Call this several times a second."""
         for stream in list(self):
             stream.push_updates()
 
     def all_acknowledged(self) -> bool:
-        """Whether all have said that they know the newest."""
+        """Return whether every watching client has acknowledged the latest state."""
         return all(stream.is_acknowledged() for stream in self)
 
     def close_all(self) -> None:
-        """End them all."""
+        """End every watch stream with UNAVAILABLE, for shutdown."""
         for stream in list(self):
-            stream.finish(UNAVAILABLE, "the picker ends")
+            stream.finish(UNAVAILABLE, "the picker is shutting down")
 
 
 class WatchStream(GrpcStream):
-    """One of them."""
+    """A long-lived gRPC call that pushes updates to its client."""
 
     def __init__(self, watches: WatchRegistry) -> None:
         super().__init__()
         self._watches = watches
 
     def on_message(self, message: bytes) -> None:
-        """Its question, or the next one. From now on it is answered."""
+        """Handle a watch request, register the stream for updates, and send any update that is already due."""
         self.on_request(message)
         self._watches.add(self)
         self.push_updates()
 
     def on_stream_closed(self) -> None:
-        """Nobody listens any more."""
+        """Unregister the stream from further updates."""
         self._watches.discard(self)
 
     def on_request(self, message: bytes) -> None:
-        """Keep what is asked for."""
+        """Handle a request message from the watching client. Subclasses must override this."""
         raise NotImplementedError
 
     def push_updates(self) -> None:
-        """Answer if there is something new."""
+        """Send an update if the watched state has changed. Subclasses must override this."""
         raise NotImplementedError
 
     def is_acknowledged(self) -> bool:
-        """Whether the peer has said that it knows what is newest; one that says nothing is taken to."""
+        """Return whether the client has acknowledged the latest state. The default is True."""
         return True

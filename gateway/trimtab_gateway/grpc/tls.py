@@ -1,4 +1,4 @@
-"""The picker's certificate: given as files, or made at start. Gateways that speak TLS to a picker accept any."""
+"""The server's TLS certificate, loaded from files or self-signed at startup. Gateways do not verify it."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ SELF_SIGNED_VALIDITY = timedelta(days=3650)
 
 
 def certificate(enabled: bool, cert_file: str, key_file: str) -> Certificate | None:
-    """What the flags `--tls`, `--tls-cert` and `--tls-key` ask for.
+    """Return the certificate selected by `--tls`, `--tls-cert` and `--tls-key`, or None if TLS is off.
 
     Raises:
-        ValueError: the files are of no use.
+        ValueError: the files cannot be loaded, or a key is given without a certificate.
     """
     if key_file and not cert_file:
         raise ValueError("--tls-key needs --tls-cert, the certificate of that key")
     try:
         return Certificate(cert_file, key_file) if enabled or cert_file else None
-    except OSError as error:  # also what OpenSSL has to say
+    except OSError as error:  # includes ssl.SSLError
         files = (
             f"--tls-cert {cert_file}, --tls-key {key_file}" if key_file else f"--tls-cert {cert_file} without --tls-key"
         )
@@ -31,14 +31,16 @@ def certificate(enabled: bool, cert_file: str, key_file: str) -> Certificate | N
 
 
 class Certificate:
-    """What the picker shows. Files are read for each connection, so they may be replaced while it runs."""
+    """A TLS server certificate. Its files are reloaded for each connection, so they can be rotated at run time."""
 
     def __init__(self, file: str = "", key: str = "", *, clock: Clock = SYSTEM_CLOCK) -> None:
         self._files = file, key
         self._context = _load_context(file, key) if file else _self_signed_context(clock.now())
 
     def context(self) -> ssl.SSLContext:
-        """For one more connection."""
+        """Return the TLS context for a new connection, reloading the files. Keep the previous one if they are
+        invalid.
+        """
         if self._files[0]:
             try:
                 self._context = _load_context(*self._files)
@@ -48,6 +50,7 @@ class Certificate:
 
 
 def _load_context(cert_file: str, key_file: str) -> ssl.SSLContext:
+    """Create a TLS server context for HTTP/2 from PEM files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["h2"])
@@ -56,8 +59,8 @@ def _load_context(cert_file: str, key_file: str) -> ssl.SSLContext:
 
 
 def _self_signed_context(now: datetime) -> ssl.SSLContext:
-    """One that is signed by itself. Nothing is written to disk, which may be read-only."""
-    from cryptography import x509  # noqa: PLC0415 - a large package, for those who want this
+    """Create a TLS server context with a new self-signed certificate, without writing to disk."""
+    from cryptography import x509  # noqa: PLC0415 - slow to import, and rarely needed
     from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
     from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
 
@@ -67,14 +70,15 @@ def _self_signed_context(now: datetime) -> ssl.SSLContext:
     builder = builder.not_valid_before(now - timedelta(days=1)).not_valid_after(now + SELF_SIGNED_VALIDITY)
     names = x509.SubjectAlternativeName([x509.DNSName("trimtab-gateway")])
     signed = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
-    pem, no_password = serialization.Encoding.PEM, serialization.NoEncryption()
+    pem = serialization.Encoding.PEM
+    no_password = serialization.NoEncryption()
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, no_password)
     with ExitStack() as stack:
         return _load_context(_pipe_path(stack, signed.public_bytes(pem)), _pipe_path(stack, secret))
 
 
 def _pipe_path(stack: ExitStack, text: bytes) -> str:
-    """A path where this can be read once: OpenSSL takes nothing but files."""
+    """Write `text` into a pipe and return a /dev/fd path to read it once, because OpenSSL only loads files."""
     reading, writing = os.pipe()
     stack.callback(os.close, reading)
     with os.fdopen(writing, "wb") as pipe:

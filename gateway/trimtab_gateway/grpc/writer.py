@@ -1,4 +1,4 @@
-"""What a gRPC server sends to one peer: the answers of its calls, as far as the peer takes them, with one write for all that a read has brought."""
+"""The sending side of a gRPC server's HTTP/2 connection: flow control, buffering and batched writes."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from struct import Struct
-from typing import TYPE_CHECKING
+from typing import Protocol
 from urllib.parse import quote
 
+from trimtab_gateway.grpc.budget import ReceiveBudget
 from trimtab_gateway.grpc.frames import (
     DEFAULT_WINDOW_BYTES,
     MAX_FRAME_BYTES,
@@ -25,25 +26,20 @@ from trimtab_gateway.grpc.frames import (
 )
 from trimtab_gateway.grpc.stream import INTERNAL, OK, GrpcError, GrpcStream
 
-if TYPE_CHECKING:
-    from trimtab_gateway.grpc.connection import GrpcServer
-
 INITIAL_STREAM_WINDOW_BYTES = 1 << 14
-"""A new call's receive window, and so what a request that waits for a cold start buffers here. Larger bodies need one more round trip."""
+"""A new stream's receive window. It bounds what a paused stream buffers; larger bodies need another round trip."""
 LARGE_STREAM_WINDOW_BYTES = 1 << 20
-"""The receive window of a call that has its server, while memory is plentiful."""
+"""The receive window of a stream that has been answered, while memory is plentiful."""
 WIDEN_BELOW_BYTES = 8 << 20
 """Windows grow only while less than this is buffered or reserved, because a window cannot be taken back."""
 MAX_BUFFERED_BYTES = 64 << 20
-"""Of all calls: messages that are not complete, and answers that a peer does not take yet."""
+"""Limit on incomplete messages and unsent responses over all streams. Beyond it, streams are shed."""
 MESSAGE_PREFIX = Struct(">BI")
-"""Of a message: whether it is compressed, and its length."""
+"""Layout of a gRPC message's prefix: compression flag and length."""
 
 _RESPONSE_HEADERS = ((":status", "200"), ("content-type", "application/grpc"))
-_ENCODED_RESPONSE_HEADERS, _ENCODED_OK_TRAILERS = (
-    encode_headers(*_RESPONSE_HEADERS),
-    encode_headers(("grpc-status", "0")),
-)
+_ENCODED_RESPONSE_HEADERS = encode_headers(*_RESPONSE_HEADERS)
+_ENCODED_OK_TRAILERS = encode_headers(("grpc-status", "0"))
 
 
 def _pending_message_bytes(stream: GrpcStream) -> int:
@@ -54,23 +50,28 @@ def _pending_message_bytes(stream: GrpcStream) -> int:
     return MESSAGE_PREFIX.size + size
 
 
+class SharedMemory(Protocol):
+    """The memory accounting that all connections of a server share."""
+
+    buffered_bytes: int
+    budget: ReceiveBudget
+
+
 class ConnectionWriter(asyncio.Protocol):
-    """The calls of one peer, and what it gets. A subclass knows what the peer sends."""
+    """The streams of one HTTP/2 connection and their outgoing frames. `Connection` adds the receiving side."""
 
     _transport: asyncio.Transport
 
-    def __init__(self, server: GrpcServer) -> None:
-        self._server = server
+    def __init__(self, memory: SharedMemory) -> None:
+        self._memory = memory
         self._streams: dict[int, GrpcStream] = {}
-        self._blocked_streams: dict[GrpcStream, None] = {}  # for the peer to take more; in order
+        self._blocked_streams: dict[GrpcStream, None] = {}  # waiting for send window, in order
         self._pending_frames: list[bytes] = []
-        self._send_window = self._initial_send_window = (
-            DEFAULT_WINDOW_BYTES  # what the peer takes now: in all, and of a new call
-        )
+        self._send_window = self._initial_send_window = DEFAULT_WINDOW_BYTES
         self._reading = self._is_draining = self._closed = False
 
     def send(self, stream: GrpcStream, message: bytes) -> None:
-        """One message of a call."""
+        """Send one gRPC message on a stream, buffering whatever flow control does not allow yet."""
         if stream.trailers is not None or stream.stream_id not in self._streams:
             return
         if not stream.headers_sent:
@@ -82,7 +83,7 @@ class ConnectionWriter(asyncio.Protocol):
         size = len(body)
         if stream.send_buffer or size > stream.send_window or size > self._send_window or size > MAX_FRAME_BYTES:
             stream.send_buffer += body
-            self._server.buffered_bytes += size
+            self._memory.buffered_bytes += size
             self._blocked_streams[stream] = None
             self._send_buffered(stream)
             self._shed_if_over_limit(stream)
@@ -93,7 +94,7 @@ class ConnectionWriter(asyncio.Protocol):
         self._flush()
 
     def finish(self, stream: GrpcStream, status: int, details: str) -> None:
-        """The end of a call's answer, after all that waits; a failure does not wait."""
+        """End a stream with gRPC trailers. OK waits for buffered data to be sent; an error discards it."""
         if stream.trailers is not None or stream.stream_id not in self._streams:
             return
         if status == OK and stream.headers_sent:
@@ -110,7 +111,7 @@ class ConnectionWriter(asyncio.Protocol):
         self._flush()
 
     def _grow_connection_window(self, increment_bytes: int) -> None:
-        """The peer takes so many bytes more, of all calls together."""
+        """Grow the connection's send window, and send the data of the streams that were blocked."""
         self._send_window += increment_bytes
         if self._send_window > MAX_INT31:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR)
@@ -118,14 +119,16 @@ class ConnectionWriter(asyncio.Protocol):
             self._send_buffered(stream)
 
     def _grow_stream_window(self, stream: GrpcStream, increment_bytes: int) -> None:
-        """The same, of one call."""
+        """Grow one stream's send window, and send its buffered data."""
         stream.send_window += increment_bytes
         if stream.send_window > MAX_INT31:
             raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR)
         self._send_buffered(stream)
 
     def _send_buffered(self, stream: GrpcStream) -> None:
-        """Send what waits, as far as the peer takes it."""
+        """Send as much of a stream's buffered data as flow control allows, followed by its trailers if it is
+        finished.
+        """
         if stream not in self._blocked_streams:
             return
         while stream.send_buffer:
@@ -136,7 +139,7 @@ class ConnectionWriter(asyncio.Protocol):
             del stream.send_buffer[:size]
             stream.send_window -= size
             self._send_window -= size
-            self._server.buffered_bytes -= size
+            self._memory.buffered_bytes -= size
         del self._blocked_streams[stream]
         if stream.trailers is not None:
             self._send_trailers(stream)
@@ -155,22 +158,27 @@ class ConnectionWriter(asyncio.Protocol):
                 stream.has_large_window = True
                 self._send_window_update(stream, LARGE_STREAM_WINDOW_BYTES - INITIAL_STREAM_WINDOW_BYTES)
             elif message_bytes > INITIAL_STREAM_WINDOW_BYTES:
-                if not self._server.budget.reserve(stream, message_bytes):
+                if not self._memory.budget.reserve(stream, message_bytes):
                     return
                 extra_bytes = message_bytes - len(stream.receive_buffer)
         self._send_window_update(stream, stream.consumed_bytes + extra_bytes)
         stream.consumed_bytes = -extra_bytes
 
     def _send_window_update(self, stream: GrpcStream, size: int) -> None:
+        """Queue a WINDOW_UPDATE that lets the peer send `size` more bytes on a stream."""
         self._pending_frames.append(window_update(stream.stream_id, size))
 
     def _may_widen(self, stream: GrpcStream) -> bool:
+        """Return whether a stream may get the large receive window: it was answered, never paused, and memory is
+        free.
+        """
         # Paused calls all resume together after a cold start, so they go through the budget message by message.
-        committed_bytes = self._server.buffered_bytes + self._server.budget.reserved_bytes
+        committed_bytes = self._memory.buffered_bytes + self._memory.budget.reserved_bytes
         return stream.headers_sent and not stream.was_paused and committed_bytes < WIDEN_BELOW_BYTES
 
     def _release_budget(self, stream: GrpcStream) -> None:
-        for admitted in self._server.budget.release(stream):
+        """Release a stream's receive budget, and open the windows of the streams that were waiting for it."""
+        for admitted in self._memory.budget.release(stream):
             admitted.connection.replenish(admitted)
 
     def replenish(self, stream: GrpcStream) -> None:
@@ -179,16 +187,17 @@ class ConnectionWriter(asyncio.Protocol):
         self._flush()
 
     def _run_handler(self, stream: GrpcStream, callback: Callable[..., None], *message: bytes) -> None:
-        """Nothing that goes wrong in one call may touch another."""
+        """Call a stream's handler, and turn any exception into a gRPC error on that stream only."""
         try:
             callback(*message)
         except GrpcError as error:
             stream.finish(error.status, str(error))
         except Exception:
             logging.getLogger("gateway").exception("a call failed")
-            stream.finish(INTERNAL, "the picker's log says more")
+            stream.finish(INTERNAL, "internal error; see the picker's log")
 
     def _send_trailers(self, stream: GrpcStream) -> None:
+        """Queue a stream's trailers and close it, with a reset if the peer is still sending."""
         self._pending_frames.append(
             frame(FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, stream.stream_id, stream.trailers or b"")
         )
@@ -197,30 +206,33 @@ class ConnectionWriter(asyncio.Protocol):
         self._close_stream(stream)
 
     def _shed_if_over_limit(self, stream: GrpcStream) -> None:
-        if self._server.buffered_bytes > MAX_BUFFERED_BYTES:
-            self._server.buffered_bytes -= len(stream.receive_buffer)
+        """Drop this stream's received data and end it, if the server buffers more than `MAX_BUFFERED_BYTES`."""
+        if self._memory.buffered_bytes > MAX_BUFFERED_BYTES:
+            self._memory.buffered_bytes -= len(stream.receive_buffer)
             stream.receive_buffer.clear()
             self._run_handler(stream, partial(stream.shed, f"messages hold more than {MAX_BUFFERED_BYTES >> 20} MiB"))
 
     def _close_stream(self, stream: GrpcStream) -> None:
+        """Remove a stream from the connection, free its buffers and notify its handler."""
         if self._streams.pop(stream.stream_id, None) is not None:
             self._discard_buffers(stream)
             self._run_handler(stream, stream.on_stream_closed)
 
     def _close_all_streams(self) -> None:
+        """Close every stream of this connection."""
         for stream in list(self._streams.values()):
             self._close_stream(stream)
 
     def _discard_buffers(self, stream: GrpcStream) -> None:
-        """What is held of its messages and answers."""
-        self._server.buffered_bytes -= len(stream.receive_buffer) + len(stream.send_buffer)
+        """Discard a stream's send and receive buffers, and release their share of the memory budget."""
+        self._memory.buffered_bytes -= len(stream.receive_buffer) + len(stream.send_buffer)
         stream.receive_buffer.clear()
         stream.send_buffer.clear()
         self._blocked_streams.pop(stream, None)
         self._release_budget(stream)
 
     def _flush(self) -> None:
-        """One write for all that one read has brought."""
+        """Write all queued frames at once, unless a read is in progress. Close a draining connection that is empty."""
         if self._reading or self._closed:
             return
         if self._pending_frames:

@@ -10,8 +10,9 @@ from grpc_health.v1 import health_pb2
 
 from lab.clock import VirtualClock
 from lab.http2 import Peer, whole
+from trimtab_gateway.envoy import messages_pb2
 from trimtab_gateway.envoy.ext_proc import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
-from trimtab_gateway.envoy.protos import _CLASSES, ProcessingRequest
+from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
 
 BROKEN = "10.0.0.1:8000"
@@ -68,8 +69,10 @@ def test_a_session_stays_however_its_header_is_written(name):
 
 def test_our_messages_are_envoys():
     """Each field has the number and the kind that it has there."""
-    checked, left = set(), [(_CLASSES[n].DESCRIPTOR, REAL[n].DESCRIPTOR) for n in _CLASSES if n in REAL]
-    left.append((_CLASSES["ClusterLoadAssignment"].DESCRIPTOR, ClusterLoadAssignment.DESCRIPTOR))
+    declared = messages_pb2.DESCRIPTOR.message_types_by_name
+    checked = set()
+    left = [(declared[name], REAL[name].DESCRIPTOR) for name in declared if name in REAL]
+    left.append((declared["ClusterLoadAssignment"], ClusterLoadAssignment.DESCRIPTOR))
     while left:
         ours, theirs = left.pop()
         checked.add(ours.name)
@@ -80,7 +83,7 @@ def test_our_messages_are_envoys():
                 assert field.type in (real.type, field.TYPE_INT32 if real.type == field.TYPE_ENUM else None)
             elif field.message_type.name not in checked:
                 left.append((field.message_type, real.message_type))
-    assert checked == set(_CLASSES)
+    assert checked == set(declared)
 
 
 def test_the_servers_are_told_as_envoy_reads_them():
