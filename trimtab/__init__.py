@@ -1,4 +1,4 @@
-"""Trimtab's client library: what a model-serving application imports. Depends on redis only."""
+"""Trimtab's client library: a load balancer and a request queue for model servers. It depends only on redis-py."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ _LAZY_MODULES = {
     "Balancer": "trimtab.balancer",
     "RequestQueue": "trimtab.queue",
 }
-"""Of all that is not in `trimtab.errors`."""
+"""The module of each public name that is not in `trimtab.errors`."""
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name's home when it is first used, so that `import trimtab` costs nothing."""
+    """Import a public name on first use, so that `import trimtab` stays fast."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(import_module(_LAZY_MODULES.get(name, "trimtab.errors")), name)

@@ -1,4 +1,4 @@
-"""Connections of asyncio belong to one event loop, and programs have many: `asyncio.run` for each call, Flask's and Django's views, tests."""
+"""Per-event-loop resources. An asyncio connection is bound to one loop, but a program may run many in turn."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from redis.exceptions import RedisError
 
 
 async def close(resource: Any) -> None:
-    """Close what was made for one loop."""
+    """Close a resource by awaiting its `aclose()`."""
     await resource.aclose()
 
 
 async def disconnect_idle(client: Any) -> None:
-    """Close the idle connections of a caller's client, which opens others when it is used again."""
+    """Close the idle connections of a caller's Redis client, which reconnects when it is used again."""
     await client.connection_pool.disconnect(inuse_connections=False)
 
 
 class PerLoop:
-    """What is made at its first use in each event loop, and closed with it."""
+    """A resource that is created on first use in each event loop, and closed when that loop shuts down."""
 
     def __init__(self, factory: Callable[[], Any], close: Callable[[Any], Awaitable[None]] = close) -> None:
         self._factory = factory
@@ -30,7 +30,7 @@ class PerLoop:
         self._last: tuple[Any, Any] = (None, None)
 
     def get(self) -> Any:
-        """The one of the running loop."""
+        """Return the running event loop's resource, creating it on first use."""
         loop = asyncio.get_running_loop()
         last_loop, resource = self._last
         if last_loop is loop:
@@ -38,7 +38,7 @@ class PerLoop:
         if loop not in self._by_loop:
             self._forget_closed()
             resource = self._factory()
-            # What ends a loop, such as asyncio.run, first closes the asynchronous generators that have begun in it.
+            # asyncio.run() finalizes started async generators before it closes the loop, which gives us a hook.
             closing = self._close_at_loop_shutdown(resource)
             with contextlib.suppress(StopIteration):
                 closing.__anext__().send(None)
@@ -48,22 +48,23 @@ class PerLoop:
         return resource
 
     async def aclose(self) -> None:
-        """Close that of the running loop. The next use makes another."""
+        """Close the running event loop's resource. The next `get` creates a new one."""
         self._last = (None, None)
         _, closing = self._by_loop.pop(asyncio.get_running_loop(), (None, None))
         if closing is not None:
             await closing.aclose()
 
     async def _close_at_loop_shutdown(self, resource: Any) -> AsyncGenerator[None]:
+        """Yield once, and close the resource when the event loop finalizes this generator."""
         try:
             yield
         finally:
-            with contextlib.suppress(
-                RedisError, OSError
-            ):  # a server that is gone, or does not answer the goodbye of TLS
+            # The server may be gone, or may not answer the TLS shutdown.
+            with contextlib.suppress(RedisError, OSError):
                 await self._close(resource)
 
     def _forget_closed(self) -> None:
+        """Drop the resources of event loops that have been closed, and reset their connection pools."""
         for loop in list(self._by_loop):
             if loop.is_closed():
                 resource, _ = self._by_loop.pop(loop, (None, None))

@@ -1,4 +1,4 @@
-"""What goes to another process is made anew there: its threads and connections stay behind."""
+"""Pickling for objects with threads and connections, which are constructed again in the receiving process."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Any, Self
 
 
 class PickledByArguments:
-    """Pickles as the call that made it."""
+    """A base class whose instances are pickled as their constructor call, not as their state."""
 
     _constructor_call: partial[Self]
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
-        """Keep how it was made."""
+        """Create the instance and remember its constructor arguments."""
         instance = super().__new__(cls)
         instance._constructor_call = partial(cls, *args, **options)
         return instance
 
     def __reduce__(self) -> tuple[partial[Self], tuple[()]]:
-        """One of its own, with the same settings."""
+        """Pickle the constructor call, so that unpickling creates a fresh instance with the same settings."""
         return self._constructor_call, ()

@@ -46,6 +46,7 @@ class TlsConnection(redis.SSLConnection):
         self._server_name = ""
 
     def _connect(self) -> Any:
+        """Connect, trying each acceptable certificate name. Raise the first verification error if none matches."""
         errors: list[ssl.SSLCertVerificationError] = []
         names = self._certificate_names.candidates(self.host, self.port)
         for name in names:
@@ -61,6 +62,7 @@ class TlsConnection(redis.SSLConnection):
         raise errors[0]
 
     def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
+        """Perform the TLS handshake, verifying the certificate against the name that is being tried."""
         # redis-py has no option for the server name: it uses `host`, which is no longer needed to connect.
         address = self.host
         self.host = self._server_name
@@ -79,6 +81,7 @@ class AsyncTlsConnection(redis.asyncio.SSLConnection):
         self._server_name = ""
 
     async def _connect(self) -> None:
+        """Connect, trying each acceptable certificate name. Raise the first verification error if none matches."""
         errors: list[ssl.SSLCertVerificationError] = []
         names = self._certificate_names.candidates(self.host, self.port)
         for name in names:
@@ -94,6 +97,7 @@ class AsyncTlsConnection(redis.asyncio.SSLConnection):
         raise errors[0]
 
     def _connection_arguments(self) -> Mapping[str, Any]:
+        """Return the arguments for `asyncio.open_connection`, with the TLS server name that is being tried."""
         return {**super()._connection_arguments(), "server_hostname": self._server_name}
 
 
@@ -109,6 +113,7 @@ def verify_against(pool: Any, names: CertificateNames) -> None:
 
 
 def _is_ip_address(host: str) -> bool:
+    """Return whether `host` is an IPv4 or IPv6 address rather than a name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -115,6 +115,7 @@ class Subscription:
             raise
 
     def _subscribe_if_due(self) -> None:
+        """Subscribe if there is no connection, or repeat the SUBSCRIBE if a health check is due."""
         if self._pubsub is None:
             self._pubsub = self._client.pubsub()
             self._watchdog = Watchdog(self._clock)
@@ -154,6 +155,7 @@ class AsyncSubscription:
         return None if is_probe_reply else message
 
     async def _subscribe_if_due(self) -> None:
+        """Subscribe if there is no connection, or repeat the SUBSCRIBE if a health check is due."""
         if self._pubsub is None:
             self._pubsub = self._client.pubsub()
             self._watchdog = Watchdog(self._clock)

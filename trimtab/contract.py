@@ -1,7 +1,7 @@
-"""Redis key names and document shapes: the one place where they are written down.
+"""The Redis key names and document formats that the controller and its clients share.
 
-Everything that concerns one policy lives in one hash slot: `{namespace/name}` is the hash tag. Names and shapes here are
-public; a change is an entry in CHANGELOG.md.
+All keys of a policy are in one hash slot, with `{namespace/name}` as the hash tag. These names and formats are public,
+so any change belongs in CHANGELOG.md.
 """
 
 from __future__ import annotations
@@ -19,208 +19,221 @@ DOCUMENT_VERSION = 1
 FAILURE_REPORT_SECONDS = 30.0
 """A client's row in `Keys.inflight` reports an endpoint's failures (field "e") for this long after the last one."""
 WANTED_SECONDS = 60
-"""How long `Keys.wanted` holds: who waits longer says it again."""
+"""TTL of a wake request in `Keys.wanted`. Clients that wait longer repeat it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The keys of one policy, by its key `namespace/name`."""
+    """The Redis keys of one policy, which is identified as `namespace/name`."""
 
     policy: str
 
     def _key(self, suffix: str) -> str:
+        """Return the policy's Redis key with this suffix."""
         return f"trimtab:{{{self.policy}}}:{suffix}"
 
     @property
     def ranking(self) -> str:
-        """String, JSON: the ranked endpoints. Replaced whole; expires after the last-good time."""
+        """Key of the ranking document (JSON string). It is replaced as a whole, and expires after the last-good
+        time.
+        """
         return self._key("ranking")
 
     @property
     def weights(self) -> str:
-        """Sorted set: endpoint -> weight. `ZREVRANGE key 0 0` is the best endpoint."""
+        """Key of the sorted set of endpoints by weight. `ZREVRANGE key 0 0` returns the best endpoint."""
         return self._key("weights")
 
     @property
     def limit(self) -> str:
-        """String, integer: requests that may be in flight, fleet-wide."""
+        """Key of the fleet-wide concurrency limit (integer string)."""
         return self._key("limit")
 
     @property
     def overloaded(self) -> str:
-        """String: seconds until what waits now is served, or `unknown`. Absent while the service can still be scaled."""
+        """Key of the overload signal: seconds to serve the backlog, or `unknown`. Absent while scaling is possible."""
         return self._key("overloaded")
 
     @property
     def fence(self) -> str:
-        """Hash `epoch`, `seq`: the newest publish that was accepted; never expires, so an older one is refused for ever."""
+        """Key of the fencing hash: `epoch` and `seq` of the newest accepted publish. It never expires."""
         return self._key("fence")
 
     @property
     def state(self) -> str:
-        """String, JSON: what the controller remembers of the policy. Its own alone; the form may change with any version."""
+        """Key of the controller's private state for the policy (JSON string). Its format may change in any version."""
         return self._key("state")
 
     @property
     def changed(self) -> str:
-        """Pub/sub channel: the new `seq` after each publish."""
+        """Pub/sub channel that announces the new `seq` after each publish."""
         return self._key("changed")
 
     @property
     def inflight(self) -> str:
-        """Each client's own in-flight counts by endpoint; a heartbeat that expires with its client."""
+        """Key of the hash in which each client's heartbeat stores its in-flight counts by endpoint."""
         return self._key("inflight")
 
     @property
     def wanted(self) -> str:
-        """String: when somebody last said that they wait for a server, seconds since the epoch; expires `WANTED_SECONDS` later."""
+        """Key of the wake request: the Unix time at which a client last waited for a server. See `WANTED_SECONDS`."""
         return self._key("wanted")
 
     def queue(self, name: str) -> QueueKeys:
-        """The keys of the request queue `name`."""
+        """Return the keys of the request queue `name`."""
         return QueueKeys(self._key(f"queue:{name}"))
 
 
 FORM = 3
-"""Number of the form in which a queue's line and leases are stored. It is part of their keys, so that no release takes requests that it
-cannot read. Forms 1 and 2 had the same names without a number; the scripts share the limit with their workers, and take over their requests.
+"""Version of the storage format of a queue's backlog and leases.
+
+It is part of their keys, so that no release takes requests that it cannot read. Formats 1 and 2 used unversioned keys;
+the scripts share the limit with their workers and migrate their requests.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class QueueKeys:
-    """The keys of one request queue, all in its policy's hash slot. docs/internals/queue.md describes what they hold, byte by byte.
+    """The Redis keys of one request queue. docs/internals/queue.md describes their contents.
 
-    Those with a number are of one form; the others are the same for all.
+    Keys that contain the format version belong to that format; all formats share the others.
     """
 
     prefix: str
 
     def _versioned_key(self, suffix: str) -> str:
+        """Return the queue's key with this suffix for the current storage format."""
         return f"{self.prefix}:{FORM}:{suffix}"
 
     @property
     def waiting(self) -> str:
-        """Sorted set: request id -> its place: enqueued_us less the priority's head start. Its size is the backlog."""
+        """Key of the backlog: a sorted set of request ids, scored by enqueue time (µs) minus the priority's head
+        start.
+        """
         return self._versioned_key("waiting")
 
     @property
     def leases(self) -> str:
-        """Sorted set: lease -> its expiry, ms. Its size is the number of requests in flight."""
+        """Key of the requests in flight: a sorted set of leases, scored by expiry (ms)."""
         return self._versioned_key("leases")
 
     @property
     def requests(self) -> str:
-        """Hash: request id -> payload, until the request is done, expired or cancelled, or purged from the dead letters."""
+        """Key of the hash of payloads by request id, kept until the request ends or its dead letter is purged."""
         return f"{self.prefix}:requests"
 
     @property
     def counters(self) -> str:
-        """Hash: exact counters; `trimtab.queue.Counters` reads them. Its field `default_limit` is the controller's: what
-        holds once the limit has expired.
-        """
+        """Key of the hash that `Counters` parses. Its `default_limit` field applies once the limit has expired."""
         return f"{self.prefix}:counters"
 
     @property
     def wake(self) -> str:
-        """List of at most one element: an idle worker blocks on it."""
+        """Key of the list, of at most one element, on which idle workers block."""
         return self._versioned_key("wake")
 
     @property
     def delayed(self) -> str:
-        """Sorted set: request id -> when it may be tried again, ms."""
+        """Key of the requests that await a retry: a sorted set of ids, scored by retry time (ms)."""
         return self._versioned_key("delayed")
 
     @property
     def deadlines(self) -> str:
-        """Sorted set: request id -> deadline, ms; only requests that wait and have one."""
+        """Key of the queued requests that have a deadline: a sorted set of ids, scored by deadline (ms)."""
         return self._versioned_key("deadlines")
 
     @property
     def records(self) -> str:
-        """Hash: id of a request in line -> what is known of it; none for a plain one, whose place says all."""
+        """Key of the hash of queued requests' attributes by id. Requests with default attributes have no entry."""
         return self._versioned_key("records")
 
     @property
     def due(self) -> str:
-        """Sorted set: request id -> by when its result is wanted, ms; the line of work that can wait."""
+        """Key of the backlog of deferred requests: a sorted set of ids, scored by when the result is due (ms)."""
         return self._versioned_key("due")
 
     @property
     def dead(self) -> str:
-        """Sorted set: request id -> when it was given up, ms."""
+        """Key of the dead letters: a sorted set of ids, scored by the time of the final failure (ms)."""
         return f"{self.prefix}:dead"
 
     @property
     def reasons(self) -> str:
-        """Hash: id of a dead letter -> `attempts:cost:priority:digest:most:ends_ms`, a line feed, and the reason."""
+        """Key of the hash of dead letters by id: `attempts:cost:priority:digest:most:ends_ms`, a newline, the
+        reason.
+        """
         return f"{self.prefix}:reasons"
 
     @property
     def places(self) -> str:
-        """Hash with the field `places`: how the limit is shared with workers of earlier releases. For the scripts only."""
+        """Key of the hash in which the scripts track how the limit is shared with workers of earlier releases."""
         return self._versioned_key("places")
 
     @property
     def waited(self) -> str:
-        """Set: ids that a caller waits for."""
+        """Key of the set of request ids for whose results a caller is waiting."""
         return self._versioned_key("waited")
 
     @property
     def called_off(self) -> str:
-        """Set: leases whose requests were called off."""
+        """Key of the set of leases whose requests were cancelled."""
         return self._versioned_key("called_off")
 
     @property
     def results(self) -> str:
-        """Set: names of hashes, which are kept under `results` and `:name`: request id -> `state digest stamp`, a line feed, and the
-        result or the reason. A name is `ttl_ms:0` or `ttl_ms:1`: results that are kept for the same time share two hashes that take turns.
+        """Key of the set that names the result hashes, each of which is stored at this key plus `:name`.
+
+        A hash maps request ids to `state digest stamp`, a newline, and the result or reason. Results with the same TTL
+        alternate between two hashes, named `ttl_ms:0` and `ttl_ms:1`.
         """
         return self._versioned_key("results")
 
     @property
     def waiters(self) -> str:
-        """Channels `waiters` and `:id`: the end of a request that somebody waits for."""
+        """Prefix of the channels (plus `:id`) that announce the end of an awaited request."""
         return f"{self.prefix}:waiters"
 
     @property
     def cancelled(self) -> str:
-        """Channel: the id of each request that is called off while a worker has it."""
+        """Pub/sub channel that announces the id of each request that is cancelled while in flight."""
         return f"{self.prefix}:cancelled"
 
     @property
     def busy(self) -> tuple[str, ...]:
-        """Without any of these there is nothing to do, whatever release it came from."""
+        """Keys of which at least one exists whenever the queue holds work, in any storage format."""
         earlier = (self.earlier_waiting, self.earlier_leases, f"{self.prefix}:delayed")
         return self.waiting, self.leases, self.delayed, self.due, *earlier
 
     @property
     def earlier_waiting(self) -> str:
-        """Sorted set: what producers of earlier releases put in line."""
+        """Key of the backlog that producers of earlier releases write to (sorted set)."""
         return f"{self.prefix}:waiting"
 
     @property
     def earlier_leases(self) -> str:
-        """Sorted set: what workers of earlier releases have in hand, and one more lease for the places that are held here."""
+        """Key of earlier releases' leases (sorted set), with a placeholder for the slots used by this format."""
         return f"{self.prefix}:leases"
 
     @property
     def earlier_wake(self) -> str:
-        """List: like `wake`, from earlier releases. Idle workers block on both."""
+        """Key of the wake-up list of earlier releases. Idle workers block on it as well as on `wake`."""
         return f"{self.prefix}:wake"
 
     def script_keys(self, limit: str) -> tuple[str, ...]:
-        """KEYS of the queue's scripts; `limit` is `Keys.limit` of the policy. They make the others of the first: each one costs Redis time."""
+        """Return the KEYS argument of the queue's Lua scripts, given the key of the policy's limit.
+
+        The scripts derive all other keys from the prefix, because each argument costs Redis time.
+        """
         return self.prefix, limit
 
 
 class InvalidDocument(ValueError):
-    """Text that is no ranking document of this version. The message says what is wrong with it."""
+    """The text is not a ranking document of a supported version. The message says what is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One row of a ranking. Seconds and ratios; None where nothing is known. `weight` is 0 when `state` is `ejected`."""
+    """One row of a ranking, in seconds and ratios, with None for unknown values. An ejected endpoint has weight 0."""
 
     endpoint: str
     instance: str
@@ -246,16 +259,17 @@ class Ranking:
     panic: bool
     endpoints: tuple[Endpoint, ...]
     retry_after: float | None = None
-    """Seconds; None unless the service is overloaded."""
+    """Seconds after which to retry; None unless the service is overloaded."""
     asleep: bool = False
-    """Whether it has no server because nobody asked for one, and gets one for who waits (`Keys.wanted`)."""
+    """Whether the service is scaled to zero, and will scale up on a wake request (`Keys.wanted`)."""
     wake_seconds: float | None = None
-    """How long that takes, by the last times; None when that is not known, or it does not sleep."""
+    """The expected cold start time; None if it is unknown or the service is not scaled to zero."""
     utilisation: float | None = None
-    """How full the servers are on average: 0 idle, 1 full. None when they do not tell."""
+    """Mean utilisation of the servers, from 0 (idle) to 1 (full); None if they do not report it."""
 
 
 def _as_json(document: Any) -> str:
+    """Serialize a value as compact JSON, rejecting NaN and infinity."""
     return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
@@ -274,10 +288,10 @@ def ranking_document(
     utilisation: float | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
-    """The ranking document as text; the same arguments give the same bytes.
+    """Serialize a ranking document. Equal arguments produce identical text.
 
     Args:
-        write: makes JSON of it.
+        write: the JSON serializer.
 
     Raises:
         ValueError: a number is not finite.
@@ -314,22 +328,22 @@ def ranking_document(
 
 
 def parse_ranking(text: str | bytes) -> Ranking:
-    """The ranking in a document. Fields that this version does not know are ignored.
+    """Parse a ranking document, ignoring unknown fields.
 
     Raises:
-        InvalidDocument: no JSON, another `v`, a field that is missing or has the wrong type.
+        InvalidDocument: invalid JSON, an unsupported version, or a missing or mistyped field.
     """
     try:
         document = json.loads(text)
     except ValueError as error:
-        raise InvalidDocument(f"no JSON: {error}") from None
+        raise InvalidDocument(f"invalid JSON: {error}") from None
     if not isinstance(document, dict):
-        raise InvalidDocument("no JSON object")
+        raise InvalidDocument("not a JSON object")
     if document.get("v") != DOCUMENT_VERSION:
         raise InvalidDocument(f"version {document.get('v')!r} is not {DOCUMENT_VERSION}")
     rows = document.get("endpoints")
     if not isinstance(rows, list):
-        raise InvalidDocument("endpoints is no list")
+        raise InvalidDocument("endpoints is not a list")
     limit = _number_field(document, "limit", optional=True)
     return Ranking(
         policy=_string_field(document, "policy"),
@@ -347,8 +361,9 @@ def parse_ranking(text: str | bytes) -> Ranking:
 
 
 def _parse_endpoint(row: Any) -> Endpoint:
+    """Parse one entry of a ranking's `endpoints`. Raise `InvalidDocument` if it is malformed."""
     if not isinstance(row, dict):
-        raise InvalidDocument("an endpoint is no object")
+        raise InvalidDocument("an endpoint is not an object")
     weight = _number_field(row, "weight") or 0.0
     if weight < 0:
         raise InvalidDocument(f"weight {weight} is negative")
@@ -367,16 +382,18 @@ def _parse_endpoint(row: Any) -> Endpoint:
 
 
 def _string_field(mapping: Mapping[str, Any], name: str) -> str:
+    """Return a string field of a JSON object. Raise `InvalidDocument` if it is missing or has another type."""
     value = mapping.get(name)
     if not isinstance(value, str):
-        raise InvalidDocument(f"{name} is no text")
+        raise InvalidDocument(f"{name} is not a string")
     return value
 
 
 def _number_field(mapping: Mapping[str, Any], name: str, *, optional: bool = False) -> float | None:
+    """Return a finite numeric field, or None if it is optional and absent. Otherwise raise `InvalidDocument`."""
     value = mapping.get(name)
     if value is None and optional:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
-        raise InvalidDocument(f"{name} is no finite number")
+        raise InvalidDocument(f"{name} is not a finite number")
     return value

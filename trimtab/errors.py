@@ -1,19 +1,19 @@
-"""Every error that the client library raises on purpose.
+"""The exceptions of the client library.
 
 * TrimtabError
-  + NoEndpoints             there is nowhere to send a request: none was ever known, or all are excluded
+  + NoEndpoints             no endpoint is known, or all are excluded
   + QueueError
-    - QueueFull             refused: the queue holds `max_length` requests; `retry_after_seconds` says when to come back
-    - IdReused              refused: the id is known, with another payload
-    - LeaseLost             this worker's lease ran out and the request was given to another: drop the result
-    - RequestDead           given up after its last attempt, or rejected; `reason` says why
-    - RequestExpired        its deadline passed before it started
-    - RequestCancelled      somebody called it off
-    - UnknownRequest        no such id: never enqueued, or its result has been dropped by now
-    - WaitTimedOut          no result yet; the request goes on
-    - QueueUnavailable      Redis did not answer in time, or refused
+    - QueueFull             the queue holds `max_length` requests
+    - IdReused              the id is already in use with a different payload
+    - LeaseLost             the lease expired and another worker has the request
+    - RequestDead           the request failed its last attempt, or was rejected
+    - RequestExpired        the deadline passed before the request started
+    - RequestCancelled      the request was cancelled
+    - UnknownRequest        the id was never enqueued, or its result has expired
+    - WaitTimedOut          there is no result yet; the request continues
+    - QueueUnavailable      Redis did not answer in time, or refused the call
 
-Wrong arguments raise ValueError or TypeError. Each error can be pickled and copied, so it crosses process pools as it was raised.
+Invalid arguments raise ValueError or TypeError. All exceptions can be pickled, so they cross process pools intact.
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ from typing import Any
 
 
 class TrimtabError(Exception):
-    """The root of the tree above."""
+    """Base class of the client library's exceptions."""
 
     def __reduce__(self) -> tuple[Callable[..., TrimtabError], tuple[Any, ...]]:
-        """Python's own way gives `__init__` the finished text, which most errors here make from other arguments."""
+        """Pickle the exception without calling `__init__`, whose arguments differ from `args` in most subclasses."""
         return _restore_error, (type(self), self.args, vars(self))
 
 
 def _restore_error(kind: type[TrimtabError], args: tuple[Any, ...], attributes: dict[str, Any]) -> TrimtabError:
+    """Rebuild an unpickled exception from its `args` and attributes, bypassing `__init__`."""
     error = kind.__new__(kind, *args)
     error.args = args
     vars(error).update(attributes)
@@ -50,7 +51,8 @@ class NoEndpoints(TrimtabError):
             message = (
                 f"every endpoint is excluded ({', '.join(sorted(excluded))})"
                 if excluded
-                else "no endpoint is known: no ranking has been read yet and no fallback endpoints were given. The policy needs `routing` "
+                else "no endpoint is known: no ranking has been read yet and no fallback endpoints were given. "
+                "The policy needs `routing` "
                 "and `mode: enforce`; if it has them, look at the balancer's `status().fault`"
             )
         super().__init__(message)
@@ -58,14 +60,14 @@ class NoEndpoints(TrimtabError):
 
 
 class QueueError(TrimtabError):
-    """Something about a request queue."""
+    """Base class of the request queue's exceptions."""
 
 
 class QueueFull(QueueError):
     """The queue holds `max_length` requests; nothing of the call was accepted.
 
     Attributes:
-        retry_after_seconds: when there should be room, at the rate at which requests started in the last seconds; at most 60.
+        retry_after_seconds: estimated time until there is room, from the recent start rate; at most 60.
         depth: requests waiting now.
     """
 
@@ -102,7 +104,7 @@ class LeaseLost(QueueError):
 
 
 class RequestDead(QueueError):
-    """The request was given up. `reason` is the last failure."""
+    """The request became a dead letter. `reason` describes its last failure."""
 
     def __init__(self, request_id: str, reason: str) -> None:
         super().__init__(f"request {request_id} was given up: {reason}")
@@ -119,7 +121,7 @@ class RequestExpired(QueueError):
 
 
 class RequestCancelled(QueueError):
-    """The request was called off, with `cancel`. It has no result, also when its handler had started and went on to the end."""
+    """The request was cancelled. It has no result, even if its handler ran to completion."""
 
     def __init__(self, request_id: str) -> None:
         super().__init__(f"request {request_id} was cancelled")
@@ -127,7 +129,7 @@ class RequestCancelled(QueueError):
 
 
 class UnknownRequest(QueueError):
-    """No such request: never enqueued, or done so long ago that its result is gone."""
+    """The request was never enqueued, or its result has expired."""
 
     def __init__(self, request_id: str) -> None:
         super().__init__(
@@ -137,7 +139,7 @@ class UnknownRequest(QueueError):
 
 
 class WaitTimedOut(QueueError, TimeoutError):
-    """No result within the time given. The request goes on."""
+    """No result arrived within the timeout. The request itself continues."""
 
     def __init__(self, request_id: str, timeout_seconds: float) -> None:
         super().__init__(f"request {request_id} has no result after {timeout_seconds:g} s")

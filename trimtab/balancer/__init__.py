@@ -1,12 +1,12 @@
-"""Which endpoint should this request go to? Reads the published ranking, and adds what this client knows itself.
+"""The client-side load balancer, which combines the published ranking with its own observations.
 
     Balancer, AsyncBalancer   for threads and for asyncio
-    Ticket                    one request's claim on one endpoint; what `pick()` returns
-    Status, State             what a balancer knows, and how good it is
+    Ticket                    one request in flight on one endpoint, returned by `pick()`
+    Status, State             what a balancer knows, and how fresh that is
 
-Inside: `core` chooses and counts, with `health` (what is believed of an endpoint), `others` (how far shared counts are), `affinity` (which endpoint
-keeps a key) and `table` (drawing by weight); `feed` turns documents into tables; `heartbeat` shares counts; `session` is the conversation with Redis,
-which the two forms carry out.
+Internally, `selector` chooses endpoints using `health`, `peer_load`, `affinity`, `outliers` and `weighted_table`.
+`ranking_cache` tracks the published ranking, `heartbeat` shares in-flight counts between clients, and `session` holds
+the Redis protocol logic that both balancers use.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LAZY_MODULES = {"Balancer": "trimtab.balancer.synchronous", "AsyncBalancer": "t
 
 
 def __getattr__(name: str) -> Any:
-    """Import the one form that is used: redis.asyncio is not for those who need threads only."""
+    """Import a balancer class on first use, so that threaded programs do not load the asyncio one."""
     if name not in _LAZY_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(import_module(_LAZY_MODULES[name]), name)

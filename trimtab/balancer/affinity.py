@@ -1,8 +1,8 @@
-"""Which endpoint keeps a key, such as a chat whose prefix is in its cache. Pure.
+"""Session affinity: map a key, such as a chat id, to the endpoint that has its prefix cached.
 
-Rendezvous hashing: each key has an order of its own of all endpoints, which stays as it is when others come or go. The first one that is not over its
-bound takes the request: more in flight than `LOAD_BOUND_FACTOR` times its share by weight, as in consistent hashing with bounded loads (Mirrokni et al. 2016).
-Weights are no part of the order: they move with the load, and keys would move with them.
+Rendezvous hashing gives each key its own order of the endpoints, which is stable when endpoints come and go. The first
+endpoint below its load bound takes the request, as in consistent hashing with bounded loads (Mirrokni et al. 2016).
+Weights do not affect the order, because they change with load and would move keys.
 """
 
 from __future__ import annotations
@@ -14,35 +14,36 @@ from math import inf
 from trimtab.balancer.health import Endpoint
 
 LOAD_BOUND_FACTOR = 1.25
-"""How many times its fair share an endpoint may have in flight before keys leave it. At least one always has less."""
+"""Multiple of its fair share at which an endpoint's keys overflow. Higher means more cache hits, less balance."""
 
 MIN_LOAD_BOUND = 3.0
-"""So much in flight crowds no endpoint: servers work on a few requests side by side."""
+"""In-flight requests that never count as overload, because servers batch a few requests at little cost."""
 
 
 def quantize_cost(cost: float) -> float:
-    """A request's cost as it is counted: in 64ths, which add up to exactly zero again. Raises ValueError when it is no cost."""
+    """Round a request's cost to a multiple of 1/64, so that sums are exact. Raise ValueError unless it is positive."""
     if not 0.0 < cost < inf:
-        raise ValueError(f"cost is {cost}; it must be a finite number above 0, where 1 is a usual request")
+        raise ValueError(f"cost is {cost}; it must be a finite number above 0, where 1 is a typical request")
     return max(1, round(64.0 * cost)) / 64.0
 
 
 def rendezvous_order(key: str, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
-    """The endpoints in the order in which they are to keep this key: the same in every process."""
+    """Sort endpoints by their rendezvous hash for `key`. Every process computes the same order."""
 
     def score(endpoint: Endpoint) -> bytes:
+        """Hash an endpoint's name together with the key."""
         return blake2b(f"{endpoint.name} {key}".encode(errors="backslashreplace"), digest_size=8).digest()
 
     return sorted(endpoints, key=score)
 
 
 def endpoint_for_key(key: str, endpoints: Sequence[Endpoint], cost: float) -> Endpoint | None:
-    """The first in the key's order that has room for a request of this cost; None only when there are no endpoints.
+    """Return the first endpoint in the key's rendezvous order that is below its load bound.
 
     Args:
-        key: whatever the requests share that belong together.
-        endpoints: with weight, and well.
-        cost: in usual requests.
+        key: the session affinity key.
+        endpoints: healthy endpoints with positive weight. The result is None only if there are none.
+        cost: the new request's cost, where 1 is a typical request.
     """
     total_weight = sum(e.weight for e in endpoints)
     total_bound = LOAD_BOUND_FACTOR * (cost + sum(e.in_flight + e.shared for e in endpoints))

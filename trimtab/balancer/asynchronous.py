@@ -1,4 +1,4 @@
-"""The balancer for asyncio: follows Redis in a background task of the running loop."""
+"""The balancer for asyncio, which syncs with Redis in a background task."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ RedisLike = Redis | RedisCluster | str
 
 
 class AsyncBalancer(BalancerBase):
-    """Chooses an endpoint for each request, for asyncio. One per process and policy.
+    """A client-side load balancer for asyncio. Create one per process and policy.
 
         async with AsyncBalancer("models/model-service", "redis://redis:6379/0") as balancer:
             async with balancer.pick() as endpoint:
                 reply = await client.post(f"{endpoint}/predict", json=payload)
 
-    `pick()`, `best()`, `record()` and `status()` are plain calls: they never wait. The arguments are those of `Balancer`; `redis` is a URL or
-    a client of `redis.asyncio`. Nothing is read before `start()`, or `async with`, which waits up to `wait_seconds`.
+    The arguments are those of `Balancer`, except that `redis` is a URL or a `redis.asyncio` client. `pick()`, `best()`,
+    `record()` and `status()` are not coroutines and never block. `start()` or `async with` waits up to `wait_seconds`
+    for the first ranking.
     """
 
     def __init__(
@@ -77,19 +78,26 @@ class AsyncBalancer(BalancerBase):
         cost: float = 1,
         wait_seconds: float | None = None,
     ) -> Ticket | PendingPick:
-        """As `Balancer.pick`. With `wait_seconds` it is to be awaited: `async with balancer.pick(wait_seconds=300) as endpoint`."""
+        """Choose an endpoint for one request, and count it as in flight until the ticket is released.
+
+        With `wait_seconds`, the result must be awaited, and waits that long for a server: `async with
+        balancer.pick(wait_seconds=300) as endpoint`. See `BalancerBase.pick` for the other arguments.
+        """
         choose = super().pick
         if wait_seconds is None:
             return choose(exclude=exclude, key=key, cost=cost)
 
         async def pick() -> Ticket:
+            """Wait for a server, then choose an endpoint."""
             await wait_async(self, wait_seconds)
             return choose(exclude=exclude, key=key, cost=cost)
 
         return PendingPick(pick)
 
     async def start(self) -> Self:
-        """Follow Redis from now on; waits up to `wait_seconds` for the first ranking. Never raises for want of one."""
+        """Start syncing with Redis, and wait up to `wait_seconds` for the first ranking without raising if none
+        arrives.
+        """
         self._check_liveness()
         if self._redis is not None and self._task is None:
             self._start_sync()
@@ -100,8 +108,10 @@ class AsyncBalancer(BalancerBase):
         return self
 
     async def close(self) -> None:
-        """Stop following Redis and take back this client's counts; takes a few seconds at most. Picks still work."""
-        task, self._task, self._needs_start = self._task, None, False
+        """Stop the background task and withdraw the shared counts, within a few seconds. Picks still work."""
+        task = self._task
+        self._task = None
+        self._needs_start = False
         if task is None:
             return
         task.cancel()
@@ -116,48 +126,51 @@ class AsyncBalancer(BalancerBase):
         await self.close()
 
     def _start_sync(self) -> None:
+        """Start the background task in the running event loop, or record an error if there is no loop."""
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
-            # What is known must do.
             self._session.error = "no event loop of asyncio runs here; `Balancer` needs none, also under trio"
             return
         self._needs_start = False
         self._ready = asyncio.Event()
         follower = _RedisSync(self._session, self._redis, self._poll_seconds, self._ready)
         self._task = loop.create_task(follower.run(), name=f"trimtab {self.policy}")
-        # Its loop may end before the balancer does; the next pick, in another loop, starts anew.
+        # If the loop ends before the balancer does, the next pick restarts the task in another loop.
         self._task.add_done_callback(self._on_task_done)
 
     def _is_syncing(self) -> bool:
+        """Return whether the background task is running."""
         return self._task is not None
 
     def _check_liveness(self) -> None:
-        """Notice a loop that ended without ending its tasks, too: the next pick, in another loop, starts anew."""
+        """Detect forks and stalls, and also an event loop that was closed without cancelling the background task."""
         super()._check_liveness()
         task = self._task
         if task is not None and task.get_loop().is_closed():
             self._on_task_done(task)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Forget a finished background task, so that the next pick starts a new one."""
         if task is self._task:
             self._task = None
             self._needs_start = True
 
     def _after_fork(self) -> None:
+        """Reset the balancer in a forked child, so that the next pick starts a new background task."""
         super()._after_fork()
         self._task = None
         self._needs_start = self._redis is not None
 
 
 def _should_continue() -> bool:
-    """Whether this task was not cancelled. A cancellation that meets a timeout half-way is lost inside redis-py, so it is asked for."""
+    """Return whether the current task has not been cancelled. redis-py can swallow a cancellation during a timeout."""
     task = asyncio.current_task()
     return task is not None and not task.cancelling()
 
 
 class _RedisSync:
-    """The background task's work: read the ranking, listen for changes, beat. Never dies of an error."""
+    """The background worker that reads the ranking, listens for changes and sends heartbeats."""
 
     def __init__(self, session: Session, redis: Any, poll_seconds: float, ready: asyncio.Event) -> None:
         self._session = session
@@ -171,11 +184,12 @@ class _RedisSync:
         self._ready = ready
 
     async def run(self) -> None:
+        """Sync with Redis until stopped, retrying with backoff after any error, and then clean up."""
         try:
             while _should_continue():
                 try:
                     await self._sync()
-                except Exception as error:  # noqa: BLE001 - whatever it was, requests go on and it is tried again
+                except Exception as error:  # noqa: BLE001 - the sync must survive any error
                     wait = self._session.on_error(error)
                     self._signal_if_ready()
                     await asyncio.sleep(wait)
@@ -183,6 +197,7 @@ class _RedisSync:
             await self._shut_down()
 
     async def _sync(self) -> None:
+        """Read the ranking, subscribe to its changes, and keep polling until stopped or until Redis fails."""
         clock = self._session.core.clock
         channel = self._session.keys.changed
         await self._read_ranking()
@@ -197,7 +212,7 @@ class _RedisSync:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
         clock = self._session.core.clock
         listening = await self._try_subscribe(subscription)
-        read_at = clock()  # again: a change may have come between the first read and the subscription
+        read_at = clock()  # read again, in case it changed before the subscription
         beat_at = clock()
         while _should_continue():
             if clock() >= beat_at or self._session.needs_heartbeat():
@@ -214,13 +229,15 @@ class _RedisSync:
                 read_at = clock()
 
     async def _try_subscribe(self, subscription: AsyncSubscription) -> bool:
+        """Subscribe to ranking changes. Return False if Redis denies it, so that the caller polls instead."""
         try:
             await subscription.receive(CALL_SECONDS)
         except NoPermissionError:
-            return False  # polling will do
+            return False
         return True
 
     async def _read_ranking(self) -> None:
+        """Read the ranking from Redis and apply it, using a plain GET if scripts are not permitted."""
         key = self._session.keys.ranking
         if not self._plain_get:
             try:
@@ -233,6 +250,7 @@ class _RedisSync:
         self._signal_if_ready()
 
     async def _send_heartbeat(self) -> None:
+        """Exchange in-flight counts with other clients through Redis, unless sharing is off, suspended or denied."""
         if self._sends_heartbeats and not self._session.is_suspended():
             try:
                 if self._session.is_row_current():
@@ -244,6 +262,7 @@ class _RedisSync:
                 self._sends_heartbeats = False
 
     async def _send_wake_request(self) -> None:
+        """Write a scale-up request to Redis if callers are waiting for a server and one is due."""
         if (since := self._session.next_wake_request()) is not None:
             try:
                 await self._client.set(self._session.keys.wanted, since, ex=WANTED_SECONDS)
@@ -251,21 +270,24 @@ class _RedisSync:
                 self._session.disable_wake_requests(error)
 
     async def _run_heartbeat_script(self, *arguments: Any) -> Any:
+        """Run the heartbeat script with EVALSHA, falling back to EVAL, and return its reply."""
         key = self._session.keys.inflight
         if self._use_evalsha:
             try:
                 return await self._client.evalsha(SHA, 1, key, *arguments)
             except NoScriptError:
-                pass  # EVAL brings it along, and the server keeps it
+                pass  # EVAL below also caches the script
             except NoPermissionError:
                 self._use_evalsha = False
         return await self._client.eval(SCRIPT, 1, key, *arguments)
 
     def _signal_if_ready(self) -> None:
+        """Wake the callers that wait for startup, if any endpoint is known."""
         if self._session.core.names():
             self._ready.set()
 
     async def _shut_down(self) -> None:
+        """Delete this client's heartbeat row and close the Redis client if we created it, ignoring errors."""
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
             async with asyncio.timeout(CALL_SECONDS):
                 if self._sends_heartbeats:

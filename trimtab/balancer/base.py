@@ -1,4 +1,4 @@
-"""The public calls that both forms share. None of them touches Redis, and none waits but the first one in a process that has nothing new to go by."""
+"""The public methods that `Balancer` and `AsyncBalancer` share. None of them calls Redis."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ from trimtab.errors import NoEndpoints
 
 log = logging.getLogger("trimtab.balancer")
 UNREAD_SECONDS = 5.0
-"""Whoever reads the ranking gives a sign of life several times a second; after so long without one, nobody does."""
+"""Time without background activity after which the ranking counts as unread. Normal gaps are about a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What a balancer knows, for health pages and logs.
+    """A snapshot of a balancer, for health checks and logs.
 
     Attributes:
-        state: fresh, last_good, uniform, fallback or none. Never fresh while the ranking is not read.
-        seq: number of the publish in use; None without one.
-        age_seconds: since that publish; None without one.
-        endpoints: best first.
-        serving: those that requests go to: with weight, or all when none has any.
-        in_flight: this process's own requests by endpoint, each as its cost, those at zero left out.
-        clients: clients that shared their counts at the last heartbeat, this one included; 0 before it. Without requests there is none.
-        fault: why the newest document, or Redis, was of no use; empty while all is well.
-        asleep: whether there is no server because nobody asked for one, and there will be one for who waits.
-        wake_seconds: how long that takes, by the last times; None when that is not known, or it does not sleep.
+        state: fresh, last_good, uniform, fallback or none. Never fresh while the ranking is not being read.
+        seq: the ranking's sequence number; None without a ranking.
+        age_seconds: time since the ranking was published; None without a ranking.
+        endpoints: all endpoints, best first.
+        serving: the endpoints that receive requests: those with weight, or all if none has any.
+        in_flight: total cost of this process's requests in flight by endpoint, omitting zeros.
+        clients: active clients at the last heartbeat, including this one; 0 before the first heartbeat.
+        fault: the current problem with Redis or the ranking; empty if there is none.
+        asleep: whether the service is scaled to zero.
+        wake_seconds: the expected cold start time; None if it is unknown or the service is not scaled to zero.
     """
 
     state: State
@@ -55,7 +55,7 @@ class Status:
 
 
 class BalancerBase(PickledByArguments):
-    """What `Balancer` and `AsyncBalancer` have in common; see there."""
+    """The common base of `Balancer` and `AsyncBalancer`."""
 
     def __init__(
         self, policy: str, *, fallback: Sequence[str], choices: int, share_inflight: bool, last_good_seconds: float
@@ -73,18 +73,18 @@ class BalancerBase(PickledByArguments):
         _balancers.add(self)
 
     def pick(self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket:
-        """Choose an endpoint for one request and count the request on it until the ticket is released.
+        """Choose an endpoint for one request, and count it as in flight until the ticket is released.
 
-        Takes microseconds, never waits for Redis or the network.
+        This takes microseconds and does not wait for the network.
 
         Args:
-            exclude: endpoints not to use, for retries: those that failed this request already.
-            key: what requests share that belong together, such as a chat's id. They stay at one endpoint, which has their prefix in its cache, until it
-                has a quarter more than its share in flight, fails or leaves. Clients agree on it without talking. None or empty: any endpoint.
-            cost: how much work this is, where 1 is a usual request: its tokens ÷ the usual number, for example. It counts as so many in flight.
+            exclude: endpoints to avoid, such as those that already failed this request.
+            key: a session affinity key, such as a chat id. Requests with one key go to one endpoint, from all clients,
+                until it fails, leaves, or exceeds its share of the load by 25%.
+            cost: the request's relative size, where 1 is typical. It counts as that many requests in flight.
 
         Raises:
-            NoEndpoints: none is known, or all are excluded.
+            NoEndpoints: no endpoint is known, or all are excluded.
             ValueError: `cost` is not a finite number above 0.
         """
         if self._needs_start:
@@ -95,7 +95,7 @@ class BalancerBase(PickledByArguments):
             raise self._with_cause(error) from None
 
     def best(self) -> str:
-        """The endpoint with the best rank. For a look, not for traffic: when all clients take the best, it is soon the worst.
+        """Return the top-ranked endpoint. Use `pick()` for traffic, because all clients would overload this one.
 
         Raises:
             NoEndpoints: none is known.
@@ -108,12 +108,12 @@ class BalancerBase(PickledByArguments):
             raise self._with_cause(error) from None
 
     def record(self, endpoint: str, seconds: float, ok: bool | None = True) -> None:
-        """Teach the balancer of a request that it did not see, such as one sent to `best()`.
+        """Record the latency and outcome of a request that was sent without `pick()`.
 
         Args:
             endpoint: as published; one that is not known is ignored.
             seconds: how long the request took, 0 or more, finite.
-            ok: whether the endpoint served it; None when it was given up.
+            ok: whether the endpoint served it; None if it was abandoned.
 
         Raises:
             ValueError: `seconds` is negative, infinite or NaN.
@@ -121,11 +121,12 @@ class BalancerBase(PickledByArguments):
         self._core.record(endpoint, seconds, ok)
 
     def status(self) -> Status:
-        """What the balancer knows now."""
+        """Return a snapshot of the ranking, the in-flight counts and any current problem."""
         self._ensure_syncing()
         now = self._core.clock()
         self._feed.advance(now)
-        ranking, state = self._feed.ranking, self._feed.state
+        ranking = self._feed.ranking
+        state = self._feed.state
         stall_reason = "" if ranking is None else self._stall_reason(now)
         return Status(
             state=State.LAST_GOOD if stall_reason and state is State.FRESH else state,
@@ -142,26 +143,28 @@ class BalancerBase(PickledByArguments):
 
     @property
     def asleep(self) -> bool:
-        """Whether there is no server because nobody asked for one, and there will be one for who waits."""
+        """Whether the service is scaled to zero, and will scale up when a client waits for it."""
         return self._feed.asleep
 
     @property
     def waiting(self) -> ServerWaiters:
-        """Those who wait for a server. While there are any, Redis is told."""
+        """The callers that are waiting for a server. While there are any, a scale-up is requested."""
         return self._core.waiting
 
     def ask_for_servers(self) -> None:
-        """Tell Trimtab that somebody waits for a server, so that it wakes a service that sleeps. Waits for nothing; may be called often."""
+        """Request a scale-up of a service that is scaled to zero. This does not block, and may be called often."""
         self._session.request_wake()
 
     def lacks_servers(self) -> bool:
-        """Whether there is none now, and something follows Redis that would tell of one."""
+        """Return whether there is no endpoint yet, while the background sync is running and could deliver one."""
         if self._needs_start:
             self._ensure_syncing()
         return self._core.is_empty() and self._is_syncing()
 
     def _with_cause(self, error: NoEndpoints) -> NoEndpoints:
-        """With the reason, as a traceback in a log is all that some people have."""
+        """Return a `NoEndpoints` whose message names the cause. If the service is scaled to zero, request a
+        scale-up.
+        """
         if self.asleep and not error.excluded:
             self._session.request_wake()
             return NoEndpoints("the service sleeps, and is being woken: `pick(wait_seconds=300)` waits for it")
@@ -169,21 +172,21 @@ class BalancerBase(PickledByArguments):
         return error if error.excluded or not fault else NoEndpoints(f"no endpoint is known: {fault}")
 
     def _ensure_syncing(self) -> None:
-        """Follow Redis, if this process does not yet."""
+        """Start the background sync with Redis if it is not running in this process."""
         self._check_liveness()
         if self._needs_start:
             self._start_sync()
 
     def _start_sync(self) -> None:
-        """Start following Redis (again, after a fork)."""
+        """Start the background sync with Redis. Subclasses implement this."""
         raise NotImplementedError
 
     def _is_syncing(self) -> bool:
-        """Whether something was started that reads the ranking."""
+        """Return whether the background sync with Redis has been started. Subclasses implement this."""
         raise NotImplementedError
 
     def _stall_reason(self, now: float) -> str:
-        """Why the ranking may have changed unseen, one line; empty while it is read."""
+        """Return why the ranking is not being read from Redis, or "" if it is."""
         if not self._is_syncing():
             return "the ranking is not read: the balancer was closed, or its event loop has ended"
         silent_seconds = now - self._session.last_active_at
@@ -195,7 +198,7 @@ class BalancerBase(PickledByArguments):
         return f"the ranking has not been read for {silent_seconds:.0f} s: {reason}"
 
     def _check_liveness(self) -> None:
-        """A few times a second while endpoints are picked: notice a fork that called none of Python's hooks, and a thread that gets no time."""
+        """Detect a fork that bypassed Python's hooks, and warn once if the background sync has stalled."""
         if self._pid != os.getpid():
             with _fork_lock:
                 if self._pid != os.getpid():
@@ -205,17 +208,19 @@ class BalancerBase(PickledByArguments):
             log.warning("%s: requests may go to old addresses: %s", self.policy, reason)
 
     def _after_fork(self) -> None:
-        """In the child of a fork: zero counts, its own client id, and its own connection at the first pick."""
+        """Reset the in-flight counts and the client id in a forked child."""
         self._pid = os.getpid()
         self._feed.after_fork()
         old = self._session
         self._session = self._new_session(old.keys, share=old.share)
 
     def _new_session(self, keys: Keys, *, share: bool) -> Session:
-        # The thread holds the session, and must not keep a balancer that nobody uses.
+        """Create the Redis session, with only a weak reference back to this balancer."""
+        # The background thread holds the session, and must not keep an unused balancer alive.
         weak_check = WeakMethod(self._check_liveness)
 
         def check_liveness() -> None:
+            """Run the balancer's liveness check, unless the balancer has been garbage-collected."""
             if method := weak_check():
                 method()
 
@@ -223,7 +228,7 @@ class BalancerBase(PickledByArguments):
 
 
 def has_untried_endpoint(balancer: BalancerBase, tried: Collection[str] = ()) -> bool:
-    """Whether a request that is on its way, and failed at `tried` before, could still go to another endpoint."""
+    """Return whether another endpoint remains for a retry, besides the current one and those in `tried`."""
     return len(balancer._core.names()) > len(tried) + 1  # noqa: SLF001 - the same module
 
 
@@ -242,7 +247,8 @@ _balancers: WeakSet[BalancerBase] = WeakSet()
 
 
 def _after_fork_in_child() -> None:
-    global _fork_lock  # noqa: PLW0603 - a thread that is gone may have held it
+    """Reset every live balancer in the child process after a fork."""
+    global _fork_lock  # noqa: PLW0603 - a thread of the parent may have held it
     _fork_lock = Lock()
     for balancer in list(_balancers):
         balancer._after_fork()  # noqa: SLF001 - the same class

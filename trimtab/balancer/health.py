@@ -1,13 +1,10 @@
-"""What a client believes of one endpoint: how slow it is and how much it fails. Pure; time comes in as an argument.
+"""One client's estimates of an endpoint's latency and failures. Both decay, so a penalized endpoint is tried again.
 
-Two numbers, both forgetful, so that an endpoint which was punished is tried again:
+`latency` is a peak EWMA, after Finagle's `PeakEwma`: a slower sample applies at once, and a faster one gradually.
+Unlike Finagle's, it decays towards the fleet's median (`base`), so that missing data is neutral.
 
-* `latency`: peak-EWMA, after Finagle's `PeakEwma`: a slower sample counts at once, a faster one by and by, with the time
-  constant `LATENCY_TAU_SECONDS`. Where Finagle forgets towards 0, this forgets towards the fleet's median (`base`), so that
-  no data is neither the best nor the worst.
-* `failures`: +1 for each failure, halved by each success, forgotten with `FAILURE_TAU_SECONDS`; each unit multiplies the cost
-  by 4. One failure among many successes hardly shows; five in a row make an endpoint 1024 times as dear, and since a failing
-  endpoint is always idle, nothing less would keep traffic from it.
+`failures` grows by 1 with each failure and is halved by each success. Each unit multiplies the endpoint's cost by
+`FAILURE_FACTOR`. The penalty has to be steep, because a failing endpoint is idle and would otherwise attract traffic.
 """
 
 from __future__ import annotations
@@ -17,36 +14,40 @@ from math import exp, inf
 from trimtab.balancer.service_time import ServiceTimeStats
 
 LATENCY_TAU_SECONDS = 10.0
+"""Time constant of the latency estimate. A longer one is steadier, but notices recovery later."""
 FAILURE_TAU_SECONDS = 30.0
+"""Time constant of the failure score. A longer one sends fewer probes to a failing endpoint, and recovers later."""
 FAILURES_MAX = 5.0
+"""Cap of the failure score, which bounds the time until an endpoint is tried again."""
 FAILURE_FACTOR = 4.0
+"""Cost multiplier per recent failure. A higher one avoids failing endpoints sooner, but overreacts to stray errors."""
 NOISE_SECONDS = 0.02
-"""Added to both sides of a comparison of latencies: below this, the client's own hiccups are all that differs."""
+"""Added to both sides of a latency ratio, so that client-side jitter does not distinguish fast endpoints."""
 MAX_PEAK_RETENTION = 0.9
-"""How much of a peak the next faster sample leaves at most, so that one hiccup among thousands of samples is soon over."""
+"""The largest share of a latency peak that survives a faster sample, so that one spike fades quickly under load."""
 SAMPLE_WEIGHT = 0.1
-"""The weight of one response in an endpoint's ratios of 4xx responses and of failures: they cover about ten responses."""
+"""Weight of one response in the 4xx and failure ratios, which thus cover about ten responses."""
 DURATION_WEIGHT = 0.3
 """The weight of one request in the mean duration. Seven very short ones in a row lower it tenfold."""
 
 
 class Endpoint:
-    """One endpoint as one client knows it. Mutable; the core that owns it holds the lock while it changes counts.
+    """One client's mutable statistics for one endpoint. The selector's lock guards changes.
 
     Attributes:
-        name: how to reach it, as published: `http://10.0.0.7:8000`.
-        weight: published share of requests, 0 to 1; 0 while it is ejected or warming.
-        inverse_weight: 1 / weight, or 1 when the weight is 0 (such endpoints compete with each other only).
-        in_flight: requests of this process that have not been released, each as its cost.
-        shared: requests in flight from all other clients, as the last heartbeat told; 0 when nothing is known.
-        failed: recent failures that all other clients saw, which are part of `shared`.
-        scale: what a request more costs here while counts are shared: slowness / weight.
-        speed: what this client saw of how fast it works.
-        latency: seconds, at the moment `latency_at`; None until the first sample.
-        mean_duration: seconds from pick to release, whatever the outcome; None until the first request has ended.
-        rejection_ratio: the recent share of responses with a 4xx status.
-        rejections_counted: how many of `failures` are 4xx responses, which are forgiven if the other endpoints come to have as many.
-        failed_requests: recent failures among `finished_requests`, for the controller. Both fade with each request.
+        name: the published address, such as `http://10.0.0.7:8000`.
+        weight: the published share of requests, 0 to 1; 0 while it is ejected or warming up.
+        inverse_weight: 1 / weight, or 1 if the weight is 0 (such endpoints compete only with each other).
+        in_flight: total cost of this process's unreleased requests.
+        shared: other clients' requests in flight at the last heartbeat; 0 if unknown.
+        failed: other clients' recent failures, which are included in `shared`.
+        scale: the cost of one more request when peer load is used: slowness / weight.
+        speed: this client's recent service time samples.
+        latency: the peak EWMA in seconds as of `latency_at`; None before the first sample.
+        mean_duration: mean seconds from pick to release, whatever the outcome; None before the first release.
+        rejection_ratio: the recent share of 4xx responses.
+        rejections_counted: how many of `failures` are 4xx responses, which are forgiven if other endpoints catch up.
+        failed_requests: a decaying count of failures among `finished_requests`, reported to the controller.
         last_failure_at: when a request last failed.
     """
 
@@ -101,32 +102,33 @@ class Endpoint:
         self.rejections_counted = 0.0
 
     def expected_seconds(self, now: float, base: float) -> float:
-        """Seconds that a request is expected to take: the last estimate, forgotten towards `base`."""
+        """Return the expected latency in seconds: the last estimate, decayed towards the fleet's median `base`."""
         latency = self.latency
         if latency is None:
             return base
         return base + (latency - base) * exp((self.latency_at - now) / LATENCY_TAU_SECONDS)
 
     def recent_failures(self, now: float) -> float:
-        """Recent failures, 0 to `FAILURES_MAX`."""
+        """Return the failure score decayed to `now`, between 0 and `FAILURES_MAX`."""
         if not self.failures:
             return 0.0
         return self.failures * exp((self.failures_at - now) / FAILURE_TAU_SECONDS)
 
     def penalty(self, now: float, base: float) -> float:
-        """How much dearer than a healthy, typical endpoint: 1 is typical, 2 twice as slow, 1000 failing. A ratio."""
+        """Return the cost multiplier for latency and failures: 1 is typical, 2 is twice as slow, about 1000 is
+        failing.
+        """
         ratio = (self.expected_seconds(now, base) + NOISE_SECONDS) / (base + NOISE_SECONDS)
         return ratio * FAILURE_FACTOR ** self.recent_failures(now) if self.failures else ratio
 
     def observe(self, seconds: float, ok: bool | None, now: float, base: float) -> None:
-        """Learn from one finished request.
+        """Update the latency and failure estimates with one finished request.
 
         Args:
-            seconds: how long it took, or how long it had taken when it was given up.
-            ok: whether it succeeded; None when it was given up (cancelled, for example), which proves only that it would
-                have taken longer than `seconds`.
-            now: seconds on the caller's clock, any origin, never going back.
-            base: the fleet's typical latency in seconds, above 0.
+            seconds: the request's duration.
+            ok: whether it succeeded. None means that it was abandoned, so `seconds` is only a lower bound.
+            now: the monotonic time in seconds.
+            base: the fleet's median latency in seconds, above 0.
         """
         mean = seconds if self.mean_duration is None else self.mean_duration
         self.mean_duration = mean + DURATION_WEIGHT * (seconds - mean)
@@ -138,7 +140,7 @@ class Endpoint:
         if ok is False:
             self.failures = min(FAILURES_MAX, self.recent_failures(now) + 1.0)
             self.failures_at = self.last_failure_at = now
-            # A failure is quick or slow for reasons of its own: it may make an endpoint look slower, never faster.
+            # Failures are often fast, so they may raise the latency estimate but never lower it.
             if seconds <= expected and not has_sample:
                 return
             seconds = max(seconds, expected)

@@ -1,17 +1,17 @@
--- One client's heartbeat: write its own row, drop the rows of clients that are gone, read the sum of all rows.
+-- One client's heartbeat: write its row, delete expired rows, and return the total of all rows.
 -- KEYS[1]  hash: client id -> "until_ms json", and the field "total" -> "at_ms json"
 -- ARGV     client id; row as JSON {"n": {endpoint: in flight}, "f": {endpoint: recent failures},
---          "w": {endpoint: [answers, seconds per place in line]}}, or "" to leave; row's life in ms;
---          after how many ms the total is summed anew
+--          "w": {endpoint: [samples, service seconds]}}, or "" to delete the row; the row's TTL in ms;
+--          the age in ms at which the total is recomputed
 -- Reply    {now_ms, at_ms, total as JSON {"clients": n, "n": {...}, "f": {...}, "w": {...}}}
--- "n" and "f" are the sum of all rows at every moment: what a row changes is added. "w" is most of the text and changes
--- slowly, so it stands last, and is not read until all is summed anew, which was at `at_ms`. That also drops who is gone.
+-- "n" and "f" are kept exact incrementally. "w" is most of the text and changes slowly, so it comes last and is parsed
+-- only when the total is recomputed, which last happened at `at_ms`. Recomputing also deletes expired rows.
 local key, client, row, life, max_age = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local time = redis.call('TIME')
 local now = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
 local SLOW = ',"w":{'
 
--- Of a field: its instant, and where its JSON begins.
+-- Return a field's timestamp and the offset of its JSON.
 local function stamp(field)
   local _, last, digits = field:find('^(%d+) ')
   return tonumber(digits), (last or 0) + 1
@@ -22,14 +22,14 @@ local function parse(json)
   return fine and type(values) == 'table' and values or nil
 end
 
--- What stands before "w", read; and where "w" begins.
+-- Return the parsed part before "w", and the offset of "w".
 local function split(text, from)
   local slow = text:find(SLOW, from, true)
   if not slow then return parse(text:sub(from)) end
   return parse(text:sub(from, slow - 1) .. '}'), slow
 end
 
--- Nothing of a row may stop the others' heartbeats: what is no count is skipped, infinity and "not a number" included.
+-- One bad row must not break other clients' heartbeats, so skip invalid counts, including infinity and NaN.
 local function add(into, values, sign)
   if type(values) ~= 'table' then return end
   for endpoint, count in pairs(values) do
@@ -70,7 +70,7 @@ if kept[2] then
   at, from = stamp(kept[2])
   -- A total from the future is left over from a server whose clock ran ahead.
   if at and at <= now and now - at < max_age then
-    pcall(function() -- any client may have written the total: one that cannot be added to is summed anew
+    pcall(function() -- any client may have written the total: recompute it if it is malformed
       local sums, slow = split(kept[2], from)
       assert(slow and type(sums.n) == 'table' and type(sums.f) == 'table')
       if kept[1] then add_row(sums, split(kept[1], select(2, stamp(kept[1]))), -1) end

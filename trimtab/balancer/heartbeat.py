@@ -1,12 +1,10 @@
-"""Sharing in-flight counts: what one client writes, how often, and what it reads back. Pure; the script does the rest.
+"""The heartbeat protocol with which clients share in-flight counts through Redis. This module does no I/O.
 
-Each client owns one field of the hash `Keys.inflight`, and writes it whole with its own end of life by the server's clock, so a
-count cannot leak: there is no INCR to miss its DECR, and a client that dies is gone with its row. Beside the counts a row
-carries recent failures, for an endpoint that fails fast is idle, and would look like the best choice to all others; and what
-was served lately, from which all clients together tell how fast each endpoint works now (see `speed`).
+Each client overwrites its own row in the hash `Keys.inflight`, with an expiry on the server's clock, so counts cannot
+leak when a client dies. A row also carries recent failures and service time samples (see `service_time`).
 
-Young counts are worth far more than old ones, so a few clients beat up to 40 times a second; the more there are, and the more endpoints they
-name, the rarer each beats, so that Redis never has more than `BEATS_PER_SECOND` of them.
+Fresh counts are far more useful than old ones, so a few clients send up to 40 heartbeats a second each. The rate falls
+as clients and endpoints are added, to keep the total below `BEATS_PER_SECOND`.
 """
 
 from __future__ import annotations
@@ -23,41 +21,41 @@ from uuid import uuid4
 from trimtab.balancer.service_time import MIN_SAMPLE_COUNT
 
 PERIOD_SECONDS = (0.025, 1.25)
-"""The least and the most between two heartbeats of one client; the most also while it has nothing to do."""
+"""The shortest and longest interval between one client's heartbeats."""
 BEATS_PER_SECOND = 800.0
-"""Of all clients together, for up to `REFERENCE_ENDPOINTS` endpoints; with more of them, in proportion fewer."""
+"""Heartbeat budget of all clients together. More gives fresher counts and costs Redis CPU."""
 REFERENCE_ENDPOINTS = 20.0
+"""Fleet size above which the heartbeat budget shrinks in proportion, because rows get larger."""
 REWRITE_SECONDS = 1.0
-"""A row that nothing changed is written again after this, so that it lives on and fades; a beat in between only reads the sum."""
+"""Interval at which an unchanged row is rewritten to keep it alive. Heartbeats in between only read the total."""
 JITTER = 0.1
-"""Share of the period by which a beat is early or late, so that clients do not keep step."""
+"""Random share by which each interval varies, so that clients do not synchronize."""
 ROW_TTL_SECONDS = 3.0
-"""How long a row outlives its last heartbeat: a dead client's requests are forgotten after this."""
+"""Lifetime of a row. A shorter one forgets dead clients sooner, but also drops clients that stall briefly."""
 RECOMPUTE_ROWS_PER_SECOND = 300.0
-"""Rows a second that Redis reads to sum all anew. Only then it sums what was served, and drops who is gone; in between it adds what a row changes
-in the counts."""
+"""Rows per second that Redis reads to recompute the total, which refreshes service times and drops dead clients."""
 
 SCRIPT = files("trimtab.balancer").joinpath("heartbeat.lua").read_text(encoding="utf-8")
 SHA = sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
-"""What `EVALSHA` calls it by, so that its text is sent once and not with every beat."""
+"""The script's hash for EVALSHA."""
 
 
 class Heartbeat:
-    """One client's side. `arguments()` before the call, `others()` on its reply."""
+    """One client's side of the protocol: it builds the script's arguments and parses its replies."""
 
     def __init__(self) -> None:
         self.client = uuid4().hex
         self._rows: deque[tuple[float, dict[str, dict[str, Any]]]] = deque(maxlen=8)
         self._sent: dict[str, dict[str, Any]] = {}
         self.served: dict[str, tuple[float, float]] = {}
-        """By endpoint what the other clients saw served, at the last reply; see `Core.evidence`."""
+        """Other clients' service time samples by endpoint, from the last reply; see `Selector.evidence`."""
         self.failed: dict[str, float] = {}
-        """By endpoint their recent failures, at the last reply."""
+        """Other clients' recent failures by endpoint, from the last reply."""
         self.clients = 0
         """Clients that were alive at the last reply, this one included."""
 
     def period_seconds(self, endpoints: int) -> float:
-        """Seconds from one beat to the next, for a client that has requests to send to so many endpoints."""
+        """Return the heartbeat interval of an active client, which grows with the number of clients and endpoints."""
         min_seconds, max_seconds = PERIOD_SECONDS
         if not self.clients:
             return max_seconds
@@ -66,7 +64,10 @@ class Heartbeat:
         )
 
     def max_total_age_seconds(self) -> float:
-        """How old a sum may be. A client that knows of no others yet asks for no new one: a thousand may start at once."""
+        """Return the age at which Redis should recompute the total of all rows.
+
+        A new client accepts the oldest total, because a thousand clients may start at once.
+        """
         return min(ROW_TTL_SECONDS, self.clients / RECOMPUTE_ROWS_PER_SECOND or ROW_TTL_SECONDS)
 
     def arguments(
@@ -76,7 +77,7 @@ class Heartbeat:
         served: Mapping[str, tuple[float, float]] | None = None,
         failure_report: Mapping[str, tuple[float, float]] | None = None,
     ) -> tuple[str, str, int, int]:
-        """ARGV of the script: this client's row, with endpoints that are at zero left out."""
+        """Build the heartbeat script's ARGV, which writes this client's row, and remember the row that was sent."""
         self._sent = {"n": dict(in_flight), "f": {name: round(value, 2) for name, value in failures.items()}}
         if served:
             self._sent["w"] = {name: (round(count, 2), float(f"{work:.4g}")) for name, (count, work) in served.items()}
@@ -86,13 +87,14 @@ class Heartbeat:
         return self.client, row, int(ROW_TTL_SECONDS * 1000), int(self.max_total_age_seconds() * 1000)
 
     def removal_arguments(self) -> tuple[str, str, int, int]:
-        """ARGV that removes this client's row at once."""
+        """Build the heartbeat script's ARGV that deletes this client's row."""
         return self.client, "", int(ROW_TTL_SECONDS * 1000), int(ROW_TTL_SECONDS * 1000)
 
     def parse_reply(self, reply: Any) -> dict[str, float]:
-        """Requests in flight from all other clients by endpoint, each recent failure counted as one request.
+        """Return other clients' in-flight counts by endpoint from a heartbeat reply, with each recent failure as one.
 
-        Raises ValueError when the reply is not the script's.
+        Raises:
+            ValueError: the reply is malformed.
         """
         try:
             now_ms, at_ms, text = reply
@@ -102,9 +104,9 @@ class Heartbeat:
             raise ValueError(f"not a heartbeat's reply: {error}") from error
 
     def parse_total(self, total: str | bytes | None) -> dict[str, float] | None:
-        """The same from the field `total` as it stands, if this client's row did not change since it was written.
+        """Return other clients' in-flight counts from the stored `total` field, or None if it is absent or malformed.
 
-        None if there is none, or nonsense, which any client may write: the next heartbeat sums anew.
+        This is valid only while this client's row is unchanged since its last heartbeat.
         """
         if not total:
             return None
@@ -115,8 +117,13 @@ class Heartbeat:
             return None
 
     def _subtract_own_row(self, at_ms: float, text: str | bytes) -> dict[str, float]:
-        """The sum without this client's part. What was served is the sum of `at_ms`, so there the row of that time is taken off."""
-        own, summed = self._sent, [row for written, row in self._rows if written <= at_ms]
+        """Parse the total of all rows, subtract this client's share, and return the remaining in-flight counts.
+
+        Also update `served`, `failed` and `clients`. Service times were summed at `at_ms`, so the row of that time is
+        subtracted from them.
+        """
+        own = self._sent
+        summed = [row for written, row in self._rows if written <= at_ms]
         own_served = summed[-1].get("w", {}) if summed else {}
         try:
             total = json.loads(text)
@@ -133,8 +140,10 @@ class Heartbeat:
                     served[name] = (float(count - own_part[0]), max(0.0, float(work - own_part[1])))
             clients = int(total.get("clients", 0))
             if not all(0.0 <= value < math.inf for pair in (counts.values(), *served.values()) for value in pair):
-                raise ValueError("a count is no finite number")
-            self.served, self.failed, self.clients = served, failed, clients
+                raise ValueError("a count is not a finite number")
+            self.served = served
+            self.failed = failed
+            self.clients = clients
         except (AttributeError, TypeError, OverflowError, RecursionError) as error:
             raise ValueError(f"not a heartbeat's reply: {error}") from error
         return {name: value for name, value in counts.items() if value > 0.005}

@@ -12,21 +12,21 @@ from statistics import median_high, median_low
 from trimtab.balancer.health import NOISE_SECONDS, SAMPLE_WEIGHT, Endpoint
 
 MIN_REJECTION_RATIO = 0.3
-"""No endpoint is blamed for a lower share of 4xx responses. Four in a row reach it; fewer can come from one bad caller."""
+"""The lowest share of 4xx responses that counts against an endpoint. Fewer can come from one bad caller."""
 REJECTION_MARGIN = 0.1
 REJECTION_DEVIATIONS = 4.0
 """An outlier exceeds the others' ratio by the margin plus this many standard deviations, so chance rarely makes one."""
 IMPLAUSIBLE_SPEEDUP = 10.0
 """An endpoint that ends requests this many times sooner than the median endpoint may not be serving them."""
 IMPLAUSIBLE_SPEEDUP_OVER_HALF = 50.0
-"""The same when only half of the endpoints are that much slower. It is higher, because they may be the broken ones."""
+"""The speedup that is implausible relative to the slower half. It is higher, as that half may be the broken one."""
 
 _DEVIATION_SCALE = sqrt(SAMPLE_WEIGHT / (2.0 - SAMPLE_WEIGHT))
 """The standard deviation of an exponentially weighted mean, relative to that of its samples."""
 
 
 def is_rejection_outlier(endpoint: Endpoint, fleet: Sequence[Endpoint]) -> bool:
-    """Return whether an endpoint answers 4xx so much more often than the others that the callers cannot be the cause."""
+    """Return whether an endpoint answers 4xx so much more often than the others that callers cannot be the cause."""
     if endpoint.rejection_ratio < MIN_REJECTION_RATIO:
         return False
     ratios = [other.rejection_ratio for other in fleet if other is not endpoint]

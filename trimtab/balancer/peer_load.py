@@ -1,8 +1,8 @@
-"""What the other clients have in flight and saw served, and how far it is believed. The core's lock is held during each call.
+"""Other clients' load, and how much to trust it. The selector's lock is held during each call.
 
-A request goes by the shared counts with a probability of exp(-(2 x their age ÷ how long a request lasts)²), and else by what this client knows alone:
-nearly always while most of what they counted is still there, and hardly ever once it is gone, for clients that all went by old counts would all run to
-the same endpoint. How long a request lasts is Little's law: requests in flight ÷ answers a second.
+A pick uses the shared counts with probability exp(-(2 x age / request duration)²), and otherwise local data only. Stale
+counts must be ignored, because all clients would herd to the same endpoint. The request duration comes from Little's
+law: requests in flight / completions per second.
 """
 
 from __future__ import annotations
@@ -14,15 +14,16 @@ from trimtab.balancer import service_time
 from trimtab.balancer.weighted_table import WeightedTable
 
 DEFAULT_AGE_SECONDS = 1.0
+"""The assumed age of shared counts when none is given."""
 
 
 class PeerLoad:
-    """The other clients, as the last heartbeat told of them.
+    """The other clients' load, as of the last heartbeat.
 
     Attributes:
-        confidence: the probability with which a request goes by their counts; 0 when nothing is known.
-        in_flight: requests that all of them have in flight.
-        fleet_service_time: see `speed.fleet_service_time`.
+        confidence: the probability that a pick uses their counts; 0 if nothing is known.
+        in_flight: their total requests in flight.
+        fleet_service_time: see `service_time.fleet_service_time`.
     """
 
     __slots__ = (
@@ -39,7 +40,7 @@ class PeerLoad:
         self.reset()
 
     def reset(self) -> None:
-        """Nothing is known any more."""
+        """Discard everything that is known about other clients."""
         self._has_counts = False
         self.confidence = self.in_flight = self._updated_at = 0.0
         self.fleet_service_time: float | None = None
@@ -49,17 +50,20 @@ class PeerLoad:
     def update(
         self, table: WeightedTable, served: Mapping[str, tuple[float, float]], age_seconds: float, now: float
     ) -> None:
-        """A heartbeat was answered, and the endpoints have the others' counts; see `Core.share`."""
-        self._has_counts, self._served, self._updated_at, self._age_seconds = True, served, now, age_seconds
+        """Store the service time samples from a heartbeat reply, and recompute confidence and endpoint costs."""
+        self._has_counts = True
+        self._served = served
+        self._updated_at = now
+        self._age_seconds = age_seconds
         self.recompute(table, now)
 
     def decay(self, table: WeightedTable, now: float) -> None:
-        """Time goes by; without a heartbeat the counts are believed less and less."""
+        """Lower the confidence in the shared counts if a heartbeat is overdue."""
         if now - self._updated_at > 2.0 * self._age_seconds:
             self.recompute(table, now)
 
     def recompute(self, table: WeightedTable, now: float) -> None:
-        """How far the counts are believed, and how slow each endpoint is, from what all clients saw."""
+        """Recompute the confidence in the shared counts, and each endpoint's cost from all clients' service times."""
         if not self._has_counts:
             return
         self.in_flight = sum(e.shared for e in table.endpoints)

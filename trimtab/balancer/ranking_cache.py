@@ -1,13 +1,12 @@
-"""From published documents to the core's table, and what to do when they stop coming. Pure: told of time and documents.
+"""The cache of the published ranking, which degrades in steps when no new ranking arrives. It does no I/O.
 
-    FRESH       the newest ranking is younger than its `valid_for`
-    LAST_GOOD   older than that, but younger than `last_good_seconds`: its weights still stand
-    UNIFORM     older still: the same endpoints, all alike
-    FALLBACK    no ranking was ever read; the endpoints that the application was configured with, all alike
-    NONE        nothing is known: `NoEndpoints`
+    FRESH       the ranking is younger than its `valid_for`
+    LAST_GOOD   older, but younger than `last_good_seconds`: its weights still apply
+    UNIFORM     older still: the same endpoints with equal weights
+    FALLBACK    no ranking was ever read: the configured fallback endpoints with equal weights
+    NONE        nothing is known, and picks raise `NoEndpoints`
 
-An older publish is refused: its number is lower, and it was published no later by the clock. A lower number that was published later
-starts a new history, for then Redis has lost its data, or something else had written a ranking there.
+A ranking with a lower sequence number is rejected unless it was published later, as happens after Redis loses its data.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from trimtab.contract import InvalidDocument, Ranking, parse_ranking
 
 
 class State(StrEnum):
-    """How good the balancer's knowledge is; see the module's table."""
+    """How fresh the balancer's ranking is: fresh, last_good, uniform, fallback or none."""
 
     FRESH = "fresh"
     LAST_GOOD = "last_good"
@@ -32,12 +31,12 @@ class State(StrEnum):
 
 
 class RankingCache:
-    """Keeps `core` on the best knowledge there is.
+    """The current ranking, from which it installs endpoints and weights in the selector.
 
     Args:
-        policy: `namespace/name`; a document of another policy is refused.
-        fallback: endpoints to use, all alike, until a ranking was read.
-        last_good_seconds: how long a ranking's weights are followed after it was published, at the least its `valid_for`.
+        policy: `namespace/name`. Documents of other policies are rejected.
+        fallback: endpoints to use with equal weights until a ranking has been read.
+        last_good_seconds: how long a ranking's weights apply after it was published; at least its `valid_for`.
     """
 
     def __init__(
@@ -53,19 +52,20 @@ class RankingCache:
         self._read_at: float | None = None
         self.ranking: Ranking | None = None
         self.fault = ""
-        """Why the last document or attempt was of no use, one line; empty when it was."""
+        """Why the last document was rejected, in one line; empty if it was accepted."""
         self.state = State.FALLBACK if self._fallback else State.NONE
         self._install()
 
     def offer(self, document: str | bytes | None, server_now: float) -> bool:
-        """A document was read. True when it is now in use; else `fault` says why not, and nothing changes.
+        """Validate a ranking document and install it if it is new. Return False and set `fault` if it is rejected.
 
         Args:
-            document: the value of `Keys.ranking`; None when there is none.
-            server_now: Unix time by the server's clock when it was read, so that a client's wrong clock does not matter.
+            document: the value of `Keys.ranking`, or None if the key is absent.
+            server_now: Redis's Unix time at the read, so that the client's clock does not matter.
         """
         now = self._core.clock()
-        previous_read_at, self._read_at = self._read_at, now
+        previous_read_at = self._read_at
+        self._read_at = now
         if document is None:
             self.fault = "no ranking is published: check the policy's name, and that it has `mode: enforce`"
             return False
@@ -76,7 +76,7 @@ class RankingCache:
             return False
         with self._lock:
             self.advance(now)
-            # No ranking comes from the future: one that says so would be the newest for ever.
+            # Clamp a timestamp from the future, which would otherwise stay the newest for ever.
             published_at = min(ranking.published_at, server_now)
             self.fault = self._rejection_reason(ranking, published_at)
             if self.fault:
@@ -84,10 +84,11 @@ class RankingCache:
             current = self.ranking
             if current is not None and ranking.seq == current.seq:
                 return True
-            self.ranking, self._published_at = ranking, published_at
+            self.ranking = ranking
+            self._published_at = published_at
             age = max(0.0, server_now - ranking.published_at)
             if previous_read_at is not None:
-                # It was not there at the last look, so it is no older than that, however wrong the publisher's clock is.
+                # It was published after the previous read, whatever the publisher's clock says.
                 age = min(age, now - previous_read_at)
             # From here on its age runs on the monotonic clock: steps of the wall clock do not age it.
             self._published_monotonic = now - age
@@ -96,6 +97,7 @@ class RankingCache:
         return True
 
     def _rejection_reason(self, ranking: Ranking, published_at: float) -> str:
+        """Return why a ranking is unacceptable (wrong policy, duplicate endpoint, or outdated), or "" if it is fine."""
         if ranking.policy != self._policy:
             return f"ranking: it is of policy {ranking.policy}, not {self._policy}"
         if len({row.endpoint for row in ranking.endpoints}) < len(ranking.endpoints):
@@ -106,11 +108,11 @@ class RankingCache:
         return f"ranking: publish {ranking.seq} is older than {current.seq}"
 
     def unread_seconds(self, now: float) -> float:
-        """Seconds since Redis was last asked for the ranking, and answered."""
+        """Return the seconds since the ranking key was last read from Redis, or infinity if it never was."""
         return inf if self._read_at is None else now - self._read_at
 
     def advance(self, now: float) -> None:
-        """Let what is known grow older."""
+        """Update `state` for the ranking's age, and reinstall the weights when they switch to or from uniform."""
         with self._lock:
             state = self._state(now)
             if state is not self.state:
@@ -120,10 +122,11 @@ class RankingCache:
                     self._install()
 
     def age_seconds(self, now: float) -> float | None:
-        """Seconds since the ranking in use was published; None without one."""
+        """Return the seconds since the current ranking was published, or None if there is none."""
         return None if self.ranking is None else max(0.0, now - self._published_monotonic)
 
     def _state(self, now: float) -> State:
+        """Classify the current ranking by its age at `now`."""
         age = self.age_seconds(now)
         if self.ranking is None or age is None:
             return State.FALLBACK if self._fallback else State.NONE
@@ -132,6 +135,7 @@ class RankingCache:
         return State.LAST_GOOD if age <= self._last_good_seconds else State.UNIFORM
 
     def _install(self) -> None:
+        """Install the endpoints and normalized weights for the current state in the selector."""
         if self.ranking is None:
             rows = [(name, 1.0) for name in self._fallback]
         else:
@@ -146,11 +150,13 @@ class RankingCache:
 
     @property
     def asleep(self) -> bool:
-        """Whether the service has no server yet, and gets one for who waits."""
+        """Whether the ranking says that the service is scaled to zero."""
         return self.ranking is not None and self.ranking.asleep
 
     def after_fork(self) -> None:
-        """In the child of a fork: the lock may have been held, and the table half made, by a thread that is gone."""
+        """Reset the lock and rebuild the selector's table in a forked child, as a lost thread may have been using
+        them.
+        """
         self._lock = RLock()
         self._core.after_fork()
         self._install()

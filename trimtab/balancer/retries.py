@@ -11,7 +11,7 @@ BURST = 10.0
 
 
 class RetryBudget:
-    """A token bucket that requests fill and retries drain. It takes no lock: a lost update costs a fraction of a retry."""
+    """A token bucket that requests fill and retries drain. It has no lock, because a lost update is harmless."""
 
     def __init__(self) -> None:
         self._retries = BURST

@@ -1,22 +1,25 @@
-"""The pure heart that both balancers share: the endpoints, their in-flight counts, and the choice. No I/O, no Redis.
+"""Endpoint selection and in-flight counting for both balancers. This module does no I/O.
 
-The choice is the weighted power of d choices: draw d endpoints, and take the one that a request more costs least. A request that goes by the counts
-which clients share (`others` says how many do) costs
+The algorithm is weighted power-of-d-choices: draw d endpoints and take the cheapest. With fresh counts from other
+clients (see `peer_load`), draws follow weight^exponent / slowness, and the cost is
 
-    (own in-flight + shared in-flight + front) x slowness x failing / weight^power
+    (own in flight + peers' in flight + queue offset) x slowness x failure penalty / weight^exponent
 
-with `slowness` from all clients' answers (see `speed`), and `front` and `power` by how full the servers are (see `table`); the draw is by
-weight^power / slowness. One that goes by what this client knows alone costs
+`service_time` estimates the slowness, and `weighted_table` derives offset and exponent from the utilisation. With local
+data only, the cost is
 
-    (own in-flight + others' recent failures + 1) x penalty / weight
+    (own in flight + peers' recent failures + 1) x penalty / weight
 
-where `penalty` is the endpoint's own recent latency relative to the fleet's, times 4 per recent failure (see `health`).
-Exceptions, in this order: a request with a key goes where `affinity` says; when nothing is in flight that could be met (alone: at the endpoint drawn
-first) and it is well, the first draw is taken at once, so that at low load the shares are exactly the weights; when every draw is unwell, more
-endpoints are looked at; weight 0 is used only when nothing else is left.
-An endpoint that is implausibly fast (see `outliers`) does not compete: it gets exactly the share of its weight.
-Sources: Mitzenmacher 2001 for the power of choices under old information; Dahlin 2000 for believing information by its age; Finagle for
-peak-EWMA; Envoy's `least_request`.
+where the penalty reflects recent latency and failures (see `health`). The exceptions are, in order:
+
+1. An implausibly fast endpoint (see `outliers`) gets exactly the share of its weight.
+2. A request with a key goes where `affinity` says.
+3. If the first draw is idle and healthy, it is taken, so that shares at low load equal the weights.
+4. If every draw is unhealthy, more endpoints are considered.
+5. Endpoints with weight 0 are a last resort.
+
+Sources: Mitzenmacher 2001 (power of choices with stale information), Dahlin 2000 (weighting information by age),
+Finagle's peak EWMA, and Envoy's `least_request`.
 """
 
 from __future__ import annotations
@@ -44,23 +47,25 @@ from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab.errors import NoEndpoints
 
 HEALTHY_PENALTY = 2.0
-"""The penalty up to which an idle endpoint is taken without looking at others: latencies within 2 x are noise.
+"""The penalty up to which an idle endpoint is taken without comparison; latencies within 2x are noise.
 
-Above it, with probability `HEALTHY_PENALTY` / penalty, so that its share fades rather than ends."""
+Above it, the endpoint is taken with probability `HEALTHY_PENALTY` / penalty, so its share fades gradually.
+"""
 UNHEALTHY_PENALTY = 12.0
-"""The penalty above which more endpoints are looked at: two recent failures, or twelve times as slow as is typical."""
+"""The penalty above which the search is widened: two recent failures, or twelve times the median latency."""
 WIDE_SEARCH_SIZE = 32
-"""How many more are looked at, so that a fleet in trouble costs microseconds, not milliseconds."""
+"""Endpoints in a widened search. More find a healthy one more often, but slow down picks during an outage."""
 REFRESH_SECONDS = 0.25
+"""Interval for recomputing fleet-wide statistics. A shorter one reacts sooner and costs CPU in large fleets."""
 FORGET_SECONDS = 600.0
-"""How long an endpoint that left the ranking is remembered, so that flapping does not wash its record clean."""
+"""How long a removed endpoint's statistics are kept, so that flapping does not reset them."""
 _IDLE_IN_FLIGHT = 0.5
-"""Fewer requests in flight in the whole fleet than this are none."""
+"""An in-flight count below this is treated as zero."""
 _NO_EXCLUSIONS: frozenset[str] = frozenset()
 
 
 class Selector:
-    """Chooses, counts and learns. Safe to use from threads, from signal handlers and from finalizers.
+    """The endpoint chooser and in-flight counter. Safe to use from threads, signal handlers and finalizers.
 
     Args:
         choices: d, how many endpoints are drawn; more than 10 is no better.
@@ -89,9 +94,9 @@ class Selector:
         self._too_fast: tuple[Endpoint, ...] = ()
         self.retry_budget = RetryBudget()
         self.held = 0.0
-        """Requests of this process in flight, each as its cost."""
+        """Total cost of this process's requests in flight."""
         self.picks = 0
-        """Requests that were ever counted."""
+        """Number of picks so far."""
         self._dropped: deque[Ticket] = deque()
         self.waiting = ServerWaiters()
         self.generation = 0
@@ -99,7 +104,7 @@ class Selector:
         """Called a few times a second with the time, while endpoints are being picked."""
 
     def install(self, weights: Iterable[tuple[str, float]], utilisation: float | None = None) -> None:
-        """Replace the table: (endpoint, weight) pairs, best first, and how full they are. What is known of each endpoint is kept."""
+        """Replace the endpoint table with (endpoint, weight) pairs, best first, keeping each endpoint's statistics."""
         now = self.clock()
         with self._lock:
             for endpoint in self._table.endpoints:
@@ -122,15 +127,15 @@ class Selector:
             self.waiting.arrived()
 
     def names(self) -> tuple[str, ...]:
-        """The endpoints of the table, best first."""
+        """Return the addresses of all endpoints, best first."""
         return tuple(e.name for e in self._table.endpoints)
 
     def is_empty(self) -> bool:
-        """Whether there is no endpoint."""
+        """Return whether there are no endpoints."""
         return not self._table.endpoints
 
     def serving(self) -> tuple[str, ...]:
-        """Those that requests go to, best first: with weight, or all when none has any."""
+        """Return the endpoints that receive requests, best first: those with weight, or all if none has any."""
         return tuple(e.name for e in self._table.serving or self._table.unweighted)
 
     def serving_count(self) -> int:
@@ -138,14 +143,14 @@ class Selector:
         return len(self._table.serving or self._table.unweighted)
 
     def best(self) -> str:
-        """The endpoint that is ranked first among those with weight, else first of all. Raises `NoEndpoints`."""
+        """Return the top-ranked endpoint, preferring those with weight. Raise `NoEndpoints` if there is none."""
         table = self._table
         for endpoint in table.serving or table.unweighted:
             return endpoint.name
         raise NoEndpoints
 
     def take(self, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket:
-        """Choose an endpoint and count one request on it. Raises `NoEndpoints` when there is none that is not excluded."""
+        """Choose an endpoint, count a request as in flight on it, and return its ticket. May raise `NoEndpoints`."""
         if cost != 1:
             cost = quantize_cost(cost)
         now = self.clock()
@@ -166,7 +171,7 @@ class Selector:
         return ticket
 
     def _choose_limiting_fast(self, exclude: Collection[str], key: str | None, cost: float, now: float) -> Endpoint:
-        """Choose so that each implausibly fast endpoint gets the share of its weight, or its own keys, and no more."""
+        """Choose an endpoint while limiting each implausibly fast one to its weight's share, or to its own keys."""
         excluded = {exclude} if isinstance(exclude, str) else set(exclude)
         too_fast = [endpoint for endpoint in self._too_fast if not endpoint.failures]
         candidates = [endpoint for endpoint in self._table.serving if endpoint.name not in excluded]
@@ -178,11 +183,12 @@ class Selector:
         return (self._choose_by_affinity(key, excluded, cost, now) if key else None) or self.choose(now, excluded)
 
     def _draw_by_weight(self, endpoints: Sequence[Endpoint]) -> Endpoint:
+        """Draw one of these endpoints at random, in proportion to its weight."""
         bounds = list(accumulate(endpoint.weight for endpoint in endpoints))
         return endpoints[bisect(bounds[:-1], self._random() * bounds[-1])]
 
     def choose(self, now: float, exclude: Collection[str] = ()) -> Endpoint:
-        """The choice alone, nothing counted."""
+        """Choose an endpoint by weighted power-of-d-choices, without counting a request on it."""
         table = self._table
         base = self._median_latency
         draw = self._random
@@ -215,7 +221,7 @@ class Selector:
         return best
 
     def _choose_with_peer_load(self, now: float) -> Endpoint:
-        """The choice that believes the shared counts."""
+        """Choose an endpoint by power-of-d-choices, using the in-flight counts of all clients."""
         table = self._table
         draw = self._random
         if self.held + self._peer_load.in_flight < _IDLE_IN_FLIGHT:
@@ -245,13 +251,13 @@ class Selector:
         return best
 
     def _accepts_idle(self, idle: Endpoint, now: float) -> bool:
-        """Whether an idle endpoint is taken without looking at others, though it was slow: the slower, the less likely."""
+        """Decide at random whether to take an idle endpoint without comparison. Slower ones are less likely to pass."""
         if idle.failures and idle.recent_failures(now) > 0.5:
             return False
         return self._random() * idle.penalty(now, self._median_latency) <= HEALTHY_PENALTY
 
     def _choose_by_affinity(self, key: str, exclude: Collection[str], cost: float, now: float) -> Endpoint | None:
-        """The endpoint that keeps this key; None when all are excluded, ejected or failing. One that has just failed has to serve something first."""
+        """Return the endpoint for a session affinity key, or None if all are excluded, ejected or recently failed."""
         excluded = (exclude,) if isinstance(exclude, str) else exclude
         healthy = [
             e
@@ -261,7 +267,9 @@ class Selector:
         return endpoint_for_key(key, healthy, cost)
 
     def _choose_excluding(self, excluded: frozenset[str], now: float, use_peer_load: bool) -> Endpoint:
-        """The same choice among those that are not excluded; the rare case, so clear rather than quick."""
+        """Choose an endpoint outside `excluded`, with weight 0 as a last resort. Raise `NoEndpoints` if none is
+        left.
+        """
         table = self._table
         serving, cumulative, total = table.by_cost if use_peer_load else table.by_weight
         wanted = len(self._more_draws) + 1
@@ -282,11 +290,13 @@ class Selector:
         return self._cheapest(found, now, use_peer_load=use_peer_load)
 
     def _cheapest(self, endpoints: Sequence[Endpoint], now: float, *, use_peer_load: bool) -> Endpoint:
+        """Return the endpoint with the lowest cost for one more request, breaking ties at random."""
         draw = self._random
         # The draw breaks ties: without it, the first of equals would take every request.
         return min(endpoints, key=lambda e: (self._cost(e, now, use_peer_load), draw()))
 
     def _cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
+        """Return the relative cost of sending one more request to an endpoint, from its load, speed and failures."""
         if use_peer_load:
             failing: float = FAILURE_FACTOR ** endpoint.recent_failures(now)
             return (endpoint.in_flight + endpoint.shared + self._table.queue_offset) * endpoint.scale * failing
@@ -297,7 +307,7 @@ class Selector:
         )
 
     def release(self, ticket: Ticket, ok: bool | None, seconds: float | None) -> None:
-        """Uncount a request and learn from it. The first call for a ticket counts; later ones do nothing."""
+        """Stop counting a ticket as in flight, and record its latency and outcome. Repeated calls do nothing."""
         now = self.clock()
         endpoint = ticket.slot
         with self._lock:
@@ -342,7 +352,7 @@ class Selector:
                 self.release(ticket, None, None)
 
     def record(self, name: str, seconds: float, ok: bool | None) -> None:
-        """Learn from a request that no ticket was taken for. An endpoint that is not known is ignored."""
+        """Record the latency and outcome of a request that had no ticket. Unknown endpoints are ignored."""
         if not 0.0 <= seconds < float("inf"):
             raise ValueError(f"seconds is {seconds}; it must be a finite number, 0 or more")
         now = self.clock()
@@ -352,13 +362,14 @@ class Selector:
                 self._observe(endpoint, seconds, ok, now)
 
     def _observe(self, endpoint: Endpoint, seconds: float, ok: bool | None, now: float) -> None:
+        """Add a sample to an endpoint's statistics, and schedule a refresh of the median after its first one."""
         first = endpoint.latency is None
         endpoint.observe(seconds, ok, now, self._median_latency)
         if first and endpoint.latency is not None:
             self._refresh_at = 0.0
 
     def _refresh(self, now: float) -> None:
-        """Take the fleet's median latency anew: what an endpoint without recent samples is believed to take."""
+        """Recompute the fleet's median latency, the confidence in peer load, and the outliers."""
         if self.on_refresh is not None:
             self.on_refresh(now)
         with self._lock:
@@ -373,15 +384,15 @@ class Selector:
                 if endpoint.rejections_counted and not is_rejection_outlier(endpoint, table.serving):
                     endpoint.forgive_rejections(now)
             if latencies:
-                # The lower one of an even number: of two endpoints, the quick one is what is typical.
+                # Use the low median, so that with two endpoints the faster one sets the baseline.
                 self._median_latency = max(median_low(latencies), 1e-9)
 
     def drop(self, ticket: Ticket) -> None:
-        """A ticket was garbage-collected unreleased. Takes no lock: a finalizer may run in the middle of anything."""
+        """Queue a garbage-collected ticket for release. This takes no lock, because finalizers can run anywhere."""
         self._dropped.append(ticket)
 
     def release_dropped(self) -> None:
-        """Release what `drop` was told of."""
+        """Release the garbage-collected tickets that `drop` has queued."""
         while self._dropped:
             try:
                 ticket = self._dropped.popleft()
@@ -390,13 +401,13 @@ class Selector:
             self.release(ticket, None, None)
 
     def in_flight(self) -> dict[str, float]:
-        """Requests of this process that have not been released, each as its cost, by endpoint; only those that are not zero."""
+        """Return the total cost of this process's requests in flight by endpoint, omitting zeros."""
         self.release_dropped()
         with self._lock:
             return {name: e.in_flight for name, e in self._known.items() if e.in_flight}
 
     def recent_failures(self) -> dict[str, float]:
-        """Recent failures that this process saw, by endpoint; only those that matter."""
+        """Return this process's decayed failure scores by endpoint, omitting negligible ones."""
         now = self.clock()
         with self._lock:
             found = {name: e.recent_failures(now) for name, e in self._known.items() if e.failures}
@@ -410,7 +421,7 @@ class Selector:
             return {e.name: (e.failed_requests, e.finished_requests) for e in failing}
 
     def evidence(self) -> dict[str, tuple[float, float]]:
-        """What this process saw served lately, by endpoint: (answers, seconds per place in line), fading; see `speed`."""
+        """Return this process's recent (sample count, summed service seconds) by endpoint, for the heartbeat."""
         now = self.clock()
         with self._lock:
             found = {name: e.speed.evidence(now) for name, e in self._known.items() if e.speed.served}
@@ -425,13 +436,13 @@ class Selector:
         age_seconds: float = DEFAULT_AGE_SECONDS,
         failed: Mapping[str, float] | None = None,
     ) -> None:
-        """Set what all other clients have in flight, and what they saw served, by endpoint; absent means 0.
+        """Store the other clients' load by endpoint. A missing endpoint counts as 0.
 
         Args:
-            counts: requests in flight, each recent failure counted as one.
-            served: what their `evidence()` adds up to.
-            age_seconds: how old all this is by the time it is used, on average.
-            failed: those recent failures alone. They count whatever their age: they are remembered for longer.
+            counts: their requests in flight, with each recent failure counted as one.
+            served: the sum of their `evidence()`.
+            age_seconds: the mean age of this data when it is used.
+            failed: their recent failures alone, which apply even when the counts are stale.
         """
         with self._lock:
             for endpoint in self._known.values():
@@ -440,14 +451,14 @@ class Selector:
             self._peer_load.update(self._table, served or {}, age_seconds, self.clock())
 
     def clear_peer_load(self) -> None:
-        """Nothing is known of the other clients any more."""
+        """Discard the other clients' load, so that picks use local data only."""
         with self._lock:
             for endpoint in self._known.values():
                 endpoint.shared = endpoint.failed = 0.0
             self._peer_load.reset()
 
     def after_fork(self) -> None:
-        """In the child of a fork: nothing is in flight here, and the lock may have been held by a thread that is gone."""
+        """Reset the lock, waiters and in-flight counts in a forked child, and invalidate inherited tickets."""
         self._lock = RLock()
         self.generation += 1
         self._dropped.clear()

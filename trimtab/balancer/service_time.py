@@ -1,8 +1,8 @@
-"""How fast each endpoint works now, from all clients' answers of the last seconds. Pure.
+"""Estimates of each endpoint's current speed, from all clients' recent responses.
 
-Published weights know an instance's capacity, some scrapes late. An answer knows it now: met by n others, a request takes about (n + 1) service
-times of its instance, so seconds ÷ (n + 1 + LEAD) is the work of one place in its line. Clients add theirs up over the heartbeat; where that
-differs from what the weight says by more than chance, the endpoint counts as so many times slower (or faster).
+Published weights lag by several scrapes, but responses are immediate. A request that finds n others in flight takes
+about n + 1 service times, so latency / (n + 1 + `QUEUE_OFFSET`) is a service time sample. Clients pool their samples
+through the heartbeat. An endpoint whose mean differs significantly from what its weight implies is scaled accordingly.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ from collections.abc import Iterable
 from math import exp, log
 
 QUEUE_OFFSET = 1.0
-"""Added to the requests ahead: an idle endpoint is not infinitely better than one with a request, for places work in parallel."""
+"""Added to the queue length because servers work in parallel. A larger one favours fast endpoints over idle ones."""
 TAU_SECONDS = 4.0
-"""How long an answer counts."""
+"""Time constant with which samples decay. A longer one is less noisy, but detects a slowdown later."""
 SHRINKAGE_STANDARD_ERRORS = 1.0
-"""So many standard errors are believed by half; smaller differences hardly, larger ones nearly whole."""
+"""The difference, in standard errors, that counts by half. A higher value needs more evidence to react."""
 MIN_FLEET_SAMPLES = 5.0
-"""Fewer answers from the whole fleet say nothing."""
+"""Samples that the whole fleet needs before any endpoint is judged."""
 MAX_SLOWDOWN = 5.0
-"""The most that one answer, or all of them, can make an endpoint slower, in multiples of what its weight says."""
+"""The largest correction of an endpoint's weight in either direction, which limits the effect of outliers."""
 MIN_SAMPLE_COUNT = 0.02
-"""Evidence below this is none."""
+"""A decayed sample count below this is treated as zero."""
 
 
 class ServiceTimeStats:
-    """Recent answers of one endpoint: `served`, their number, and `work`, their seconds per place in line, both fading."""
+    """One endpoint's exponentially decaying sample count (`served`) and sum of service times (`work`)."""
 
     __slots__ = ("served", "updated_at", "work")
 
@@ -35,14 +35,14 @@ class ServiceTimeStats:
         self.updated_at = 0.0
 
     def observe(self, work: float, now: float) -> None:
-        """One answer that took so many seconds per place in line."""
+        """Decay the totals to `now`, and add one service time sample of `work` seconds."""
         decay = exp((self.updated_at - now) / TAU_SECONDS) if self.served else 0.0
         self.served = self.served * decay + 1.0
         self.work = self.work * decay + work
         self.updated_at = now
 
     def evidence(self, now: float) -> tuple[float, float]:
-        """(served, work) as they count now."""
+        """Return (sample count, summed service seconds), decayed to `now`."""
         if not self.served:
             return 0.0, 0.0
         decay = exp((self.updated_at - now) / TAU_SECONDS)
@@ -50,13 +50,10 @@ class ServiceTimeStats:
 
 
 def fleet_service_time(rows: Iterable[tuple[float, float, float]]) -> float | None:
-    """The fleet's seconds per place in line times weight: what an endpoint of weight 1 would need.
+    """Return the mean service time that an endpoint of weight 1 would have, or None with too few samples.
 
     Args:
-        rows: (weight, served, work) of each endpoint.
-
-    Returns:
-        None when there is too little to tell.
+        rows: (weight, sample count, summed service seconds) for each endpoint.
     """
     weighted_work = served = 0.0
     for weight, count, work in rows:
@@ -66,19 +63,22 @@ def fleet_service_time(rows: Iterable[tuple[float, float, float]]) -> float | No
 
 
 def slowness(weight: float, served: float, work: float, fleet: float, belief: float = 1.0) -> float:
-    """How many times slower an endpoint works than its weight says; 1 without evidence.
+    """Estimate how many times slower an endpoint is than its weight implies, shrunk towards 1 if evidence is weak.
 
     Args:
-        weight: published, above 0.
-        served: answers that count.
-        work: their seconds per place in line, summed.
-        fleet: what `fleet_service_time` found.
-        belief: how young the counts are that answers met, 0 to 1. With old ones a long line that was not known looks like a slow endpoint, and
-            turning from it together makes the next long line, so its square bends the result towards 1.
+        weight: the published weight, above 0.
+        served: the decayed sample count.
+        work: the summed service seconds of those samples.
+        fleet: the result of `fleet_service_time`.
+        belief: confidence in the shared counts, 0 to 1. With stale counts an unseen queue looks like a slow endpoint,
+            so low confidence also shrinks the result.
     """
     if served < MIN_SAMPLE_COUNT or work <= 0.0:
         return 1.0
-    log_ratio = log(work * weight / (served * fleet))
+    ratio = work * weight / (served * fleet)
+    if not ratio:  # underflow
+        return 1.0
+    log_ratio = log(ratio)
     z_squared = log_ratio * log_ratio * served
     max_log_ratio = log(MAX_SLOWDOWN)
     return exp(

@@ -1,4 +1,4 @@
-"""The balancer for threads: follows Redis in a background thread."""
+"""The balancer for threaded programs, which syncs with Redis in a background thread."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RedisLike = Redis | RedisCluster | str
 
 
 class Balancer(BalancerBase):
-    """Chooses an endpoint for each request. One per process and policy; share it between threads.
+    """A client-side load balancer. Create one per process and policy, and share it between threads.
 
         balancer = Balancer("models/model-service", "redis://redis:6379/0")
         with balancer.pick() as endpoint:
@@ -35,13 +35,13 @@ class Balancer(BalancerBase):
 
     Args:
         policy: `namespace/name` of the policy that publishes the ranking.
-        redis: a URL, or a client of your own (`Redis`, `RedisCluster`, `Sentinel.master_for()`). None: `fallback` only.
-        fallback: endpoints to use, all alike, until a ranking was read.
-        wait_seconds: how long the constructor may wait for the first ranking. It never raises for want of one: `pick()` does.
+        redis: a URL or a client (`Redis`, `RedisCluster`, `Sentinel.master_for()`). With None, only `fallback` is used.
+        fallback: endpoints to use with equal weights until a ranking has been read.
+        wait_seconds: how long the constructor waits for the first ranking. It does not raise if none arrives.
         choices: how many endpoints each pick compares.
-        share_inflight: share in-flight counts with the other clients, by heartbeats: 40 a second for a few clients, rarer the more there are.
-        last_good_seconds: how long the weights of a ranking are followed once no newer one comes.
-        poll_seconds: how often the ranking is read besides when a change is announced.
+        share_inflight: whether to share in-flight counts with other clients, with up to 40 heartbeats a second.
+        last_good_seconds: how long a ranking's weights apply when no newer ranking arrives.
+        poll_seconds: how often the ranking is read in addition to change notifications.
 
     Raises:
         ValueError: `policy` is not `namespace/name`, or `redis` is not a Redis URL.
@@ -80,31 +80,34 @@ class Balancer(BalancerBase):
     def pick(
         self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1, wait_seconds: float = 0.0
     ) -> Ticket:
-        """Choose an endpoint for one request and count the request on it until the ticket is released.
-
-        Takes microseconds, and waits for nothing unless told to.
+        """Choose an endpoint for one request, and count it as in flight until the ticket is released.
 
         Args:
             exclude, key, cost: see `BalancerBase.pick`.
-            wait_seconds: how long to wait for a server when the service has none, for example because it sleeps: it is woken.
+            wait_seconds: how long to wait if there is no server. Waiting scales a service up from zero.
 
         Raises:
-            NoEndpoints: none is known by then, or all are excluded.
-            ValueError: `cost` is not a finite number above 0, or `wait_seconds` negative or not finite.
+            NoEndpoints: no endpoint is known in time, or all are excluded.
+            ValueError: `cost` is not a finite number above 0, or `wait_seconds` is negative or not finite.
         """
         if wait_seconds:
             wait(self, wait_seconds)
         return super().pick(exclude=exclude, key=key, cost=cost)
 
     def _start_thread(self) -> _RedisSync:
+        """Start the background thread that syncs with Redis, and return its worker."""
         follower = _RedisSync(self._session, self._redis, self._poll_seconds)
-        # The thread knows the follower only, so that a balancer that is not used any more is collected, and stops it.
+        # The thread has no reference to the balancer, so an unused balancer is collected, which stops the thread.
         self._stop = weakref.finalize(self, follower.stopping.set)
         self._follower = follower
         threading.Thread(target=follower.run, name=f"trimtab {self.policy}", daemon=True).start()
         return follower
 
     def _start_sync(self) -> None:
+        """Start the background thread, and wait for a ranking if the cached one is stale.
+
+        In a uWSGI master, which must not start threads, read the ranking once instead.
+        """
         is_stale = self._feed.unread_seconds(self._core.clock()) > 2.0 * self._poll_seconds
         if uwsgi.is_preforking():
             if is_stale:
@@ -112,14 +115,16 @@ class Balancer(BalancerBase):
             return
         with self._starting:
             follower = self._follower or self._start_thread()
-        if is_stale:  # not after a fork of a process that follows
+        if is_stale:  # false after a fork of a process that was syncing
             follower.ready.wait(self._wait_seconds)
         self._needs_start = False
 
     def _is_syncing(self) -> bool:
+        """Return whether the background thread has been started and not closed."""
         return self._follower is not None
 
     def _after_fork(self) -> None:
+        """Reset the balancer in a forked child, so that the next pick starts a new background thread."""
         super()._after_fork()
         self._starting = threading.Lock()
         if self._stop is not None:
@@ -129,14 +134,18 @@ class Balancer(BalancerBase):
             self._needs_start = True
 
     def close(self, timeout_seconds: float = 2.0) -> None:
-        """Stop following Redis and take back this client's counts; waits at most `timeout_seconds`. Picks still work."""
-        follower, self._follower, self._needs_start = self._follower, None, False
+        """Stop the background thread and withdraw the shared counts, waiting up to `timeout_seconds`. Picks still
+        work.
+        """
+        follower = self._follower
+        self._follower = None
+        self._needs_start = False
         if follower is not None:
             follower.stopping.set()
             follower.stopped.wait(timeout_seconds)
 
     def __enter__(self) -> Self:
-        if self._follower is None and self._redis is not None:  # after close(): the next pick starts to follow again
+        if self._follower is None and self._redis is not None:  # after close(): the next pick restarts the sync
             self._needs_start = True
         return self
 
@@ -147,7 +156,7 @@ class Balancer(BalancerBase):
 
 
 class _RedisSync:
-    """The background thread's work: read the ranking, listen for changes, beat. Never dies of an error."""
+    """The background worker that reads the ranking, listens for changes and sends heartbeats."""
 
     def __init__(self, session: Session, redis: Any, poll_seconds: float) -> None:
         self._session = session
@@ -160,14 +169,15 @@ class _RedisSync:
         self.stopping = threading.Event()
         self.stopped = threading.Event()
         self.ready = threading.Event()
-        """Set once a ranking is in use, or once Redis had its chance and there is a fallback."""
+        """Set once a ranking is in use, or after the first attempt to read one if there is a fallback."""
 
     def run(self) -> None:
+        """Sync with Redis until stopped, retrying with backoff after any error, and then clean up."""
         try:
             while not self.stopping.is_set():
                 try:
                     self._sync()
-                except Exception as error:  # noqa: BLE001 - whatever it was, requests go on and it is tried again
+                except Exception as error:  # noqa: BLE001 - the sync must survive any error
                     wait = self._session.on_error(error)
                     self._signal_if_ready()
                     self.stopping.wait(wait)
@@ -176,7 +186,7 @@ class _RedisSync:
             self.stopped.set()
 
     def read_once(self) -> None:
-        """Read the ranking once, without a thread."""
+        """Read the ranking once in the calling thread, recording any error instead of raising it."""
         try:
             self._read_ranking()
         except Exception as error:  # noqa: BLE001 - as in `run`
@@ -186,6 +196,7 @@ class _RedisSync:
                 self._client.close()
 
     def _sync(self) -> None:
+        """Read the ranking, subscribe to its changes, and keep polling until stopped or until Redis fails."""
         clock = self._session.core.clock
         channel = self._session.keys.changed
         self._read_ranking()
@@ -200,7 +211,7 @@ class _RedisSync:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
         clock = self._session.core.clock
         listening = self._try_subscribe(subscription)
-        read_at = clock()  # again: a change may have come between the first read and the subscription
+        read_at = clock()  # read again, in case it changed before the subscription
         beat_at = clock()
         while not self.stopping.is_set():
             if clock() >= beat_at or self._session.needs_heartbeat():
@@ -217,13 +228,15 @@ class _RedisSync:
                 read_at = clock()
 
     def _try_subscribe(self, subscription: Subscription) -> bool:
+        """Subscribe to ranking changes. Return False if Redis denies it, so that the caller polls instead."""
         try:
             subscription.receive(CALL_SECONDS)
         except NoPermissionError:
-            return False  # polling will do
+            return False
         return True
 
     def _read_ranking(self) -> None:
+        """Read the ranking from Redis and apply it, using a plain GET if scripts are not permitted."""
         key = self._session.keys.ranking
         if not self._plain_get:
             try:
@@ -236,6 +249,7 @@ class _RedisSync:
         self._signal_if_ready()
 
     def _send_heartbeat(self) -> None:
+        """Exchange in-flight counts with other clients through Redis, unless sharing is off, suspended or denied."""
         if self._sends_heartbeats and not self._session.is_suspended():
             try:
                 if self._session.is_row_current():
@@ -247,6 +261,7 @@ class _RedisSync:
                 self._sends_heartbeats = False
 
     def _send_wake_request(self) -> None:
+        """Write a scale-up request to Redis if callers are waiting for a server and one is due."""
         if (since := self._session.next_wake_request()) is not None:
             try:
                 self._client.set(self._session.keys.wanted, since, ex=WANTED_SECONDS)
@@ -254,21 +269,24 @@ class _RedisSync:
                 self._session.disable_wake_requests(error)
 
     def _run_heartbeat_script(self, *arguments: Any) -> Any:
+        """Run the heartbeat script with EVALSHA, falling back to EVAL, and return its reply."""
         key = self._session.keys.inflight
         if self._use_evalsha:
             try:
                 return self._client.evalsha(SHA, 1, key, *arguments)
             except NoScriptError:
-                pass  # EVAL brings it along, and the server keeps it
+                pass  # EVAL below also caches the script
             except NoPermissionError:
                 self._use_evalsha = False
         return self._client.eval(SCRIPT, 1, key, *arguments)
 
     def _signal_if_ready(self) -> None:
+        """Wake the callers that wait for startup, if any endpoint is known."""
         if self._session.core.names():
             self.ready.set()
 
     def _shut_down(self) -> None:
+        """Delete this client's heartbeat row and close the Redis client if we created it, ignoring errors."""
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
             if self._sends_heartbeats:
                 self._run_heartbeat_script(*self._session.heartbeat.removal_arguments())

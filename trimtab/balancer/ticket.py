@@ -1,33 +1,46 @@
-"""One request's claim on one endpoint: counted from `pick()` until it is released, on every way out."""
+"""The ticket that counts one request as in flight on an endpoint, from `pick()` until its release."""
 
 from __future__ import annotations
 
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from trimtab.balancer.health import Endpoint
-    from trimtab.balancer.selector import Selector
+from trimtab.balancer.health import Endpoint
+
+
+class TicketIssuer(Protocol):
+    """The operations that a ticket needs from the selector that issued it."""
+
+    generation: int
+
+    def release(self, ticket: Ticket, ok: bool | None, seconds: float | None) -> None:
+        """Stop counting a ticket as in flight, and record its latency and outcome."""
+
+    def release_with_status(self, ticket: Ticket, status: int) -> None:
+        """Release a ticket, deriving the outcome from an HTTP status."""
+
+    def drop(self, ticket: Ticket) -> None:
+        """Queue a garbage-collected ticket for release."""
 
 
 class Ticket:
-    """What `pick()` returns. Use it in `with` or `async with`, which give the endpoint, or call `release()` yourself.
+    """One request in flight. Use it in `with` or `async with`, which yield the endpoint, or call `release()`.
 
-    Leaving the block counts as a success; an exception as a failure; a cancellation, `GeneratorExit` or `KeyboardInterrupt`
-    as neither, except that the endpoint is known to need longer than it was given. A ticket that is dropped without
-    being released is released when it is collected. Only the first release counts.
+    Leaving the block records a success, and an exception records a failure. Cancellation, `GeneratorExit` and
+    `KeyboardInterrupt` record only a lower bound of the latency. A ticket that is garbage-collected is released too.
+    Only the first release counts.
 
     Attributes:
-        endpoint: how to reach it, as published.
-        started: seconds on the balancer's monotonic clock when it was picked.
-        met: requests in flight that it met there, as far as was known.
-        cost: what it counts as, in usual requests.
-        open: whether it is still counted as in flight.
+        endpoint: the published address.
+        started: the monotonic time of the pick, in seconds.
+        met: the known requests in flight on the endpoint at that time.
+        cost: the request's relative size, where 1 is typical.
+        open: whether it still counts as in flight.
     """
 
     __slots__ = ("_core", "cost", "endpoint", "generation", "met", "open", "slot", "started")
 
-    def __init__(self, core: Selector, slot: Endpoint, started: float, cost: float = 1) -> None:
+    def __init__(self, core: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
         self._core = core
         self.slot = slot
         self.endpoint = slot.name
@@ -38,19 +51,19 @@ class Ticket:
         self.open = False
 
     def release(self, ok: bool | None = True, seconds: float | None = None) -> None:
-        """The request is over.
+        """Stop counting the request as in flight, and record its outcome.
 
         Args:
-            ok: whether the endpoint served it; None when that cannot be told (given up, or the caller's own mistake).
-            seconds: how long it took; by default, the time since it was picked.
+            ok: whether the endpoint served it; None if it was abandoned or the caller was at fault.
+            seconds: its latency; by default, the time since the pick.
         """
         self._core.release(self, ok, seconds)
 
     def release_with_status(self, status: int) -> None:
         """Release the ticket, and judge the endpoint by the HTTP status of its response.
 
-        429 and 5xx count as failures. Other 4xx responses count as failures only on an endpoint that returns far more of
-        them than the others, such as one with the wrong model.
+        429 and 5xx count as failures. Other 4xx responses count as failures only on an endpoint that returns far more
+        of them than the others, such as one with the wrong model.
         """
         self._core.release_with_status(self, status)
 
@@ -79,7 +92,7 @@ class Ticket:
 
 
 def outcome_of_exception(kind: type[BaseException] | None) -> bool | None:
-    """What leaving a block with this exception type says of the endpoint: True, False, or None for neither."""
+    """Map an exception type to a request's outcome: True for none, False for an error, None for a cancellation."""
     if kind is None:
         return True
     return False if issubclass(kind, Exception) else None

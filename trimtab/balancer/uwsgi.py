@@ -1,7 +1,7 @@
-"""uWSGI loads a program once, and its workers are copies of that process.
+"""Support for uWSGI, which loads the application once and then forks its workers.
 
-It makes them without Python's own `fork`, so no hook is called. A thread that runs before is in no copy, and a copy that is made while the thread
-holds the interpreter's lock hangs for ever. So nothing is started while uWSGI loads the program.
+It forks without running Python's hooks, and a fork while another thread holds the GIL hangs the worker. So no thread is
+started while uWSGI loads the application.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from typing import Any
 
 
 def _uwsgi_module() -> Any:
-    """Exists in uWSGI's processes only."""
+    """Return the `uwsgi` module, or None if this process does not run under uWSGI."""
     return sys.modules.get("uwsgi")
 
 
 def is_preforking() -> bool:
-    """Whether this is uWSGI before it copies itself."""
+    """Return whether this is a uWSGI master process that has yet to fork its workers."""
     uwsgi = _uwsgi_module()
     return uwsgi is not None and not (uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler())
 
 
 def threading_advice() -> str:
-    """What uWSGI needs so that threads run between requests, one line; empty when it has that, or is not there."""
+    """Return advice to enable threads if uWSGI would block background threads, or "" otherwise."""
     uwsgi = _uwsgi_module()
     if uwsgi is None or any(name in uwsgi.opt for name in ("enable-threads", "threads", "gevent")):
         return ""

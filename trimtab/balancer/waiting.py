@@ -1,4 +1,4 @@
-"""Waiting for a service's first server, in threads and in event loops. While anybody waits, Redis is told of it, and Trimtab wakes the service."""
+"""Waiting for a service's first server. While anyone waits, the balancer requests a scale-up from zero."""
 
 from __future__ import annotations
 
@@ -9,19 +9,16 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from trimtab.balancer.ticket import Ticket
 
-if TYPE_CHECKING:
-    from trimtab.balancer.base import BalancerBase
-
 MAX_BLOCK_SECONDS = 3600.0
-"""What threads can be told to sleep for has an end."""
+"""The longest single wait of a thread, because `Event.wait` rejects very large timeouts."""
 
 
 class ServerWaiters:
-    """Those who wait, each as what to call when there are servers."""
+    """The callbacks of the callers that are waiting for a server. It is truthy while there are any."""
 
     def __init__(self) -> None:
         self._callbacks: dict[object, Callable[[], object]] = {}
@@ -31,7 +28,7 @@ class ServerWaiters:
 
     @contextmanager
     def one(self, callback: Callable[[], object]) -> Iterator[None]:
-        """One more, for as long as the block lasts. Any thread may call it."""
+        """Register `callback` for the duration of the `with` block, to be called when servers become available."""
         token = object()
         self._callbacks[token] = callback
         try:
@@ -40,14 +37,25 @@ class ServerWaiters:
             self._callbacks.pop(token, None)
 
     def arrived(self) -> None:
-        """There are servers."""
+        """Call every waiter's callback, because servers are now available."""
         for callback in list(self._callbacks.values()):
             with suppress(RuntimeError):  # its event loop was closed
                 callback()
 
 
+class ServerSource(Protocol):
+    """The part of a balancer that is needed to wait for a server."""
+
+    @property
+    def waiting(self) -> ServerWaiters:
+        """The callers that are waiting for a server."""
+
+    def lacks_servers(self) -> bool:
+        """Return whether there is no server yet, but one may still arrive."""
+
+
 class PendingPick:
-    """What `AsyncBalancer.pick(wait_seconds=...)` returns: `await` it for the ticket, or use it in `async with`, which gives the endpoint."""
+    """A pick that first waits for a server. `await` yields its ticket, and `async with` yields the endpoint."""
 
     __slots__ = ("_pick", "_ticket")
 
@@ -69,8 +77,8 @@ class PendingPick:
             self._ticket.__exit__(kind, error, trace)
 
 
-def wait(balancer: BalancerBase, seconds: float) -> None:
-    """Block until there is a server to send requests to, at most so long. Returns at once if there is one, or if nobody would tell of one.
+def wait(balancer: ServerSource, seconds: float) -> None:
+    """Block for up to `seconds` until the balancer has a server. Return at once if it is not syncing with Redis.
 
     Raises:
         ValueError: `seconds` is negative or not finite.
@@ -85,12 +93,13 @@ def wait(balancer: BalancerBase, seconds: float) -> None:
             available.clear()
 
 
-async def wait_async(balancer: BalancerBase, seconds: float) -> None:
-    """The same for asyncio, with either form of balancer."""
+async def wait_async(balancer: ServerSource, seconds: float) -> None:
+    """Wait asynchronously for up to `seconds` until the balancer has a server, unless it is not syncing with Redis."""
     deadline = _deadline(seconds)
     if not seconds or not balancer.lacks_servers():
         return
-    available, loop = asyncio.Event(), asyncio.get_running_loop()
+    available = asyncio.Event()
+    loop = asyncio.get_running_loop()
     with balancer.waiting.one(lambda: loop.call_soon_threadsafe(available.set)):
         while balancer.lacks_servers() and (remaining := deadline - time.monotonic()) > 0:
             with suppress(TimeoutError):
@@ -100,6 +109,7 @@ async def wait_async(balancer: BalancerBase, seconds: float) -> None:
 
 
 def _deadline(seconds: float) -> float:
+    """Return the monotonic time `seconds` from now. Raise ValueError if `seconds` is negative or not finite."""
     if not 0 <= seconds < math.inf:
         raise ValueError(f"wait_seconds is {seconds}; it must be a finite number, 0 or more")
     return time.monotonic() + seconds

@@ -1,4 +1,4 @@
-"""The endpoints of one ranking, laid out so that drawing one by weight is a single bisection. One per publish."""
+"""The endpoints of one ranking, arranged so that a weighted random draw is a single bisection."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from trimtab.balancer.health import Endpoint
 from trimtab.balancer.service_time import QUEUE_OFFSET
 
 _EXTRA_DRAWS = 4
+"""A group is sampled instead of scanned if it is this many times larger than the requested sample."""
 _CROWDED_UTILISATION = 0.7
-"""Up to this utilisation a request goes where it is served soonest. Beyond it, slow servers get more than their weight: a place of theirs that
-stays empty is missed by those who wait for the fast ones."""
+"""Utilisation above which slow servers get more than their weight, trading latency for use of all capacity."""
 _MAX_POWER_REDUCTION = 0.2
-"""How much of the weights' power is gone when all are full."""
+"""Reduction of the weight exponent at full utilisation. A larger one spreads load more evenly."""
 
 
 class WeightedTable:
-    """Draws endpoints in proportion to their weight.
+    """The endpoints of one ranking, with cumulative distributions for drawing them.
 
     Args:
         endpoints: all endpoints of the ranking, best first, with their weights set.
@@ -29,23 +29,23 @@ class WeightedTable:
     def __init__(self, endpoints: Sequence[Endpoint], utilisation: float | None = None) -> None:
         self.endpoints = tuple(endpoints)
         self.serving = tuple(e for e in endpoints if e.weight > 0.0)
-        """Weight above 0: what requests go to."""
+        """The endpoints with positive weight, which receive requests."""
         self.unweighted = tuple(e for e in endpoints if e.weight <= 0.0)
         """Weight 0 (ejected, warming): used only when nothing else is left."""
         self.by_weight = self.by_cost = self._distribution([e.weight for e in self.serving])
-        """(endpoints, cumulative bounds, total): what a choice's inner loop needs; `level` by weight alone, `drawing` by what `tilt` was told
-        since. Replaced whole, so that they may be read without a lock."""
+        """Distributions as (endpoints, cumulative bounds, total), replaced as a whole so that reads need no lock."""
         crowded = min(max((utilisation or 0.0) - _CROWDED_UTILISATION, 0.0) / (1.0 - _CROWDED_UTILISATION), 1.0)
         self.queue_offset = 1.0 + QUEUE_OFFSET * (1.0 - crowded)
-        """What counts as ahead of a request besides those in flight, while counts are shared: itself, and `speed.QUEUE_OFFSET` while there is room."""
+        """Added to the shared in-flight count: the request itself, and `QUEUE_OFFSET` while servers have room."""
         self.weight_exponent = 1.0 - _MAX_POWER_REDUCTION * crowded
-        """What weights are raised to then."""
+        """The exponent applied to weights when shared counts are used."""
 
     def update_cost_distribution(self) -> None:
-        """From now on draw by what a request costs."""
+        """Rebuild `by_cost`, so that endpoints are drawn in inverse proportion to their current cost."""
         self.by_cost = self._distribution([1.0 / e.scale for e in self.serving])
 
     def _distribution(self, weights: Sequence[float]) -> tuple[tuple[Endpoint, ...], list[float], float]:
+        """Return (serving endpoints, cumulative bounds, total) for drawing by these weights with `bisect`."""
         cumulative = list(accumulate(weights))
         total = cumulative[-1] if cumulative else 0.0
         # Without the last bound, rounding can never lead past the last endpoint.
@@ -54,9 +54,9 @@ class WeightedTable:
     def sample_excluding(
         self, exclude: frozenset[str], random: Callable[[], float], sample_size: int
     ) -> list[Endpoint]:
-        """About `sample_size` endpoints, at random, that are not excluded: with weight if there are any, else those without.
+        """Return endpoints that are not excluded, using those without weight only if no others remain.
 
-        All of the group when it has at most `sample_size`; empty only when every endpoint is excluded.
+        A large group is sampled down to about `sample_size`. The result is empty only if every endpoint is excluded.
         """
         for group in (self.serving, self.unweighted):
             if len(group) > _EXTRA_DRAWS * sample_size:

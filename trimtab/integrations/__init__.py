@@ -1,1 +1,1 @@
-"""Adapters for HTTP clients, each an optional extra: `trimtab[httpx]`, `trimtab[httpx2]`, `trimtab[requests]`; and a callback for LiteLLM."""
+"""Load-balancing adapters for httpx, httpx2 and requests (each an optional extra), and a callback for LiteLLM."""

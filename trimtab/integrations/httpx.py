@@ -1,9 +1,9 @@
-"""Transports for httpx that send each request to the endpoint that a balancer picks. Needs `pip install trimtab[httpx]`.
+"""Load-balancing transports for httpx. They need `pip install trimtab[httpx]`.
 
-client = httpx.Client(transport=BalancedTransport(balancer), base_url="http://model-service")
+    client = httpx.Client(transport=BalancedTransport(balancer), base_url="http://model-service")
 
-The host in the URL is a name for the service; it is replaced by the endpoint's scheme, host, port and path, and so is the Host header.
-A request counts as in flight until its response is closed, so a streamed answer counts until its last token.
+The URL's host only names the service. The endpoint's scheme, host, port and path replace it, also in the Host header. A
+request counts as in flight until its response is closed, so a stream counts until its last token.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from trimtab.integrations import transport
 
 
 class _Body(transport.Body, httpx.SyncByteStream):
-    pass
+    """The ticket-releasing response body as an httpx stream."""
 
 
 class _AsyncBody(transport.AsyncBody, httpx.AsyncByteStream):
-    pass
+    """The ticket-releasing response body as an async httpx stream."""
 
 
 class BalancedTransport(transport.Transport, httpx.BaseTransport):
-    """For `httpx.Client`; its arguments are those of `transport.Transport`."""
+    """A load-balancing transport for `httpx.Client`. See `transport.Transport` for the arguments."""
 
     http = httpx
     body = _Body
 
 
 class AsyncBalancedTransport(transport.AsyncTransport, httpx.AsyncBaseTransport):
-    """For `httpx.AsyncClient`; the same."""
+    """A load-balancing transport for `httpx.AsyncClient`. See `transport.Transport` for the arguments."""
 
     http = httpx
     body = _AsyncBody

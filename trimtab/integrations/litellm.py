@@ -1,11 +1,11 @@
-"""A callback for LiteLLM: each request goes to the deployment that a balancer picks. Needs LiteLLM, and two settings of its process.
+"""A LiteLLM callback that routes each request to the deployment that a balancer picks.
 
     litellm_settings:
       callbacks: trimtab.integrations.litellm.routing
 
-`TRIMTAB_POLICY` is `namespace/name` of the policy that publishes the ranking, `TRIMTAB_REDIS_URL` where it does so. A deployment belongs to the
-ranking if the host and port of its `api_base` do. The others of its model group keep their share of the requests. With `TRIMTAB_WAIT_SECONDS`
-requests wait so long at most for a service that sleeps.
+`TRIMTAB_POLICY` names the policy as `namespace/name`, and `TRIMTAB_REDIS_URL` its Redis. `TRIMTAB_WAIT_SECONDS` is how
+long requests wait for a cold start. A deployment is balanced if the host and port of its `api_base` are in the ranking;
+the other deployments of its model group keep their share of the requests.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _METADATA_KEY = "trimtab"
 
 
 class _TicketCarrier(str):
-    """Carries a ticket in a request's metadata, where logs show the endpoint. A request that ends unreported takes it along, and is uncounted.
+    """The endpoint's name in a request's metadata, carrying the ticket, which is released if the request is dropped.
 
     Attributes:
-        ticket: of the newest attempt.
-        request: LiteLLM's name of the request; callers may give many requests the same metadata.
-        tried: endpoints of the attempts before.
+        ticket: the ticket of the latest attempt.
+        request: LiteLLM's trace id, because callers may reuse one metadata dict for many requests.
+        tried: the endpoints of earlier attempts.
     """
 
     __slots__ = ("request", "ticket", "tried")
@@ -51,11 +51,11 @@ class _TicketCarrier(str):
 
 
 class Routing(CustomLogger):  # type: ignore[misc]
-    """Leaves LiteLLM one deployment to choose from, and counts the request on it until LiteLLM reports its end.
+    """A callback that narrows LiteLLM's choice to one deployment, and counts the request until it ends.
 
     Args:
-        balancer: either form.
-        wait_seconds: how long a request waits for a server when the service has none, for example because it sleeps.
+        balancer: a `Balancer` or an `AsyncBalancer`.
+        wait_seconds: how long a request waits if there is no server, as during a cold start.
     """
 
     logs_every_failed_attempt = True
@@ -68,7 +68,7 @@ class Routing(CustomLogger):  # type: ignore[misc]
         self._has_warned = False
 
     def pre_call_check(self, deployment: dict[str, Any]) -> None:
-        """Warn once that a synchronous call was not balanced. LiteLLM calls this hook for those only, after its own choice."""
+        """Warn once that a synchronous call was not balanced. LiteLLM calls this hook only for synchronous calls."""
         if self._has_warned:
             return
         ranked = {_host_and_port(endpoint) for endpoint in self._balancer.status().endpoints} - {None}
@@ -88,7 +88,10 @@ class Routing(CustomLogger):  # type: ignore[misc]
         request_kwargs: dict[str, Any] | None = None,
         parent_otel_span: Any = None,  # noqa: ARG002
     ) -> list[dict[str, Any]]:
-        """LiteLLM asks before each attempt which of a model group's deployments may take it."""
+        """Narrow a model group's deployments for one attempt to the one that the balancer picks.
+
+        Deployments outside the ranking are returned instead for their proportional share of the requests.
+        """
         request = request_kwargs or {}
         metadata = _metadata(request)
         tried = _fail_previous_attempt(request, metadata)
@@ -98,7 +101,7 @@ class Routing(CustomLogger):  # type: ignore[misc]
         candidates = [(known.get(_host_and_port(d["litellm_params"].get("api_base"))), d) for d in healthy_deployments]
         ranked = {endpoint for endpoint, _ in candidates if endpoint is not None}
         unranked = [d for endpoint, d in candidates if endpoint is None]
-        if not ranked or random.random() * len(candidates) < len(unranked):  # noqa: S311 - nothing to guess
+        if not ranked or random.random() * len(candidates) < len(unranked):  # noqa: S311 - not security-sensitive
             return unranked
         try:
             ticket = self._balancer.pick(
@@ -107,21 +110,23 @@ class Routing(CustomLogger):  # type: ignore[misc]
         except NoEndpoints:  # the ranking changed in between
             return healthy_deployments
         carrier = metadata[_METADATA_KEY] = _TicketCarrier(ticket.endpoint)
-        carrier.ticket, carrier.request, carrier.tried = ticket, request.get("litellm_trace_id"), tried
+        carrier.ticket = ticket
+        carrier.request = request.get("litellm_trace_id")
+        carrier.tried = tried
         return [d for endpoint, d in candidates if endpoint == ticket.endpoint]
 
     async def async_log_success_event(self, kwargs: Mapping[str, Any], *_: Any, **__: Any) -> None:
-        """An answer is complete; a streamed one, too."""
+        """Release the request's ticket as a success, once the response or stream is complete."""
         _release_ticket(_metadata(kwargs.get("litellm_params") or {}), HTTPStatus.OK)
 
     async def async_log_failure_event(self, kwargs: Mapping[str, Any], *_: Any, **__: Any) -> None:
-        """An attempt failed."""
+        """Release the ticket of a failed attempt, with the HTTP status of its error."""
         _release_ticket(_metadata(kwargs.get("litellm_params") or {}), _status_of(kwargs.get("exception")))
 
     async def async_post_call_failure_hook(
         self, request_data: Mapping[str, Any], original_exception: BaseException, *_: Any, **__: Any
     ) -> None:
-        """The proxy gives a request up. Of its attempts, LiteLLM may have reported the first one only."""
+        """Release the ticket when the proxy gives up on a request, as LiteLLM may not report its last attempt."""
         _release_ticket(_metadata(request_data), _status_of(original_exception))
 
 
@@ -132,7 +137,7 @@ def _status_of(error: object) -> int:
 
 
 def _fail_previous_attempt(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> frozenset[str]:
-    """The endpoints where this request failed before. What LiteLLM did not report of that ends here."""
+    """Release the ticket of this request's previous attempt as failed, and return all endpoints tried so far."""
     carrier = metadata.get(_METADATA_KEY)
     if (
         not isinstance(carrier, _TicketCarrier)
@@ -145,24 +150,26 @@ def _fail_previous_attempt(request: Mapping[str, Any], metadata: Mapping[str, An
 
 
 def _release_ticket(metadata: Mapping[str, Any], status: int) -> None:
+    """Release the ticket in a request's metadata with an HTTP status, if there is one."""
     carrier = metadata.get(_METADATA_KEY)
     if isinstance(carrier, _TicketCarrier):
         carrier.ticket.release_with_status(status)
 
 
 def _metadata(request: Mapping[str, Any]) -> dict[str, Any]:
-    """What LiteLLM keeps with a request from its choice to its end."""
+    """Return the metadata dict that LiteLLM carries along with a request, or an empty one."""
     candidates = [request.get(name) for name in ("litellm_metadata", "metadata")]
     return next((metadata for metadata in candidates if metadata), {})
 
 
 def _session_key(request: Mapping[str, Any], metadata: Mapping[str, Any]) -> str | None:
+    """Return the session affinity key from the session header or the metadata's `session_id`, or None."""
     headers = (request.get("proxy_server_request") or {}).get("headers") or {}
     return headers.get(SESSION_HEADER) or metadata.get("session_id")
 
 
 def _host_and_port(url: str | None) -> tuple[str | None, int | None] | None:
-    """Host and port; None for what is no address."""
+    """Return a URL's (host, port), using the scheme's default port, or None if it is not an HTTP address."""
     try:
         parts = parse_endpoint(url or "")
         port = parts.port
@@ -172,6 +179,7 @@ def _host_and_port(url: str | None) -> tuple[str | None, int | None] | None:
 
 
 def _from_environment() -> Routing:
+    """Create the routing callback and its balancer from the TRIMTAB_* environment variables."""
     policy = os.environ.get("TRIMTAB_POLICY", "")
     if not policy:
         raise TrimtabError("TRIMTAB_POLICY is not set; it is namespace/name of the policy that publishes the ranking")
@@ -183,7 +191,7 @@ def _from_environment() -> Routing:
 
 
 def __getattr__(name: str) -> Any:
-    """`routing` is made when LiteLLM asks for it: a program that makes its own needs no settings."""
+    """Create `routing` on first access, so that importing this module needs no environment variables."""
     if name != "routing":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = callback = _from_environment()

@@ -1,4 +1,4 @@
-"""What the HTTP integrations share about a response: when it is retried, and how its end releases the ticket."""
+"""Response handling that the HTTP integrations share: retrying refusals, and releasing the ticket."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 
 
 class ResponseOutcome:
-    """Follows the body of one response, and releases the ticket at the first of: an error event, an exception, the end."""
+    """An observer of one response body, which releases the ticket on an error event, an exception or the end."""
 
     def __init__(self, ticket: Ticket, status: int, content_type: str | None) -> None:
         self._ticket = ticket
@@ -20,7 +20,7 @@ class ResponseOutcome:
         self._scanner = ErrorEventScanner() if is_event_stream(content_type) else None
 
     def received(self, chunk: bytes) -> None:
-        """Look at the next part of the body."""
+        """Scan a chunk of the body, and release the ticket with an error status if it contains an error event."""
         if self._scanner is not None and (status := self._scanner.scan(chunk)):
             self._ticket.release_with_status(status)
 

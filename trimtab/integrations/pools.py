@@ -1,7 +1,7 @@
-"""Connections of httpx and httpx2, in one pool for each endpoint.
+"""One httpx or httpx2 connection pool per endpoint.
 
-The libraries' own pool looks through all of its connections for each request, and closes idle ones while it has more than its limit in all. Before a
-fleet with hundreds of connections, nearly every request would open a new one.
+The libraries' own pool scans all its connections for each request, and closes idle ones when it exceeds its total
+limit. With hundreds of connections to a fleet, nearly every request would open a new one.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from trimtab.balancer.base import BalancerBase
 
 
 class Pools:
-    """Transports by endpoint.
+    """A set of HTTP transports, one per endpoint.
 
     Args:
-        http: httpx or httpx2.
-        kind: the library's transport, of which each endpoint gets one.
-        balancer: knows which endpoints there are.
-        given: a transport of the caller's, for all endpoints; then none is made.
+        http: the httpx or httpx2 module.
+        kind: the transport class to instantiate for each endpoint.
+        balancer: the source of the current endpoints.
+        given: the caller's own transport, which is then used for all endpoints.
     """
 
     def __init__(self, http: Any, kind: Callable[..., Any], balancer: BalancerBase, given: Any = None) -> None:
-        self._balancer, self._kind, self._given = balancer, kind, given
+        self._balancer = balancer
+        self._kind = kind
+        self._given = given
         self._pools: dict[str, Any] = {}
         self._grown = False
         if given is None:
@@ -32,7 +34,7 @@ class Pools:
             self._options = {"verify": http.create_ssl_context(), "limits": limits}
 
     def of(self, endpoint: str) -> Any:
-        """What sends requests to this endpoint."""
+        """Return the transport for an endpoint, creating it on first use."""
         if self._given is not None:
             return self._given
         pool = self._pools.get(endpoint)
@@ -42,7 +44,10 @@ class Pools:
         return pool
 
     def left(self) -> list[Any]:
-        """Those of endpoints that have left the ranking and answer nothing any more, to be closed. Only looked for when an endpoint has come."""
+        """Remove and return the idle transports of endpoints that have left the ranking, for the caller to close.
+
+        The check runs only after a transport has been added.
+        """
         if not self._grown:
             return []
         self._grown = False
@@ -51,5 +56,5 @@ class Pools:
         return [pool for name in gone if (pool := self._pools.pop(name, None)) is not None]
 
     def all(self) -> list[Any]:
-        """Every transport."""
+        """Return all transports."""
         return [self._given] if self._given is not None else list(self._pools.values())

@@ -1,9 +1,9 @@
-"""An adapter for requests that sends each request to the endpoint that a balancer picks. Needs `pip install trimtab[requests]`.
+"""A load-balancing adapter for requests. It needs `pip install trimtab[requests]`.
 
-session.mount("http://model-service/", BalancedAdapter(balancer))
+    session.mount("http://model-service/", BalancedAdapter(balancer))
 
-The host in the URL is a name for the service; it is replaced by the endpoint's scheme, host, port and path. A request counts as in flight
-until its body was read or the response closed.
+The URL's host only names the service, and is replaced by the endpoint's scheme, host, port and path. A request counts
+as in flight until its body has been read or the response is closed.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from trimtab.integrations.target import (
 
 
 class BalancedAdapter(HTTPAdapter):
-    """Sends each request to the endpoint that `balancer` picks. Requests with the same header `x-session-id` stay at one endpoint.
+    """An adapter that sends each request to the endpoint that `balancer` picks, with affinity by `x-session-id`.
 
     Args:
-        balancer: either form: picking waits for nothing.
-        retries: how many other endpoints may be tried when the connection fails; one of them also after a 429 or 503.
-        wait_seconds: how long a request waits for a server when the service has none, for example because it sleeps.
-        options: passed on to `requests.adapters.HTTPAdapter`: `max_retries`, `pool_connections`, `pool_maxsize`, `pool_block`. What `max_retries` repeats
-            goes to another endpoint than the one that failed. There are pools for all endpoints, whatever `pool_connections` is.
+        balancer: a `Balancer` or an `AsyncBalancer`.
+        retries: how many other endpoints to try after connection failures. One of them may follow a 429 or 503.
+        wait_seconds: how long a request waits if there is no server, as during a cold start.
+        options: arguments of `HTTPAdapter`. Retries under `max_retries` go to a different endpoint, and
+            `pool_connections` grows to fit all endpoints.
 
     Raises:
-        requests.ConnectionError: no endpoint is known; and whatever requests raises.
+        requests.ConnectionError: no endpoint is known. Errors from requests pass through.
     """
 
     def __init__(self, balancer: BalancerBase, *, retries: int = 2, wait_seconds: float = 0.0, **options: Any) -> None:
@@ -56,8 +56,9 @@ class BalancedAdapter(HTTPAdapter):
         self._balancer = balancer
         self._retries = retries
         self._wait_seconds = wait_seconds
-        # urllib3 would repeat a request where it failed.
-        self._retry_policy, self.max_retries = self.max_retries, Retry(0, read=False)
+        # Take over retries, because urllib3 would retry on the endpoint that failed.
+        self._retry_policy = self.max_retries
+        self.max_retries = Retry(0, read=False)
         self._max_pools: int = options.get("pool_connections", 10)
         self._hosts: set[str] = set()
         self._resizing = Lock()
@@ -71,7 +72,7 @@ class BalancedAdapter(HTTPAdapter):
         cert: bytes | str | tuple[bytes | str, bytes | str] | None = None,
         proxies: Mapping[str, str] | None = None,
     ) -> requests.Response:
-        """One request, to as many endpoints as it takes, `retries` + 1 at most."""
+        """Send a request to a picked endpoint, retrying on other endpoints where that is safe."""
         wait(self._balancer, self._wait_seconds)
         attempts = _Attempts(request, self._balancer, self._retries, self._retry_policy)
         while True:
@@ -81,7 +82,8 @@ class BalancedAdapter(HTTPAdapter):
                 sent = _rewrite_for_endpoint(request, ticket.endpoint)
                 # Requests has looked for the service's name in NO_PROXY, not for the endpoint.
                 bypass_proxy = should_bypass_proxies(str(sent.url), (proxies or {}).get("no_proxy"))
-                used_proxies, attempt_timeout = {} if bypass_proxy else proxies, attempts.attempt_timeout(timeout)
+                used_proxies = {} if bypass_proxy else proxies
+                attempt_timeout = attempts.attempt_timeout(timeout)
                 response = super().send(
                     sent, stream=stream, timeout=attempt_timeout, verify=verify, cert=cert, proxies=used_proxies
                 )
@@ -106,7 +108,7 @@ class BalancedAdapter(HTTPAdapter):
             return response
 
     def _ensure_pool_capacity(self, endpoint: str) -> None:
-        """urllib3 keeps the pools of so many hosts only, and before a balancer each endpoint is a host."""
+        """Recreate urllib3's pool manager with room for all endpoints, if this new endpoint would not fit."""
         if endpoint in self._hosts:
             return
         with self._resizing:
@@ -118,15 +120,15 @@ class BalancedAdapter(HTTPAdapter):
 
 
 class _Attempts:
-    """The attempts of one request: where each may go, and whether there is another one.
-
-    `retry_policy` is urllib3's own, which repeats a request where it failed; here it goes elsewhere.
-    """
+    """The retry state of one request. It applies urllib3's `retry_policy`, but retries on a different endpoint."""
 
     def __init__(
         self, request: requests.PreparedRequest, balancer: BalancerBase, retries: int, retry_policy: Retry
     ) -> None:
-        self._request, self._balancer, self._retries_left, self._retry_policy = request, balancer, retries, retry_policy
+        self._request = request
+        self._balancer = balancer
+        self._retries_left = retries
+        self._retry_policy = retry_policy
         self._tried: list[str] = []
         self._last_error: Exception | None = None
         self._backoff: Callable[[], None] | None = None
@@ -134,7 +136,7 @@ class _Attempts:
         self._retry_ticket: Ticket | None = None
 
     def pick(self) -> Ticket:
-        """An endpoint that did not fail this request yet. Raises the last error when there is none."""
+        """Return a ticket for an untried endpoint after any backoff. Raise the last error if none is left."""
         if (ticket := self._retry_ticket) is not None:
             self._retry_ticket = None
             return ticket
@@ -149,7 +151,7 @@ class _Attempts:
             raise requests.ConnectionError(str(error), request=self._request) from error
 
     def attempt_timeout(self, timeout: Any) -> Any:
-        """The caller's timeout, with less time to connect while there is another endpoint: a number stands for connecting, too."""
+        """Return the caller's timeout, with the connect timeout capped while another endpoint remains to be tried."""
         if (
             not self._retries_left
             or not has_untried_endpoint(self._balancer, self._tried)
@@ -160,7 +162,7 @@ class _Attempts:
         return CONNECT_SECONDS if connect is None else min(connect, CONNECT_SECONDS), read
 
     def retries_error(self, endpoint: str, error: BaseException) -> bool:
-        """Whether the request may be sent again after this error."""
+        """Return whether to retry the request after this exception, and if so count the retry."""
         if self._retries_left and _is_safe_to_retry(self._request, error):
             self._retries_left -= 1
             self._tried.append(endpoint)
@@ -169,7 +171,7 @@ class _Attempts:
         return isinstance(reason := _urllib3_cause(error), HTTPError) and self._consume_retry(endpoint, error=reason)
 
     def retries_response(self, endpoint: str, response: requests.Response) -> bool:
-        """Return whether the request is sent again: by the caller's `max_retries`, or else once after a refusal."""
+        """Return whether to retry after this response: under the caller's `max_retries`, or once after a 429 or 503."""
         wanted = self._retry_policy.is_retry(
             str(self._request.method), response.status_code, "retry-after" in response.headers
         )
@@ -183,6 +185,9 @@ class _Attempts:
         return False
 
     def _retries_refusal(self, endpoint: str, response: requests.Response) -> bool:
+        """Return whether to retry a 429 or 503 on another endpoint. If so, reserve that endpoint and close the
+        response.
+        """
         if not self._retries_left or not isinstance(self._request.body, bytes | str | None):
             return False
         self._retry_ticket = self._refusal_retry.take(response.status_code, [*self._tried, endpoint])
@@ -194,8 +199,11 @@ class _Attempts:
         return True
 
     def _consume_retry(self, endpoint: str, **cause: Any) -> bool:
+        """Use one retry of the caller's urllib3 policy and schedule its backoff. Return False if no retry is
+        possible.
+        """
         if not isinstance(self._request.body, bytes | str | None):
-            return False  # it must be at hand to be sent again
+            return False  # a streamed body cannot be replayed
         try:
             self._retry_policy = self._retry_policy.increment(self._request.method, self._request.url, **cause)
         except HTTPError:
@@ -206,13 +214,13 @@ class _Attempts:
 
 
 def _urllib3_cause(error: BaseException) -> Any:
-    """What urllib3 said."""
+    """Return the urllib3 error that a requests exception wraps, looking through `MaxRetryError`."""
     cause = error.args[0] if error.args else None
     return cause.reason if isinstance(cause, MaxRetryError) else cause
 
 
 def _outcome_of_error(error: BaseException) -> bool | None:
-    """Whether the endpoint failed. It did not when the pool was full, the proxy was at fault, or the request itself."""
+    """Return False if the exception is the endpoint's fault, or None if the pool, proxy or request caused it."""
     is_client_side = isinstance(error, requests.exceptions.ProxyError | ValueError) or isinstance(
         _urllib3_cause(error), EmptyPoolError
     )
@@ -220,25 +228,28 @@ def _outcome_of_error(error: BaseException) -> bool | None:
 
 
 def _rewrite_for_endpoint(request: requests.PreparedRequest, endpoint: str) -> requests.PreparedRequest:
-    base, parts = parse_endpoint(endpoint), urlsplit(str(request.url))
+    """Return a copy of the request whose URL points at `endpoint`."""
+    base = parse_endpoint(endpoint)
+    parts = urlsplit(str(request.url))
     copy = request.copy()
     copy.url = urlunsplit((base.scheme, base.netloc, join_path(base.path, parts.path), parts.query, parts.fragment))
     return copy
 
 
 def _is_safe_to_retry(request: requests.PreparedRequest, error: BaseException) -> bool:
+    """Return whether a request can be resent: it never connected, or it is idempotent and its connection broke."""
     if isinstance(error, requests.ConnectTimeout):
         return True
     if not isinstance(error, requests.ConnectionError) or isinstance(error, requests.Timeout):
         return False
     if isinstance(_urllib3_cause(error), NewConnectionError):
         return True
-    # The connection broke: perhaps the request arrived. Its body must be at hand to be sent again.
+    # The connection broke: perhaps the request arrived. A retry also needs a replayable body.
     return str(request.method) in IDEMPOTENT and isinstance(request.body, bytes | str | None)
 
 
 class _Body:
-    """urllib3's response, which releases the ticket when it was read to its end or closed; all else is passed on."""
+    """A proxy for urllib3's response that releases the ticket when the body ends or is closed."""
 
     def __init__(self, raw: Any, outcome: ResponseOutcome) -> None:
         self._raw = raw
@@ -248,7 +259,7 @@ class _Body:
         return getattr(self._raw, name)
 
     def stream(self, *args: Any, **kwargs: Any) -> Iterator[bytes]:
-        """The body in pieces."""
+        """Yield the body in chunks, and release the ticket at its end or on an error."""
         try:
             for chunk in self._raw.stream(*args, **kwargs):
                 self._outcome.received(chunk)
@@ -259,7 +270,7 @@ class _Body:
         self._outcome.ended()
 
     def read(self, *args: Any, **kwargs: Any) -> bytes:
-        """The body, or a part of it."""
+        """Read some or all of the body, and release the ticket at its end or on an error."""
         try:
             data: bytes = self._raw.read(*args, **kwargs)
         except BaseException as error:
@@ -274,11 +285,11 @@ class _Body:
         return self.stream()
 
     def close(self) -> None:
-        """Give up what was not read."""
+        """Release the ticket and close the response."""
         self._outcome.ended()
         self._raw.close()
 
     def release_conn(self) -> None:
-        """Give the connection back to the pool."""
+        """Release the ticket and return the connection to the pool."""
         self._outcome.ended()
         self._raw.release_conn()

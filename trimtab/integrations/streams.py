@@ -1,4 +1,4 @@
-"""Recognize an error event in a stream of server-sent events, whose HTTP status was 200 before anything could fail.
+"""Detection of error events in server-sent event streams, which fail after a status of 200 has been sent.
 
 The Lua filter in the gateway's `envoy.yaml` applies the same rules inside Envoy.
 """
@@ -48,6 +48,7 @@ class ErrorEventScanner:
 
 
 def _status_of(event: bytes) -> int:
+    """Return the HTTP status that an error event stands for: its 4xx code, 400 for an invalid request, or else 500."""
     if code := _CLIENT_ERROR_CODE.search(event):
         return int(code[1])
     return 400 if _CLIENT_ERROR_TYPE in event else 500

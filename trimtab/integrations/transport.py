@@ -1,4 +1,4 @@
-"""What the transports for httpx and httpx2 have in common: the two differ in their name only. Imports neither."""
+"""The shared implementation of the httpx and httpx2 transports. It imports neither library."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from trimtab.integrations.target import (
 
 
 class Attempts:
-    """The attempts of one request, whatever does the sending."""
+    """The retry state of one request, for both the sync and the async transport."""
 
     def __init__(self, http: Any, balancer: BalancerBase, request: Any, retries: int) -> None:
         self._http = http
@@ -37,7 +37,7 @@ class Attempts:
         self.ticket: Ticket
 
     def next_request(self) -> Any:
-        """The request, rewritten for a newly picked endpoint. Raises the last error when there is no other endpoint."""
+        """Pick an endpoint and return the request rewritten for it. Raise the last error if no endpoint is left."""
         request = self._request
         key = request.headers.get(SESSION_HEADER)
         try:
@@ -57,7 +57,7 @@ class Attempts:
         )
 
     def _extensions(self) -> dict[str, Any]:
-        """The request's own, with less time to connect while there is another endpoint: `timeout=8` for a request replaces the client's `connect=1`."""
+        """Return the request's httpx extensions, with the connect timeout capped while another endpoint remains."""
         extensions: dict[str, Any] = self._request.extensions
         if not self._retries_left or not has_untried_endpoint(self._balancer, self._tried):
             return extensions
@@ -79,7 +79,9 @@ class Attempts:
         return True
 
     def wrap_response(self, response: Any, body: Callable[..., Any]) -> Any:
-        """The response, whose body releases the ticket."""
+        """Return the response with its redirect rewritten and its body wrapped so that closing it releases the
+        ticket.
+        """
         if location := response.headers.get("location"):
             url = self._request.url
             service = f"{url.scheme}://{url.netloc.decode('ascii')}"
@@ -98,24 +100,27 @@ class Attempts:
         self._error = error
 
     def _outcome_of_error(self, error: BaseException) -> bool | None:
-        """Whether the endpoint failed. It did not when the pool was full, the proxy was at fault, or the request itself."""
+        """Return False if the exception is the endpoint's fault, or None if the pool, proxy or request caused it."""
         http = self._http
         client_side_errors = (http.PoolTimeout, http.ProxyError, http.LocalProtocolError, http.UnsupportedProtocol)
         failed = isinstance(error, (http.TransportError, OSError)) and not isinstance(error, client_side_errors)
         return False if failed else None
 
     def _is_safe_to_retry(self, error: Exception) -> bool:
+        """Return whether the request can be resent: it never connected, or it is idempotent and its connection
+        broke.
+        """
         http = self._http
         if isinstance(error, (http.ConnectError, http.ConnectTimeout)):
             return True  # no connection was made
         if not isinstance(error, (http.ReadError, http.WriteError, http.CloseError, http.RemoteProtocolError)):
             return False  # a read timeout, for example
-        # The connection broke: perhaps the request arrived. Its body must be at hand to be sent again.
+        # The connection broke: perhaps the request arrived. A retry also needs a replayable body.
         return self._request.method in IDEMPOTENT and isinstance(self._request.stream, http.ByteStream)
 
 
 class Body:
-    """A response's body; releases the ticket when it is closed, whatever closes it, and however far it was read."""
+    """A response body that releases the ticket when it fails or is closed."""
 
     def __init__(self, stream: Any, outcome: ResponseOutcome) -> None:
         self._stream = stream
@@ -131,7 +136,7 @@ class Body:
             raise
 
     def close(self) -> None:
-        """Give up what was not read."""
+        """Close the response stream and release the ticket."""
         try:
             self._stream.close()
         finally:
@@ -139,7 +144,7 @@ class Body:
 
 
 class AsyncBody:
-    """The same for asyncio."""
+    """An async response body that releases the ticket when it fails or is closed."""
 
     def __init__(self, stream: Any, outcome: ResponseOutcome) -> None:
         self._stream = stream
@@ -155,7 +160,7 @@ class AsyncBody:
             raise
 
     async def aclose(self) -> None:
-        """Give up what was not read."""
+        """Close the response stream and release the ticket."""
         try:
             await self._stream.aclose()
         finally:
@@ -163,16 +168,16 @@ class AsyncBody:
 
 
 class Transport:
-    """Sends each request to the endpoint that `balancer` picks. Requests with the same header `x-session-id` stay at one endpoint.
+    """A transport that sends each request to the endpoint that `balancer` picks, with affinity by `x-session-id`.
 
     Args:
-        balancer: either form: picking waits for nothing.
-        transport: what does the sending; by default one of the library's own for each endpoint.
-        retries: how many other endpoints may be tried when the connection fails; one of them also after a 429 or 503.
-        wait_seconds: how long a request waits for a server when the service has none, for example because it sleeps.
+        balancer: a `Balancer` or an `AsyncBalancer`.
+        transport: the underlying transport; by default, one of the library's own for each endpoint.
+        retries: how many other endpoints to try after connection failures. One of them may follow a 429 or 503.
+        wait_seconds: how long a request waits if there is no server, as during a cold start.
 
     Raises:
-        ConnectError: no endpoint is known; and whatever `transport` raises.
+        ConnectError: no endpoint is known. Errors from `transport` pass through.
     """
 
     http: Any
@@ -188,14 +193,14 @@ class Transport:
         self._wait_seconds = wait_seconds
 
     def handle_request(self, request: Any) -> Any:
-        """One request, to as many endpoints as it takes, `retries` + 1 at most."""
+        """Send a request to a picked endpoint, retrying on up to `retries` other endpoints where that is safe."""
         wait(self._balancer, self._wait_seconds)
         attempts = Attempts(self.http, self._balancer, request, self._retries)
         while True:
             sent = attempts.next_request()
             try:
                 response = self._pools.of(attempts.ticket.endpoint).handle_request(sent)
-            except BaseException as error:  # noqa: BLE001 - raised again in there, unless it may be retried
+            except BaseException as error:  # noqa: BLE001 - on_error re-raises unless it is retried
                 attempts.on_error(error)
             else:
                 if not attempts.retries_refusal(response):
@@ -220,13 +225,13 @@ class Transport:
             pool.__exit__(exc_type, exc_value, traceback)
 
     def close(self) -> None:
-        """Close the connections. The balancer stays: it may serve others."""
+        """Close all connection pools. The balancer stays open, because other clients may share it."""
         for pool in self._pools.all():
             pool.close()
 
 
 class AsyncTransport:
-    """The same for asyncio."""
+    """An async transport that sends each request to the endpoint that `balancer` picks. See `Transport`."""
 
     http: Any
     body: type[AsyncBody]
@@ -240,14 +245,14 @@ class AsyncTransport:
         self._wait_seconds = wait_seconds
 
     async def handle_async_request(self, request: Any) -> Any:
-        """One request, to as many endpoints as it takes, `retries` + 1 at most."""
+        """Send a request to a picked endpoint, retrying on up to `retries` other endpoints where that is safe."""
         await wait_async(self._balancer, self._wait_seconds)
         attempts = Attempts(self.http, self._balancer, request, self._retries)
         while True:
             sent = attempts.next_request()
             try:
                 response = await self._pools.of(attempts.ticket.endpoint).handle_async_request(sent)
-            except BaseException as error:  # noqa: BLE001 - raised again in there, unless it may be retried
+            except BaseException as error:  # noqa: BLE001 - on_error re-raises unless it is retried
                 attempts.on_error(error)
             else:
                 if not attempts.retries_refusal(response):
@@ -272,6 +277,6 @@ class AsyncTransport:
             await pool.__aexit__(exc_type, exc_value, traceback)
 
     async def aclose(self) -> None:
-        """Close the connections. The balancer stays: it may serve others."""
+        """Close all connection pools. The balancer stays open, because other clients may share it."""
         for pool in self._pools.all():
             await pool.aclose()

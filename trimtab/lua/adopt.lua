@@ -1,7 +1,7 @@
--- The part of next.lua that takes over what programs of earlier releases put in line, and what their lost workers had. It uses that
--- script's locals; where that says `include`, a client puts this text. Without it all else works.
+-- Included in next.lua, whose locals it uses: migrates the requests that earlier releases enqueued, and those of their
+-- lost workers. A client substitutes this text for the `include` line. Everything else works without it.
 
-local function ended(id) -- its result, of those that are kept; '' without one
+local function ended(id) -- the request's stored result, or '' if there is none
   for _, hash in ipairs(call('SMEMBERS', own .. 'results')) do
     local known = call('HGET', own .. 'results:' .. hash, id)
     if known then
@@ -11,16 +11,16 @@ local function ended(id) -- its result, of those that are kept; '' without one
   return ''
 end
 
--- Bring a request over to this form, into its line or, for a lease, as the text of one. Nil: it has ended here already.
+-- Migrate a request to this format: into the backlog or, for a lease, as lease text. Returns nil if it already ended.
 local function adopt(ticket, place, in_hand)
   local attempt, lost, cost, priority, deadline, enqueued, digest, id =
     match(ticket, '^(%d+):(%d+):(%d+):(%-?%d+):(%d+):(%d+):(%w+):(.*)$')
-  if not id or #enqueued ~= 16 then -- the first form had neither `lost` nor `digest`
+  if not id or #enqueued ~= 16 then -- format 1 had neither `lost` nor `digest`
     attempt, cost, priority, deadline, enqueued, id = match(ticket, '^(%d+):(%d+):(%-?%d+):(%d+):(%d+):(.*)$')
     lost, digest = '0', '0'
   end
   if not id then
-    return nil -- no request: something foreign
+    return nil -- not a request
   end
   call('ZREM', their_deadlines, ticket)
   local known = ended(id)
@@ -76,7 +76,7 @@ for _, ticket in ipairs(call('ZRANGEBYSCORE', their_deadlines, '-inf', now, 'LIM
   end
 end
 if n > 0 and limit > leased + extra + others + others_extra then
-  -- Of what waits there, as much as can start here, if it came before what waits here.
+  -- Migrate as many queued requests as can start, if they are older than those queued in this format.
   local most = math.min(n, 100)
   local last = tonumber(call('ZRANGE', waiting, most - 1, most - 1, 'WITHSCORES')[2])
   local first = call('ZRANGE', their_line, 0, most - 1, 'WITHSCORES')

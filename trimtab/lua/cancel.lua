@@ -1,6 +1,7 @@
--- Call requests off. KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys. ARGV: at most 500 ids.
--- Reply: text, one flag an id: 0 unknown, or it has ended; 1 it waited, and never starts now; 2 it is in hand: its worker is told,
---   by the id on the channel `cancelled` and by the reply of `renew`. Either way it ends as cancelled, whatever its handler returns.
+-- Cancel requests. ARGV: at most 500 ids.
+-- KEYS: the queue's prefix and the limit; docs/internals/queue.md lists all keys.
+-- Reply: text, one flag per id: 0 unknown or finished; 1 was queued, and will never start; 2 is in flight. Its worker is
+--   notified on the channel `cancelled` and in the reply of `renew`. It ends as cancelled, whatever its handler returns.
 local call, match = redis.call, string.match
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'
 local time = call('TIME')
@@ -38,18 +39,18 @@ for _, lease in ipairs(next(rest) and call('ZRANGE', own .. 'leases', 0, -1) or 
   local digest, id = match(lease, '^%d+:[^:]+:%d+:%d:%d+:%d+:%d+:%d+:%-?%d+:%d+:%d+:(%w+):%-?%d+:(.*)$')
   if rest[id or ''] then
     call('SADD', own .. 'called_off', lease)
-    call('HDEL', shared .. 'requests', id) -- its worker has it, and the id is free
+    call('HDEL', shared .. 'requests', id) -- its worker has the payload, and the id can be reused
     call('PUBLISH', shared .. 'cancelled', id)
     flags[rest[id]], rest[id] = finish(id, digest, '2'), nil
   end
 end
 
--- What is still left is in the keys of an earlier release; see next.lua. Its workers cannot be told, but what they return does not count.
+-- Any remaining ids are in an earlier release's keys. Its workers cannot be notified, but their results are discarded.
 for _, name in ipairs(next(rest) and {'waiting', 'delayed', 'leases'} or {}) do
   for _, member in ipairs(call('ZRANGE', shared .. name, 0, -1)) do
     local ticket = name == 'leases' and match(member, '^%d+:%w+:(.*)$') or member
     local digest, id = match(ticket, '^[%d:-]-:' .. string.rep('%d', 16) .. ':(%w+):(.*)$')
-    if not rest[id or ''] then -- the first form had no digest
+    if not rest[id or ''] then -- format 1 had no digest
       digest, id = '0', match(ticket, '^[%d:-]-:' .. string.rep('%d', 16) .. ':(.*)$')
     end
     if rest[id or ''] then

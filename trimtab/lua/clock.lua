@@ -1,4 +1,4 @@
--- The part of next.lua for a clock that was set back: what was to end within its own time still does. It uses that script's locals.
+-- Included in next.lua, whose locals it uses: after the clock was set back, makes timers expire within their duration.
 if back or tick and leased > 0 then
   -- A lease may also have been renewed before that.
   local held = call('ZRANGEBYSCORE', leases, back and '-inf' or now + lease_ms + 1, '+inf', 'WITHSCORES')

@@ -1,8 +1,9 @@
--- Dead letters. KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys. ARGV: verb, then
+-- Manage dead letters. KEYS: the queue's prefix and the limit; docs/internals/queue.md lists all keys.
+-- ARGV: verb, then
 --   list, offset, count: reply {id, died_ms, attempts, reason, payload, ...}, the oldest first
---   requeue, nonce, aging_us, id...: a new life with all attempts and no deadline; reply: how many
---   purge, nonce, aging_us, id...: forgotten for ever, payload included; reply: how many
--- The same nonce again, because the reply was lost, is answered with the same number. At most 500 ids a call.
+--   requeue, nonce, aging_us, id...: enqueue again with all attempts and no deadline; reply: how many
+--   purge, nonce, aging_us, id...: delete permanently, with the payload; reply: how many
+-- A retry with the same nonce gets the same reply. At most 500 ids per call.
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'
 if ARGV[1] == 'list' then
   local reply = {}

@@ -1,12 +1,12 @@
--- Accept requests. All of one call or none of them: a full queue refuses the whole batch, as does an id with another payload.
+-- Enqueue requests atomically: a full queue, or an id with a different payload, refuses the whole batch.
 -- KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys.
 -- ARGV: `known default_limit max_length aging_us`, then for each request: id, payload, about
---   known 1: ids may be known already; 0: they were made for this call. max_length 0: none
---   about: `priority deadline_ms cost digest`, the deadline from now (0: none), the digest of the payload (0: the id was made for it);
---     and ` due_ms` if it can wait: by when its result is wanted, from now.
---     Empty: 0 0 1 0. Each argument costs Redis as much time as a third of a command, so there are few.
--- Reply: text, one flag per request, 1 accepted, 0 its id was known already (one that is dead or
---   was cancelled gets a new life instead); or {"full", retry_after_ms, depth}; or
+--   known: 1 if the ids may already exist, 0 if they were generated for this call. max_length: 0 for no limit.
+--   about: `priority deadline_ms cost digest`. The deadline is from now (0: none); the digest is the payload's
+--     (0: the id was generated). A deferred request appends ` due_ms`, from now.
+--     Empty means 0 0 1 0. Arguments are packed because each costs Redis a third of a command's time.
+-- Reply: text, one flag per request: 1 accepted, 0 duplicate (a dead or cancelled request is
+--   enqueued again instead); or {"full", retry_after_ms, depth}; or
 --   {"reused", id...}: these ids are known with another payload
 local call, match = redis.call, string.match
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'
@@ -34,7 +34,7 @@ if may_be_known == '1' then
     end
     local state, digest = match(ended or '', '^(%l+) (%w*)[ \n]') -- no digest: the first release kept none
     if not payloads[id] and (state == 'dead' or state == 'cancelled' or call('ZSCORE', shared .. 'dead', id)) then
-      again[#again + 1] = id -- it has no result, and who sends it again wants one: a new life
+      again[#again + 1] = id -- it has no result, so enqueue it again
     elseif payload and payload ~= ARGV[i + 1] or not payload and (digest or '') ~= '' and digest ~= (select(4, match(ARGV[i + 2], ABOUT)) or '0') then
       reused[#reused + 1] = id
     elseif payload or ended then
@@ -63,12 +63,12 @@ if max_length ~= '0' and new > 0 then
     later = later + (not known[i] and match(ARGV[i + 2], '^%-?%d+ %d+ %d+ %w+ %d') and 1 or 0)
   end
   if later > 0 and call('ZCARD', own .. 'due') + later > max_length then
-    depth, later = call('ZCARD', own .. 'due'), 0 -- work that can wait has as much room of its own
+    depth, later = call('ZCARD', own .. 'due'), 0 -- deferred requests have a separate limit of the same size
   end
   new = new - later
   if depth + new > max_length then
     call('HINCRBY', shared .. 'counters', 'refused', new + later)
-    -- Places become free at the rate at which requests start; the last 5 to 10 seconds tell it. No start at all, or a queue that stands still: no promise.
+    -- Estimate retry_after from the start rate of the last 5 to 10 seconds. A stalled queue gives no estimate.
     local retry_after = 60000
     local limit = match(call('GET', KEYS[2]) or call('HGET', shared .. 'counters', 'default_limit') or '', '^%d+$') or default_limit
     local totals = tonumber(limit) > 0 and call('HGET', shared .. 'counters', 'totals')
@@ -95,18 +95,18 @@ for i = 2, #ARGV, 3 do
       enqueued = string.format('%.0f', now_us + (i - 2) / 3) -- one microsecond apart, so that a batch keeps its order
     end
     local place, line = enqueued, waiting
-    if ARGV[i + 2] ~= '' then -- most requests are plain: their place says all
+    if ARGV[i + 2] ~= '' then -- most requests have default attributes and need no record
       local priority, wait_ms, cost, digest, due_ms = match(ARGV[i + 2], ABOUT)
       local head, deadline = priority * tonumber(aging_us), '0'
       if due_ms ~= '' then
-        priority, head, line = '0', head - due_ms * 1000 - 1, due -- next.lua knows by the two that it can wait
+        priority, head, line = '0', head - due_ms * 1000 - 1, due -- these values mark it as deferred
       end
       if wait_ms ~= '0' then
         deadline = string.format('%.0f', math.floor(now_us / 1000) + wait_ms)
         deadlines[#deadlines + 1] = deadline
         deadlines[#deadlines + 1] = id
       end
-      place = line == due and (enqueued - head) / 1000 or enqueued - head + 0.5 -- there is a record
+      place = line == due and (enqueued - head) / 1000 or enqueued - head + 0.5 -- the fraction marks a request with a record
       records[#records + 1] = id
       records[#records + 1] = '1:0:' .. cost .. ':' .. priority .. ':' .. deadline .. ':' .. enqueued .. ':' .. digest .. ':'
         .. string.format('%.0f', head)
@@ -125,7 +125,7 @@ if accepted > 0 then
   end
   if #due > 0 then
     call('ZADD', own .. 'due', unpack(due))
-    call('HINCRBY', shared .. 'counters', 'due_starts', 0) -- who sees it looks for such work
+    call('HINCRBY', shared .. 'counters', 'due_starts', 0) -- tells readers to look for deferred requests
   end
   if #records > 0 then
     call('HSET', own .. 'records', unpack(records))
@@ -134,7 +134,7 @@ if accepted > 0 then
     call('ZADD', own .. 'deadlines', unpack(deadlines))
   end
   if call('HINCRBY', shared .. 'counters', 'arrivals', accepted) == accepted then
-    call('HSETNX', shared .. 'counters', 'since', string.format('%.0f', now_us)) -- the first ever: readers see that counting began anew
+    call('HSETNX', shared .. 'counters', 'since', string.format('%.0f', now_us)) -- lets readers detect a reset
   end
   if call('LLEN', own .. 'wake') == 0 then
     local limit = match(call('GET', KEYS[2]) or call('HGET', shared .. 'counters', 'default_limit') or '', '^%d+$') or default_limit

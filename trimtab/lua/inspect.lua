@@ -1,5 +1,6 @@
--- What the queue holds and has counted, at one instant; writes nothing. KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys.
--- ARGV: default_limit; and if the requests in flight are wanted, how many of them at most
+-- Return a read-only snapshot of the queue.
+-- KEYS: the queue's prefix and the limit; docs/internals/queue.md lists all keys.
+-- ARGV: default_limit; optionally, the most requests in flight to list
 -- Reply: {now_ms, limit, waiting, delayed, leases, dead, oldest_us (0: none waits), counter, value, ...}; a
 --   last pair is `running` and the leases that started first, if they were asked for
 local call = redis.call
@@ -8,7 +9,7 @@ local time = call('TIME')
 local limit = call('GET', KEYS[2]) or call('HGET', shared .. 'counters', 'default_limit') or ''
 limit = tonumber(string.match(limit, '^%d+$') or ARGV[1])
 
--- Workers of earlier releases may have some, in keys of their own; a lease among theirs stands for the places held here, see next.lua.
+-- Include the work of earlier releases. One of their leases is a placeholder for this format's slots; see next.lua.
 local places, totals = call('HGET', own .. 'places', 'places'), call('HGET', shared .. 'counters', 'totals')
 local leased, theirs, extra, reserved = call('ZCARD', own .. 'leases'), call('ZCARD', shared .. 'leases'), 0, 0
 local stand_in = ''
@@ -38,7 +39,7 @@ end
 local reply = {math.floor(time[1] * 1000 + time[2] / 1000), limit,
   call('ZCARD', own .. 'waiting') + call('ZCARD', shared .. 'waiting') + call('ZCARD', own .. 'due'),
   call('ZCARD', own .. 'delayed') + call('ZCARD', shared .. 'delayed'), leased + theirs, call('ZCARD', shared .. 'dead'), oldest or '0'}
--- Workers write them, and HGETALL alone has no limit.
+-- Any worker can write counters, and HGETALL is unbounded.
 local size = 256 * call('HLEN', shared .. 'counters')
 local counters = size <= 65536 and call('HGETALL', shared .. 'counters') or {}
 for _, text in ipairs(counters) do
@@ -60,7 +61,7 @@ for i = 1, #counters, 2 do
     reply[#reply + 1] = counters[i + 1]
   end
 end
--- Work that can wait, by when it is due. What is due within a minute after another, or within a tenth of its time, counts as due with it.
+-- Group deferred requests by due time: within a minute of each other, or within a tenth of the remaining time.
 local steps, first = {}, call('ZRANGE', own .. 'due', 0, 0, 'WITHSCORES')
 while first[2] and #steps < 100 do
   local last = first[2] + math.max(60000, (first[2] - reply[1]) / 10)
@@ -82,7 +83,7 @@ if ARGV[2] then
       leases[#leases + 1] = start .. ':0:0:' .. attempt .. ':0:1:0:0:0:0:0:' .. id
     end
   end
-  table.sort(leases) -- a lease begins with its start
+  table.sort(leases) -- a lease begins with its start time
   reply[#reply + 1] = 'running'
   reply[#reply + 1] = {unpack(leases, 1, math.min(#leases, tonumber(ARGV[2])))}
 end

@@ -1,5 +1,5 @@
--- The part of next.lua that forgets the oldest dead letters: those past their time, or above the number that is kept; each as the worker that
--- gave it up was told. It uses that script's locals.
+-- Included in next.lua, whose locals it uses: deletes the oldest dead letters that exceed the TTL or the maximum count
+-- that was set on the worker that dead-lettered them.
 local count, last = call('ZCARD', shared .. 'dead'), 9
 repeat
   local oldest, old = call('ZRANGE', shared .. 'dead', 0, last), {}

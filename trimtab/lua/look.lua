@@ -1,4 +1,4 @@
--- How a request stands. KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys.
+-- Return a request's state. KEYS: the queue's prefix and the limit; docs/internals/queue.md lists all keys.
 -- ARGV: id, register (1: publish on the channel `waiters:ID` when it ends).
 -- Reply: {state, text}: done and its result; dead and the reason; expired; cancelled; pending (waiting or in flight); unknown.
 local call, id = redis.call, ARGV[1]
@@ -22,7 +22,7 @@ if buried then
   return {'dead', string.match(buried, '^[^\n]*\n(.*)$')}
 end
 if ARGV[2] == '1' then
-  call('SREM', own .. 'waited', '') -- first a write that needs no memory, as in renew.lua: a full Redis fails no waiter
+  call('SREM', own .. 'waited', '') -- start with a write that needs no memory, so that waiters work at maxmemory
   call('SADD', own .. 'waited', id)
   local places = call('HGET', own .. 'places', 'places')
   if not places or struct.unpack('<d', places, 65) > 0 then

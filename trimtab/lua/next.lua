@@ -1,33 +1,33 @@
--- Settle leases and take requests, in one step. The order is the safety: settle, reclaim, and only then look at the limit.
+-- Settle leases and take requests atomically. The order keeps the limit safe: settle, reclaim, then check the limit.
 -- KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys.
 -- ARGV: `repeated n alone lease_ms default_limit result_ttl_ms max_attempts aging_us max_dead dead_ttl_ms`, nonce,
 --       then for each lease to settle: verb, lease, value
---   repeated 1: the reply to the same call was lost; alone 1: this worker holds nothing else, and takes nothing until what it gets now
---   is settled. The nonce is new for each call, and has no colon.
+--   repeated 1: this is a retry after a lost reply. alone 1: this worker holds nothing else, and takes nothing until the
+--   job that it gets now is settled. The nonce is unique for each call, and has no colon.
 --   done  value = result          retry  value = delay_ms:reason
 --   dead  value = reason          back   value unused: returned unstarted, the attempt is not counted
 -- Reply: {wait_ms, flags, lease, payload, lease, payload, ...}; one flag per settled lease, 1 settled, 0 the lease was lost;
---   wait_ms: nothing was taken, and by then something may be (a lease, a delay or a deadline ends)
--- A request that was in hand when REPEATED_LOSS workers were lost may be what ends them. It comes as the only one of a reply,
--- and its lease says whether it may start: 2 yes, alone; 1 not beside others: keep it, or give it `back`, and ask with `alone`.
+--   wait_ms: if nothing was taken, the time until the next lease, delay or deadline expires
+-- A request that was running when REPEATED_LOSS workers died may be the cause. It is the only job in its reply, and its
+-- lease says whether it may start: 2 yes, alone; 1 not yet: keep it or give it `back`, and call again with `alone`.
 local call, match, argv = redis.call, string.match, ARGV
 local time = call('TIME')
 local now_us = time[1] * 1000000 + time[2]
-local started = time[1] .. string.sub('00000' .. time[2], -6) -- to make text of a large number takes as long as a command
+local started = time[1] .. string.sub('00000' .. time[2], -6) -- formatting a large number costs as much as a command
 local now = math.floor(now_us / 1000)
 local repeated, n, alone_here, lease_ms, default_limit, result_ttl, settings = match(argv[1], '^(%d) (%d+) (%d) (%d+) (%d+) (%d+) (.*)$')
 n = tonumber(n)
 local LEASE = '^%d+:([^:]+):(%d+):(%d):%d+:((%d+):(%d+):(%d+):(%-?%d+):(%d+):(%d+):(%w+):(%-?%d+)):(.*)$'
 local RECORD = '^(%d+):(%d+):(%d+):(%-?%d+):(%d+):(%d+):(%w+):(%-?%d+)$'
-local RECORDED = 0.5 -- a place with this fraction: there is a record
-local REPEATED_LOSS = 2 -- one worker in a while is lost to its node or to a deploy, and its requests are as good as any
-local own = KEYS[1] .. ':3:'  -- what the keys of this form begin with
-local shared = KEYS[1] .. ':' -- and those that all forms share, or that earlier ones have
+local RECORDED = 0.5 -- a score with this fraction marks a request that has a record
+local REPEATED_LOSS = 2 -- a single loss is usually a node failure or a deployment, not the request's fault
+local own = KEYS[1] .. ':3:'  -- prefix of this format's keys
+local shared = KEYS[1] .. ':' -- prefix of the shared keys and of earlier formats' keys
 local waiting, leases, requests, counters = own .. 'waiting', own .. 'leases', shared .. 'requests', shared .. 'counters'
-local due = own .. 'due' -- the line of work that can wait
+local due = own .. 'due' -- the backlog of deferred requests
 
--- One field for all totals that each call changes, as numbers: as text, their conversion took a quarter of the script's time.
--- Earlier releases write it too, and count their places by `taken`; `places` is for this form alone.
+-- The totals that each call changes share one binary field: as text, converting them took a quarter of the run time.
+-- Earlier releases write it too, and count their slots in `taken`; only this format uses `places`.
 local TOTALS, PLACES = '<dddddddddddddd', '<ddddddddddd'
 local at, inflight_ms, extra_ms, taken, starts, completions, waited_us, service_us, window_at, window_starts, prev_at,
   prev_starts, results_slot, swept_at = 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0
@@ -46,18 +46,18 @@ end
 local extra_stored, kept_changed = extra, false
 local leased = call('ZCARD', leases)
 if leased == 0 then
-  extra = 0 -- no lease, no cost: the sum heals itself
+  extra = 0 -- without leases the sum must be 0, which corrects any drift
 end
 local leased_before, extra_before = leased + others, extra + others_extra
 local changed = false -- whether the totals must be written
 local results = {} -- id, outcome, ...: written at the end
 local gone = {}    -- ids whose payload is not needed any more
-local returned = {} -- leases to put back in line, or to bury
+local returned = {} -- leases to requeue or dead-letter
 local buried = {}  -- what becomes a dead letter
 local flags = ''
-local rare = call('EXISTS', own .. 'waited', own .. 'called_off', shared .. 'waiters') > 0 -- somebody waits, or has called something off
+local rare = call('EXISTS', own .. 'waited', own .. 'called_off', shared .. 'waiters') > 0 -- any waiters or cancellations
 if #argv == 2 then
-  -- At maxmemory, Redis rejects a script whose first write needs memory. Settling starts with ZREM; other calls need this no-op.
+  -- At maxmemory, Redis rejects a script whose first write needs memory. Settling starts with ZREM; others need this.
   call('SREM', own .. 'waited', '')
 end
 
@@ -72,7 +72,7 @@ for i = 3, #argv, 3 do
     leased = leased - 1
     extra = extra - (charged - 1)
     if rare and call('SREM', own .. 'called_off', lease) == 1 then
-      -- Its waiters know: nothing that comes of it counts.
+      -- Its waiters have been notified, so discard the outcome.
       call('HINCRBY', counters, 'released', '1')
       call('HINCRBY', counters, 'cancelled', '1')
     elseif verb == 'done' then
@@ -82,7 +82,7 @@ for i = 3, #argv, 3 do
       end
       completions = completions + 1
       service_us = service_us + spent
-      if priority == '0' and head ~= '0' then -- it could wait
+      if priority == '0' and head ~= '0' then -- deferred
         call('HINCRBY', counters, 'due_done', 1)
         call('HINCRBY', counters, 'due_us', spent)
       end
@@ -105,7 +105,7 @@ for i = 3, #argv, 3 do
       returned[#returned + 1] = {verb, lease, value, tonumber(delay)}
     end
   elseif start and verb == 'done' then
-    -- The same completion again, because its reply was lost, is no lost lease.
+    -- A completion that is retried after a lost reply is not a lost lease.
     local outcome = 'done ' .. digest .. ' ' .. stamp .. '\n'
     for _, name in ipairs(call('SMEMBERS', own .. 'results')) do
       local known = call('HGET', own .. 'results:' .. name, id)
@@ -118,21 +118,21 @@ for i = 3, #argv, 3 do
 end
 
 local limit = tonumber(match(call('GET', KEYS[2]) or call('HGET', counters, 'default_limit') or '', '^%d+$') or default_limit)
-local kept_free = math.floor(limit / 10) -- places that work that can wait leaves to others, so that nobody waits for its end
+local kept_free = math.floor(limit / 10) -- slots that deferred requests may not use, so others need not wait for them
 local sweep = math.abs(now - swept_at) >= 10
 local tick = math.abs(now - looked_at) >= 1000
 local stand_in = '0:trimtab:%.0f:0:1:0:1:0:1:0:0:places that workers of a later release hold'
 
--- Workers of earlier releases share the limit. For them a lease among theirs stands for the places that are held here: as many as
--- were needed in the last second. To hold more, or when they have work, look at theirs.
+-- Workers of earlier releases share the limit. A placeholder among their leases reserves the slots that this format
+-- needed in the last second. Check their usage before reserving more, or when they have work.
 local function look()
   local theirs = shared .. 'leases'
   if reserved > 0 and not call('ZSCORE', theirs, string.format(stand_in, reserved)) then
-    reserved = 0 -- no worker of this form lived for a while, and it ran out
+    reserved = 0 -- the placeholder expired because no worker of this format was running
   end
   others = call('ZCARD', theirs) - math.min(reserved, 1)
   if others == 0 then
-    taken = math.max(reserved - 1, 0) -- heals, as above
+    taken = math.max(reserved - 1, 0) -- corrects drift, as above
   end
   others_extra = taken - math.max(reserved - 1, 0)
 end
@@ -156,15 +156,15 @@ local back = at - now > 1000 and at - now
 
 local expired = 0
 if sweep or #returned > 0 then
-  local function stand(id, priority, enqueued, head) -- in line again, at its old place
-    if priority == '0' and head ~= '0' then -- it can wait until then
+  local function stand(id, priority, enqueued, head) -- requeue at the original position
+    if priority == '0' and head ~= '0' then -- deferred
       call('ZADD', due, (enqueued - head) / 1000, id)
     else
       call('ZADD', waiting, enqueued - head + RECORDED, id)
     end
   end
 
-  -- Leases, delays and deadlines that have ended: of each at most 100 a call, and at most each 10 ms.
+  -- Sweep expired leases, delays and deadlines: at most 100 of each per call, and at most every 10 ms.
   if sweep then
     local expired_leases = call('ZRANGEBYSCORE', leases, '-inf', now, 'LIMIT', 0, 100)
     if #expired_leases > 0 then
@@ -235,7 +235,7 @@ end
 local free = limit - leased - extra - others - others_extra
 local beyond = looked and 0 or math.max(free - (reserved - leased - extra), 0)
 free = free - beyond
-local function more() -- free places, those beyond what is held here included
+local function more() -- free slots, including those beyond the current reservation
   if not looked then
     looked = true
     local before = others + others_extra
@@ -264,10 +264,10 @@ end
 
 -- include due.lua
 
--- However many have expired unswept, one call handles some 1,000: it may not hold Redis for long, nor unpack more than Lua can.
+-- Bound each call to about 1,000 expired requests, so that it neither blocks Redis nor exceeds Lua's unpack limit.
 while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or more() > 0) do
   local line, popped = waiting, n == 1 and call('ZPOPMIN', waiting) or call('ZPOPMIN', waiting, math.ceil(math.min(n, free)))
-  if #popped == 0 and call('EXISTS', due) == 1 then -- nobody waits: the time of those that can
+  if #popped == 0 and call('EXISTS', due) == 1 then -- the backlog is empty, so take deferred requests
     local room = math.floor(math.min(n, more() - kept_free))
     if room > 0 then
       line, popped = due, call('ZPOPMIN', due, room)
@@ -298,7 +298,7 @@ while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or 
       closed = true
       call('ZADD', line, place, id)
     elseif blocked or charged > free and charged > more() then
-      blocked = true -- strictly in order: a cheap request behind must not starve a dear one
+      blocked = true -- keep strict order, so that cheap requests cannot starve an expensive one
       call('ZADD', line, place, id)
     else
       if record then
@@ -367,8 +367,8 @@ if #buried > 0 or now - window_at >= 5000 then
 end
 
 if #results > 0 then
-  -- Results that are kept for the same time share two hashes that take turns. One goes as a whole, when its last result has had its
-  -- time, and just before its next turn.
+  -- Results with the same TTL alternate between two hashes. Each hash expires as a whole after its last result's TTL,
+  -- just before it is used again.
   local ttl = tonumber(result_ttl)
   local slot = math.floor(now / ttl)
   local name = result_ttl .. (slot % 2 == 0 and ':0' or ':1')
@@ -383,7 +383,7 @@ if #results > 0 then
     end
     call('SADD', own .. 'results', name)
   end
-  local hash, first -- where clients of earlier releases find a result: two take turns
+  local hash, first -- the alternating hashes in which earlier releases look for results
   for i = 1, (rare or now < others_until) and #results or 0, 2 do
     local id, outcome = results[i], results[i + 1]
     local theirs = call('SREM', shared .. 'waiters', id) == 1
@@ -394,9 +394,9 @@ if #results > 0 then
       if not hash then
         local turn = math.floor(now / 600000)
         if results_slot > 0 and math.abs(turn - results_slot) > 2000 then
-          turn = results_slot -- their workers were told another time than ten minutes, and turn by it
+          turn = results_slot -- their workers rotate on a TTL other than ten minutes
         elseif turn ~= results_slot then
-          -- As their workers do it. Were the turn left to them, their next result would take away what is written here.
+          -- Rotate as their workers do; otherwise their next result would delete the one written here.
           call('UNLINK', shared .. 'results:' .. turn % 2)
           if turn ~= results_slot + 1 then
             call('UNLINK', shared .. 'results:' .. (turn + 1) % 2)
@@ -432,7 +432,7 @@ if changed or tick and used + reserved > 0 then
     swept_at = now
   end
   if now - window_at >= 5000 then
-    -- Starts in the last 5 to 10 seconds, for the truth of retry_after: the total now, and at two moments before.
+    -- Keep the start count at two earlier times, from which enqueue.lua estimates retry_after.
     prev_at, prev_starts = window_at > 0 and window_at or now, window_starts
     window_at, window_starts = now, starts
   end
@@ -449,7 +449,7 @@ if changed or tick and used + reserved > 0 then
       call('ZREM', theirs, string.format(stand_in, reserved))
     end
     if hold > 0 then
-      -- It outlives each lease that it stands for, and runs out when no worker of this form lives.
+      -- The placeholder outlives the leases it represents, and expires when no worker of this format runs.
       local last = call('ZRANGE', leases, -1, -1, 'WITHSCORES')[2]
       call('ZADD', theirs, math.max(now + 10000, last or 0), string.format(stand_in, hold))
     end
@@ -468,14 +468,14 @@ end
 
 local room = limit - used - others - others_extra
 if empty and #reply == 2 then
-  call('UNLINK', own .. 'wake') -- nothing waits: a worker that sleeps now must not be woken by an old message
+  call('UNLINK', own .. 'wake') -- the backlog is empty, so remove any stale wake-up
 elseif not blocked and room > 0 and call('LLEN', own .. 'wake') == 0
   and (call('ZCARD', waiting) > 0 or room - kept_free > 0 and call('EXISTS', due) == 1) then
   call('LPUSH', own .. 'wake', '1')
 end
 
 if #reply == 2 and n > 0 then
-  -- Whoever starts something later knows its own end.
+  -- A worker that starts a job later tracks that job's expiry itself.
   local soonest = again and now or now + math.max(1000, math.min(4000, lease_ms))
   for _, key in ipairs({leases, own .. 'delayed', own .. 'deadlines'}) do
     local first = call('ZRANGE', key, 0, 0, 'WITHSCORES')

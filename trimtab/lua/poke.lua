@@ -1,5 +1,6 @@
--- Wake one waiting worker if there is work and room; it wakes the next. KEYS: the queue's prefix and the limit; docs/internals/queue.md has all keys.
--- ARGV: default_limit. For the program that changes the limit. Reply: 1 woken, 0 no reason to.
+-- Wake one idle worker if there is work and a free slot; that worker wakes the next.
+-- KEYS: the queue's prefix and the limit; docs/internals/queue.md lists all keys.
+-- ARGV: default_limit. Call it after changing the limit. Reply: 1 if a worker was woken, else 0.
 local call = redis.call
 local own, shared = KEYS[1] .. ':3:', KEYS[1] .. ':'
 local limit = call('GET', KEYS[2]) or call('HGET', shared .. 'counters', 'default_limit') or ''

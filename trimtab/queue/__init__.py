@@ -1,15 +1,15 @@
-"""The request queue: at most `limit` requests in flight across the fleet, and none lost.
+"""A Redis-backed request queue with a fleet-wide concurrency limit and at-least-once delivery.
 
     RequestQueue        for threads and processes
     AsyncRequestQueue   for asyncio
-    Request             one request of `enqueue_many`, with its id, priority, deadline, cost, and when it is due
-    Job                 one leased request; what a handler is given
-    Reject, Retry       what a handler raises to say what should become of its request
-    Counters            the counters that the scripts keep, parsed
-    Due                 when work that can wait is due, as `inspect()` tells it
-    inspect_command, parse_inspection, between   read them in a pipeline of your own; rates of two readings
+    Request             one request for `enqueue_many`
+    Job                 one leased request, as passed to a handler
+    Reject, Retry       exceptions with which a handler decides what happens to its request
+    Counters            the queue's cumulative counters
+    Due                 a group of deferred requests, as reported by `inspect()`
 
-Both forms run the same Lua scripts; docs/internals/queue.md documents these for other languages.
+`inspect_command` and `parse_inspection` read the counters in your own pipeline, and `between` computes rates from two
+readings. Both queues run the same Lua scripts, which docs/internals/queue.md documents for other languages.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _LAZY_MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import the one form that is used: redis.asyncio is not for those who need threads only."""
+    """Import a queue class on first use, so that programs load only the one they need."""
     if name not in _LAZY_MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(import_module(_LAZY_MODULES[name]), name)

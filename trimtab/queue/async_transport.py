@@ -1,4 +1,4 @@
-"""Carry scripts to Redis and bring replies back, for asyncio. The counterpart of link.py; see there for the reasons."""
+"""Script calls and result subscriptions for the asyncio queue. See `transport` for the design."""
 
 from __future__ import annotations
 
@@ -30,10 +30,7 @@ RECONNECT_SECONDS = 0.5
 
 
 class _LoopClient:
-    """One event loop's, with the connection that was used last: its pool takes as long as a call to give one.
-
-    A client of the caller's gets all connections back at once.
-    """
+    """One event loop's Redis client. If we own it, one connection is cached, because the pool's checkout is slow."""
 
     def __init__(self, client: Redis, *, owned: bool) -> None:
         self.client = client
@@ -42,25 +39,29 @@ class _LoopClient:
         self._idle: list[Any] = []
 
     async def get(self) -> Any:
+        """Return the cached connection, or check one out of the pool."""
         return self._idle.pop() if self._idle else await self.connection_pool.get_connection()
 
     async def release(self, connection: Any) -> None:
+        """Cache a healthy connection for the next call, or return it to the pool."""
         if self._owned and not self._idle:
             self._idle.append(connection)
         else:
             await self.connection_pool.release(connection)
 
     async def drop(self, connection: Any) -> None:
+        """Disconnect a connection that must not be reused, and return it to the pool."""
         if connection is not None:
             await connection.disconnect(nowait=True)
             await self.connection_pool.release(connection)
 
     async def aclose(self) -> None:
+        """Close the client if we own it; otherwise close only its idle connections."""
         await (self.client.aclose() if self._owned else disconnect_idle(self.client))
 
 
 class DirectLink:
-    """Over the connections of a plain `redis.asyncio.Redis`."""
+    """A script runner that uses the raw connections of a `redis.asyncio.Redis`."""
 
     def __init__(self, clients: PerLoop, keys: Sequence[bytes]) -> None:
         self._clients = clients
@@ -69,16 +70,17 @@ class DirectLink:
 
     @property
     def client(self) -> Any:
-        """That of the running loop."""
+        """The Redis client of the running event loop."""
         return self._clients.get().client
 
     async def _exchange(self, packed: bytes) -> Any:
+        """Send one packed command and return its raw reply, dropping the connection after a timeout or redirection."""
         client: _LoopClient = self._clients.get()
         task = asyncio.current_task()
         cancels = task.cancelling() if task is not None else 0
         connection = None
         try:
-            # One timeout around all: redis-py's own, for a read, gives None and leaves the late reply to the next call.
+            # Time the whole exchange: redis-py's read timeout would leave the late reply to the next call.
             async with asyncio.timeout(CALL_SECONDS):
                 connection = await client.get()
                 await connection.send_packed_command(packed, check_health=False)
@@ -98,7 +100,7 @@ class DirectLink:
             if isinstance(error, redis_errors.MovedError | redis_errors.AskError):
                 raise redis_errors.RedisError(describe_error(error)) from error
             raise
-        except BaseException as error:  # cancelled too: a reply may still come, so this connection is spent
+        except BaseException as error:  # cancelled too: a reply may still come, so never reuse the connection
             await client.drop(connection)
             if isinstance(error, TimeoutError):
                 raise redis_errors.TimeoutError(f"no answer within {CALL_SECONDS:g} s") from error
@@ -119,7 +121,7 @@ class DirectLink:
 
 
 class ClusterLink:
-    """Over a `redis.asyncio.RedisCluster`."""
+    """A script runner that uses a `redis.asyncio.RedisCluster`."""
 
     def __init__(self, client: RedisCluster, keys: Sequence[bytes]) -> None:
         self.client: Any = client
@@ -135,11 +137,11 @@ class ClusterLink:
                 return await self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because the caller owns the cluster client."""
 
 
 def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes]) -> DirectLink | ClusterLink:
-    """A link over an URL or a client of the caller's."""
+    """Create the script runner for a Redis URL or for the caller's asyncio client."""
     if isinstance(redis, str):
         topology = RedisTopology(redis, socket_timeout=CALL_SECONDS, socket_connect_timeout=CALL_SECONDS, protocol=2)
         # The link bounds each exchange as a whole.
@@ -152,14 +154,18 @@ def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes]) -> DirectL
         return ClusterLink(redis, keys)
     if isinstance(redis, Redis):
         return DirectLink(PerLoop(lambda: _LoopClient(redis, owned=False)), keys)
-    raise TypeError(f"redis must be an URL or a client of redis.asyncio, not {type(redis).__name__}")
+    raise TypeError(f"redis must be a URL or a client of redis.asyncio, not {type(redis).__name__}")
 
 
-async def persist(
+async def call_with_retry(
     call: Callable[[bool], Awaitable[Any]], timeout_seconds: float, clock: Callable[[], float] = time.monotonic
 ) -> Any:
-    """Make a call until it is answered; see link.persist."""
-    deadline, tries = clock() + timeout_seconds, 0
+    """Await `call`, retrying transient Redis errors with backoff until the timeout, then raise `QueueUnavailable`.
+
+    `call` is passed True if an earlier attempt may already have been executed.
+    """
+    deadline = clock() + timeout_seconds
+    tries = 0
     while True:
         try:
             return await call(tries > 0)
@@ -170,13 +176,13 @@ async def persist(
 
 
 class ResultSubscriber:
-    """One subscription connection for all who wait for results in one event loop."""
+    """Notifications of finished requests, over one pub/sub connection per event loop."""
 
     def __init__(self, link: DirectLink | ClusterLink, prefix: str, timeout_seconds: float) -> None:
         self._subscribers = PerLoop(lambda: _LoopSubscriber(link.client, prefix, timeout_seconds))
 
     def subscription(self, request_id: str) -> AbstractAsyncContextManager[asyncio.Event]:
-        """Listen for the end of a request; the event is set when it is heard, or may have been missed.
+        """Return a context manager that yields an event, set when the request ends or a message may have been missed.
 
         Raises:
             QueueUnavailable: subscribing failed for `timeout_seconds`.
@@ -185,11 +191,13 @@ class ResultSubscriber:
         return notified
 
     async def close(self) -> None:
-        """Stop listening."""
+        """Close the running event loop's pub/sub connection."""
         await self._subscribers.aclose()
 
 
 class _LoopSubscriber:
+    """One event loop's pub/sub connection, shared by all callers that wait for results."""
+
     def __init__(self, client: Any, prefix: str, timeout_seconds: float) -> None:
         self._client = client
         self._timeout_seconds = timeout_seconds
@@ -207,16 +215,17 @@ class _LoopSubscriber:
 
     @contextlib.asynccontextmanager
     async def subscription(self, request_id: str) -> AsyncIterator[asyncio.Event]:
+        """Subscribe to a request's channel for the duration of the block, and yield the event that signals its end."""
         notified = asyncio.Event()
         name = self._prefix + request_id
         waiting = self._waiting.setdefault(name, [])
         waiting.append(notified)
         try:
             confirmed = self._subscribed.setdefault(name, asyncio.Event())
-            await persist(lambda _: self._subscribe_waiter(name), self._timeout_seconds)
+            await call_with_retry(lambda _: self._subscribe_waiter(name), self._timeout_seconds)
             if not self._is_listening():
                 self._task = asyncio.create_task(self._listen())
-            with contextlib.suppress(TimeoutError):  # then looking again every few seconds has to do
+            with contextlib.suppress(TimeoutError):  # the caller also polls
                 async with asyncio.timeout(CALL_SECONDS):
                     await confirmed.wait()
             yield notified
@@ -228,9 +237,11 @@ class _LoopSubscriber:
                 await self._unsubscribe(name)
 
     def _is_listening(self) -> bool:
+        """Return whether the task that reads pub/sub messages is running."""
         return self._task is not None and not self._task.done()
 
     async def _subscribe_waiter(self, name: str) -> None:
+        """Subscribe to one channel. On failure, replace the connection if nobody else uses it, and re-raise."""
         try:
             await self._subscribe([name])
         except REDIS_ERRORS:
@@ -260,6 +271,7 @@ class _LoopSubscriber:
             raise redis_errors.TimeoutError(f"no answer within {CALL_SECONDS:g} s") from error
 
     async def _unsubscribe(self, name: str) -> None:
+        """Unsubscribe from a channel if it was subscribed, ignoring Redis errors."""
         if name not in self._requested:
             return
         self._requested.remove(name)
@@ -282,6 +294,7 @@ class _LoopSubscriber:
                 await previous.aclose()
 
     async def _listen(self) -> None:
+        """Read pub/sub messages while anyone is waiting, reconnecting after errors."""
         while self._waiting:
             try:
                 await self._listen_once()
@@ -294,6 +307,7 @@ class _LoopSubscriber:
                 await asyncio.sleep(RECONNECT_SECONDS)
 
     async def _listen_once(self) -> None:
+        """Resubscribe after a reconnect, or read and dispatch one message, replacing the connection if it is dead."""
         if self._must_resubscribe:
             await self._subscribe(self._waiting)
             self._must_resubscribe = False
@@ -308,6 +322,7 @@ class _LoopSubscriber:
             self._notify(message)
 
     def _notify(self, message: Message) -> None:
+        """Wake the callers that wait on a pub/sub message's channel."""
         name = message["channel"]
         name = name.decode() if isinstance(name, bytes) else name
         if message["type"] == "subscribe" and name in self._subscribed:
@@ -317,6 +332,7 @@ class _LoopSubscriber:
                 notified.set()
 
     async def aclose(self) -> None:
+        """Stop the listener task and close the pub/sub connection."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):

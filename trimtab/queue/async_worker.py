@@ -1,4 +1,4 @@
-"""The worker loop for asyncio: one taker, many handlers; each trip settles what has finished and takes for the free places."""
+"""The worker loop for asyncio. Each round trip settles finished jobs and takes new ones for the free slots."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ import logging
 import math
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from inspect import isawaitable
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from trimtab.errors import LeaseLost, QueueUnavailable
 from trimtab.queue.job import Job
 from trimtab.queue.protocol import MAX_BATCH, Settlement, completion
+from trimtab.queue.protocol import Protocol as QueueProtocol
 from trimtab.queue.worker import (
     MAX_HANGING,
     STOP_CHECK_SECONDS,
@@ -27,9 +28,6 @@ from trimtab.queue.worker import (
     too_many_hung_error,
 )
 
-if TYPE_CHECKING:
-    from trimtab.queue.asynchronous import AsyncRequestQueue
-
 log = logging.getLogger("trimtab.queue")
 
 AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
@@ -37,17 +35,32 @@ AsyncHandler = Callable[[Job], Awaitable[bytes | None]]
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _workers: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
-"""Those that a signal stops."""
+"""The running workers that a signal stops."""
 _previous_handlers: dict[int, Any] = {}
-"""The handlers that were there before the first worker."""
+"""The signal handlers that were installed before the first worker started."""
+
+
+class AsyncJobSource(Protocol):
+    """The part of `AsyncRequestQueue` that the worker loop uses."""
+
+    protocol: QueueProtocol
+
+    async def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
+        """Settle jobs and lease up to `take` more. Return (seconds to idle, new jobs, ids of lost leases)."""
+
+    async def settle(self, settlements: Sequence[Settlement]) -> list[Job]:
+        """Report the outcomes of several jobs."""
+
+    async def idle(self, seconds: float) -> bool:
+        """Wait up to `seconds` for work, and return whether to poll for it now."""
+
+    def time_out(self, job: Job, seconds: float) -> None:
+        """Fail the job's attempt unless it is settled within `seconds`."""
 
 
 @contextlib.contextmanager
 def stopped_by_signals(stop: asyncio.Event, enabled: bool) -> Iterator[None]:
-    """SIGTERM and SIGINT set `stop` while this lasts. What listened before, such as a web server, still hears them.
-
-    Only the main thread may ask for that.
-    """
+    """Set `stop` on SIGTERM or SIGINT during the block, while still calling earlier handlers. Main thread only."""
     if not enabled or threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -65,6 +78,7 @@ def stopped_by_signals(stop: asyncio.Event, enabled: bool) -> Iterator[None]:
 
 
 def _on_signal(number: int, frame: FrameType | None) -> None:
+    """Tell all workers to stop, and forward the signal to the application's previous handler."""
     for loop, stop in _workers:
         loop.call_soon_threadsafe(stop.set)
     previous = _previous_handlers[number]
@@ -75,7 +89,7 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 
 async def work(
-    queue: AsyncRequestQueue,
+    queue: AsyncJobSource,
     handler: AsyncHandler,
     *,
     concurrency: int,
@@ -83,7 +97,7 @@ async def work(
     signals: bool,
     timeout_seconds: float | None,
 ) -> None:
-    """See `AsyncRequestQueue.work`."""
+    """Validate the arguments, then run `handler` on up to `concurrency` jobs at a time until `stop` is set."""
     if not 1 <= concurrency <= MAX_BATCH:
         raise ValueError(f"concurrency is {concurrency}; it must be 1 to {MAX_BATCH}")
     check_timeout(timeout_seconds)
@@ -92,15 +106,18 @@ async def work(
 
 
 def _require_awaitable(result: Awaitable[bytes | None]) -> Awaitable[bytes | None]:
+    """Return a handler's result unchanged, or raise TypeError if it is not awaitable."""
     if not isawaitable(result):
-        raise TypeError("the handler is no coroutine function; write `async def`, or use RequestQueue.work")
+        raise TypeError("the handler is not a coroutine function; write `async def`, or use RequestQueue.work")
     return result
 
 
 class _WorkerPool:
+    """The handler tasks of one `work()` call, and the loop that feeds them."""
+
     def __init__(
         self,
-        queue: AsyncRequestQueue,
+        queue: AsyncJobSource,
         handler: AsyncHandler,
         concurrency: int,
         stop: asyncio.Event,
@@ -116,10 +133,11 @@ class _WorkerPool:
         """Past their time-out and cancelled, but not ended."""
         self.settled: list[Settlement] = []
         self.changed = asyncio.Event()
-        """A handler has ended, there may be work for a free place, or it is time to stop."""
+        """A handler has ended, there may be work for a free slot, or it is time to stop."""
         self.interrupted = False
 
     async def run(self) -> None:
+        """Take and handle jobs until stopped, then settle the rest. Raise `QueueError` if too many handlers hang."""
         stopped = asyncio.create_task(self.stop.wait())
         stopped.add_done_callback(lambda _: self.changed.set())
         idle: asyncio.Task[None] | None = None
@@ -132,7 +150,7 @@ class _WorkerPool:
                     idle = asyncio.create_task(self._wait_for_work())
                     idle.add_done_callback(self._on_work_available)
                 await self.changed.wait()
-                await asyncio.sleep(0)  # whoever ends now gives its place back first
+                await asyncio.sleep(0)  # let finishing handlers free their slots first
         finally:
             stopped.cancel()
             if idle is not None:
@@ -143,15 +161,17 @@ class _WorkerPool:
             raise too_many_hung_error(len(self.hanging))
 
     async def _wait_for_work(self) -> None:
+        """Wait until the queue may have a job to take."""
         while not await self.queue.idle(STOP_CHECK_SECONDS):
             pass
 
     def _on_work_available(self, _: asyncio.Task[None]) -> None:
+        """Wake the main loop if a slot is free."""
         if len(self.running) < self.concurrency:
             self.changed.set()
 
     async def _settle_and_take(self, free_slots: int) -> bool:
-        """Settle and take. Returns whether the next trip may be made at once."""
+        """Report finished jobs and start handlers for new ones in one round trip. Return whether to repeat at once."""
         self.changed.clear()
         sending = self.settled[:MAX_BATCH]
         try:
@@ -175,7 +195,9 @@ class _WorkerPool:
         return bool(jobs) and len(self.running) < self.concurrency
 
     async def _handle(self, job: Job) -> None:
-        """Whatever the handler raises is its request's failure alone, a cancellation too: what runs here ends with it."""
+        """Run the handler on one job and queue its outcome. An exception fails that job only, except during
+        shutdown.
+        """
         try:
             outcome = completion(job, await _require_awaitable(self.handler(job)))
         except BaseException as error:
@@ -186,12 +208,13 @@ class _WorkerPool:
                 return
             outcome = log_failure(self.queue.protocol, job, error)
         finally:
-            job.ends_at, job.interrupt = math.inf, None
+            job.ends_at = math.inf
+            job.interrupt = None
             self.changed.set()
         self.settled.append(outcome)
 
     def _interrupt(self, task: asyncio.Task[None], job: Job) -> None:
-        """The job was cancelled, or its time is over; then its place is free whether or not the handler lets itself be cancelled."""
+        """Cancel the task of a cancelled or timed-out job. After a timeout, free its slot even if the task hangs."""
         if task.done():
             return
         task.cancel()
@@ -204,7 +227,7 @@ class _WorkerPool:
                 self.stop.set()
 
     async def _finish(self) -> None:
-        """Let handlers end, or when this task is being cancelled end them, and settle."""
+        """Wait for the running handlers, or cancel them if the worker itself was cancelled, and settle their jobs."""
         self.interrupted = not self.stop.is_set()
         for task in self.running if self.interrupted else ():
             task.cancel()

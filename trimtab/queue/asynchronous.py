@@ -18,7 +18,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab._pickling import PickledByArguments
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
-from trimtab.queue.async_transport import ClusterLink, ResultSubscriber, connect, persist
+from trimtab.queue.async_transport import ClusterLink, ResultSubscriber, call_with_retry, connect
 from trimtab.queue.async_worker import AsyncHandler, work
 from trimtab.queue.counters import Inspection, inspection
 from trimtab.queue.job import DeadLetter, Job
@@ -28,16 +28,16 @@ from trimtab.queue.protocol import Protocol, Request, Settings, Settlement, scri
 from trimtab.queue.transport import CALL_SECONDS, routing_errors
 
 RESULT_POLL_SECONDS = 5.0
-"""A waiter is told by a message; should that get lost with a connection, it looks by itself."""
+"""Interval at which a waiter polls in case its notification was lost. A shorter one costs more Redis calls."""
 
 
 class AsyncRequestQueue(PickledByArguments):
-    """`RequestQueue` for asyncio; see there for the arguments that are not listed. It may be used in many event loops.
+    """The request queue for asyncio, usable from several event loops. See `RequestQueue` for the other arguments.
 
     Args:
-        redis: URL or client (`redis.asyncio.Redis`, a Sentinel's `master_for`, `redis.asyncio.RedisCluster`).
-        keeper: URL or client of `redis` (not `redis.asyncio`) for the thread that renews leases; not needed when `redis` is an
-            URL. A thread, so that a handler which computes for longer than a lease keeps it.
+        redis: a URL or a client (`redis.asyncio.Redis`, a Sentinel's `master_for`, `redis.asyncio.RedisCluster`).
+        keeper: a URL or a synchronous client for the thread that renews leases; required unless `redis` is a URL. A
+            thread keeps renewing even while a handler blocks the event loop.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class AsyncRequestQueue(PickledByArguments):
     ) -> None:
         if keeper is None and not isinstance(redis, str):
             raise ValueError(
-                "give `keeper`: an URL or a client of `redis` to the same server, for the thread that renews leases"
+                "give `keeper`: a URL or a synchronous client of the same Redis, for the thread that renews leases"
             )
         self.settings = Settings(
             default_limit,
@@ -88,17 +88,17 @@ class AsyncRequestQueue(PickledByArguments):
         self,
         payload: bytes,
         *,
-        id: str | None = None,  # noqa: A002 - the public word for it
+        id: str | None = None,  # noqa: A002 - public API
         priority: int = 0,
         deadline: float | None = None,
         cost: int = 1,
         due: wire.Time | None = None,
     ) -> str:
-        """Put one request in line and return its id. See `RequestQueue.enqueue`."""
+        """Add one request to the queue and return its id. See `RequestQueue.enqueue` for the arguments."""
         return (await self.enqueue_many([Request(payload, id, priority, deadline, cost, due)]))[0]
 
     async def enqueue_many(self, requests: Iterable[Request | bytes]) -> list[str]:
-        """Put up to 500 requests in line in one round trip: all of them or, with QueueFull, none. Returns their ids."""
+        """Add up to 500 requests atomically in one round trip, and return their ids. May raise `QueueFull`."""
         batch = [Request(request) if isinstance(request, bytes) else request for request in requests]
         if not batch:
             return []
@@ -108,15 +108,15 @@ class AsyncRequestQueue(PickledByArguments):
         self.protocol.check_accepted(await self._run_script(script("enqueue"), arguments, mark_repeats=True))
         return ids
 
-    async def wait(self, id: str, timeout_seconds: float | None = None) -> bytes:  # noqa: A002 - the public word for it
-        """The result of a request, as soon as it is there; raises as `RequestQueue.wait`. All waiters share one connection."""
+    async def wait(self, id: str, timeout_seconds: float | None = None) -> bytes:  # noqa: A002 - public API
+        """Wait for a request's result and return it. See `RequestQueue.wait` for the exceptions."""
         result = await self._fetch_result(id, register=False)
         if result is not None:
             return result
         try:
             async with asyncio.timeout(timeout_seconds):
                 async with self._subscriber.subscription(id) as notified:
-                    # Subscribed; now register, and look: whatever ends the request from here on is heard.
+                    # Register only after subscribing, so that no notification is missed.
                     while True:
                         notified.clear()
                         result = await self._fetch_result(id, register=True)
@@ -134,7 +134,10 @@ class AsyncRequestQueue(PickledByArguments):
         return result
 
     async def _sweep_and_fetch_result(self, name: str) -> bytes | None:
-        """Check once more before a timeout. Without workers, waits shorter than RESULT_POLL_SECONDS would never see an expiry."""
+        """Expire overdue requests, then fetch the result one last time before a wait times out.
+
+        Without workers, a wait shorter than `RESULT_POLL_SECONDS` would otherwise never see an expiry.
+        """
         with contextlib.suppress(TimeoutError, QueueUnavailable):
             async with asyncio.timeout(CALL_SECONDS):
                 await self.step([], 0)
@@ -142,14 +145,15 @@ class AsyncRequestQueue(PickledByArguments):
         return None
 
     async def _fetch_result(self, name: str, *, register: bool) -> bytes | None:
+        """Return a request's result, or None if it is pending. With `register`, ask Redis to announce its end."""
         return wire.parse_result(
             name, await self._run_script(script("look"), [name.encode(), b"1" if register else b"0"])
         )
 
-    async def cancel(self, id: str) -> bool:  # noqa: A002 - the public word for it
-        """Call a request off; see `RequestQueue.cancel`. An asyncio handler that has it is cancelled as a task is.
+    async def cancel(self, id: str) -> bool:  # noqa: A002 - public API
+        """Cancel a request and any asyncio handler that is running it, and return whether it is cancelled.
 
-        It is carried out also when the caller is being cancelled itself, as a web server does when a page is closed.
+        The call completes even if the caller is itself cancelled, as when a web client disconnects.
         """
         call = asyncio.create_task(self._cancel(id))
         self._cancels.add(call)
@@ -157,6 +161,7 @@ class AsyncRequestQueue(PickledByArguments):
         return await asyncio.shield(call)
 
     async def _cancel(self, id: str) -> bool:  # noqa: A002 - as above
+        """Cancel a request in Redis, and return whether it is cancelled, by this call or an earlier one."""
         if await self._run_script(script("cancel"), [id.encode()]) != b"0":
             return True
         try:
@@ -172,7 +177,7 @@ class AsyncRequestQueue(PickledByArguments):
     # Workers
 
     async def take(self, n: int = 1, wait_seconds: float = 0.0) -> list[Job]:
-        """Lease up to `n` requests, at most 500, waiting up to `wait_seconds` for the first. Renewed until settled."""
+        """Lease up to `n` requests (at most 500), waiting up to `wait_seconds`. Leases are renewed until settled."""
         deadline = self._clock.monotonic() + wait_seconds
         should_poll = wait_seconds <= 0 or not self._keeper.notifier.is_known_empty
         while True:
@@ -184,12 +189,13 @@ class AsyncRequestQueue(PickledByArguments):
             self._keeper.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
 
     async def idle(self, seconds: float) -> bool:
-        """Wait until there may be something to take; at most `seconds`. Returns whether to ask for it now."""
+        """Wait up to `seconds` until there may be work, and return whether to poll for it now."""
         self._keeper.listen()
-        if self._keeper.alone:  # a wake-up would be for others
+        if self._keeper.alone:  # leave wake-ups to other processes
             await asyncio.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        notifier, woken = self._keeper.notifier, asyncio.Event()
+        notifier = self._keeper.notifier
+        woken = asyncio.Event()
         wake = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
         try:
             async with asyncio.timeout(min(seconds, notifier.register_waiter(wake))):
@@ -202,32 +208,32 @@ class AsyncRequestQueue(PickledByArguments):
         return notifier.unregister_waiter(wake)
 
     def time_out(self, job: Job, seconds: float) -> None:
-        """Count this attempt as failed unless it is settled within so many seconds. For loops of your own; `work` does it too."""
+        """Fail the job's attempt unless it is settled within `seconds`. This is for custom worker loops."""
         self._keeper.time_out(job, seconds)
 
     async def complete(self, job: Job, result: bytes = b"", *, take: int = 0) -> list[Job]:
-        """Settle a job with its result and, in the same round trip, take the next ones. Raises LeaseLost."""
+        """Store a job's result, and lease up to `take` more jobs in the same round trip. May raise `LeaseLost`."""
         return await self.settle([wire.completion(job, result)], take=take)
 
     async def complete_many(self, results: Iterable[tuple[Job, bytes]], *, take: int = 0) -> list[Job]:
-        """The same for several jobs. LeaseLost names the lost ones; the others are settled all the same."""
+        """Store several results, and lease up to `take` more jobs. `LeaseLost` names any that were not accepted."""
         return await self.settle([wire.completion(job, result) for job, result in results], take=take)
 
     async def fail(
         self, job: Job, reason: str = "failed", *, retry: bool = True, after_seconds: float | None = None
     ) -> None:
-        """Settle a job as failed: tried again after a back-off until `max_attempts`, or with `retry=False` a dead letter."""
+        """Report a failed attempt. The job is retried after a backoff, or dead-lettered if it may not be retried."""
         await self.settle([self.protocol.failure(job, reason, retry, after_seconds)])
 
     async def release(self, jobs: Iterable[Job]) -> None:
-        """Give jobs back unstarted, to their old place in line; no attempt is counted."""
+        """Return unstarted jobs to their original position in the queue, without counting an attempt."""
         await self.settle([(b"back", job, b"") for job in jobs])
 
     async def settle(self, settlements: Sequence[Settlement], *, take: int = 0) -> list[Job]:
-        """Settle several jobs, each in its way, and take the next ones, in one round trip. Raises LeaseLost."""
+        """Report the outcomes of several jobs, and lease up to `take` more in one round trip. May raise `LeaseLost`."""
         try:
             _, jobs, lost = await self.step(settlements, take)
-        except BaseException:  # renew no longer: should the caller not try again, another worker gets the request
+        except BaseException:  # stop renewing, so that another worker takes over unless the caller retries
             self._keeper.end(TakePlan(0), settlements, [])
             raise
         if lost:
@@ -237,7 +243,7 @@ class AsyncRequestQueue(PickledByArguments):
         return jobs
 
     async def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
-        """One call of the script; see `RequestQueue.step`."""
+        """Settle jobs and lease up to `take` more. Return (seconds to idle, new jobs, ids of lost leases)."""
         turn = self._keeper.begin(take, settlements)
         if take and not turn.take and not settlements:
             return ALONE_PAUSE_SECONDS, [], ()
@@ -246,11 +252,12 @@ class AsyncRequestQueue(PickledByArguments):
         pause = 0.0
         try:
             reply = await self._run_script(script("next"), arguments, mark_repeats=True)
-            pause, jobs = reply[0] / 1000, wire.parse_jobs(reply) if len(reply) > 2 else []
+            pause = reply[0] / 1000
+            jobs = wire.parse_jobs(reply) if len(reply) > 2 else []
         finally:
             started = self._keeper.end(turn, settlements, jobs, pause)
         lost = wire.lost_ids(reply, settlements)
-        if len(started) < len(jobs):  # one that may not start beside others: it may now, when there are none
+        if len(started) < len(jobs):  # a job was held back for isolation, and may be able to run now
             pause, started, _ = await self.step([], take)
         return pause, started, lost
 
@@ -263,18 +270,18 @@ class AsyncRequestQueue(PickledByArguments):
         signals: bool = True,
         timeout_seconds: float | None = None,
     ) -> None:
-        """Take and handle requests until stopped.
+        """Take requests and run `handler` on them until stopped.
 
         Args:
-            handler: coroutine function; gets a Job, returns the result (bytes, or None for an empty one). Whatever it raises is a
-                failed attempt; `Reject` and `Retry` say more. It is cancelled when its request is.
-            concurrency: handlers at once in this process.
-            stop: when set, jobs in progress are finished and `work` returns.
-            signals: SIGTERM and SIGINT set `stop`; only in the main thread.
-            timeout_seconds: after so long an attempt counts as failed; its handler is cancelled, and its place free in any case.
+            handler: a coroutine function that takes a `Job` and returns bytes or None. An exception fails the attempt;
+                see also `Reject` and `Retry`. It is cancelled if its request is.
+            concurrency: how many handlers run at once in this process.
+            stop: when it is set, running jobs are finished and `work` returns.
+            signals: whether SIGTERM and SIGINT set `stop`; main thread only.
+            timeout_seconds: the time after which an attempt fails, its handler is cancelled and its slot is freed.
 
         Raises:
-            QueueError: 100 handlers more than `concurrency` go on though they were cancelled at their time-outs.
+            QueueError: `concurrency` + 100 handlers are still running after they timed out.
         """
         await work(
             self,
@@ -288,25 +295,26 @@ class AsyncRequestQueue(PickledByArguments):
     # Operators
 
     async def set_limit(self, limit: int, valid_for_seconds: float | None = None) -> None:
-        """Set the limit by hand, for queues with no controller, and wake the workers. Without a time it holds for ever."""
+        """Set the concurrency limit manually and wake the workers. Without `valid_for_seconds` it never expires."""
         if limit < 0:
             raise ValueError(f"limit is {limit}; it must be at least 0")
         expiry = None if valid_for_seconds is None else max(1, int(valid_for_seconds * 1000))
         client: Any = self._link.client
 
         async def write(_repeated: bool) -> None:
+            """Make one attempt to write the limit."""
             with routing_errors(client):
                 await client.set(self.protocol.limit, limit, px=expiry)
 
-        await persist(write, self.settings.timeout_seconds)
+        await call_with_retry(write, self.settings.timeout_seconds)
         await self._run_script(script("poke"), [self.protocol.default_limit])
 
     async def inspect(self) -> Inspection:
-        """What the queue holds and has counted, at one instant."""
+        """Return a consistent snapshot of the queue's contents and counters."""
         return inspection(await self._run_script(script("inspect"), [self.protocol.default_limit, b"100"]))
 
     async def dead_letters(self, offset: int = 0, count: int = 100) -> list[DeadLetter]:
-        """Requests that were given up, the oldest first."""
+        """Return a page of dead letters, oldest first."""
         letters: list[DeadLetter] = []
         for page in wire.pages(offset, count):
             letters += wire.parse_dead_letters(
@@ -315,14 +323,15 @@ class AsyncRequestQueue(PickledByArguments):
         return letters
 
     async def requeue(self, ids: Iterable[str]) -> int:
-        """Give dead letters a new life, with all attempts and no deadline. Returns how many."""
+        """Enqueue dead letters again with fresh attempts and no deadline, and return how many were requeued."""
         return await self._apply_to_dead_letters(b"requeue", ids)
 
     async def purge(self, ids: Iterable[str]) -> int:
-        """Forget dead letters for ever. Returns how many."""
+        """Delete dead letters permanently, and return how many were deleted."""
         return await self._apply_to_dead_letters(b"purge", ids)
 
     async def _apply_to_dead_letters(self, verb: bytes, ids: Iterable[str]) -> int:
+        """Requeue or purge dead letters in batches, according to `verb`, and return how many were affected."""
         count = 0
         for part in wire.id_batches(ids):
             arguments = [verb, self.protocol.nonce(), self.protocol.aging_us, *part]
@@ -330,7 +339,7 @@ class AsyncRequestQueue(PickledByArguments):
         return count
 
     async def close(self) -> None:
-        """Stop renewing and close the connections. Jobs in hand are not settled: their leases run out."""
+        """Stop renewing leases and close the connections. Unsettled jobs are left to expire."""
         self._keeper.close()
         await self._subscriber.close()
         await self._link.close()
@@ -344,11 +353,12 @@ class AsyncRequestQueue(PickledByArguments):
         await self.close()
 
     async def _run_script(self, lua: wire.Script, arguments: list[bytes], *, mark_repeats: bool = False) -> Any:
-        """`mark_repeats`: the script wants to know whether an earlier try may have been carried out."""
+        """Run a Lua script, retrying transient errors. With `mark_repeats`, tell the script when a call is a retry."""
 
         def call(repeated: bool) -> Awaitable[Any]:
+            """Make one attempt to run the script."""
             if repeated and mark_repeats:
                 wire.mark_repeated(arguments)
             return self._link.evaluate(lua, arguments)
 
-        return await persist(call, self.settings.timeout_seconds, self._clock.monotonic)
+        return await call_with_retry(call, self.settings.timeout_seconds, self._clock.monotonic)

@@ -1,4 +1,4 @@
-"""The counters that the scripts keep, as values. Pure: the controller may use it too."""
+"""Value types for the counters that the queue's scripts maintain, and their parsers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 from trimtab.queue.job import Job
 
 BUCKETS_PER_OCTAVE = 4
-"""Bucket i of the service-time histogram holds times up to 1 ms x 2^(i/4); the last one, 80, all above 1,024 s."""
+"""Resolution of the service time histogram: bucket i ends at 1 ms x 2^(i/4), and bucket 80 is open-ended."""
 
 
 TOTALS = (
@@ -23,17 +23,17 @@ TOTALS = (
 
 
 def pack_totals(values: Mapping[str, float]) -> bytes:
-    """The field `totals`; what is not given is 0."""
+    """Pack counter values into the binary `totals` field. Missing values are 0."""
     return struct.pack(f"<{len(TOTALS)}d", *(values.get(name, 0) for name in TOTALS))
 
 
 def unpack_totals(packed: bytes) -> dict[str, str]:
-    """The values in the field `totals`, as the other counters are stored: decimal text."""
+    """Unpack the binary `totals` field into decimal strings by counter name."""
     return {name: f"{value:.0f}" for name, value in zip(TOTALS, struct.unpack(f"<{len(TOTALS)}d", packed), strict=True)}
 
 
 def bucket_bound_seconds(bucket: int) -> float:
-    """Upper bound of a bucket of the service-time histogram."""
+    """Return the upper bound of a bucket of the service time histogram."""
     return 0.001 * math.exp2(bucket / BUCKETS_PER_OCTAVE)
 
 
@@ -53,19 +53,19 @@ class Counters:
     lost: int = 0
     """Attempts whose lease ran out."""
     released: int = 0
-    """Starts without an outcome: given back unstarted, or called off."""
+    """Attempts without an outcome: released unstarted, or cancelled."""
     retries: int = 0
     dead: int = 0
     requeued: int = 0
     expired: int = 0
     cancelled: int = 0
-    """Requests that were called off, counted when they end."""
+    """Cancelled requests, counted when they end."""
     refused: int = 0
     """Requests that found the queue full."""
     inflight_seconds: float = 0.0
     """Integral of the requests in flight over time, up to `at`."""
     slots_seconds: float = 0.0
-    """The same, weighted by cost."""
+    """Integral of the requests in flight over time, weighted by cost."""
     waited_seconds: float = 0.0
     """Sum over the starts of the time since the enqueue."""
     service_seconds: float = 0.0
@@ -73,9 +73,9 @@ class Counters:
     at: float = 0.0
     """Unix time, seconds, up to which the integrals go."""
     since: float = 0.0
-    """Unix time, seconds, of the first request ever counted: another value means that the counters began anew."""
+    """Unix time of the first request that was counted. A change means that the counters were reset."""
     due_starts: int = 0
-    """Starts of requests that can wait; and of those that were completed, how many, and the sum of the time since the start."""
+    """Started deferred requests. `due_done` counts their completions, and `due_seconds` sums their service times."""
     due_done: int = 0
     due_seconds: float = 0.0
     extra: int = 0
@@ -85,10 +85,7 @@ class Counters:
 
     @classmethod
     def parse(cls, fields: Mapping[bytes, bytes] | Mapping[str, str]) -> Counters:
-        """From `inspect.lua`, decoded or not, or HGETALL of `QueueKeys.counters`, as bytes.
-
-        Absent fields are zero: nothing of the kind happened.
-        """
+        """Parse the counters from the reply of `inspect.lua` or from a raw HGETALL. Missing fields are zero."""
         text: dict[str, str] = {}
         for key, value in fields.items():
             if _decode(key) == "totals" and isinstance(value, bytes):
@@ -97,6 +94,7 @@ class Counters:
                 text[_decode(key)] = _decode(value)
 
         def number(name: str) -> float:
+            """Return a counter's value, or 0 if it is missing."""
             return float(text.get(name, 0))
 
         prefix = "service:"
@@ -118,7 +116,7 @@ class Counters:
         )
 
     def service_quantile_seconds(self, quantile: float) -> float | None:
-        """Upper bound of the bucket that holds this quantile of all service times; None before the first completion."""
+        """Return the upper bound of the histogram bucket with this service time quantile, or None without data."""
         target = quantile * sum(self.service.values())
         seen = 0
         for bucket in sorted(self.service):
@@ -137,6 +135,7 @@ _INTEGER_FIELDS = (*MONOTONIC, "due_starts", "due_done", "extra")
 
 
 def _decode(value: bytes | str) -> str:
+    """Return a Redis reply value as a string, decoding it if it is bytes."""
     return value.decode() if isinstance(value, bytes) else value
 
 
@@ -156,11 +155,12 @@ class Running:
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """Requests whose results are wanted by the same time; those that are in flight are not counted.
+    """A group of queued deferred requests that are due at about the same time.
 
     Attributes:
-        at: Unix time, seconds. What is due up to a minute later, or a tenth of the time that is left, is among them.
-        in_time: whether they will be ready by then with the limit that holds now; None while it is 0, or nothing was served yet.
+        at: the due time in Unix seconds. The group includes requests due up to a minute later, or a tenth of the
+            remaining time.
+        in_time: whether they will finish by then at the current limit; None if it is 0 or nothing has completed.
     """
 
     at: float
@@ -174,12 +174,12 @@ class Inspection:
 
     Attributes:
         at: Unix time, seconds.
-        waiting: requests in line, those that can wait included.
+        waiting: queued requests, including deferred ones.
         limit: in force: the controller's, or the default when that is absent.
-        oldest_seconds: how long the first in line has waited; 0 when nothing waits.
+        oldest_seconds: how long the first queued request has waited; 0 when nothing waits.
         counters: with both integrals brought up to `at`.
         running: what is in flight, the longest first; at most 100.
-        due: the requests that can wait, the first to be due first.
+        due: the deferred requests, earliest due time first.
     """
 
     at: float
@@ -196,7 +196,7 @@ class Inspection:
 
 
 def _parse_running(lease: bytes | str, now: float) -> Running:
-    """What a lease says about its request."""
+    """Extract the request id, worker, attempt and running time from a lease."""
     job = Job(lease.encode() if isinstance(lease, str) else lease, b"")
     worker = re.fullmatch(rb"\d+:\w+\.([0-9a-f]+)\.[0-9a-f]+\.([^:]*):.*", job.lease, re.DOTALL)
     host, pid = (worker[2].decode(), int(worker[1], 16)) if worker else ("", 0)
@@ -204,11 +204,12 @@ def _parse_running(lease: bytes | str, now: float) -> Running:
 
 
 def _parse_due(text: bytes | str, now: float, limit: int, counters: Counters) -> tuple[Due, ...]:
-    """`due_ms:requests` of each step, and whether it is in time when the one before has been done."""
+    """Parse `due_ms:count` groups of deferred requests, and estimate whether each finishes in time at this limit."""
     seconds_per_request = (
         counters.service_seconds / counters.completions / limit if counters.completions and limit else None
     )
-    groups, cumulative_requests = [], 0
+    groups = []
+    cumulative_requests = 0
     for step in (text.decode() if isinstance(text, bytes) else text).split():
         at, requests = (int(number) for number in step.split(":"))
         cumulative_requests += requests
@@ -218,11 +219,12 @@ def _parse_due(text: bytes | str, now: float, limit: int, counters: Counters) ->
 
 
 def inspection(reply: Any) -> Inspection:
-    """The reply of `inspect`, decoded or not, with the integrals brought up to its instant: in flight has not changed since."""
+    """Parse the reply of `inspect.lua`, extending the in-flight integrals to the time of the reply."""
     now, limit, waiting, delayed, leases, dead, oldest_us = (int(value) for value in reply[:7])
     running_leases: Any = ()
     if len(reply) > 7 and reply[-2] in (b"running", "running"):
-        running_leases, reply = reply[-1], reply[:-2]
+        running_leases = reply[-1]
+        reply = reply[:-2]
     fields = dict(zip(reply[7::2], reply[8::2], strict=True))
     counters = Counters.parse(fields)
     extra = counters.extra if leases else 0

@@ -1,4 +1,4 @@
-"""Values that a worker handles. Pure: no Redis here."""
+"""The value types that queue workers handle."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from typing import Any
 
 
 def to_json(value: Any) -> bytes:
-    """A payload or result as compact JSON bytes. The queue itself never looks into payloads."""
+    """Serialize a payload or result as compact JSON bytes."""
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 class Reject(Exception):
-    """Raised by a handler: this request can never succeed. It becomes a dead letter at once, with this reason."""
+    """Raised by a handler to make its request a dead letter at once, without retries."""
 
 
 class Retry(Exception):
-    """Raised by a handler: try again, after `after_seconds` or the queue's own back-off. Counts as an attempt."""
+    """Raised by a handler to retry its request after `after_seconds` or the default backoff. It uses an attempt."""
 
     def __init__(self, reason: str = "retry asked for", after_seconds: float | None = None) -> None:
         super().__init__(reason)
@@ -27,12 +27,12 @@ class Retry(Exception):
 
 
 class Job:
-    """One request, leased to this worker.
+    """One request that is leased to this worker.
 
     Attributes:
         payload: the bytes that were enqueued.
-        cancelled: the request was called off; nothing that comes of it counts, so stop when convenient.
-        lost: the lease is gone: it ran out and another worker has the request, or the time-out has passed. Stop when convenient.
+        cancelled: the request was cancelled and its result will be discarded, so the handler may stop.
+        lost: the lease expired or the attempt timed out, so the handler may stop.
     """
 
     cancelled = False
@@ -43,11 +43,11 @@ class Job:
     allowed_seconds = math.inf
     timed_out = False
     left_seconds = 0.0
-    """For how long the program has waited for more work with this job in a mere variable."""
+    """How long the program has waited for more work while only a local variable referenced this job."""
     interrupt: Callable[[], object] | None = None
     """Called when `cancelled` or `timed_out` becomes true, by another thread."""
     held: dict[bytes, Callable[[], Job | None]] | None = None
-    """Where the keeper looks whether anybody has this job."""
+    """The lease renewer's references to its jobs, by lease."""
 
     def __init__(self, lease: bytes, payload: bytes) -> None:
         self.key = lease
@@ -55,19 +55,21 @@ class Job:
 
     @property
     def lease(self) -> bytes:
-        """Proof of ownership, opaque; docs/internals/queue.md says what is in it.
+        """The opaque token that proves ownership, described in docs/internals/queue.md.
 
-        Whoever has it can settle the request, also from elsewhere. So once it was asked for, it is renewed without this object too.
+        Anyone who has it can settle the request, so once it has been read, the lease is renewed even without this
+        object.
         """
         if self.held is not None and self.key in self.held:
             self.held[self.key] = lambda: self
         return self.key
 
     def __reduce__(self) -> tuple[type[Job], tuple[bytes, bytes]]:
-        """For another process, which may settle the job."""
+        """Pickle the lease and payload, so that another process can settle the job."""
         return Job, (self.lease, self.payload)
 
     def _lease_field(self, index: int) -> bytes:
+        """Return the colon-separated field of the lease at this index."""
         return self.key.split(b":", min(index + 1, 13))[index]  # an id may have colons
 
     @property
@@ -77,56 +79,60 @@ class Job:
 
     @property
     def attempt(self) -> int:
-        """1 at first, counted up by each failure and each lost worker."""
+        """The attempt number, which starts at 1 and grows with each failure or lost worker."""
         return int(self._lease_field(5))
 
     @property
     def alone(self) -> int:
-        """Above 0: it was in hand when several workers were lost. 1: it must not start beside others; 2: it has this one alone."""
+        """The isolation state of a job suspected of crashing workers: 0 none, 1 must wait to run alone, 2 runs
+        alone.
+        """
         return int(self._lease_field(3))
 
     @property
     def cost(self) -> int:
-        """Slots asked for. `charged` is what it occupies: never more than the limit was when it started."""
+        """The number of concurrency slots that the request asked for."""
         return int(self._lease_field(7))
 
     @property
     def charged(self) -> int:
-        """Slots occupied."""
+        """The number of slots that the job occupies: its cost, capped at the limit when it started."""
         return int(self._lease_field(2))
 
     @property
     def priority(self) -> int:
-        """As enqueued."""
+        """The priority with which the request was enqueued."""
         return int(self._lease_field(8))
 
     @property
     def deadline_at(self) -> float | None:
-        """Unix time, seconds, of the server's clock; None without a deadline."""
+        """The latest start time in Unix seconds on the server's clock, or None without a deadline."""
         milliseconds = int(self._lease_field(9))
         return milliseconds / 1000 if milliseconds else None
 
     @property
     def enqueued_at(self) -> float:
-        """Unix time, seconds, of the server's clock."""
+        """When the request was enqueued, in Unix seconds on the server's clock."""
         return int(self._lease_field(10)) / 1e6
 
     @property
     def started_at(self) -> float:
-        """Unix time, seconds, of the server's clock."""
+        """When this attempt started, in Unix seconds on the server's clock."""
         return int(self._lease_field(0)) / 1e6
 
     def json(self) -> Any:
-        """The payload, parsed as JSON."""
+        """Parse the payload as JSON."""
         return json.loads(self.payload)
 
     def __repr__(self) -> str:
-        return f"<Job {self.id} attempt {self.attempt}, {len(self.payload)} bytes{', lost' if self.lost else ''}{', cancelled' if self.cancelled else ''}>"
+        lost = ", lost" if self.lost else ""
+        cancelled = ", cancelled" if self.cancelled else ""
+        return f"<Job {self.id} attempt {self.attempt}, {len(self.payload)} bytes{lost}{cancelled}>"
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A request that was given up.
+    """A request that was rejected or ran out of attempts.
 
     Attributes:
         died_at: Unix time, seconds, of the server's clock.

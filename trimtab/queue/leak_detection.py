@@ -1,4 +1,4 @@
-"""Has a program forgotten a job, though a variable still names it?
+"""Detection of jobs that a program has abandoned, although a local variable still references them.
 
     while True:
         for job in queue.take(wait_seconds=1):
@@ -7,8 +7,8 @@
             except Exception:
                 log.exception("no answer")
 
-After an exception nobody ends this job, and yet it lives on as `job` until the next one comes. With a limit of one, none ever comes. So: while a
-frame waits for more work, nobody works on what only this frame names.
+After an exception, this job is never settled, but `job` keeps it alive until the next one arrives. With a limit of one,
+that never happens. So a job counts as leaked if its only reference is in a frame that is waiting for more work.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from weakref import ref
 from trimtab.queue.job import Job
 
 MAX_CALLER_DEPTH = 3
-"""The program may ask through a function or two of its own."""
+"""Stack frames to inspect. More find leaks behind more wrappers, and risk more false positives."""
 
 JobRef = Callable[[], Job | None]
 
 
 def find_leaked_jobs(job_refs: Iterable[JobRef], waiting_frame: FrameType) -> list[Job]:
-    """The jobs to which nothing refers but a variable of the frame that waits for more, or of one that called it."""
+    """Return the jobs whose only reference is a local variable of the frame that waits for work, or of its callers."""
     singly_referenced = [
         job_ref
         for job_ref in job_refs
@@ -41,11 +41,13 @@ def find_leaked_jobs(job_refs: Iterable[JobRef], waiting_frame: FrameType) -> li
 
 
 def _reference_count(job_ref: JobRef) -> int:
+    """Return the interpreter's reference count of the job behind a weak reference."""
     job = job_ref()
     return sys.getrefcount(job)
 
 
 def _measure_single_reference() -> int:
+    """Measure what `_reference_count` returns on this interpreter for a job that one variable references."""
     job = Job(b"", b"")
     return _reference_count(ref(job))
 
@@ -54,6 +56,7 @@ _SINGLE_REFERENCE_COUNT = _measure_single_reference()
 
 
 def _local_variable_ids(waiting_frame: FrameType) -> set[int]:
+    """Return the `id()` of every local variable's value in a frame and its nearest callers."""
     ids: set[int] = set()
     frame: FrameType | None = waiting_frame
     for _ in range(MAX_CALLER_DEPTH):
@@ -62,6 +65,6 @@ def _local_variable_ids(waiting_frame: FrameType) -> set[int]:
         names = frame.f_locals
         ids.update(map(id, names.values()))
         if type(names) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            names.clear()  # before Python 3.13 it is a copy, which would keep all of that for as long as the frame lives
+            names.clear()  # before Python 3.13 this is a snapshot, which would keep the values alive
         frame = frame.f_back
     return ids

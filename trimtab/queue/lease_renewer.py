@@ -1,7 +1,7 @@
-"""Holds the jobs in hand: renews their leases, and ends the attempts that nobody ends.
+"""Background renewal of a worker's leases, which also fails timed-out and leaked jobs.
 
-By a thread, in the asyncio form too: a handler that computes for a minute blocks its event loop, not this. It has a connection of
-its own, so that neither a blocked read nor a large payload delays a renewal. The Waker has two more.
+It runs in a thread even for asyncio, so that a handler that blocks its event loop keeps its lease. It has its own
+connection, so that blocking reads and large payloads cannot delay a renewal.
 """
 
 from __future__ import annotations
@@ -30,27 +30,28 @@ from trimtab.queue.transport import CALL_SECONDS, connect
 log = logging.getLogger("trimtab.queue")
 
 RENEWALS_PER_LEASE = 3
+"""Renewals within one lease time. More tolerate more failed renewals, and cost more Redis calls."""
 LEAKED_REASON = "the worker forgot it: its program neither completed, failed nor released the job"
 
 
 class TakePlan(NamedTuple):
-    """What one call of the script `next` may ask for, beside settling what the caller settles."""
+    """What one call of the `next` script may do besides the caller's settlements: jobs to take and to release."""
 
     take: int
     to_release: Sequence[Settlement] = ()
     alone: bool = False
-    """Nothing else is in hand, and nothing will be until what this call brings is settled."""
+    """Whether this worker holds no other job, and will take none until the new one is settled."""
     changes: int = 0
 
 
 class LeaseRenewer:
-    """Renews the leases of the jobs in hand three times per lease, for as long as somebody has the job and it is not settled.
+    """The registry of this process's leased jobs, which it renews while they are referenced and unsettled.
 
-    A job that was in hand when several workers were lost may be what ends them. It waits here until the others are settled,
-    and nothing is taken until it is settled too: should this worker be lost as well, it is known why, and only that job pays.
+    A job that was running when several workers died may be the cause. It is isolated: it waits until the other jobs are
+    settled and then runs alone, so that another crash affects only that job.
 
     Args:
-        redis: URL or client. Its calls should end well within a lease.
+        redis: a URL or a client whose calls time out well within a lease.
         clock: schedules renewals and job timeouts.
     """
 
@@ -59,14 +60,14 @@ class LeaseRenewer:
         self._protocol = protocol
         self._redis = redis
         self._held: dict[bytes, Callable[[], Job | None]] = {}
-        """Weak: a job that the program has let go of is gone from here too."""
+        """Weak references by lease, so that jobs that the program has dropped can be detected."""
         self._unreferenced: set[bytes] = set()
         self._pending_failures: list[Settlement] = []
         self._takes_in_progress = 0
         self._changes = 0
         self._awaiting_isolation: list[Job] = []
         self.alone = False
-        """Nothing may be taken until what is in hand is settled."""
+        """Whether a job is being isolated, so that nothing else may be taken."""
         self._state_lock = threading.Lock()
         self._start_lock = threading.Lock()
         self._pid = 0
@@ -77,10 +78,11 @@ class LeaseRenewer:
         self.notifier = self._make_notifier()
 
     def _make_notifier(self) -> WorkNotifier:
+        """Create the notifier that reports new work and cancellations to this renewer's process."""
         return WorkNotifier(self._protocol, self._redis, self._on_cancelled, lambda: self.alone, self._clock)
 
     def begin(self, take: int, settlements: Sequence[Settlement]) -> TakePlan:
-        """Before each call of `next`; `end` must follow."""
+        """Plan a call of the `next` script, limiting `take` while a job is isolated. `end` must follow."""
         for _, job, _ in settlements:
             job.settling = True
         if self._pid != os.getpid():
@@ -104,12 +106,13 @@ class LeaseRenewer:
     def end(
         self, plan: TakePlan, settlements: Sequence[Settlement], jobs: list[Job] | None, pause_seconds: float = 0.0
     ) -> list[Job]:
-        """After it, with the jobs that it brought, or None when it failed. Returns those to start now.
+        """Stop renewing the settled jobs and start renewing the new ones. Return the jobs that may start now.
 
         Args:
-            pause_seconds: when it brought none, how long nothing will be there, as far as Redis knows.
+            jobs: the jobs that the `next` script leased, or None if the call failed.
+            pause_seconds: if it leased none, how long Redis expects the queue to have nothing to take.
         """
-        if not plan.take and self._pid != os.getpid():  # forked: a thread that is not here may have the lock
+        if not plan.take and self._pid != os.getpid():  # after a fork, the lock may be held for ever
             return jobs or []
         with self._state_lock:
             if plan.take:
@@ -133,7 +136,7 @@ class LeaseRenewer:
             return jobs
 
     def _stop_renewing(self, settlements: Sequence[Settlement]) -> bool:
-        """Returns whether any of them comes back."""
+        """Forget the leases of settled jobs, and return whether any of them did not complete and so may run again."""
         will_return = False
         for verb, job, _ in settlements:
             self._held.pop(job.key, None)
@@ -141,7 +144,8 @@ class LeaseRenewer:
         return will_return
 
     def _update_notifier(self, plan: TakePlan, changed: bool, will_return: bool, pause_seconds: float | None) -> None:
-        # What another call has changed since this one began, it could not know.
+        """Tell the notifier whether a call found the queue empty or changed it, so it knows when to poll next."""
+        # An empty reply is out of date if another call has changed the queue in the meantime.
         if plan.take and pause_seconds is not None and plan.changes == self._changes:
             self.notifier.record_empty(pause_seconds)
         elif changed:
@@ -149,14 +153,14 @@ class LeaseRenewer:
         self._changes += changed
 
     def time_out(self, job: Job, seconds: float) -> None:
-        """Count this attempt as failed unless it is settled within so many seconds."""
+        """Schedule the job's attempt to fail unless it is settled within `seconds`."""
         job.allowed_seconds = seconds
         job.ends_at = self._clock.monotonic() + seconds
         if job.ends_at < self._wake_at:
             self._wakeup.set()
 
     def expire_leaked_jobs(self, waiting_frame: FrameType, seconds: float) -> None:
-        """This frame has waited so long for more work, in vain. What it has forgotten ends within a lease."""
+        """Add `seconds` of idle time to the jobs that the waiting frame has leaked, and fail them at 2/3 of a lease."""
         for job in find_leaked_jobs(list(self._held.values()), waiting_frame) if self._held else ():
             job.left_seconds += seconds
             if job.left_seconds >= self._protocol.settings.lease_seconds * 2 / 3 and self._fail_attempt(
@@ -166,33 +170,33 @@ class LeaseRenewer:
                 self._wakeup.set()
 
     def listen(self) -> None:
-        """Start the threads: at the first job, and after a fork, which copies the jobs in hand but not the threads."""
+        """Start the renewal and notification threads with fresh state, unless they already run in this process."""
         if self._pid == os.getpid():
             return
         with self._start_lock:
             if self._pid == os.getpid():
                 return
             self._state_lock = threading.Lock()
-            (
-                self._held,
-                self._unreferenced,
-                self._pending_failures,
-                self._awaiting_isolation,
-                self._takes_in_progress,
-                self.alone,
-            ) = {}, set(), [], [], 0, False
-            self._stop, self._wakeup = self._clock.event(), self._clock.event()
+            self._held = {}
+            self._unreferenced = set()
+            self._pending_failures = []
+            self._awaiting_isolation = []
+            self._takes_in_progress = 0
+            self.alone = False
+            self._stop = self._clock.event()
+            self._wakeup = self._clock.event()
             self.notifier = self._make_notifier()
             self._pid = os.getpid()
             self._clock.start_thread(partial(self._run, self._stop, self._wakeup), "trimtab-leases")
             self.notifier.listen()
 
     def _run(self, stop: threading.Event, wakeup: threading.Event) -> None:
+        """Renew leases periodically and fail timed-out or leaked jobs, until `stop` is set. Runs in its own thread."""
         interval = self._protocol.settings.lease_seconds / RENEWALS_PER_LEASE
         link = connect(self._redis, self._protocol.all_keys, min(CALL_SECONDS, interval))
         renew_at = self._clock.monotonic() + interval
         while True:
-            self._wake_at = math.inf  # a time-out that is set from here on stirs
+            self._wake_at = math.inf  # so that any timeout set from now on wakes this thread
             wakeup.clear()
             self._wake_at = min(renew_at, self._earliest_timeout())
             if not stop.is_set():
@@ -212,16 +216,18 @@ class LeaseRenewer:
             except redis_errors.RedisError as error:
                 renew_at = self._clock.monotonic() + interval / 10  # the lease is running out: ask again soon
                 log.warning("leases not renewed, trying again: %s", error)
-            except Exception:  # whatever it is: without this thread each job that outlasts its lease is done twice
+            except Exception:  # if this thread died, every long job would run twice
                 renew_at = self._clock.monotonic() + interval / 10
                 log.exception("leases not renewed, trying again")
         link.close()
 
     def _earliest_timeout(self) -> float:
+        """Return the monotonic time at which the next job times out, or infinity if none will."""
         jobs = [job_ref() for job_ref in list(self._held.values())]
         return min((job.ends_at for job in jobs if job is not None and not job.settling), default=math.inf)
 
     def _fail_timed_out(self) -> None:
+        """Fail and interrupt the jobs that have exceeded their timeout."""
         now = self._clock.monotonic()
         for key, job_ref in list(self._held.items()):
             job = job_ref()
@@ -232,13 +238,14 @@ class LeaseRenewer:
                 _interrupt(job)
 
     def _fail_unreferenced(self) -> None:
-        """Those that nobody had at the last renewal either."""
+        """Fail the jobs that were garbage-collected without being settled, once two renewals have found them so."""
         unreferenced = {key for key, job_ref in list(self._held.items()) if job_ref() is None}
         for key in unreferenced & self._unreferenced:
             self._fail_attempt(key, Job(key, b""), LEAKED_REASON)
         self._unreferenced = unreferenced
 
     def _fail_attempt(self, key: bytes, job: Job, reason: str) -> bool:
+        """Stop renewing a job and queue a retryable failure for it. Return False if it was already settled."""
         if self._held.pop(key, None) is None:
             return False  # settled just now
         log.warning("request %s, attempt %d: %s", job.id, job.attempt, reason)
@@ -246,6 +253,7 @@ class LeaseRenewer:
         return True
 
     def _send_pending_failures(self, link: Any) -> None:
+        """Report the queued failures of timed-out and leaked jobs to Redis."""
         while self._pending_failures:
             link.evaluate(script("next"), self._protocol.next(0, self._pending_failures[:MAX_BATCH]))
             del self._pending_failures[:MAX_BATCH]
@@ -254,6 +262,7 @@ class LeaseRenewer:
                 self.notifier.record_activity(will_return=True)
 
     def _renew_once(self, link: Any) -> None:
+        """Renew all leases in Redis, and mark the jobs that turn out to be cancelled or lost."""
         held = list(self._held)
         for first in range(0, len(held), MAX_BATCH):
             keys = held[first : first + MAX_BATCH]
@@ -270,6 +279,9 @@ class LeaseRenewer:
                     log.warning("lease lost: %s", job)
 
     def _on_cancelled(self, name: str | None) -> None:
+        """Mark the job with request id `name` as cancelled. With None, renew at once to learn of missed
+        cancellations.
+        """
         if name is None:
             self._renew_now = True  # the reply tells which are cancelled
             self._wakeup.set()
@@ -279,7 +291,7 @@ class LeaseRenewer:
                 _mark_cancelled(job)
 
     def close(self) -> None:
-        """End the threads. Leases still in hand run out by themselves."""
+        """Stop the background threads. Unsettled leases are left to expire."""
         self._stop.set()
         self._wakeup.set()
         self.notifier.close()
@@ -288,16 +300,18 @@ class LeaseRenewer:
 
 
 def _no_job() -> None:
-    return None
+    """Return None, like a weak reference whose job is gone."""
 
 
 def _mark_cancelled(job: Job) -> None:
+    """Mark a job as cancelled and interrupt its handler, unless that was already done."""
     if not job.cancelled:
         job.cancelled = True
         _interrupt(job)
 
 
 def _interrupt(job: Job) -> None:
+    """Call the job's interrupt callback, if it has one."""
     if job.interrupt is not None:
         with contextlib.suppress(RuntimeError):  # its event loop was closed
             job.interrupt()

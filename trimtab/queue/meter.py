@@ -1,7 +1,7 @@
-"""Read a queue's counters in a pipeline of your own, and make rates of two readings. Pure: no sockets, no clock.
+"""Queue metrics: read the counters in your own Redis pipeline, and compute rates from two readings.
 
-inspect_command() -> [your Redis client] -> parse_inspection() -> Inspection
-between(before, after) -> Window: rates, means and quantiles of that time; or Discontinuity, with the reason
+inspect_command() -> your Redis client -> parse_inspection() -> Inspection
+between(before, after) -> Window or Discontinuity
 """
 
 from __future__ import annotations
@@ -18,11 +18,10 @@ from trimtab.queue.protocol import script
 
 
 def inspect_command(policy: str, name: str = "model_requests", default_limit: int = 5) -> tuple[str | int, ...]:
-    """The command whose reply `parse_inspection` reads: `pipeline.execute_command(*inspect_command("models/m"))`.
+    """Build the read-only Redis command that inspects a queue, for `pipeline.execute_command(*command)`.
 
-    It writes nothing, and its reply is text and integers only, so a client that decodes replies may send it. It is an EVAL
-    with the script's 1.5 kB: unlike an EVALSHA it cannot fail for a script that Redis does not know, which inside a pipeline
-    could not be mended, and redis-py's cluster pipelines accept it. All its keys lie in the policy's hash slot.
+    Parse its reply with `parse_inspection`. The reply has only text and integers, so decoding clients work. It uses
+    EVAL, because a pipeline cannot recover from a failed EVALSHA.
 
     Args:
         policy: `namespace/name`.
@@ -35,13 +34,13 @@ def inspect_command(policy: str, name: str = "model_requests", default_limit: in
 
 
 def parse_inspection(reply: Any) -> Inspection:
-    """What the queue held and had counted at one instant of the server's clock, the integrals brought up to it.
+    """Parse and validate the reply of `inspect_command` into a snapshot of the queue.
 
     Args:
         reply: of `inspect_command`, as bytes or text.
 
     Raises:
-        QueueError: it is no such reply, for example an error that a pipeline returned.
+        QueueError: the reply is malformed, or is an error from the pipeline.
     """
     if isinstance(reply, Exception):
         raise QueueError(f"no counters: {reply}") from reply
@@ -57,7 +56,7 @@ def parse_inspection(reply: Any) -> Inspection:
 
 @dataclass(frozen=True, slots=True)
 class Discontinuity:
-    """Two readings between which nothing can be said. `reason` says why, in words."""
+    """The result for two readings that cannot be compared. `reason` says why."""
 
     reason: str
 
@@ -96,23 +95,23 @@ class Window:
 
     @property
     def arrivals_per_second(self) -> float:
-        """Demand that was accepted; with `refused` / `seconds` the whole of it."""
+        """The rate of accepted requests, excluding those refused by a full queue."""
         return self.arrivals / self.seconds
 
     @property
     def starts_per_second(self) -> float:
-        """Leases given."""
+        """The rate at which attempts started."""
         return self.starts / self.seconds
 
     @property
     def completions_per_second(self) -> float:
-        """Throughput: results accepted."""
+        """The rate at which requests completed."""
         return self.completions / self.seconds
 
     def service_quantile_seconds(self, quantile: float) -> float | None:
-        """This quantile, 0 to 1, of the service times in the window; None without a completion.
+        """Estimate a quantile (0 to 1) of the window's service times, or return None without completions.
 
-        Interpolated on a logarithmic scale within its bucket, so right to within a bucket's width, 19 %.
+        It is interpolated logarithmically within a bucket, so it is accurate to the bucket's width of 19%.
         """
         rank = quantile * sum(self.service.values())
         seen = 0.0
@@ -126,14 +125,15 @@ class Window:
 
 
 def _bucket_bounds(bucket: int) -> tuple[float, float]:
+    """Return the lower and upper bound in seconds of a service time histogram bucket."""
     return bucket_bound_seconds(bucket - 1), bucket_bound_seconds(bucket)
 
 
 def between(before: Inspection, after: Inspection) -> Window | Discontinuity:
-    """What happened between two readings of one queue.
+    """Compute the counts, rates and means between two readings of one queue.
 
-    A `Discontinuity` when no time passed or the server's clock went back; when the counters began anew (the key was deleted,
-    Redis lost its data); or when one of them fell (a fail-over to a replica that had not all writes).
+    Return a `Discontinuity` if the clock did not advance, the counters were reset, or a counter decreased, as after a
+    failover to a lagging replica.
     """
     old, new = before.counters, after.counters
     seconds = after.at - before.at

@@ -1,14 +1,13 @@
-"""What Redis tells the workers of a process: there is work, the limit has changed, a request was cancelled.
+"""Notifications from Redis to a process's workers: new work, limit changes and cancellations.
 
-One thread waits for work, for all threads and coroutines that have none. So an idle process sends the same few commands, however
-many wait in it:
+One thread waits on behalf of all idle workers, so an idle process sends the same few commands however many it has:
 
-    BRPOP   every BLOCK_SECONDS; whoever is woken asks for work
-    EXISTS  after each of them: is there anything in the queue?
-    next    if so, every few seconds by one of them, for what comes without a word: a lease, a delay or a deadline ends
-    poke    when the limit has changed, at most every POKE_SECONDS
+    BRPOP   every BLOCK_SECONDS; a woken worker then polls for work
+    EXISTS  after each BRPOP, to see whether the queue holds anything
+    next    every few seconds if it does, because expiring leases, delays and deadlines wake nobody
+    poke    after a limit change, at most every POKE_SECONDS
 
-A second thread subscribes to limit changes and cancellations, and repeats its SUBSCRIBE as a health check when idle.
+A second thread subscribes to limit changes and cancellations.
 """
 
 from __future__ import annotations
@@ -31,9 +30,11 @@ from trimtab.queue.transport import CALL_SECONDS, Link, connect
 log = logging.getLogger("trimtab.queue")
 
 BLOCK_SECONDS = 3.0
+"""Timeout of each BRPOP. A longer one sends fewer idle commands, but detects a dead connection later."""
 IDLE_POLL_SECONDS = 4.0
-"""So long one sleeper asks for all of them. Above BLOCK_SECONDS: an empty queue is seen before anybody asks it."""
+"""Interval at which one idle worker polls for all. It exceeds BLOCK_SECONDS, so an empty queue is not polled."""
 POKE_SECONDS = 2.0
+"""Minimum interval between wake-ups after limit changes. A shorter one uses a raised limit sooner."""
 ALONE_PAUSE_SECONDS = 0.05
 """How long to wait before asking again whether a job that runs alone has been settled."""
 RECONNECT_SECONDS = 0.5
@@ -42,10 +43,11 @@ WakeCallback = Callable[[], object]
 
 
 def warn_if_not_durable(client: Any) -> None:
-    """Say once what this Redis does with requests when it is full or restarts. Silent where INFO is not allowed."""
+    """Log a warning if Redis is configured to evict keys or has no append-only file. Ignore any error from INFO."""
     try:
-        memory, disk = client.info("memory"), client.info("persistence")
-    except Exception:  # noqa: BLE001 - who needs to know what is wrong with Redis learns it from his own calls
+        memory = client.info("memory")
+        disk = client.info("persistence")
+    except Exception:  # noqa: BLE001 - real calls will report any problem with Redis
         return
     risks = []
     if (policy := memory.get("maxmemory_policy", "noeviction")) != "noeviction":
@@ -57,11 +59,11 @@ def warn_if_not_durable(client: Any) -> None:
 
 
 class WorkNotifier:
-    """For one queue in one process.
+    """The background threads that wake one process's idle workers and report cancellations for one queue.
 
     Args:
-        cancelled: gets the id of each request that is called off while it is in hand somewhere; None when some may have been missed.
-        alone: whether nothing may be taken now. Then a wake-up is for other processes.
+        cancelled: called with the id of each cancelled in-flight request, or None if some may have been missed.
+        alone: returns whether a job is being isolated, in which case wake-ups are left to other processes.
         clock: decides when to poll for work. The two threads block on sockets, so their own waits are in real time.
     """
 
@@ -90,24 +92,24 @@ class WorkNotifier:
 
     @property
     def is_known_empty(self) -> bool:
-        """Whether there is nothing to take, as far as this process knows: `sleep` at once."""
+        """Whether a recent poll found nothing to take, so that a worker can wait without polling first."""
         return self._empty and self._clock.monotonic() < self._poll_at
 
     def record_empty(self, seconds: float) -> None:
-        """The script `next` brought nothing, and for so long it will not, unless somebody is woken."""
-        self._empty, self._polled_on_timer = True, False
+        """Note that a poll found nothing, and that the next one can wait for `seconds` unless a wake-up arrives."""
+        self._empty = True
+        self._polled_on_timer = False
         self._poll_at = self._clock.monotonic() + seconds
 
     def record_activity(self, will_return: bool) -> None:
-        """Something was taken or settled. `will_return`: it will come back, and nobody will be woken for it."""
+        """Note that jobs were taken or settled. Poll again at once if one `will_return` to the queue unannounced."""
         self._empty = False
-        if (
-            will_return or self._polled_on_timer
-        ):  # what was taken because its time had come may not have been the only one
-            self._poll_at, self._polled_on_timer = 0.0, False
+        if will_return or self._polled_on_timer:  # after a timed poll succeeds, more jobs may be due
+            self._poll_at = 0.0
+            self._polled_on_timer = False
 
     def register_waiter(self, wake: WakeCallback) -> float:
-        """`wake` will be called when there may be something to take. Returns after how many seconds to get up without it."""
+        """Register `wake` to be called when there may be work, and return the seconds until the next timed poll."""
         with self._changed:
             self._waiters[wake] = None
             self._changed.notify()
@@ -117,7 +119,7 @@ class WorkNotifier:
         return max(0.0, self._poll_at - self._clock.monotonic())
 
     def unregister_waiter(self, wake: WakeCallback) -> bool:
-        """After each `sleep`, however it ended. Returns whether to ask for work now."""
+        """Remove a waiter, and return whether it should poll now: because it was woken, or a timed poll is due."""
         with self._changed:
             if wake not in self._waiters:
                 return True
@@ -125,16 +127,18 @@ class WorkNotifier:
             now = self._clock.monotonic()
             if now < self._poll_at:
                 return False
-            self._poll_at, self._polled_on_timer = now + IDLE_POLL_SECONDS, True  # one asks for all
+            self._poll_at = now + IDLE_POLL_SECONDS  # this waiter polls on behalf of all
+            self._polled_on_timer = True
             return True
 
     def hand_over_wakeup(self, wake: WakeCallback) -> None:
-        """Instead of `get_up`, by who will not ask for work."""
+        """Remove a waiter that will not poll, and wake another one if it was this waiter's turn."""
         if self.unregister_waiter(wake):
             self._poll_at = 0.0
             self._wake_one()
 
     def _wake_one(self) -> bool:
+        """Wake one idle worker. Return False if there is none, or if a job is being isolated."""
         while not self._alone():
             with self._changed:
                 if not self._waiters:
@@ -146,6 +150,7 @@ class WorkNotifier:
         return False
 
     def _wait(self) -> None:
+        """Block on Redis for wake-ups whenever a worker is idle, until closed. Runs in its own thread."""
         link = connect(self._redis, self._protocol.all_keys, BLOCK_SECONDS + CALL_SECONDS)
         while not self._stop.is_set():
             with self._changed:
@@ -158,30 +163,32 @@ class WorkNotifier:
                 continue
             try:
                 self._wait_once(link)
-            except Exception as error:  # noqa: BLE001 - whatever it is: those who sleep depend on this thread
+            except Exception as error:  # noqa: BLE001 - all idle workers depend on this thread
                 log.info("not waiting for work, trying again: %s", error)
-                self._poll_at = 0.0  # they see for themselves, and say what is wrong
+                self._poll_at = 0.0  # let the workers poll, and report the error
                 self._stop.wait(RECONNECT_SECONDS)
         link.close()
 
     def _wait_once(self, link: Link) -> None:
+        """Block once on the wake-up lists and wake a worker. On a timeout, postpone polling if the queue is empty."""
         keys = self._protocol.keys
         if link.pop([keys.wake, keys.earlier_wake], BLOCK_SECONDS, self._stop):
             if not self._wake_one():
-                link.evaluate(script("poke"), [self._protocol.default_limit])  # somebody else may need it
+                link.evaluate(script("poke"), [self._protocol.default_limit])  # pass it to another process
             return
         poll_at = self._poll_at
         if poll_at and not link.client.exists(*keys.busy) and self._poll_at == poll_at:
-            self._poll_at = self._clock.monotonic() + IDLE_POLL_SECONDS  # what comes from here on wakes
+            self._poll_at = self._clock.monotonic() + IDLE_POLL_SECONDS  # new work will send a wake-up
 
     def listen(self) -> None:
-        """Hear of cancelled requests, and wake workers as soon as the limit is raised."""
+        """Start the thread that subscribes to limit changes and cancellations, unless it is running."""
         with self._changed:
             if self._listen_thread is None:
                 self._listen_thread = threading.Thread(target=self._listen, name="trimtab-limit", daemon=True)
                 self._listen_thread.start()
 
     def _listen(self) -> None:
+        """Stay subscribed to limit changes and cancellations until closed, reconnecting after errors."""
         link = connect(self._redis, self._protocol.all_keys)
         client: Any = link.client
         warn_if_not_durable(client)
@@ -201,12 +208,15 @@ class WorkNotifier:
         link.close()
 
     def _dispatch_messages(self, link: Any, subscription: Subscription) -> None:
-        poke_at, poked_at = math.inf, -math.inf
+        """Report cancellations from the subscription, and wake a worker after limit changes, with rate limiting."""
+        poke_at = math.inf
+        poked_at = -math.inf
         while not self._stop.is_set():
             now = self._clock.monotonic()
             if now >= poke_at:
                 link.evaluate(script("poke"), [self._protocol.default_limit])
-                poke_at, poked_at = math.inf, now
+                poke_at = math.inf
+                poked_at = now
             message = subscription.receive(min(1.0, max(0.0, poke_at - now)))
             if message is None:
                 continue
@@ -222,7 +232,7 @@ class WorkNotifier:
                 self._on_cancelled(data)
 
     def close(self) -> None:
-        """End both threads."""
+        """Tell both background threads to stop."""
         self._stop.set()
         with self._changed:
             self._changed.notify_all()

@@ -1,7 +1,4 @@
-"""What both forms of the queue say to Redis: settings, arguments of the scripts, replies. Pure: no sockets, no clock.
-
-Settings -> arguments() -> [link] -> reply -> Job, Inspection, ...
-"""
+"""The wire protocol of the queue's Lua scripts: settings, argument encoding and reply parsing. It does no I/O."""
 
 from __future__ import annotations
 
@@ -35,14 +32,14 @@ from trimtab.errors import (
 from trimtab.queue.job import DeadLetter, Job, Reject, Retry
 
 MAX_BATCH = 500
-"""Requests per call. Lua's unpack and the time for which one script may hold Redis both ask for a bound."""
+"""Requests per call, bounded by Lua's `unpack` and by how long a script may block Redis."""
 MAX_ID_BYTES = 200
 MAX_PRIORITY = 1000
 MAX_COST = 1_000_000
 
 MAX_DUE_SECONDS = 366 * 86_400.0
 Time = float | str | timedelta | datetime
-"""A moment as people say it: seconds from now, also as `8h`, a timedelta, or a date."""
+"""A point in time: seconds from now, a duration such as `8h`, a timedelta, or a date."""
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 Verb = Literal[b"done", b"retry", b"dead", b"back"]
 Settlement = tuple[Verb, Job, bytes]
@@ -50,7 +47,7 @@ Settlement = tuple[Verb, Job, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """One Lua file and the name under which Redis caches it."""
+    """A Lua script and the SHA-1 under which Redis caches it."""
 
     name: str
     text: bytes
@@ -84,7 +81,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """How a queue behaves. Producers and workers of one queue should use the same values."""
+    """The settings of a queue. Its producers and workers should use the same values."""
 
     default_limit: int
     lease_seconds: float
@@ -98,7 +95,7 @@ class Settings:
     dead_letter_ttl_seconds: float
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work, by name."""
+        """Raise ValueError for a setting that is out of range."""
         for name, minimum in (
             *(("default_limit", 0), ("lease_seconds", 0.1), ("max_attempts", 1), ("result_ttl_seconds", 1)),
             *(("priority_seconds", 0), ("backoff_seconds", 0), ("timeout_seconds", 0.01)),
@@ -111,16 +108,17 @@ class Settings:
             raise ValueError(f"max_length is {self.max_length}; it must be at least 1, or None for no bound")
 
     def backoff(self, attempt: int) -> float:
-        """Seconds before the next attempt: doubles with each, at most 60, and spread by half so that none march in step."""
-        return min(60.0, self.backoff_seconds * 2.0 ** min(attempt - 1, 99)) * random.uniform(0.5, 1.5)  # noqa: S311 - no secret
+        """Return the delay in seconds after a failed attempt: exponential, capped at 60, with ±50% jitter."""
+        return min(60.0, self.backoff_seconds * 2.0 ** min(attempt - 1, 99)) * random.uniform(0.5, 1.5)  # noqa: S311 - jitter
 
 
 def _encode_int(value: float) -> bytes:
+    """Encode a number as decimal bytes, truncating it to an integer."""
     return b"%d" % value
 
 
 def _encode_attributes(request: Request) -> bytes:
-    """What a plain request has no need to say."""
+    """Validate a request's priority, deadline, cost and due time, and encode them with its payload digest."""
     if not 1 <= request.cost <= MAX_COST:
         raise ValueError(f"cost is {request.cost}; it must be 1 to {MAX_COST}")
     if not -MAX_PRIORITY <= request.priority <= MAX_PRIORITY:
@@ -137,13 +135,14 @@ def _encode_attributes(request: Request) -> bytes:
     due = parse_delay_seconds(request.due)
     if due is None or due > MAX_DUE_SECONDS:
         raise ValueError(
-            f"due is {request.due!r}; it is seconds from now, such as 3600 or '8h', a timedelta or a datetime, at most a year ahead"
+            f"due is {request.due!r}; it is seconds from now, such as 3600 or '8h', a timedelta or a datetime, "
+            "at most a year ahead"
         )
     return b"%b %d" % (attributes, math.ceil(due * 1000))
 
 
 class Protocol:
-    """Arguments and replies of one queue's scripts."""
+    """The encoder of script arguments for one queue."""
 
     def __init__(self, policy: str, name: str, settings: Settings) -> None:
         if not policy or any(character in policy for character in "{}"):
@@ -174,7 +173,10 @@ class Protocol:
         self._host = re.sub(r"[^A-Za-z0-9.-]", "-", socket.gethostname())[:64].encode()
 
     def enqueue(self, requests: Sequence[Request]) -> tuple[list[bytes], list[str]]:
-        """Arguments, and the ids in order; ids that were not given are made here, so that a repeated call repeats them."""
+        """Validate requests, and return the `enqueue` script's arguments and the request ids.
+
+        Missing ids are generated here, so that a retried call uses the same ones.
+        """
         if len(requests) > MAX_BATCH:
             raise ValueError(f"{len(requests)} requests in one call; at most {MAX_BATCH}")
         arguments = [self._enqueue_settings]
@@ -182,7 +184,7 @@ class Protocol:
         for request in requests:
             given_id = request.id
             if given_id is not None and not isinstance(given_id, str):
-                raise TypeError(f"id {given_id!r} must be a text, not {type(given_id).__name__}")
+                raise TypeError(f"id {given_id!r} must be a string, not {type(given_id).__name__}")
             raw = os.urandom(16).hex().encode() if given_id is None else given_id.encode()
             if given_id is not None and not (0 < len(raw) <= MAX_ID_BYTES and given_id.isprintable()):
                 raise ValueError(f"id {given_id!r} must be 1 to {MAX_ID_BYTES} bytes of printable text")
@@ -199,7 +201,7 @@ class Protocol:
         return arguments, ids
 
     def check_accepted(self, reply: Any) -> None:
-        """Raise QueueFull or IdReused if the call was refused."""
+        """Raise `QueueFull` or `IdReused` if the `enqueue` script's reply is a refusal."""
         if isinstance(reply, bytes):
             return
         if reply[0] == b"reused":
@@ -208,13 +210,13 @@ class Protocol:
             raise QueueFull(self.name, int(reply[2]), int(reply[1]) / 1000)
 
     def nonce(self) -> bytes:
-        """A name for one call of `next`, never used again by any process, forked ones included. A lease tells by it who has it."""
+        """Return a globally unique id for one script call. It includes the process id and host name."""
         return b"%b%x.%x.%b" % (self._prefix, os.getpid(), next(self._calls), self._host)
 
     def next(
         self, n: int, settlements: Sequence[Settlement], back: Sequence[Settlement] = (), alone: bool = False
     ) -> list[bytes]:
-        """Arguments of the script `next`. `mark_repeated` them before the same call goes out again."""
+        """Build the arguments of the `next` script, which settles these jobs and leases up to `n` more."""
         if not 0 <= n <= MAX_BATCH or len(settlements) > MAX_BATCH:
             raise ValueError(f"{n} to take and {len(settlements)} to settle; each must be 0 to {MAX_BATCH}")
         arguments = [b"0 %d %d %b" % (n, alone, self._next_settings), self.nonce()]
@@ -223,7 +225,10 @@ class Protocol:
         return arguments
 
     def failure(self, job: Job, reason: object, retry: bool, after_seconds: object) -> Settlement:
-        """How to settle an attempt that failed. Never raises: what cannot be used is said in the reason."""
+        """Build the settlement of a failed attempt: a delayed retry, or a dead letter if `retry` is false.
+
+        This never raises. An invalid `after_seconds` is noted in the reason, and the default backoff applies.
+        """
         message = safe_str(reason)
         if not retry:
             return b"dead", job, message.encode(errors="replace")
@@ -231,11 +236,12 @@ class Protocol:
         if delay is None:
             delay = self.settings.backoff(job.attempt)
             if after_seconds is not None:
-                message += f" (after_seconds is {safe_str(after_seconds)[:100]!r}, no number of seconds: the queue's own back-off was used)"
+                shown = safe_str(after_seconds)[:100]
+                message += f" (after_seconds is {shown!r}, not a duration: the default backoff was used)"
         return b"retry", job, f"{math.ceil(delay * 1000)}:{message}".encode(errors="replace")
 
     def outcome(self, job: Job, error: BaseException) -> Settlement:
-        """How to settle a request whose handler raised. Never raises itself, whatever the error is."""
+        """Build the settlement for a handler's exception: a dead letter for `Reject`, otherwise a retry."""
         message = safe_str(error)
         if isinstance(error, Reject):
             return self.failure(job, message or "rejected", retry=False, after_seconds=None)
@@ -245,21 +251,21 @@ class Protocol:
 
 
 MAX_DELAY_SECONDS = 1e10
-"""Some 300 years: beyond, a number is no time."""
+"""About 300 years. Larger delays are treated as invalid."""
 
 
 def safe_str(value: object) -> str:
-    """`str(value)`, also of an object that raises when asked for it."""
+    """Return `str(value)`, or a placeholder if its `__str__` raises."""
     try:
         return str(value)
-    except BaseException as error:  # noqa: BLE001 - a handler's own class: a request must be settled all the same
+    except BaseException as error:  # noqa: BLE001 - the request must be settled whatever user code raises
         return f"a {type(value).__name__} without a text: its __str__ raised {type(error).__name__}"
 
 
 def parse_delay_seconds(value: Any) -> float | None:
-    """A time from now as people have it: a number, also as text, a timedelta, or a date, such as that of a Retry-After header. None if it is none.
+    """Convert a number, duration string, timedelta or date to seconds from now, or return None if it is invalid.
 
-    What has passed is 0: at once.
+    Dates may be datetimes, ISO 8601 or HTTP dates. A time in the past gives 0.
     """
     try:
         if isinstance(value, timedelta):
@@ -282,12 +288,12 @@ def parse_delay_seconds(value: Any) -> float | None:
 
 
 def mark_repeated(arguments: list[bytes]) -> None:
-    """Say to `enqueue` that its ids may be known, or to `next` that the reply to the same call was lost."""
+    """Set the flag in a script's arguments, in place, that says an earlier attempt may have been executed."""
     arguments[0] = b"1" + arguments[0][1:]
 
 
 def completion(job: Job, result: bytes | None) -> Settlement:
-    """How to settle a request with its result.
+    """Build the settlement that completes a job with this result.
 
     Raises:
         TypeError: the result is neither bytes nor None.
@@ -298,12 +304,12 @@ def completion(job: Job, result: bytes | None) -> Settlement:
 
 
 def parse_jobs(reply: Any) -> list[Job]:
-    """The jobs in a reply of `next`."""
+    """Return the newly leased jobs in a reply of the `next` script."""
     return [Job(reply[i], reply[i + 1]) for i in range(2, len(reply), 2)]
 
 
 def lost_ids(reply: Any, settlements: Sequence[Settlement]) -> tuple[str, ...]:
-    """Ids of the settled jobs whose lease had gone."""
+    """Return the ids of the settled jobs whose lease had already expired, from a reply of the `next` script."""
     flags = reply[1]
     if 48 not in flags:  # ord("0")
         return ()
@@ -311,10 +317,10 @@ def lost_ids(reply: Any, settlements: Sequence[Settlement]) -> tuple[str, ...]:
 
 
 def parse_result(request_id: str, reply: Any) -> bytes | None:
-    """The result in a reply of `look`; None while the request is pending.
+    """Return the result in a reply of the `look` script, or None while the request is pending.
 
     Raises:
-        RequestDead, RequestExpired, RequestCancelled, UnknownRequest: as they say.
+        QueueError: the request is dead, expired, cancelled or unknown; each has its own subclass.
     """
     state, text = reply
     if state == b"done":
@@ -335,20 +341,20 @@ def parse_result(request_id: str, reply: Any) -> bytes | None:
 
 
 def id_batches(ids: Iterable[str]) -> Iterator[list[bytes]]:
-    """As many ids as one call may carry, again and again."""
+    """Yield the ids, encoded, in lists of at most `MAX_BATCH`."""
     named = (name.encode() for name in ids)
     while part := list(itertools.islice(named, MAX_BATCH)):
         yield part
 
 
 def pages(offset: int, count: int) -> Iterator[tuple[int, int]]:
-    """Offset and count of each call that lists dead letters."""
+    """Split a range into (offset, count) pages of at most `MAX_BATCH` items."""
     for first in range(offset, offset + count, MAX_BATCH):
         yield first, min(MAX_BATCH, offset + count - first)
 
 
 def parse_dead_letters(reply: Any) -> list[DeadLetter]:
-    """The dead letters in a reply of `dead list`."""
+    """Parse the dead letters in a reply of the `dead` script's `list` command."""
     rows: Iterable[Any] = zip(*[iter(reply)] * 5, strict=True)
     return [
         DeadLetter(name.decode(), float(died) / 1000, int(attempts), reason.decode(errors="replace"), payload)

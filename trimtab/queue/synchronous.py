@@ -1,4 +1,4 @@
-"""The queue for threads and processes. The scripts do the thinking; read lua/next.lua first."""
+"""The request queue for threads and processes. Its logic is in the Lua scripts, starting with lua/next.lua."""
 
 from __future__ import annotations
 
@@ -30,27 +30,28 @@ from trimtab.queue.worker import Handler, work
 log = logging.getLogger("trimtab.queue")
 
 RESULT_POLL_SECONDS = 5.0
-"""A waiter is told by a message; should that get lost with a connection, it looks by itself."""
+"""Interval at which a waiter polls in case its notification was lost. A shorter one costs more Redis calls."""
 
 
 class RequestQueue(PickledByArguments):
-    """At most `limit` requests in flight, fleet-wide, and none lost. Safe to share between threads, and across forks.
+    """A durable request queue with a fleet-wide concurrency limit. Safe to share between threads and across forks.
 
     Args:
-        policy: `namespace/name` of the load policy whose limit the controller sets.
-        redis: URL of a server, a cluster or Sentinels (docs/redis.md), or a client: `redis.Redis`, `RedisCluster`, a Sentinel's `master_for`.
-            The queue repeats calls itself, so a client of yours should be made with few retries of its own.
-        name: of the queue, as in the policy's `concurrency.queue`.
-        default_limit: requests in flight while the controller has set no limit. 0 pauses.
-        lease_seconds: a worker that dies gives its requests and slots back after this long; live ones renew.
-        max_length: requests that may wait; None for no bound.
-        max_attempts: failures, before a request becomes a dead letter; or lost workers, the last of which had nothing else.
-        result_ttl_seconds: results and ids are remembered for at least this long after the end.
-        priority_seconds: one level of priority is worth this much waiting, so nothing starves.
-        backoff_seconds: pause before the second attempt; doubles with each.
-        timeout_seconds: how long a call may take when Redis does not answer, before QueueUnavailable.
-        max_dead_letters: so many requests that were given up are kept; beyond, the oldest go.
-        dead_letter_ttl_seconds: and for so long.
+        policy: `namespace/name` of the policy whose limit the controller sets.
+        redis: the URL of a server, cluster or Sentinels (docs/redis.md), or a client. The queue retries calls itself,
+            so give your own client few retries.
+        name: the queue's name, as in the policy's `concurrency.queue`.
+        default_limit: the concurrency limit while the controller has set none. 0 pauses the queue.
+        lease_seconds: the time after which a dead worker's requests are requeued. Live workers renew their leases.
+        max_length: how many requests may be queued; None for no limit.
+        max_attempts: failures or lost workers after which a request becomes a dead letter. The last lost worker must
+            have been running only this request.
+        result_ttl_seconds: the minimum time for which results and ids are kept.
+        priority_seconds: the waiting time that one priority level is worth, so that nothing starves.
+        backoff_seconds: the delay before the second attempt. It doubles with each attempt.
+        timeout_seconds: how long a call retries an unresponsive Redis before raising `QueueUnavailable`.
+        max_dead_letters: how many dead letters are kept. The oldest are dropped first.
+        dead_letter_ttl_seconds: how long dead letters are kept.
     """
 
     def __init__(
@@ -94,34 +95,33 @@ class RequestQueue(PickledByArguments):
         self,
         payload: bytes,
         *,
-        id: str | None = None,  # noqa: A002 - the public word for it
+        id: str | None = None,  # noqa: A002 - public API
         priority: int = 0,
         deadline: float | None = None,
         cost: int = 1,
         due: wire.Time | None = None,
     ) -> str:
-        """Put one request in line.
+        """Add one request to the queue and return its id.
 
         Args:
-            payload: opaque bytes; `to_json` makes some.
-            id: at most 200 bytes; the same id and payload again are the same request, until its result is forgotten. Made when not given.
-            priority: higher starts sooner; each level is worth `priority_seconds` of waiting.
-            deadline: seconds from now, by the server's clock, after which it must not be started.
-            cost: slots that it occupies while in flight, out of `limit`.
-            due: by when the result is wanted: seconds from now, a timedelta or a datetime. Until its time comes near, requests without it go first.
-
-        Returns:
-            The id.
+            payload: opaque bytes, for example from `to_json`.
+            id: an idempotency key of at most 200 bytes, generated if omitted. The same id and payload are the same
+                request until its result expires.
+            priority: higher starts sooner. Each level is worth `priority_seconds` of waiting.
+            deadline: seconds from now, on the server's clock, after which the request must not start.
+            cost: how many slots of the concurrency limit it occupies.
+            due: when the result is needed: seconds from now, a timedelta or a datetime. Until that time is near, other
+                requests go first.
 
         Raises:
-            QueueFull: with `retry_after_seconds`.
-            IdReused: the id is known, with another payload.
-            QueueUnavailable: it may have been accepted; repeat with the same id.
+            QueueFull: the queue is full; see its `retry_after_seconds`.
+            IdReused: the id is in use with a different payload.
+            QueueUnavailable: Redis did not answer. The request may have been accepted, so retry with the same id.
         """
         return self.enqueue_many([Request(payload, id, priority, deadline, cost, due)])[0]
 
     def enqueue_many(self, requests: Iterable[Request | bytes]) -> list[str]:
-        """Put up to 500 requests in line in one round trip: all of them or, with QueueFull, none. Returns their ids."""
+        """Add up to 500 requests atomically in one round trip, and return their ids. May raise `QueueFull`."""
         batch = [Request(request) if isinstance(request, bytes) else request for request in requests]
         if not batch:
             return []
@@ -131,15 +131,15 @@ class RequestQueue(PickledByArguments):
         self.protocol.check_accepted(self._run_script(script("enqueue"), arguments, mark_repeats=True))
         return ids
 
-    def wait(self, id: str, timeout_seconds: float | None = None) -> bytes:  # noqa: A002 - the public word for it
-        """The result of a request, as soon as it is there.
+    def wait(self, id: str, timeout_seconds: float | None = None) -> bytes:  # noqa: A002 - public API
+        """Block until a request has a result, and return it.
 
         Raises:
-            RequestDead: given up, with the reason.
-            RequestExpired: its deadline passed.
-            RequestCancelled: it was called off.
-            UnknownRequest: never enqueued, or forgotten.
-            WaitTimedOut: none within `timeout_seconds`.
+            RequestDead: the request became a dead letter.
+            RequestExpired: its deadline passed before it started.
+            RequestCancelled: it was cancelled.
+            UnknownRequest: it was never enqueued, or its result has expired.
+            WaitTimedOut: there was no result within `timeout_seconds`.
         """
         result = self._fetch_result(id, register=False)
         if result is not None:
@@ -147,7 +147,7 @@ class RequestQueue(PickledByArguments):
         deadline = None if timeout_seconds is None else time.monotonic() + timeout_seconds
         channel = f"{self.protocol.keys.waiters}:{id}"
         with contextlib.closing(Subscription(self._link.client, [channel], log)) as subscription:
-            # Subscribe, then register, then look: whatever ends the request from here on is heard.
+            # Register only after subscribing, so that no notification is missed.
             self._receive(
                 subscription, min(RESULT_POLL_SECONDS, math.inf if timeout_seconds is None else timeout_seconds)
             )
@@ -161,10 +161,13 @@ class RequestQueue(PickledByArguments):
                 if remaining <= 0:
                     raise WaitTimedOut(id, timeout_seconds or 0.0)
                 if self._receive(subscription, remaining) is None:
-                    self.step([], 0)  # should no worker be there, nothing else sees that deadlines and leases end
+                    self.step([], 0)  # without workers, nothing else expires deadlines and leases
 
     def _receive(self, subscription: Subscription, seconds: float) -> Message | None:
+        """Wait up to `seconds` for a pub/sub message, retrying transient Redis errors. Return None on a timeout."""
+
         def receive(_repeated: bool) -> Message | None:
+            """Make one attempt to receive a message."""
             with routing_errors(self._link.client):
                 return subscription.receive(seconds)
 
@@ -172,13 +175,14 @@ class RequestQueue(PickledByArguments):
         return message
 
     def _fetch_result(self, name: str, *, register: bool) -> bytes | None:
+        """Return a request's result, or None if it is pending. With `register`, ask Redis to announce its end."""
         return wire.parse_result(name, self._run_script(script("look"), [name.encode(), b"1" if register else b"0"]))
 
-    def cancel(self, id: str) -> bool:  # noqa: A002 - the public word for it
-        """Call a request off. It never starts; if it has started, its handler sees `job.cancelled`, and whatever it returns is dropped.
+    def cancel(self, id: str) -> bool:  # noqa: A002 - public API
+        """Cancel a request. A running handler sees `job.cancelled`, and its result is discarded.
 
         Returns:
-            Whether the request is cancelled, now or by an earlier call. False: it is unknown, or it had ended.
+            True if the request is cancelled, by this call or an earlier one; False if it is unknown or has finished.
         """
         if self._run_script(script("cancel"), [id.encode()]) != b"0":
             return True
@@ -212,12 +216,13 @@ class RequestQueue(PickledByArguments):
             self._keeper.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
 
     def idle(self, seconds: float) -> bool:
-        """Block until there may be something to take; at most `seconds`. Returns whether to ask for it now."""
+        """Wait up to `seconds` until there may be work, and return whether to poll for it now."""
         self._keeper.listen()
-        if self._keeper.alone:  # a wake-up would be for others
+        if self._keeper.alone:  # leave wake-ups to other processes
             self._clock.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        notifier, woken = self._keeper.notifier, self._clock.event()
+        notifier = self._keeper.notifier
+        woken = self._clock.event()
         try:
             woken.wait(min(seconds, notifier.register_waiter(woken.set)))
         except BaseException:
@@ -226,39 +231,39 @@ class RequestQueue(PickledByArguments):
         return notifier.unregister_waiter(woken.set)
 
     def time_out(self, job: Job, seconds: float) -> None:
-        """Count this attempt as failed unless it is settled within so many seconds. For loops of your own; `work` does it too."""
+        """Fail the job's attempt unless it is settled within `seconds`. This is for custom worker loops."""
         self._keeper.time_out(job, seconds)
 
     def complete(self, job: Job, result: bytes = b"", *, take: int = 0) -> list[Job]:
-        """Settle a job with its result and, in the same round trip, take the next ones.
+        """Store a job's result, and lease up to `take` more jobs in the same round trip.
 
         Raises:
-            LeaseLost: another worker has the request by now; this result was dropped, nothing was taken.
-            QueueUnavailable: repeat it soon. The lease is not renewed any more; when it has run out, another worker gets the request.
+            LeaseLost: another worker has the request. The result was discarded, and nothing was taken.
+            QueueUnavailable: Redis did not answer. Retry soon, because the lease is no longer renewed.
         """
         return self.settle([wire.completion(job, result)], take=take)
 
     def complete_many(self, results: Iterable[tuple[Job, bytes]], *, take: int = 0) -> list[Job]:
-        """The same for several jobs. LeaseLost names the lost ones; the others are settled all the same."""
+        """Store several results, and lease up to `take` more jobs. `LeaseLost` names any that were not accepted."""
         return self.settle([wire.completion(job, result) for job, result in results], take=take)
 
     def fail(self, job: Job, reason: str = "failed", *, retry: bool = True, after_seconds: float | None = None) -> None:
-        """Settle a job as failed: tried again after a back-off until `max_attempts`, or with `retry=False` a dead letter."""
+        """Report a failed attempt. The job is retried after a backoff, or dead-lettered if it may not be retried."""
         self.settle([self.protocol.failure(job, reason, retry, after_seconds)])
 
     def release(self, jobs: Iterable[Job]) -> None:
-        """Give jobs back unstarted, to their old place in line; no attempt is counted."""
+        """Return unstarted jobs to their original position in the queue, without counting an attempt."""
         self.settle([(b"back", job, b"") for job in jobs])
 
     def settle(self, settlements: Sequence[Settlement], *, take: int = 0) -> list[Job]:
-        """Settle several jobs, each in its way, and take the next ones, in one round trip.
+        """Report the outcomes of several jobs, and lease up to `take` more in the same round trip.
 
         Raises:
-            LeaseLost: names the jobs that were not this worker's any more. What was taken beside is given back.
+            LeaseLost: some leases had expired. Any newly leased jobs have been released again.
         """
         try:
             _, jobs, lost = self.step(settlements, take)
-        except BaseException:  # renew no longer: should the caller not try again, another worker gets the request
+        except BaseException:  # stop renewing, so that another worker takes over unless the caller retries
             self._keeper.end(TakePlan(0), settlements, [])
             raise
         if lost:
@@ -268,10 +273,10 @@ class RequestQueue(PickledByArguments):
         return jobs
 
     def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
-        """One call of the script: what `work` is made of.
+        """Settle jobs and lease up to `take` more in one round trip, without raising for lost leases.
 
         Returns:
-            How long to stay idle when no job came, seconds; the jobs; ids of the settled jobs whose lease was lost.
+            The seconds to idle if no job was leased, the new jobs, and the ids of settled jobs whose lease was lost.
         """
         turn = self._keeper.begin(take, settlements)
         if take and not turn.take and not settlements:
@@ -281,11 +286,12 @@ class RequestQueue(PickledByArguments):
         pause = 0.0
         try:
             reply = self._run_script(script("next"), arguments, mark_repeats=True)
-            pause, jobs = reply[0] / 1000, wire.parse_jobs(reply) if len(reply) > 2 else []
+            pause = reply[0] / 1000
+            jobs = wire.parse_jobs(reply) if len(reply) > 2 else []
         finally:
             started = self._keeper.end(turn, settlements, jobs, pause)
         lost = wire.lost_ids(reply, settlements)
-        if len(started) < len(jobs):  # one that may not start beside others: it may now, when there are none
+        if len(started) < len(jobs):  # a job was held back for isolation, and may be able to run now
             pause, started, _ = self.step([], take)
         return pause, started, lost
 
@@ -299,20 +305,20 @@ class RequestQueue(PickledByArguments):
         signals: bool = True,
         timeout_seconds: float | None = None,
     ) -> None:
-        """Take and handle requests until stopped.
+        """Take requests and run `handler` on them until stopped.
 
         Args:
-            handler: gets a Job, returns the result (bytes, or None for an empty one). Whatever it raises is a failed attempt;
-                `Reject` and `Retry` say more.
-            threads: handlers at once in this process. For handlers that compute in Python, start processes instead.
-            batch: jobs leased at a time by each thread. More than 1 pays when a job takes less than some 10 ms.
-            stop: when set, jobs in progress are finished, leased but unstarted ones go back to the queue, and `work` returns.
-            signals: SIGTERM and SIGINT set `stop`; only in the main thread.
-            timeout_seconds: after so long an attempt counts as failed, and another thread takes the place of the one that hangs.
-                The handlers then run in threads of their own, none in the caller's.
+            handler: takes a `Job` and returns bytes or None. An exception fails the attempt; see also `Reject` and
+                `Retry`.
+            threads: how many handlers run at once in this process. Use processes for CPU-bound Python code.
+            batch: how many jobs each thread leases at a time. More than 1 helps for jobs shorter than about 10 ms.
+            stop: when it is set, running jobs are finished, unstarted ones are released, and `work` returns.
+            signals: whether SIGTERM and SIGINT set `stop`; main thread only.
+            timeout_seconds: the time after which an attempt fails and a new thread replaces the hung one. With a
+                timeout, no handler runs in the caller's thread.
 
         Raises:
-            QueueError: 100 handlers more than `threads` hang since their time-outs.
+            QueueError: `threads` + 100 handlers are still running after they timed out.
         """
         work(
             self,
@@ -327,13 +333,14 @@ class RequestQueue(PickledByArguments):
     # Operators
 
     def set_limit(self, limit: int, valid_for_seconds: float | None = None) -> None:
-        """Set the limit by hand, for queues with no controller, and wake the workers. Without a time it holds for ever."""
+        """Set the concurrency limit manually and wake the workers. Without `valid_for_seconds` it never expires."""
         if limit < 0:
             raise ValueError(f"limit is {limit}; it must be at least 0")
         expiry = None if valid_for_seconds is None else max(1, int(valid_for_seconds * 1000))
         client: Any = self._link.client
 
         def write(_repeated: bool) -> None:
+            """Make one attempt to write the limit."""
             with routing_errors(client):
                 client.set(self.protocol.limit, limit, px=expiry)
 
@@ -341,11 +348,11 @@ class RequestQueue(PickledByArguments):
         self._run_script(script("poke"), [self.protocol.default_limit])
 
     def inspect(self) -> Inspection:
-        """What the queue holds and has counted, at one instant."""
+        """Return a consistent snapshot of the queue's contents and counters."""
         return inspection(self._run_script(script("inspect"), [self.protocol.default_limit, b"100"]))
 
     def dead_letters(self, offset: int = 0, count: int = 100) -> list[DeadLetter]:
-        """Requests that were given up, the oldest first."""
+        """Return a page of dead letters, oldest first."""
         letters: list[DeadLetter] = []
         for page in wire.pages(offset, count):
             letters += wire.parse_dead_letters(
@@ -354,14 +361,15 @@ class RequestQueue(PickledByArguments):
         return letters
 
     def requeue(self, ids: Iterable[str]) -> int:
-        """Give dead letters a new life, with all attempts and no deadline. Returns how many."""
+        """Enqueue dead letters again with fresh attempts and no deadline, and return how many were requeued."""
         return self._apply_to_dead_letters(b"requeue", ids)
 
     def purge(self, ids: Iterable[str]) -> int:
-        """Forget dead letters for ever. Returns how many."""
+        """Delete dead letters permanently, and return how many were deleted."""
         return self._apply_to_dead_letters(b"purge", ids)
 
     def _apply_to_dead_letters(self, verb: bytes, ids: Iterable[str]) -> int:
+        """Requeue or purge dead letters in batches, according to `verb`, and return how many were affected."""
         count = 0
         for part in wire.id_batches(ids):
             arguments = [verb, self.protocol.nonce(), self.protocol.aging_us, *part]
@@ -369,7 +377,7 @@ class RequestQueue(PickledByArguments):
         return count
 
     def close(self) -> None:
-        """Stop renewing and close the connections. Jobs in hand are not settled: their leases run out."""
+        """Stop renewing leases and close the connections. Unsettled jobs are left to expire."""
         self._keeper.close()
         self._link.close()
 
@@ -382,9 +390,10 @@ class RequestQueue(PickledByArguments):
         self.close()
 
     def _run_script(self, lua: wire.Script, arguments: list[bytes], *, mark_repeats: bool = False) -> Any:
-        """`mark_repeats`: the script wants to know whether an earlier try may have been carried out."""
+        """Run a Lua script, retrying transient errors. With `mark_repeats`, tell the script when a call is a retry."""
 
         def call(repeated: bool) -> Any:
+            """Make one attempt to run the script."""
             if repeated and mark_repeats:
                 wire.mark_repeated(arguments)
             return self._link.evaluate(lua, arguments)

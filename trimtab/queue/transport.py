@@ -1,7 +1,8 @@
-"""Carry scripts to Redis and bring replies back, for threads.
+"""Script calls with retries for the threaded queue.
 
-A plain client (a Sentinel's too) is used through its own connections, with the script's keys packed once: that halves the
-client's share of a call. A cluster client is used as it is. Either way a reply that was lost is asked for again, which every script is made for, until `timeout_seconds` have passed.
+Standalone and Sentinel clients are used through their raw connections with pre-packed keys, which halves the client's
+cost per call. Cluster clients are used as they are. Every script is safe to repeat, so a call whose reply was lost is
+retried until `timeout_seconds` have passed.
 """
 
 from __future__ import annotations
@@ -35,27 +36,29 @@ TRANSIENT_ERRORS = (
 REDIS_ERRORS = (redis_errors.RedisError, redis_errors.RedisClusterException)
 AUTH_ERRORS = (redis_errors.AuthenticationError, redis_errors.AuthorizationError)
 INITIAL_BACKOFF_SECONDS = 0.01
+"""Delay before the first retry. It is short, because most failures are a stale connection."""
 MAX_BACKOFF_SECONDS = 0.5
+"""Cap of the retry delay. A lower one recovers sooner, and sends more calls to a struggling Redis."""
 CALL_SECONDS = 2.0
 """How long one exchange may take before the connection counts as dead."""
 STOP_CHECK_SECONDS = 0.25
-"""How soon a wait sees that it should stop."""
+"""Interval at which a blocking read checks whether it should stop."""
 
 
 def pack(arguments: Sequence[bytes]) -> bytes:
-    """Arguments in Redis' wire form, without the leading count."""
+    """Encode arguments as RESP bulk strings, without the array header."""
     return b"".join([b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments])
 
 
 def pack_command(arguments: Sequence[bytes]) -> bytes:
-    """A whole command in that form."""
+    """Encode a complete Redis command in RESP."""
     return b"*%d\r\n%b" % (len(arguments), pack(arguments))
 
 
 def pack_evalsha(
     prefixes: dict[tuple[bytes, int], bytes], script: Script, keys: Sequence[bytes], arguments: Sequence[bytes]
 ) -> bytes:
-    """An EVALSHA. What is the same in each call is packed once, in `prefixes`."""
+    """Encode an EVALSHA command in RESP, caching the part before the arguments in `prefixes`."""
     count = len(arguments)
     prefix = prefixes.get((script.sha, count))
     if prefix is None:
@@ -65,13 +68,13 @@ def pack_evalsha(
 
 
 def max_block_seconds(options: Mapping[str, Any]) -> float:
-    """How long a call may ask Redis to wait for something, so that a connection made with these options does not count as dead."""
+    """Return how long a blocking command may wait without hitting the socket timeout in these connection options."""
     socket_timeout = options.get("socket_timeout") or math.inf
     return max(socket_timeout - 1.0, socket_timeout / 2)
 
 
 def as_unavailable(error: Exception) -> QueueUnavailable:
-    """One clear line; redis-py's messages name the address and never the password."""
+    """Convert a redis-py error to a one-line `QueueUnavailable`, which never contains the password."""
     return QueueUnavailable(f"Redis: {describe_error(error)}")
 
 
@@ -94,7 +97,7 @@ def routing_errors(client: object) -> Iterator[None]:
 
 
 class DirectLink:
-    """Over the connections of a plain `redis.Redis`."""
+    """A script runner that uses the raw connections of a `redis.Redis`."""
 
     def __init__(self, client: Redis, keys: Sequence[bytes], *, owned: bool = False) -> None:
         self.client = client
@@ -108,8 +111,10 @@ class DirectLink:
         self._block_seconds = max_block_seconds(self._pool.connection_kwargs)
 
     def _exchange(self, packed: bytes, ready: Callable[[Any], None] | None = None) -> Any:
+        """Send one packed command and return its raw reply, calling `ready` on the connection before reading."""
         if self._pid != os.getpid():  # forked: these sockets are the parent's
-            self._idle, self._pid = [], os.getpid()
+            self._idle = []
+            self._pid = os.getpid()
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -139,14 +144,16 @@ class DirectLink:
         return reply
 
     def _release(self, connection: Any) -> None:
-        # The pool checks a connection before each use, which costs a fifth of the throughput. So one is kept here, and the
-        # pool gets the others: after a restart of Redis they are all dead. A caller's client gets all of them back.
+        """Cache a healthy connection for the next call, or return it to the pool."""
+        # The pool's check on each checkout costs a fifth of the throughput, so bypass it for one connection.
+        # Only one, because a Redis restart kills them all unnoticed; and never for the caller's own client.
         if self._owned and not self._idle:
             self._idle.append(connection)
         else:
             self._pool.release(connection)
 
     def _drop(self, connection: Any) -> None:
+        """Disconnect a connection that must not be reused, and return it to the pool."""
         connection.disconnect()
         self._pool.release(connection)
 
@@ -158,7 +165,7 @@ class DirectLink:
             return self._exchange(pack_command([b"EVAL", script.text, *self._keys, *arguments]))
 
     def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:
-        """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came.
+        """Pop from one of the lists with BRPOP, blocking up to `seconds`, and return whether an element arrived.
 
         Raises:
             ConnectionError: `stop` was set, or there is no answer.
@@ -167,6 +174,7 @@ class DirectLink:
         deadline = time.monotonic() + seconds + CALL_SECONDS
 
         def ready(connection: Any) -> None:
+            """Wait until the reply is readable. Raise ConnectionError if it is overdue or `stop` is set."""
             while not connection.can_read(timeout=STOP_CHECK_SECONDS):
                 if stop.is_set() or time.monotonic() > deadline:
                     raise redis_errors.ConnectionError("stopped" if stop.is_set() else "no answer to BRPOP")
@@ -175,13 +183,13 @@ class DirectLink:
         return self._exchange(pack_command(arguments), ready) is not None
 
     def close(self) -> None:
-        """Close the connections. A client of the caller's stays as it is."""
+        """Close the Redis client, unless it belongs to the caller."""
         if self._owned:
             self.client.close()
 
 
 class ClusterLink:
-    """Over a `RedisCluster`, which finds the queue's one slot by its hash tag."""
+    """A script runner that uses a `RedisCluster`."""
 
     def __init__(self, client: RedisCluster, keys: Sequence[bytes]) -> None:
         self.client: Any = client
@@ -197,20 +205,20 @@ class ClusterLink:
                 return self.client.execute_command("EVAL", script.text, *rest, **{NEVER_DECODE: True})
 
     def pop(self, keys: Sequence[str], seconds: float, stop: threading.Event) -> bool:  # noqa: ARG002 - redis-py's call cannot be stopped
-        """Block on lists for up to `seconds`, or less if the client's time-out asks for it; whether an element came."""
+        """Pop from one of the lists with BRPOP, blocking up to `seconds`, and return whether an element arrived."""
         longest = max_block_seconds(self.client.nodes_manager.connection_kwargs)
         with routing_errors(self.client):
             return self.client.brpop(list(keys), timeout=min(seconds, longest)) is not None
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because the caller owns the cluster client."""
 
 
 Link = DirectLink | ClusterLink
 
 
 def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes], socket_timeout: float = CALL_SECONDS) -> Link:
-    """A link over an URL or a client of the caller's."""
+    """Create the script runner for a Redis URL or for the caller's client."""
     if isinstance(redis, str):
         topology = RedisTopology(
             redis, socket_timeout=socket_timeout, socket_connect_timeout=socket_timeout, protocol=2
@@ -220,14 +228,14 @@ def connect(redis: str | Redis | RedisCluster, keys: Sequence[bytes], socket_tim
         return ClusterLink(redis, keys)
     if isinstance(redis, Redis):
         return DirectLink(redis, keys)
-    raise TypeError(f"redis must be an URL, a redis.Redis or a redis.RedisCluster, not {type(redis).__name__}")
+    raise TypeError(f"redis must be a URL, a redis.Redis or a redis.RedisCluster, not {type(redis).__name__}")
 
 
 def retry_delay(error: Exception, tries: int, seconds_left: float) -> float:
-    """Seconds until a call that was not answered is made again.
+    """Return the exponential backoff in seconds before retrying a failed Redis call.
 
     Raises:
-        QueueUnavailable: it is not: time is up, or Redis refused.
+        QueueUnavailable: the error is not transient, or there is no time left for a retry.
     """
     pause = min(INITIAL_BACKOFF_SECONDS * 2.0 ** min(tries, 9), MAX_BACKOFF_SECONDS)
     is_transient = (isinstance(error, TRANSIENT_ERRORS) and not isinstance(error, AUTH_ERRORS)) or is_read_only_error(
@@ -244,12 +252,13 @@ def call_with_retry(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], object] = time.sleep,
 ) -> Any:
-    """Make a call until it is answered. `call` is told whether an earlier try may have been carried out.
+    """Run `call`, retrying transient Redis errors with backoff. It is passed True if it may already have run.
 
     Raises:
         QueueUnavailable: no answer within `timeout_seconds`, or Redis refused.
     """
-    deadline, tries = clock() + timeout_seconds, 0
+    deadline = clock() + timeout_seconds
+    tries = 0
     while True:
         try:
             return call(tries > 0)

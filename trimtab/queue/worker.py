@@ -1,4 +1,4 @@
-"""The worker loop for threads: settle what is done and take the next in one round trip, block when there is nothing."""
+"""The worker loop for threads. Each round trip settles finished jobs and takes new ones."""
 
 from __future__ import annotations
 
@@ -9,35 +9,52 @@ import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable
 from trimtab.queue.job import Job, Reject, Retry
-from trimtab.queue.protocol import MAX_BATCH, Protocol, Settlement, completion
-
-if TYPE_CHECKING:
-    from trimtab.queue.synchronous import RequestQueue
+from trimtab.queue.protocol import MAX_BATCH, Settlement, completion
+from trimtab.queue.protocol import Protocol as QueueProtocol
 
 log = logging.getLogger("trimtab.queue")
 
 Handler = Callable[[Job], bytes | None]
 
 FLUSH_SECONDS = 0.05
-"""In a batch, a finished request waits at most this long, and the rest of one job, for its result to be written."""
+"""Interval for writing results during a batch. A shorter one delivers them sooner, and costs round trips."""
 UNAVAILABLE_RETRY_SECONDS = 0.5
+"""Pause after Redis was unavailable for a whole call."""
 STOP_CHECK_SECONDS = 0.5
-"""How soon an idle thread sees that it should stop."""
+"""Interval at which an idle worker checks whether it should stop."""
 JOIN_SECONDS = 0.1
 MAX_HANGING = 100
-"""So many handlers more than may run at once may hang past their time-out; then `work` ends with an error."""
+"""Timed-out handlers, beyond the concurrency, at which `work` fails. More tolerate longer hangs but leak memory."""
+
+
+class JobSource(Protocol):
+    """The part of `RequestQueue` that the worker loop uses."""
+
+    protocol: QueueProtocol
+
+    def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
+        """Settle jobs and lease up to `take` more. Return (seconds to idle, new jobs, ids of lost leases)."""
+
+    def settle(self, settlements: Sequence[Settlement]) -> list[Job]:
+        """Report the outcomes of several jobs."""
+
+    def idle(self, seconds: float) -> bool:
+        """Wait up to `seconds` for work, and return whether to poll for it now."""
+
+    def time_out(self, job: Job, seconds: float) -> None:
+        """Fail the job's attempt unless it is settled within `seconds`."""
 
 
 @contextlib.contextmanager
 def stopped_by_signals(stop: threading.Event, enabled: bool) -> Iterator[None]:
-    """SIGTERM and SIGINT set `stop` while this lasts. Only the main thread may ask for that."""
+    """Set `stop` on SIGTERM or SIGINT during the block. This does nothing outside the main thread."""
     if not enabled or threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -52,9 +69,9 @@ def stopped_by_signals(stop: threading.Event, enabled: bool) -> Iterator[None]:
 
 
 def is_shutdown_request(error: BaseException) -> bool:
-    """Whether this came from outside and ends the worker. All else that a handler raises is its request's failure alone.
+    """Return whether an exception came from a signal handler or a greenlet kill, and so should stop the worker.
 
-    From outside comes a signal, which Python hands to whatever the main thread runs just then, and the kill of a greenlet.
+    Any other exception fails only the current job.
     """
     if type(error).__name__ == "GreenletExit":
         return True
@@ -68,8 +85,8 @@ def is_shutdown_request(error: BaseException) -> bool:
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
-def log_failure(protocol: Protocol, job: Job, error: BaseException) -> Settlement:
-    """How to settle a request whose handler raised. Says so in one line."""
+def log_failure(protocol: QueueProtocol, job: Job, error: BaseException) -> Settlement:
+    """Log a handler's exception in one line, and return the settlement that retries or dead-letters the job."""
     verb, _, value = settlement = protocol.outcome(job, error)
     reason = value.partition(b":")[2] if verb == b"retry" else value
     level = logging.INFO if job.cancelled or isinstance(error, (Reject, Retry)) else logging.WARNING
@@ -79,18 +96,18 @@ def log_failure(protocol: Protocol, job: Job, error: BaseException) -> Settlemen
 
 
 def too_many_hung_error(handlers: int) -> QueueError:
-    """The end of a worker that could only go on by leaving more and more handlers behind."""
-    return QueueError(f"{handlers} handlers hang since their time-outs: start this worker's process anew")
+    """Create the error with which a worker stops when too many timed-out handlers are still running."""
+    return QueueError(f"{handlers} handlers still hang after their timeouts; restart this worker's process")
 
 
 def check_timeout(seconds: float | None) -> None:
-    """Refuse what is no time."""
+    """Raise ValueError unless the timeout is None or a positive, finite number."""
     if seconds is not None and not 0 < seconds < math.inf:
         raise ValueError(f"timeout_seconds is {seconds}; it must be above 0, or None for no time-out")
 
 
 def work(
-    queue: RequestQueue,
+    queue: JobSource,
     handler: Handler,
     *,
     threads: int,
@@ -99,7 +116,7 @@ def work(
     signals: bool,
     timeout_seconds: float | None,
 ) -> None:
-    """See `RequestQueue.work`."""
+    """Validate the arguments, then run `handler` on queued jobs in `threads` threads until `stop` is set."""
     if iscoroutinefunction(handler):
         raise TypeError("the handler is a coroutine function; AsyncRequestQueue.work runs those")
     if threads < 1 or not 1 <= batch <= MAX_BATCH:
@@ -112,7 +129,7 @@ def work(
 
 
 class _Slot:
-    """Where one handler runs at a time: the jobs that its thread has taken and not started, and what it has to settle."""
+    """One worker thread's state: its unstarted jobs, its current job, and its unreported outcomes."""
 
     def __init__(self, settled: list[Settlement]) -> None:
         self.jobs: list[Job] = []
@@ -124,8 +141,10 @@ class _Slot:
 
 
 class _WorkerPool:
+    """The worker threads of one `work()` call."""
+
     def __init__(
-        self, queue: RequestQueue, handler: Handler, batch: int, stop: threading.Event, timeout_seconds: float | None
+        self, queue: JobSource, handler: Handler, batch: int, stop: threading.Event, timeout_seconds: float | None
     ) -> None:
         self.queue = queue
         self.handler = handler
@@ -138,7 +157,8 @@ class _WorkerPool:
         self.error: BaseException | None = None
 
     def run(self, threads: int) -> None:
-        uses_caller_thread = self.timeout_seconds is None  # with a time-out, no handler may hold up the caller's thread
+        """Run `threads` workers until stopped, wait for them, and re-raise the first error that ended one."""
+        uses_caller_thread = self.timeout_seconds is None  # a hung handler must not block the caller
         self.max_hanging = threads + MAX_HANGING
         try:
             for _ in range(threads - uses_caller_thread):
@@ -156,12 +176,14 @@ class _WorkerPool:
             raise self.error
 
     def _start_thread(self, slot: _Slot) -> None:
-        may_hang = self.timeout_seconds is not None  # then it must not hold up the end of the process
+        """Start a worker thread for a slot."""
+        may_hang = self.timeout_seconds is not None  # a hung thread must not block the process's exit
         thread = threading.Thread(target=self._run_thread, args=(slot,), name="trimtab-worker", daemon=may_hang)
         self.threads[slot] = thread
         thread.start()
 
     def _run_thread(self, slot: _Slot) -> None:
+        """Run a slot's work loop, and stop the whole pool if it raises."""
         try:
             self._work_loop(slot)
         except BaseException as error:  # noqa: BLE001 - `work` raises it
@@ -170,10 +192,12 @@ class _WorkerPool:
             self.threads.pop(slot, None)
 
     def _fail(self, error: BaseException) -> None:
+        """Stop all workers, and keep the first error for `run` to raise."""
         self.error = self.error or error
         self.stop.set()
 
     def _work_loop(self, slot: _Slot) -> None:
+        """Take, handle and settle jobs until stopped, then release unstarted jobs and report the last outcomes."""
         try:
             while not self.stop.is_set() and not slot.abandoned:
                 try:
@@ -198,7 +222,7 @@ class _WorkerPool:
                     self.queue.settle(slot.settled)
 
     def _handle_batch(self, slot: _Slot) -> None:
-        """Empty `jobs` into `settled`. Stops between two jobs; what is left in `jobs` was not started."""
+        """Run the handler on each of a slot's jobs and collect the outcomes, stopping early between jobs if told to."""
         flush_at = time.monotonic() + FLUSH_SECONDS
         slot.jobs.reverse()
         while slot.jobs and not self.stop.is_set():
@@ -229,7 +253,7 @@ class _WorkerPool:
                 flush_at = time.monotonic() + FLUSH_SECONDS
 
     def _replace_hung_thread(self, slot: _Slot, job: Job) -> None:
-        """A handler has not ended in time. No thread can be killed, so another one takes its place, and all else that it had."""
+        """Abandon a thread whose job timed out, and start a new one that takes over its pending settlements."""
         if not job.timed_out:
             return  # cancelled: the handler can see it
         with slot.lock:
@@ -237,7 +261,8 @@ class _WorkerPool:
                 return
             slot.abandoned = True
             settled = slot.settled + [(b"back", unstarted, b"") for unstarted in slot.jobs]
-            slot.settled, slot.jobs = [], []
+            slot.settled = []
+            slot.jobs = []
             self.hanging += 1
         if self.hanging >= self.max_hanging:
             self._fail(too_many_hung_error(self.hanging))

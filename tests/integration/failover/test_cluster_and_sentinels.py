@@ -137,7 +137,7 @@ def test_a_server_that_is_no_sentinel_is_named(form, redis_cluster):
     url = redis_cluster.url.replace("redis://", "redis+sentinel://")
     with (
         open_queue(form, "a/b", redis=url) as queue,
-        pytest.raises(QueueUnavailable, match=r"is no Sentinel .* port 26379"),
+        pytest.raises(QueueUnavailable, match=r"is not a Sentinel .* port 26379"),
     ):
         queue.enqueue(b"x")
 

@@ -40,5 +40,5 @@ def test_a_plain_function_is_named_by_the_queue_for_asyncio(server, policy):
 
 @pytest.mark.parametrize("name", [5, b"order-5"], ids=["number", "bytes"])
 def test_an_id_that_is_no_text_is_named(make, name):
-    with pytest.raises(TypeError, match=r"id .* must be a text"):
+    with pytest.raises(TypeError, match=r"id .* must be a string"):
         make().enqueue(b"", id=name)

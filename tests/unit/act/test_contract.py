@@ -108,18 +108,18 @@ def test_clients_of_earlier_releases_read_what_is_written_today(release):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "no JSON"),
-        ("[]", "no JSON object"),
+        ("", "invalid JSON"),
+        ("[]", "not a JSON object"),
         (json.dumps({**GOOD, "v": 2}), "version 2 is not 1"),
         (json.dumps({**GOOD, "v": None}), "version None"),
-        (json.dumps({**GOOD, "seq": "1"}), "seq is no finite number"),
-        (json.dumps({**GOOD, "seq": True}), "seq is no finite number"),
-        (json.dumps({**GOOD, "valid_for": float("inf")}), "valid_for is no finite number"),
-        (json.dumps({**GOOD, "endpoints": None}), "endpoints is no list"),
-        (json.dumps({**GOOD, "endpoints": ["x"]}), "an endpoint is no object"),
+        (json.dumps({**GOOD, "seq": "1"}), "seq is not a finite number"),
+        (json.dumps({**GOOD, "seq": True}), "seq is not a finite number"),
+        (json.dumps({**GOOD, "valid_for": float("inf")}), "valid_for is not a finite number"),
+        (json.dumps({**GOOD, "endpoints": None}), "endpoints is not a list"),
+        (json.dumps({**GOOD, "endpoints": ["x"]}), "an endpoint is not an object"),
         (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "weight": -1}]}), "weight -1 is negative"),
-        (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "weight": float("nan")}]}), "weight is no finite"),
-        (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "endpoint": None}]}), "endpoint is no text"),
+        (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "weight": float("nan")}]}), "weight is not a finite"),
+        (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "endpoint": None}]}), "endpoint is not a string"),
     ],
 )
 def test_what_is_no_document_says_why(text, words):

@@ -89,8 +89,8 @@ def test_a_new_ranking_ends_every_degradation():
         pytest.param(
             None, "no ranking is published: check the policy's name, and that it has `mode: enforce`", id="no key"
         ),
-        pytest.param("", "no JSON", id="empty"),
-        pytest.param(b"\xff\xfe", "no JSON", id="bytes that are no text"),
+        pytest.param("", "invalid JSON", id="empty"),
+        pytest.param(b"\xff\xfe", "invalid JSON", id="bytes that are no text"),
         pytest.param("{" * 9000, "ranking:", id="nonsense"),
         pytest.param("[" * 100_000, "ranking:", id="nested too deeply"),
         pytest.param('{"v": 2}', "version 2", id="a version to come"),
