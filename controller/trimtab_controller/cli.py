@@ -18,7 +18,10 @@ from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
 from trimtab_controller.settings import Settings, env_var_name, flag_name
 from trimtab_controller.terminal import print_safe
 
-EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
+EXIT_OK = 0
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_INTERRUPTED = 130
 REMOVED_COMMANDS = {
     "demo": "in a clone of Trimtab, type: make demo",
     "drill": "docs/operate.md says what goes on while Prometheus, Redis or Kubernetes is away",
@@ -100,7 +103,8 @@ def _replay(arguments: argparse.Namespace) -> int:
     from trimtab_controller.commands.replay.from_journal import replay_journal
     from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
 
-    settings, as_json = Settings.load(vars(arguments)), arguments.output == "json"
+    settings = Settings.load(vars(arguments))
+    as_json = arguments.output == "json"
     options = ("until", "save", "from_file", "gpu_hour", "suggest", "write", "html")
     options_given = {name: getattr(arguments, name) for name in options}
     # The controller's pod sets a journal in its environment, which must not block options that need Prometheus.
@@ -126,7 +130,7 @@ def _parse_wait_seconds(text: str) -> float:
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
     if not 0.0 <= seconds <= 3500.0:
-        raise argparse.ArgumentTypeError(f"{text!r} is not 0 to 3500 seconds")
+        raise argparse.ArgumentTypeError(f"{text!r} is not between 0 and 3500 seconds")
     return seconds
 
 
@@ -137,7 +141,7 @@ def _parse_price(text: str) -> float:
     except ValueError:
         price = 0.0
     if not 0.0 < price < float("inf"):
-        raise argparse.ArgumentTypeError(f"{text!r} is no price, such as 2.50")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid price; expected a number such as 2.50")
     return price
 
 
@@ -239,44 +243,44 @@ def _version(_arguments: argparse.Namespace) -> int:
 def _build_parser() -> argparse.ArgumentParser:
     """Build the argument parser with all subcommands."""
     parser = argparse.ArgumentParser(
-        prog="trimtab", description="Keeps AI model services steady under load, in small explained steps."
+        prog="trimtab", description="Load balancer and autoscaling controller for AI model servers."
     )
     commands = parser.add_subparsers(metavar="COMMAND")
 
-    init = commands.add_parser(
-        "init", help="find your model servers, and write a policy for each; changes nothing else"
-    )
-    init.add_argument("folder", nargs="?", metavar="DIR", help="where to write; default: --policies, or fleet")
-    init.add_argument("-n", "--namespace", action="append", default=[], help="only this one; may be repeated")
-    init.add_argument("--image", default="", help="what to install; default: as manifests/base has it")
+    init = commands.add_parser("init", help="discover model servers and write a policy for each; changes nothing else")
+    init.add_argument("folder", nargs="?", metavar="DIR", help="output folder; default: --policies, or fleet")
     init.add_argument(
-        "--overwrite", action="store_true", help="replace files that are there, with all that you have changed in them"
+        "-n", "--namespace", action="append", default=[], help="search only this namespace; may be repeated"
     )
+    init.add_argument("--image", default="", help="container image to install; default: the one in manifests/base")
+    init.add_argument("--overwrite", action="store_true", help="replace existing files, discarding any edits")
     init.add_argument(
         "--scaled-object",
         action="store_true",
-        help="also write KEDA's ScaledObject for each server that nothing scales",
+        help="also write a KEDA ScaledObject for each service without an autoscaler",
     )
     init.set_defaults(run=_init)
-    run = commands.add_parser("run", help="the daemon")
-    run.add_argument("--once", action="store_true", help="one tick, then exit")
+    run = commands.add_parser("run", help="run the controller")
+    run.add_argument("--once", action="store_true", help="evaluate every policy once, then exit")
     run.add_argument("--dry-run", action="store_true", help="observe, decide and report; write nothing")
     run.set_defaults(run=_run)
-    plan = commands.add_parser("plan", help="what one tick would change, old -> new, with reasons; writes nothing")
+    plan = commands.add_parser("plan", help="show what the controller would change now, and why; writes nothing")
     plan.set_defaults(run=_plan)
-    status = commands.add_parser("status", help="what is in Redis and Kubernetes now")
-    status.add_argument("--watch", action="store_true", help="again every 2 seconds, until interrupted")
+    status = commands.add_parser("status", help="show the current weights, limits and autoscalers")
+    status.add_argument("--watch", action="store_true", help="refresh every 2 seconds until interrupted")
     status.set_defaults(run=_status)
-    explain = commands.add_parser("explain", help="why a policy's numbers are what they are, from the daemon's journal")
+    explain = commands.add_parser(
+        "explain", help="explain a policy's weights, limit and bounds, from the decision journal"
+    )
     explain.add_argument("policy", metavar="POLICY", help="namespace/name, or the name alone")
     explain.add_argument(
         "--at", metavar="TIME", help="2026-11-27T14:05:00Z, 14:05 (today) or '10m ago'; default: the last record"
     )
     explain.set_defaults(run=_explain)
     replay = _add_replay(commands)
-    uninstall = commands.add_parser("uninstall", help="give every HPA back, and delete what a stopped daemon has left")
-    uninstall.add_argument("namespace", metavar="NAMESPACE", help="where it was installed")
-    uninstall.add_argument("--queues", action="store_true", help="also delete request queues with what they hold")
+    uninstall = commands.add_parser("uninstall", help="release all autoscalers and delete a stopped controller's data")
+    uninstall.add_argument("namespace", metavar="NAMESPACE", help="the namespace in which Trimtab was installed")
+    uninstall.add_argument("--queues", action="store_true", help="also delete request queues and their contents")
     uninstall.add_argument(
         "--keep-bounds", action="store_true", help="leave minReplicas and maxReplicas as they are, so no replica stops"
     )
@@ -292,23 +296,21 @@ def _build_parser() -> argparse.ArgumentParser:
         )
     _add_gateway(commands)
 
-    validate = commands.add_parser(
-        "validate", help="check policy files; exit 2 and one line per fault if any; warnings stop nothing"
-    )
+    validate = commands.add_parser("validate", help="check policy files; exit with 2 on errors, but not on warnings")
     validate.add_argument("paths", nargs="+", metavar="PATH", help="policy files or folders")
     validate.set_defaults(run=_validate)
     for command in (init, plan, status, explain, replay, validate):
         command.add_argument("-o", "--output", choices=("text", "json"), default="text", help="default: text")
-    schema = commands.add_parser("schema", help="the JSON Schema of a policy")
+    schema = commands.add_parser("schema", help="print the JSON Schema of a policy")
     schema.add_argument("of", nargs="?", choices=("policy", "budget"), default="policy", help=argparse.SUPPRESS)
     schema.set_defaults(run=_schema)
-    commands.add_parser("version", help="the version").set_defaults(run=_version)
+    commands.add_parser("version", help="print the version").set_defaults(run=_version)
     return parser
 
 
 def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add the `gateway` subcommand and its options."""
-    gateway = commands.add_parser("gateway", help="the endpoint picker for Envoy: one URL for a policy's servers")
+    gateway = commands.add_parser("gateway", help="run Envoy's endpoint picker, to load balance a policy's servers")
     gateway.add_argument("policy", metavar="POLICY", help="namespace/name")
     gateway.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
     gateway.add_argument(
@@ -316,49 +318,57 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         metavar="URL",
         action="append",
         default=[],
-        help="a server to use until a ranking was read; may be repeated",
+        help="a server to use until the first weights are read; may be repeated",
     )
-    waits = "requests for a service that sleeps wait for its first server:"
+    waits = "while a service starts from zero replicas,"
     gateway.add_argument(
         "--wait-seconds",
         metavar="SECONDS",
         type=_parse_wait_seconds,
         default=600,
-        help=f"{waits} so long at most; default: 600",
+        help=f"{waits} hold a request at most this long; default: 600",
     )
     gateway.add_argument(
-        "--wait-requests", metavar="NUMBER", type=int, default=1000, help=f"{waits} so many at most; default: 1000"
+        "--wait-requests",
+        metavar="NUMBER",
+        type=int,
+        default=1000,
+        help=f"{waits} hold at most this many requests; default: 1000",
     )
-    gateway.add_argument("--tls", action="store_true", help="answer TLS too, with a certificate made at start")
-    gateway.add_argument("--tls-cert", metavar="FILE", default="", help="answer TLS too, with this certificate (PEM)")
-    gateway.add_argument("--tls-key", metavar="FILE", default="", help="its private key, unless the same file has it")
+    gateway.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
+    gateway.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")
+    gateway.add_argument(
+        "--tls-key", metavar="FILE", default="", help="the private key, if it is not in the certificate file"
+    )
     _add_settings(gateway, "redis_", "log_")
     gateway.set_defaults(run=_gateway)
 
 
 def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> argparse.ArgumentParser:
     """Add the `replay` subcommand and its options, and return its parser."""
-    replay = commands.add_parser(
-        "replay", help="what a policy would have run in the last days, from Prometheus' history; changes nothing"
-    )
+    replay = commands.add_parser("replay", help="backtest policies against the history in Prometheus; changes nothing")
     replay.add_argument("policy", nargs="*", metavar="POLICY", help="namespace/name, or the name alone; default: all")
     replay.add_argument(
-        "--since", metavar="TIME", help="as for explain --at; default: 10 days ago, or the whole journal"
+        "--since",
+        metavar="TIME",
+        help=("start time: RFC 3339, 14:05 or '3d ago'; default: 10 days ago, or the whole journal"),
     )
-    replay.add_argument("--until", metavar="TIME", help="likewise; default: now")
-    replay.add_argument("--save", metavar="FILE", help="keep what was read; an interrupted call goes on from there")
-    replay.add_argument("--from-file", metavar="FILE", help="read such a file, and no Prometheus")
-    replay.add_argument("--gpu-hour", metavar="DOLLARS", type=_parse_price, help="what a GPU costs an hour")
-    replay.add_argument("--suggest", action="store_true", help="also the change to each policy that brings most")
-    replay.add_argument("--write", action="store_true", help="make that change in the policy's file")
-    replay.add_argument("--html", metavar="FILE", help="the same as a page with charts")
+    replay.add_argument("--until", metavar="TIME", help="end time, in the format of --since; default: now")
+    replay.add_argument("--save", metavar="FILE", help="save the history to a file; an interrupted run resumes from it")
+    replay.add_argument("--from-file", metavar="FILE", help="read a saved history instead of Prometheus")
+    replay.add_argument("--gpu-hour", metavar="DOLLARS", type=_parse_price, help="price of one GPU-hour")
+    replay.add_argument("--suggest", action="store_true", help="also suggest the most beneficial change to each policy")
+    replay.add_argument("--write", action="store_true", help="apply the suggested change to the policy's file")
+    replay.add_argument("--html", metavar="FILE", help="also write an HTML report with charts")
     replay.set_defaults(run=_replay)
     return replay
 
 
 def _add_settings(parser: argparse.ArgumentParser, *prefixes: str, hidden: Sequence[str] = ()) -> None:
     """Add a flag for each setting, or only for those with one of the prefixes; omit `hidden` ones from the help."""
-    group = parser.add_argument_group("settings", "each is also a variable; the flag wins")
+    group = parser.add_argument_group(
+        "settings", "each can also be set by the environment variable shown; flags take precedence"
+    )
     for setting in (setting for setting in fields(Settings) if not prefixes or setting.name.startswith(prefixes)):
         text = f"{setting.metadata['doc']} [{env_var_name(setting.name)}]".replace("%", "%%")
         if setting.default not in ("", False):

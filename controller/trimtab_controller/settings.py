@@ -70,32 +70,38 @@ class Settings:
     """The configuration of one process, apart from its policies."""
 
     policies: str = setting("policies", "Folder with the policy files.")
-    prometheus_url: Url = setting("http://localhost:9090", "Prometheus, or a store of docs/signals.md.")  # noqa: RUF009
-    prometheus_token_file: str = setting("", "File with a bearer token; read anew each tick.")
+    prometheus_url: Url = setting(  # noqa: RUF009
+        "http://localhost:9090", "URL of Prometheus or a compatible store; see docs/signals.md."
+    )
+    prometheus_token_file: str = setting("", "File with a bearer token; reread on every tick.")
     prometheus_username: str = setting("", "User for basic authentication.")
-    prometheus_password_file: str = setting("", "File with the password for basic authentication; read anew each tick.")
-    prometheus_tenant: str = setting("", "Tenant of Mimir, sent as X-Scope-OrgID.")
+    prometheus_password_file: str = setting(
+        "", "File with the password for basic authentication; reread on every tick."
+    )
+    prometheus_tenant: str = setting("", "Mimir tenant, sent as X-Scope-OrgID.")
     prometheus_ca_file: str = setting("", "CA certificates to trust for Prometheus instead of the system's.")
     prometheus_cert_file: str = setting("", "Client certificate for Prometheus.")
     prometheus_key_file: str = setting("", "Key of the client certificate.")
-    prometheus_timeout_seconds: float = setting(3.0, "Limit for one query.")
-    redis_url: Url = setting("redis://localhost:6379/0", "Redis: a server, a cluster or Sentinels.")  # noqa: RUF009
+    prometheus_timeout_seconds: float = setting(3.0, "Timeout of one query.")
+    redis_url: Url = setting("redis://localhost:6379/0", "URL of a Redis server, cluster or Sentinel group.")  # noqa: RUF009
     redis_password_file: str = setting("", "File with the Redis password.")
     redis_ca_file: str = setting("", "CA certificates to trust for Redis instead of the system's.")
-    redis_timeout_seconds: float = setting(1.0, "Limit for one Redis command.")
+    redis_timeout_seconds: float = setting(1.0, "Timeout of one Redis command.")
     kubernetes: str = setting(
-        "auto", "Where the API server is found.", choices=("auto", "in-cluster", "kubeconfig", "off")
+        "auto", "How to connect to the Kubernetes API.", choices=("auto", "in-cluster", "kubeconfig", "off")
     )
-    kubeconfig: str = setting("", "Kubeconfig file; default: the usual places.")
-    kubernetes_timeout_seconds: float = setting(3.0, "Limit for one Kubernetes call.")
-    leader_election: bool = setting(False, "Only the holder of the Lease acts; for more than one replica.")
-    shares: bool = setting(False, "Each replica acts on its share of the policies, by the same Lease.")
+    kubeconfig: str = setting("", "Kubeconfig file; default: $KUBECONFIG or ~/.kube/config.")
+    kubernetes_timeout_seconds: float = setting(3.0, "Timeout of one Kubernetes API call.")
+    leader_election: bool = setting(
+        False, "Elect one active replica through a Lease; required for more than one replica."
+    )
+    shares: bool = setting(False, "Shard the policies across the replicas, coordinated through the Lease.")
     lease_namespace: str = setting("", "Namespace of the Lease; default: this pod's own.")
     identity: str = setting("", "This replica's name in the Lease; default: the pod's or the host's name.")
-    listen: str = setting("0.0.0.0:8080", "Address of the page, /metrics, /healthz and /readyz.")
+    listen: str = setting("0.0.0.0:8080", "Address for the dashboard, /metrics, /healthz and /readyz.")
     journal: str = setting("", "Folder for decision records; default: none are kept on disk.")
-    log_format: str = setting("auto", "How to log.", choices=("auto", "json", "console"))
-    log_level: str = setting("info", "Least severe record to log.", choices=("debug", "info", "warning", "error"))
+    log_format: str = setting("auto", "Log format.", choices=("auto", "json", "console"))
+    log_level: str = setting("info", "Minimum log level.", choices=("debug", "info", "warning", "error"))
 
     @classmethod
     def load(cls, flags: Mapping[str, Any], environ: Mapping[str, str] = os.environ) -> Settings:
@@ -147,7 +153,7 @@ def read_secret(path: str, setting_name: str) -> str:
     try:
         text = Path(path).read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is no UTF-8 text"
+        reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         raise ConfigError(f"{flag_name(setting_name)} {path}: {reason}") from error
     if not text.isprintable():  # HTTP libraries would quote the whole secret in their error
         raise ConfigError(f"{flag_name(setting_name)} {path}: it holds more than one line of text")
@@ -163,10 +169,10 @@ def _parse_setting(name: str, raw: Any, default: Any, choices: tuple[str, ...]) 
         return _parse_seconds(where, raw)
     text = str(raw)
     if choices and text not in choices:
-        raise ConfigError(f"{where}: {text!r} is none of {', '.join(choices)}")
+        raise ConfigError(f"{where}: {text!r} is not one of {', '.join(choices)}")
     host, _, port = text.rpartition(":")
     if name == "listen" and not (host and port.isdecimal() and int(port) <= 65535):
-        raise ConfigError(f"{where}: {text!r} is no HOST:PORT")
+        raise ConfigError(f"{where}: {text!r} is not in the form HOST:PORT")
     return text
 
 
@@ -186,16 +192,18 @@ def _parse_seconds(where: str, raw: Any) -> float:
     try:
         seconds = float(raw)
     except ValueError:
-        raise ConfigError(f"{where}: {raw!r} is no number of seconds") from None
+        raise ConfigError(f"{where}: {raw!r} is not a number of seconds") from None
     if not 0 < seconds < float("inf"):
-        raise ConfigError(f"{where}: {raw} is not above zero and finite")
+        raise ConfigError(f"{where}: {raw} must be positive and finite")
     return seconds
 
 
 def _parse_url(name: str, text: str) -> Url:
     """Validate a Prometheus or Redis URL setting and separate its credentials; raise `ConfigError` if it is invalid."""
     schemes = ("redis", "rediss", "unix", "redis+sentinel") if name == "redis_url" else ("http", "https")
-    message = f"{flag_name(name)} ({env_var_name(name)}): {redact_url(text)!r} is no {' or '.join(schemes)} URL"
+    message = (
+        f"{flag_name(name)} ({env_var_name(name)}): {redact_url(text)!r} is not a valid {' or '.join(schemes)} URL"
+    )
     try:
         url = Url(text)
         parts = urlsplit(url)

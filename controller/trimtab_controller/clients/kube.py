@@ -236,7 +236,7 @@ class KubeApi:
         if response.status >= HTTPStatus.MULTIPLE_CHOICES:
             raise _error_from_response(f"{operation}: {response.status}", response, document)
         if document is None:
-            raise Unreachable(SYSTEM, f"{operation}: the answer is no JSON object")
+            raise Unreachable(SYSTEM, f"{operation}: the response is not a JSON object")
         return document
 
     def _headers(self, content_type: str | None, deadline: Deadline | None = None) -> dict[str, str]:

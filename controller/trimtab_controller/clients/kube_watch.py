@@ -17,7 +17,7 @@ from trimtab_controller.errors import Rejected, Unreachable
 
 SYSTEM = "Kubernetes"
 WATCH_SECONDS = 60
-"""The server ends a watch after this time. Shorter notices a dead connection sooner, but resends all objects more often."""
+"""The duration of one watch. Shorter notices a dead connection sooner, but resends all objects more often."""
 EVENT_LIMIT_BYTES = 4 << 20
 """More than the API server stores in one object."""
 
@@ -36,7 +36,7 @@ class Watch:
         self._is_stopped = False
 
     def objects(self) -> Iterator[dict[str, Any]]:
-        """Yield each existing object, then each added or changed one, until the server ends the watch or `stop` is called.
+        """Yield each existing object, then each added or changed one, until the watch ends or is stopped.
 
         Raises:
             DependencyError: the watch was refused, or its connection failed.

@@ -1,4 +1,6 @@
-"""A script that runs a credential plugin and kills it at a time limit: `plugin_runner.py SECONDS COMMAND [ARGUMENT...]`.
+"""A script that runs a credential plugin and kills it at a time limit.
+
+Usage: `plugin_runner.py SECONDS COMMAND [ARGUMENT...]`.
 
 The Kubernetes client waits for a plugin without a timeout and does not expose its process. The script imports only the
 standard library, so that it starts quickly.

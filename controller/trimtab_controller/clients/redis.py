@@ -295,7 +295,8 @@ class _Pipeline(Pipeline):
         """Send the queued commands, to their shards in a cluster, and return the replies in order."""
         if not self._client.clustered():
             return super().execute(raise_on_error)
-        stack, self.command_stack = self.command_stack, []
+        stack = self.command_stack
+        self.command_stack = []
         replies = self._client.run(stack)
         if raise_on_error:
             for reply in replies:

@@ -33,10 +33,11 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     """
     if not settings.journal:
         raise ConfigError(
-            "explain reads the daemon's journal, and --journal (TRIMTAB_JOURNAL) does not say where that is. On a cluster, ask the "
-            f"daemon: kubectl exec -n NAMESPACE deploy/trimtab -- python -m controller explain {policy}"
+            "explain needs the decision journal: set --journal (TRIMTAB_JOURNAL). On a cluster, run it in the "
+            f"controller's pod: kubectl exec -n NAMESPACE deploy/trimtab -- python -m controller explain {policy}"
         )
-    moment, folder = now or SYSTEM_CLOCK.now().astimezone(), Path(settings.journal)
+    moment = now or SYSTEM_CLOCK.now().astimezone()
+    folder = Path(settings.journal)
     target_time = moment.timestamp() if at is None else parse_time(at, moment)
     key = resolve_policy_key(settings, folder, policy)
     record, later_records = _split_records_at(folder, key, target_time)

@@ -195,15 +195,17 @@ def _weights_section(record: Row, style: Style) -> str:
 
 def _weight_step_cells(row: Row) -> tuple[str | None, ...]:
     """Format the intermediate values of one endpoint's weight calculation as table cells."""
-    in_flight, errors = row.get("in_flight"), row.get("errors")
-    spread, share = row.get("share_by_backlog"), row.get("share_by_capacity")
+    in_flight = row.get("in_flight")
+    errors = row.get("errors")
+    spread = row.get("share_by_backlog")
+    share = row.get("share_by_capacity")
     return (
         format_number(row.get("capacity"), "/s"),
         None if errors is None else f"{errors:.1%}{_format_factor(row.get('errors_factor'))}",
         _format_factor(row.get("memory_factor")).strip() or None,
         _format_factor(row.get("slow_start_factor")).strip() or None,
         format_number(share),
-        None if spread is None else f"{spread:.3g}" + ("" if in_flight is None else f" ({in_flight:.3g} inside)"),
+        None if spread is None else f"{spread:.3g}" + ("" if in_flight is None else f" ({in_flight:.3g} in flight)"),
         format_number(row.get("floor")),
         format_number(row.get("most")),
     )
@@ -228,7 +230,7 @@ def _proposals_section(record: Row, style: Style) -> str:
             format_value(p["before"]),
             format_value(p["asked"]),
             format_value(p["after"]),
-            p["held"] or p["reason"] or "nothing asks",
+            p["held"] or p["reason"] or "no change needed",
         )
         for p in record.get("proposals") or []
     ]

@@ -116,7 +116,8 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     else:
         panic = ", panic: unweighted" if ranking["panic"] else ""
         lines.append(
-            f"  ranking  seq {ranking['seq']}, {state['age_seconds']:.0f} s old, valid {ranking['valid_for']:.0f} s{panic}"
+            f"  ranking  seq {ranking['seq']}, {state['age_seconds']:.0f} s old, "
+            f"valid {ranking['valid_for']:.0f} s{panic}"
         )
         rows = [
             (row["rank"], row["instance"], row["endpoint"], format_number(row["weight"]), row["state"],
@@ -125,7 +126,7 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
         ]  # fmt: skip
         lines.append(table(("RANK", "INSTANCE", "ENDPOINT", "WEIGHT", "STATE", "LATENCY", "CPU", "WHY"), rows, "  "))
     lines += [
-        f"  slo      {name}: promised, and cannot be measured: {why}" for name, why in state["not_measured"].items()
+        f"  slo      {name}: has a target but cannot be measured: {why}" for name, why in state["not_measured"].items()
     ]
     why = f": {state['limit_reason']}" if "limit_reason" in state else ""
     lines.append(
@@ -153,7 +154,7 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
     targets = ", ".join(f"{target['name']} {target['percent']} %" for target in hpa["targets"])
     notes = [f"owned by {hpa['foreign_owner']}"] if hpa["foreign_owner"] else []
     notes += [f"paused: {hpa['paused']}"] if hpa["paused"] else []
-    notes += [f"asleep since {hpa['asleep_since']}, until somebody asks for it"] if hpa["asleep_since"] else []
+    notes += [f"asleep since {hpa['asleep_since']}, until the next request"] if hpa["asleep_since"] else []
     notes += [hpa["held"]] if hpa.get("held") else []
     conditions = [f"{c['type']}: {c['reason']}" for c in hpa["conditions"] if c["reason"]]
     notes += [f"it says {', '.join(conditions)}"] if conditions else []

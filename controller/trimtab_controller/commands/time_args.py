@@ -30,7 +30,7 @@ def parse_time(text: str, now: datetime) -> float:
         moment = datetime.fromisoformat(stripped)
     except ValueError:
         raise ConfigError(
-            f"--at {text!r}: no time; write 2026-11-27T14:05:00Z, 14:05 (today), or 10m ago (s, m, h, d)"
+            f"--at {text!r}: invalid time; write 2026-11-27T14:05:00Z, 14:05 (today), or 10m ago (s, m, h, d)"
         ) from None
     return (moment if moment.tzinfo else moment.replace(tzinfo=now.tzinfo)).timestamp()
 

@@ -70,7 +70,7 @@ def uninstall(
     deadline = Deadline.after(TIMEOUT_SECONDS, clock)
     found = incomplete = False
     if kube is None:
-        print_safe("HPAs and ScaledObjects are not looked at: without Kubernetes", sys.stderr)
+        print_safe("HPAs and ScaledObjects are skipped: Kubernetes is disabled", sys.stderr)
     else:
         if not dry_run:
             _await_stop(kube, installation, deadline)
@@ -121,12 +121,13 @@ def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
 
 def _scalers(kube: KubeApi, scaler: ScalerKind, installation: str, deadline: Deadline) -> Iterator[HpaView]:
     """List the objects of one kind in all namespaces, or in the installation's own if RBAC allows no more."""
-    path, query = f"/apis/{scaler.api}/{scaler.plural}", {"limit": str(PAGE_SIZE)}
+    path = f"/apis/{scaler.api}/{scaler.plural}"
+    query = {"limit": str(PAGE_SIZE)}
     try:
         list_or_empty(kube, path, query={"limit": "1"}, deadline=deadline)
     except Denied:
         where = f"{scaler.word}s outside namespace {installation}"
-        print_safe(f"{where} are not looked at: this account may not list them", sys.stderr)
+        print_safe(f"{where} are skipped: this account may not list them", sys.stderr)
         path = resource_path(scaler.api, scaler.plural, installation)
     while True:
         page = list_or_empty(kube, path, query=query, deadline=deadline)
@@ -226,7 +227,9 @@ class _Handover:
         """Restore an autoscaler's original settings, or delete it if Trimtab created it; return (succeeded,
         message).
         """
-        namespace, name, scaler = live.namespace, live.name, live.scaler
+        namespace = live.namespace
+        name = live.name
+        scaler = live.scaler
         if live.created and live.holder is None:
             if not self.dry_run:
                 self.kube.delete(resource_path(scaler.api, scaler.plural, namespace, name), deadline=self.deadline)
@@ -259,7 +262,8 @@ def _delete_redis_keys(
     Args:
         keep_state: keep the policies and their state, which the next run needs to finish what this one could not.
     """
-    own, parts = backup_key(installation), defaultdict[str, list[str]](list)
+    own = backup_key(installation)
+    parts = defaultdict[str, list[str]](list)
     deleted = 0
     with redis_errors():
         others = [redis.get(key) for key in redis.scan_iter("trimtab:policies:*") if key != own]
@@ -293,5 +297,6 @@ def _require_no_recent_ranking(rankings: Sequence[Any], now: float) -> None:
             ranking = parse_ranking(str(text))
             if now - ranking.published_at < RECENT_RANKING_SECONDS:
                 raise ConfigError(
-                    f"Trimtab still runs: it has just ranked {ranking.policy}. Stop it, and wait a minute"
+                    f"Trimtab still runs: it has just published weights for {ranking.policy}. Stop it, "
+                    "and wait a minute"
                 )

@@ -12,7 +12,8 @@ from enum import StrEnum
 from math import ceil
 from typing import Literal
 
-SCALE_UP_LIMIT_FACTOR, SCALE_UP_LIMIT_MINIMUM = 2, 4
+SCALE_UP_LIMIT_FACTOR = 2
+SCALE_UP_LIMIT_MINIMUM = 4
 
 
 class Select(StrEnum):

@@ -129,7 +129,8 @@ def propose(
     timing: Timing | None = None,
 ) -> int | Failed:
     """Compute the replica count that one HPA metric calls for, or the reason why it cannot be computed."""
-    allowed, clock = tolerance or Tolerance(), timing or Timing()
+    allowed = tolerance or Tolerance()
+    clock = timing or Timing()
     if isinstance(read, Failed):
         return read
     match metric:
@@ -140,7 +141,8 @@ def propose(
         case Value(target_milli=target):
             return _replicas_for_ratio(_require_scalar(read) / target, pods, replicas.spec, allowed)
         case AverageValue(target_milli=target):
-            usage, existing = _require_scalar(read), replicas.status
+            usage = _require_scalar(read)
+            existing = replicas.status
             if existing > 0 and allowed.within(usage / (target * existing)):
                 return existing
             # Nothing shared by none is not a number, and such a ratio is in no tolerance.
@@ -239,7 +241,9 @@ def _classify_pods(
     pods: Sequence[Pod], read: Mapping[str, PodMetric], resource: str, timing: Timing, at: float
 ) -> tuple[list[Pod], list[Pod], list[Pod]]:
     """Split pods into counted, unready and missing metrics, ignoring terminating and failed ones."""
-    counted, unready, missing = [], [], []
+    counted = []
+    unready = []
+    missing = []
     for pod in pods:
         if pod.terminating or pod.phase == "Failed":
             continue

@@ -108,7 +108,8 @@ def sync(
         at=at,
         down_window_seconds=config.timing.downscale_stabilization,
     )
-    desired, history = normalized.replicas, normalized.history
+    desired = normalized.replicas
+    history = normalized.history
     if current == 0:
         desired = max(desired, hpa.min_replicas)
     rescaled = desired != current

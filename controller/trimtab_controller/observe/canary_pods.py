@@ -43,7 +43,8 @@ def scaled_workloads(
     """
     if policy.spec.scaling is None:
         return NO_WORKLOADS
-    namespace, target = policy.metadata.namespace, policy.spec.scaling.scaleTargetRef
+    namespace = policy.metadata.namespace
+    target = policy.spec.scaling.scaleTargetRef
     if view.selected and isinstance(view.pods, Known):
         previous = frozenset((namespace, pod.workload) for pod in view.pods.value)
     return previous | {(namespace, f"{target.kind}/{target.name}")}
@@ -88,7 +89,8 @@ def find_canary_pods(
     }
     canaries: dict[str, Pods | None] = {}
     for policy in with_service:
-        namespace, labels = policy.metadata.namespace, metrics[policy.key].labels
+        namespace = policy.metadata.namespace
+        labels = metrics[policy.key].labels
         pods = pods_by_namespace[namespace]
         if not isinstance(pods, Known):
             canaries[policy.key] = None

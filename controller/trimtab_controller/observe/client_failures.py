@@ -1,6 +1,7 @@
 """The failures that gateways and clients report in their heartbeat rows, as an error ratio for each endpoint.
 
-They see what a server's own metrics miss: error events in streams, cut streams, and 4xx responses from one server alone.
+They see what a server's own metrics miss: error events in streams, cut streams, and 4xx responses from one server
+alone.
 """
 
 from __future__ import annotations

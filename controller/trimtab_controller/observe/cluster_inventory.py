@@ -13,7 +13,7 @@ from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.observe.pods import unfinished_pods
 from trimtab_controller.scaler.kinds import KINDS
-from trimtab_controller.scaler.parse import read_all
+from trimtab_controller.scaler.parse import parse_autoscaler_list
 
 Raw = Mapping[str, Any]
 Workload = tuple[str, str]
@@ -121,10 +121,10 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
                 (INTERNAL_POD_LABELS[label] for label in labels if label in INTERNAL_POD_LABELS), ""
             )
             if cluster.workloads[pod_key][0] == "Job":
-                cluster.no_traffic_reasons[pod_key] = "a Job works off its own list, and answers no clients"
+                cluster.no_traffic_reasons[pod_key] = "it is a batch Job, which serves no clients"
         for scaler in KINDS.values():  # in this order, as KEDA makes an HPA for each ScaledObject
             path = resource_path(scaler.api, scaler.plural, namespace)
-            for live in filter(None, read_all(items(path), scaler)):
+            for live in filter(None, parse_autoscaler_list(items(path), scaler)):
                 spec = live.spec
                 autoscaler = AutoscalerInfo(
                     scaler, live.name, spec.min_replicas, spec.max_replicas, spec.target_api, live.foreign_owner
@@ -146,7 +146,8 @@ def _list_pods(kube: KubeApi, namespace: str, deadline: Deadline, errors: list[s
 def _owning_workloads(pod: Raw) -> tuple[Workload, tuple[Workload, ...]]:
     """Derive a pod's workload, and that workload's possible parents, from the pod's metadata."""
     owners: list[Raw] = [owner for owner in pod.get("ownerReferences") or () if owner.get("controller")]
-    owner, labels = (owners[0] if owners else {}), pod.get("labels") or {}
+    owner = owners[0] if owners else {}
+    labels = pod.get("labels") or {}
     workload = owner.get("kind", "Pod"), owner.get("name", pod["name"])
     for label, kind in (("pod-template-hash", "Deployment"), ("rollouts-pod-template-hash", "Rollout")):
         if workload[0] == "ReplicaSet" and label in labels:
@@ -156,7 +157,8 @@ def _owning_workloads(pod: Raw) -> tuple[Workload, tuple[Workload, ...]]:
 
 def _classify_ports(pod: Raw, services: Sequence[Raw]) -> PodPorts:
     """Classify a pod's ports as Service targets, declared serving ports, and non-serving ports such as metrics."""
-    spec, labels = pod.get("spec") or {}, pod["metadata"].get("labels") or {}
+    spec = pod.get("spec") or {}
+    labels = pod["metadata"].get("labels") or {}
     sidecars = [
         container for container in spec.get("initContainers") or () if container.get("restartPolicy") == "Always"
     ]

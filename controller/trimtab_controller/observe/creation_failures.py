@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi, resource_path
 from trimtab_controller.errors import DependencyError
-from trimtab_controller.scaler.api_types import Text, listed, parsed
+from trimtab_controller.scaler.api_types import Text, parse_list, parse_object
 from trimtab_controller.terminal import printable
 
 MAX_CAUSE_LENGTH = 400
@@ -64,7 +64,7 @@ def read_failures(kube: KubeApi, namespace: str, deadline: Deadline) -> list[Fai
     path = resource_path("events.k8s.io/v1", "events", namespace)
     try:
         response = kube.get(path, query={"fieldSelector": "reason=FailedCreate"}, deadline=deadline)
-        events = listed(response, "Event", lambda item: parsed(FailedCreate, item))
+        events = parse_list(response, "Event", lambda item: parse_object(FailedCreate, item))
     except DependencyError:
         return []
     return [event for event in events if event is not None]

@@ -29,14 +29,16 @@ def diagnose_missing_metrics(
         run_query: runs an instant query.
         targets: fetches Prometheus' scrape targets.
     """
-    signals, selector = policy.spec.signals, matchers([policy.spec.instances.selector])
+    signals = policy.spec.signals
+    selector = matchers([policy.spec.instances.selector])
     up = run_query(f"up{{{selector}}}").series
     if up and not any(series.value for series in up):
         return f"all targets ({len(up)}) are down, `up` is 0{_scrape_error_suffix(policy, targets)}"
     window = duration(signals.window)
     if up and run_query(f"count_over_time(up{{{selector}}}[{window}]) < 2 and up{{{selector}}} offset {window}").series:
         return (
-            f"signals.window {duration_text(signals.window)} is shorter than two scrapes; give it four scrape intervals, "
+            f"signals.window {duration_text(signals.window)} is shorter than two scrapes; "
+            "give it four scrape intervals, "
             "such as 4m where Prometheus scrapes once a minute"
         )
     return ""

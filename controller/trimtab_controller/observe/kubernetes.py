@@ -28,10 +28,16 @@ from trimtab_controller.observe.creation_failures import FailedCreate, latest_ca
 from trimtab_controller.observe.pods import Pod, list_pods_at
 from trimtab_controller.observe.promql import template_labels
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
-from trimtab_controller.scaler.api_types import SYSTEM, ApiResources, Scale, parsed
+from trimtab_controller.scaler.api_types import SYSTEM, ApiResources, Scale, parse_object
 from trimtab_controller.scaler.kinds import HPA, KINDS
 from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import find, instead, read_all, stranger, with_status
+from trimtab_controller.scaler.parse import (
+    describe_foreign_owner,
+    describe_parent_scaler,
+    find_autoscaler,
+    parse_autoscaler_list,
+    with_status,
+)
 
 KUBERNETES_OFF_REASON = "Kubernetes is switched off (--kubernetes off)"
 PLURALS = {"Deployment": "deployments", "StatefulSet": "statefulsets"}
@@ -96,17 +102,22 @@ def read_pods(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -> d
 
 def _read_policy_view(calls: _TickReader, policy: LoadPolicy, *, hpas: bool) -> KubeView:
     """Read one policy's autoscaler, scale subresource and pods from Kubernetes."""
-    namespace, scaling = policy.metadata.namespace, policy.spec.scaling
+    namespace = policy.metadata.namespace
+    scaling = policy.spec.scaling
     if scaling is None:
         return KubeView(pods=calls.pods(namespace)) if needs_kubernetes(policy) else KubeView()
     hpa = _read_autoscaler(calls, policy, scaling) if hpas or scaling.scaler != HPA else Unknown("not asked")
-    api, kind, name = scaling.scaleTargetRef.api, scaling.scaleTargetRef.kind, scaling.scaleTargetRef.name
+    api = scaling.scaleTargetRef.api
+    kind = scaling.scaleTargetRef.kind
+    name = scaling.scaleTargetRef.name
     if scaling.scaler != HPA:  # the autoscaler object names the workload
         if isinstance(hpa, Unknown):
             return KubeView(hpa, hpa, hpa, selected=True)
         if hpa.value is not None:
             spec = hpa.value.spec
-            api, kind, name = spec.target_api, spec.target_kind, spec.target_name
+            api = spec.target_api
+            kind = spec.target_kind
+            name = spec.target_name
     scale = _read_scale(calls, api, kind, namespace, name)
     if isinstance(scale, Unknown):  # routing does not need the scale, and the HPA's status has the replica count
         live = known(hpa) if kind not in PLURALS else None
@@ -125,7 +136,8 @@ def _read_policy_view(calls: _TickReader, policy: LoadPolicy, *, hpas: bool) -> 
 
 def _with_creation_failure(calls: _TickReader, policy: LoadPolicy, view: KubeView) -> KubeView:
     """Add why pods are not created to the view of a workload that has fewer pods than it requests."""
-    scale, scaler = known(view.scale), known(view.hpa)
+    scale = known(view.scale)
+    scaler = known(view.hpa)
     if scale is None or scaler is None or scale.status_replicas >= scale.spec_replicas:
         return view
     events = calls.creation_failures(policy.metadata.namespace)
@@ -135,16 +147,17 @@ def _with_creation_failure(calls: _TickReader, policy: LoadPolicy, view: KubeVie
 
 def _read_autoscaler(calls: _TickReader, policy: LoadPolicy, scaling: Scaling) -> Known[HpaView | None] | Unknown:
     """Find the autoscaler of the policy's workload. If it generates an HPA, as KEDA does, add that HPA's status."""
-    listed, target = calls.list_autoscalers(scaling.scaler, policy.metadata.namespace), scaling.scaleTargetRef
+    listed = calls.list_autoscalers(scaling.scaler, policy.metadata.namespace)
+    target = scaling.scaleTargetRef
     if isinstance(listed, Unknown):
         return listed
     items = [item for item in listed.value if item is not None]
-    autoscaler = find(items, policy.key, (target.kind, target.name), target.name)
+    autoscaler = find_autoscaler(items, policy.key, (target.kind, target.name), target.name)
     if autoscaler is not None:
         autoscaler = restricted_to(autoscaler, scaling.named_fields)
     elif len(items) < len(listed.value):
         return calls.report_unknown(
-            f"some {scaling.scaler.word} is not as the API describes it, and may be the one that is looked for"
+            f"some {scaling.scaler.word} cannot be parsed, and may be the one that this policy manages"
         )
     if autoscaler is None and scaling.scaler == HPA:
         return _find_non_hpa_scaler(calls, policy.metadata.namespace, (target.kind, target.name))
@@ -169,7 +182,7 @@ def _find_non_hpa_scaler(
             return others
         for item in others.value:
             if item is not None and scaler != HPA and (item.spec.target_kind, item.spec.target_name) == target:
-                return Known(replace(item, foreign_owner=instead(scaler, item.name)))
+                return Known(replace(item, foreign_owner=describe_parent_scaler(scaler, item.name)))
     return Known(None)
 
 
@@ -183,7 +196,11 @@ def _guard_kserve_workload(
     service = next((pod.kserve for pod in known(pods) or () if pod.kserve), "")
     if hpa != Known(None) or not service:
         return hpa
-    return Known(HpaView(HpaSpec(kind, name, 1, 1, ()), name=name, foreign_owner=stranger("InferenceService", service)))
+    return Known(
+        HpaView(
+            HpaSpec(kind, name, 1, 1, ()), name=name, foreign_owner=describe_foreign_owner("InferenceService", service)
+        )
+    )
 
 
 def _unpropagated_bounds_warning(autoscaler: HpaView, generated_hpa: HpaView | None) -> str:
@@ -198,7 +215,9 @@ def _unpropagated_bounds_warning(autoscaler: HpaView, generated_hpa: HpaView | N
         f"{ours.min_replicas} to {ours.max_replicas}, its HPA still has {theirs.min_replicas} to {theirs.max_replicas}"
     )
     scaler = autoscaler.scaler
-    return f"{scaler.by} does not pass on the bounds of {scaler.word} {autoscaler.name} ({bounds}): {not_ready_message}"
+    return (
+        f"{scaler.by} has not propagated the bounds of {scaler.word} {autoscaler.name} ({bounds}): {not_ready_message}"
+    )
 
 
 def _read_scale(
@@ -211,12 +230,12 @@ def _read_scale(
 
     def parse_scale(raw: Mapping[str, Any]) -> tuple[ScaleView | None, str]:
         """Parse a scale subresource into its replica counts and pod selector."""
-        live = parsed(Scale, raw)
+        live = parse_object(Scale, raw)
         return ScaleView(live.spec.replicas, live.status.replicas, live.metadata.uid), live.status.selector
 
     def find_plural(raw: Mapping[str, Any]) -> str:
         """Return the plural resource name of the kind if it has a scale subresource, else an empty string."""
-        names = {resource.name: resource.kind for resource in parsed(ApiResources, raw).resources}
+        names = {resource.name: resource.kind for resource in parse_object(ApiResources, raw).resources}
         return next(
             (name for name, resource_kind in names.items() if resource_kind == kind and f"{name}/scale" in names), ""
         )
@@ -249,12 +268,13 @@ class _TickReader:
         """List a namespace's autoscalers of one kind, with None in place of each that cannot be parsed."""
         path = resource_path(scaler.api, scaler.plural, namespace)
         return self._cached(
-            (path, ""), lambda: read_all(list_or_empty(self._kube, path, deadline=self._deadline), scaler)
+            (path, ""), lambda: parse_autoscaler_list(list_or_empty(self._kube, path, deadline=self._deadline), scaler)
         )
 
     def pods(self, namespace: str, selector: str = "", *, all_teams: bool = False) -> Known[tuple[Pod, ...]] | Unknown:
         """List a namespace's unfinished pods, optionally filtered by a label selector."""
-        path, query = resource_path("v1", "pods", namespace), {"labelSelector": selector} if selector else {}
+        path = resource_path("v1", "pods", namespace)
+        query = {"labelSelector": selector} if selector else {}
         return self._cached(
             (path, selector), lambda: list_pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
         )

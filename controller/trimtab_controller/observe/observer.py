@@ -107,7 +107,8 @@ class Observer:
         published, redis_problems = _result_or_fallback(
             self._redis_call, deadline, partial(_unknown_views, policies, unknown_redis)
         )
-        views, kube_problems = _without_kubernetes(policies), list[Problem]()
+        views = _without_kubernetes(policies)
+        kube_problems = list[Problem]()
         if uses_kubernetes:
             views, kube_problems = _result_or_fallback(
                 self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
@@ -177,10 +178,8 @@ class Observer:
         try:
             instances = build_instances(policy, answer.wants[policy.key], metrics, replace(kube, pods=pods), at)
             instances = self._sleeping.mark(policy.key, instances, metrics)
-            complete_list, problem = (
-                canary_pods is not None and is_instance_list_complete(policy, metrics, kube),
-                metrics.problem,
-            )
+            complete_list = canary_pods is not None and is_instance_list_complete(policy, metrics, kube)
+            problem = metrics.problem
             warnings = (
                 warn_disallowed_addresses(policy, metrics, instances),
                 warn_unrouted_pods(policy, metrics, kube, at),
@@ -188,7 +187,9 @@ class Observer:
             )
             problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in warnings if text]
         except Exception as error:  # noqa: BLE001 - only this policy loses data
-            instances, complete_list, problem = (), False, as_dependency_error(PROMETHEUS, error).message
+            instances = ()
+            complete_list = False
+            problem = as_dependency_error(PROMETHEUS, error).message
         canaries = {pod.name for pod in canary_pods or ()}
         return ServiceSnapshot(
             policy=policy.key,
@@ -245,8 +246,12 @@ def build_instances(
         names = {name for name in names if name in pod_of}
         if kube.selected:
             names |= {pod.name for pod in pods}
-    rules, instances, samples = policy.spec.instances, [], classify_samples(queries, metrics, names, at)
-    template, selector, key = rules.endpoint, rules.selector, rules.key
+    rules = policy.spec.instances
+    instances = []
+    samples = classify_samples(queries, metrics, names, at)
+    template = rules.endpoint
+    selector = rules.selector
+    key = rules.key
     for name in sorted(names):
         pod = pod_of.get(name) or (None if keyed_by_pod else pod_of.get(strip_port(name)))
         labels = {**selector, key: name, **metrics.labels.get(name, {})}
@@ -274,8 +279,10 @@ def warn_multiple_addresses(policy: LoadPolicy, metrics: PolicyMetrics) -> str |
     if not addresses:
         return None
     return (
-        f"{len(metrics.addresses)} instances are scraped at several addresses, such as {name} at {' and '.join(addresses[:2])}: "
-        f"requests go to {addresses[0]} only. If these are servers of their own, set instances.key to what tells them apart, "
+        f"{len(metrics.addresses)} instances are scraped at several addresses, "
+        f"such as {name} at {' and '.join(addresses[:2])}: "
+        f"requests go to {addresses[0]} only. If these are separate servers, "
+        "set instances.key to a label that distinguishes them, "
         f"such as instance, not {policy.spec.instances.key}"
     )
 
@@ -294,7 +301,8 @@ def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeVie
         return None
     return (
         f"{len(others)} pods that instances.selector finds get no requests, such as {min(others)}: they are not of "
-        f"{scaling.scaleTargetRef.kind} {scaling.scaleTargetRef.name}. If they serve the same, as a canary does, select by the label "
+        f"{scaling.scaleTargetRef.kind} {scaling.scaleTargetRef.name}. If they serve the same model, "
+        "as a canary does, select by the label "
         "`service`; else narrow the selector"
     )
 

@@ -10,7 +10,7 @@ from typing import Any
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.scaler.api_types import Pod as RawPod
-from trimtab_controller.scaler.api_types import Said, listed, parsed
+from trimtab_controller.scaler.api_types import RawCondition, parse_list, parse_object
 
 UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
@@ -48,7 +48,7 @@ def unfinished_pods(kube: KubeApi, path: str, query: Mapping[str, str], deadline
     query = {**query, "fieldSelector": UNFINISHED_FIELD_SELECTOR, "limit": str(PAGE_SIZE)}
     while not page or query.get("continue"):
         page = kube.get(path, query=query, deadline=deadline)
-        yield from (pod or {} for pod in listed(page, "Pod", dict))
+        yield from (pod or {} for pod in parse_list(page, "Pod", dict))
         query["continue"] = (page.get("metadata") or {}).get("continue") or ""
 
 
@@ -66,7 +66,7 @@ def list_pods_at(
     pods = []
     for raw in unfinished_pods(kube, path, query, deadline):
         try:
-            pods.append(_convert_pod(parsed(RawPod, raw)))
+            pods.append(_convert_pod(parse_object(RawPod, raw)))
         except Exception:
             if not all_teams:
                 raise
@@ -75,10 +75,11 @@ def list_pods_at(
 
 def _convert_pod(raw: RawPod) -> Pod | None:
     """Convert a pod from the API to a `Pod`; return None if it has finished."""
-    metadata, status = raw.metadata, raw.status
+    metadata = raw.metadata
+    status = raw.status
     if status.phase in {"Succeeded", "Failed"}:
         return None
-    ready: Said | None = next((c for c in status.conditions or () if c.type == "Ready"), None)
+    ready: RawCondition | None = next((c for c in status.conditions or () if c.type == "Ready"), None)
     is_ready = ready is not None and ready.status == "True"
     # After a container restart, the Ready transition no longer measures the pod's startup time.
     restarted = any(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))

@@ -118,7 +118,8 @@ class _Session(requests.Session):
 
     def prepare_request(self, request: requests.Request) -> requests.PreparedRequest:
         """Prepare a request, encoding its query string through a cache because PromQL queries are long and repeat."""
-        params, request.params = request.params, {}
+        params = request.params
+        request.params = {}
         prepared = super().prepare_request(request)
         if params:
             prepared.url = (
@@ -169,7 +170,9 @@ class PrometheusServer:
         self._session = session = _Session()
         # The environment's proxies and certificates are looked up once, not for each query; a .netrc is not asked.
         environment = session.merge_environment_settings(self.url, {}, None, settings.prometheus_ca_file or True, None)
-        session.proxies, session.verify, session.trust_env = environment["proxies"], environment["verify"], False
+        session.proxies = environment["proxies"]
+        session.verify = environment["verify"]
+        session.trust_env = False
         if self._is_default_server and settings.prometheus_cert_file:
             key = settings.prometheus_key_file
             session.cert = (settings.prometheus_cert_file, key) if key else settings.prometheus_cert_file
@@ -190,7 +193,8 @@ class PrometheusServer:
             Denied: a file with a credential cannot be read.
         """
         settings = self._settings
-        secrets, path = settings.prometheus_url.secrets, settings.prometheus_password_file
+        secrets = settings.prometheus_url.secrets
+        path = settings.prometheus_password_file
         username = settings.prometheus_username or secrets.get("username", "")
         try:
             if self._is_default_server and settings.prometheus_token_file:
@@ -323,7 +327,7 @@ class PrometheusServer:
                 self._session.last_response, f"the answer is not Prometheus' ({type(error).__name__})"
             )
         if isinstance(error, requests.exceptions.InvalidURL | requests.exceptions.MissingSchema):
-            return self._error(Rejected, "this is no URL")
+            return self._error(Rejected, "this is not a valid URL")
         return translate_http_error(SYSTEM, self.url, error, limits)
 
     def _error_from_response(self, response: requests.Response, default_reason: str) -> DependencyError:
@@ -331,7 +335,8 @@ class PrometheusServer:
         if response.is_redirect:
             location = redact_url(response.headers["location"])
             return self._error(Rejected, f"redirects to {location}; give the address it redirects to")
-        document, body = self._document(), response.content.lstrip()
+        document = self._document()
+        body = response.content.lstrip()
         plain_text = "" if body.startswith((b"<", b"{")) else body[:300].decode(errors="replace")
         detail = document.get("error", plain_text)
         if isinstance(detail, dict):  # the error format of Google's APIs
@@ -345,7 +350,7 @@ class PrometheusServer:
                 return _BadRequest(SYSTEM, f"{self.url}: {message}", mentions_nocache=b"nocache" in body)
             return self._error(error_type, message)
         if "status" not in document:
-            return self._error(Rejected, "the answer is no JSON of Prometheus; is this its URL?")
+            return self._error(Rejected, "the response is not Prometheus JSON; check the URL")
         return self._error(
             Rejected, default_reason if document["status"] == "success" else reason or "the query failed"
         )
@@ -365,7 +370,7 @@ def _parse_range_points(series: Any, document: Mapping[str, Any]) -> tuple[tuple
     if warnings := [text for text in document.get("warnings") or () if not text.startswith("PromQL")]:
         raise Rejected(SYSTEM, f"partial answer: {printable('; '.join(map(str, warnings)))}")
     if len(series) > 1:
-        raise Rejected(SYSTEM, f"{len(series)} series where one was asked for")
+        raise Rejected(SYSTEM, f"{len(series)} series where one was expected")
     return tuple((float(at), float(value)) for element in series for at, value in element["values"])
 
 

@@ -16,7 +16,9 @@ Labels = Mapping[str, str]
 R = TypeVar("R")
 
 _NUMBER = re.compile(r'"value":\[[0-9]+(?:\.[0-9]+)?,"([-+.\w]*)"\]')
-_RESULT, _BEFORE, _AFTER = '"result":[', '},{"metric":', ","
+_RESULT = '"result":['
+_BEFORE = '},{"metric":'
+_AFTER = ","
 
 
 @dataclass(slots=True)
@@ -68,7 +70,7 @@ class LabelCache(dict[str, R]):
             TypeError: it is not a mapping of strings.
         """
         if not isinstance(labels, dict) or not {str}.issuperset(map(type, labels.values())):
-            raise TypeError("labels are texts by name")
+            raise TypeError("labels must be a mapping of strings")
         return self._read(labels)
 
 

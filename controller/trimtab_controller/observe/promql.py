@@ -11,7 +11,7 @@ from itertools import chain
 from math import ceil
 from typing import TypeVar
 
-from trimtab_controller.model.sample import OF_DEMAND, Signal
+from trimtab_controller.model.sample import DEMAND_SIGNALS, Signal
 from trimtab_controller.policy.presets import Preset
 from trimtab_controller.policy.schema import LoadPolicy
 
@@ -40,7 +40,7 @@ class ScrapeInfo(StrEnum):
     NEWEST = "age"
     """When the newest raw sample of an instance was taken, seconds since the epoch."""
     TARGET = "target"
-    """Whether an instance is scraped with success, 1 or 0: one that does not answer is there as long as it is a target."""
+    """1 if the last scrape succeeded, else 0. An instance that is down stays listed while it is a target."""
 
 
 Measurement = Signal | ScrapeInfo
@@ -150,12 +150,12 @@ def signal_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Signa
     signals = policy.spec.signals
     templates = {signal: (query, signals.preset) for signal, query in (preset.queries if preset else {}).items()}
     templates |= {signal: (query, None) for signal, query in signals.custom().items()}
-    excluded = signals.left_out() | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
+    excluded = signals.disabled() | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
     scaling = policy.spec.scaling
     if scaling is None or (
         scaling.demand is None and not policy.spec.spins
     ):  # it is on by default where CPU says nothing
-        excluded |= OF_DEMAND
+        excluded |= DEMAND_SIGNALS
     templates = {signal: entry for signal, entry in templates.items() if signal not in excluded}
     signal_queries = [SignalQuery(policy, signal, query, source) for signal, (query, source) in templates.items()]
     age = preset.age if preset else UP_AGE

@@ -131,7 +131,9 @@ class QueryRunner:
             self.at - state.cleared_at >= CACHE_TTL_SECONDS
             or sum(map(len, state.rows.values())) > 2 * state.peak_series
         ):
-            state.rows, state.cleared_at, state.peak_series = {}, self.at, 0
+            state.rows = {}
+            state.cleared_at = self.at
+            state.peak_series = 0
 
     def _run_and_distribute(self, batch: BatchedQuery) -> bool:
         """Run a batched query and distribute its series to the policies, bisecting the batch if it is rejected.
@@ -191,14 +193,16 @@ class QueryRunner:
             ):
                 self.down = error
             raise
-        self.answered, self._consecutive_errors = True, []
+        self.answered = True
+        self._consecutive_errors = []
         return result
 
     def _record_failure(self, signal_query: SignalQuery, error: DependencyError) -> None:
         """Record a failed query in its policy's metrics, and as a problem unless the whole server is down."""
         reason = error.message
         if self.answered or self.down is None:
-            reason = f"signal {signal_query.what.value}{f' of preset {signal_query.preset}' if signal_query.preset else ''}: {error.message}"
+            origin = f" of preset {signal_query.preset}" if signal_query.preset else ""
+            reason = f"signal {signal_query.what.value}{origin}: {error.message}"
             self.problems.append(Problem(SYSTEM, reason, policy=signal_query.policy.key))
             if isinstance(signal_query.what, Signal):  # the policy's other signals are still usable
                 self.metrics[signal_query.policy.key].failed[signal_query.what] = reason

@@ -198,16 +198,15 @@ def explain_short_history(server: PrometheusServer, description: str, until: flo
         description: how to describe the series in the message.
         until: the end of the last whole minute; newer samples count too.
     """
-    ends, step = min(server.clock.time(), until + MINUTE), 5.0
+    ends = min(server.clock.time(), until + MINUTE)
+    step = 5.0
     points = server.range(
         f"count({series})", ends - MIN_HISTORY_SECONDS, ends, step, Deadline.after(MAX_TIMEOUT_SECONDS, server.clock)
     )
     if not points or points[0][0] < ends - MIN_HISTORY_SECONDS + step:
         return None
-    has, needs = (
-        f"{ends - points[0][0] + step:.0f} seconds of {description}",
-        f"{MIN_HISTORY_SECONDS / MINUTE:.0f} minutes",
-    )
+    has = f"{ends - points[0][0] + step:.0f} seconds of {description}"
+    needs = f"{MIN_HISTORY_SECONDS / MINUTE:.0f} minutes"
     return f"Prometheus has {has}; replay needs at least {needs}, and some days to be worth it. Try again then"
 
 
@@ -218,7 +217,9 @@ def read_history(server: PrometheusServer, history_queries: HistoryQueries, sinc
         TrimtabError: Prometheus is unavailable, or rejects even the smallest queries.
     """
     columns = _read_columns(server, history_queries, since, until)
-    rate, running, margin = columns[Column.RATE], columns[Column.RUNNING], MINUTE * MAX_GAP_MINUTES
+    rate = columns[Column.RATE]
+    running = columns[Column.RUNNING]
+    margin = MINUTE * MAX_GAP_MINUTES
     for edge, at in ((0, since), (len(rate) - 1, until)):
         if isnan(rate[edge]) and not isnan(running[edge]):  # a gap that goes on outside, as over midnight
             neighborhood = _read_columns(server, history_queries, at - margin, at + margin)
@@ -232,10 +233,8 @@ def _read_columns(
     server: PrometheusServer, history_queries: HistoryQueries, since: int, until: int
 ) -> dict[Column, array[float]]:
     """Read every column's per-minute values for a period. An optional column that fails is left as NaN."""
-    columns, plain = (
-        {},
-        history_queries.without_deduplication if _scraped_once(server, history_queries, since, until) else {},
-    )
+    columns = {}
+    plain = history_queries.without_deduplication if _scraped_once(server, history_queries, since, until) else {}
     for column, query in history_queries.queries.items():
         values = array("d", [nan]) * ((until - since) // MINUTE + 1)
         try:
@@ -274,14 +273,17 @@ def _fill_scrape_gaps(
 
     Overloaded servers often miss scrapes, but their counters keep running.
     """
-    rate, running, last_known = columns[Column.RATE], columns[Column.RUNNING], -1
+    rate = columns[Column.RATE]
+    running = columns[Column.RUNNING]
+    last_known = -1
     fillable = {
         column for column in (COUNTER_COLUMNS - CURVE_COLUMNS) & columns.keys() if not all(map(isnan, columns[column]))
     }
     for minute, value in enumerate(rate):
         if isnan(value):
             continue
-        before, last_known = last_known, minute
+        before = last_known
+        last_known = minute
         gap = range(before + 1, minute)
         if not gap or len(gap) > MAX_GAP_MINUTES or before < 0 or any(isnan(running[n]) for n in gap):
             continue
@@ -313,7 +315,8 @@ def _read_in_chunks(
     filled = len(values) - 1 if column is Column.GPUS else 0  # the last one counts
     while filled < len(values) and not history_queries.patience.expired():
         span = min(history_queries.spans.get(column, MAX_CHUNK_MINUTES), len(values) - filled)
-        begin, started_at = since + MINUTE * filled, server.clock.monotonic()
+        begin = since + MINUTE * filled
+        started_at = server.clock.monotonic()
         smallest = span <= MIN_CHUNK_MINUTES
         try:
             limit = Deadline.after(
@@ -374,7 +377,8 @@ class _HistoryQueryBuilder:
 
     def queries(self) -> dict[Column, str]:
         """Build the PromQL query for each history column."""
-        interval, key = self.scraping.every or MINUTE / SCRAPES_PER_WINDOW, self.policy.spec.instances.key
+        interval = self.scraping.every or MINUTE / SCRAPES_PER_WINDOW
+        key = self.policy.spec.instances.key
         recent = f"last_over_time({self.seen}[{duration(PRESENCE_INTERVALS * interval)}])"
         answered = " > 0" if self.seen.startswith("up{") else ""
         running = f"count(group by ({key}) ({recent}))"
@@ -413,13 +417,13 @@ class _HistoryQueryBuilder:
                 signal_queries_for(self._policy_with_scaling(), self.preset), self.scraping
             )
         }
-        # By instance. Series of the kubelet are those of a whole namespace.
-        per_instance = {
-            what: f"({batch_queries([signal_query])[0].query})" if "$selector" in signal_query.template or "$pods" not in signal_query.template
-            else f"(({batch_queries([signal_query])[0].query}) {instance_filter})"
-            for what, signal_query in wants.items()
-            if isinstance(what, Signal)
-        }  # fmt: skip
+        per_instance = {}
+        for what, signal_query in wants.items():
+            if not isinstance(what, Signal):
+                continue
+            query = f"({batch_queries([signal_query])[0].query})"
+            covers_namespace = "$pods" in signal_query.template and "$selector" not in signal_query.template
+            per_instance[what] = f"({query} {instance_filter})" if covers_namespace else query
         sums = ((Column.RATE, Signal.RATE), (Column.WAITING, Signal.QUEUE), (Column.IN_FLIGHT, Signal.IN_FLIGHT))
         by_column = {column: f"sum{per_instance[signal]}" for column, signal in sums if signal in per_instance}
         rate = per_instance.get(Signal.RATE, "")
@@ -463,7 +467,8 @@ class _HistoryQueryBuilder:
         key = self.policy.spec.instances.key
         if "sum by ($by" in signal_query.template and "max by ($by" not in signal_query.template:
             names = ", ".join(sorted(self.policy.spec.instances.selector))
-            return f"max({batch_queries([replace(signal_query, template=signal_query.template.replace('$by', names))])[0].query})"
+            by_service = replace(signal_query, template=signal_query.template.replace("$by", names))
+            return f"max({batch_queries([by_service])[0].query})"
         if not rate:
             return f"avg({per_instance} >= 0)"
         return f"sum(({per_instance} >= 0) * on ({key}) {rate}) / sum({rate} and on ({key}) ({per_instance} >= 0))"
@@ -486,14 +491,17 @@ class _HistoryQueryBuilder:
 
     def _workload_queries(self, instance_filter: str) -> dict[Column, str]:
         """Build the queries for GPUs per replica, CPU utilization and replica count, from Kubernetes' own metrics."""
-        scaling, recent, by_column = self.policy.spec.scaling, duration(2 * MINUTE), dict[Column, str]()
+        scaling = self.policy.spec.scaling
+        recent = duration(2 * MINUTE)
+        by_column = dict[Column, str]()
         if self.policy.spec.instances.key == "pod":
             where = f'resource="nvidia_com_gpu",{matchers([pod_selector(self.policy)])}'
             of_one = f"sum by (pod) (last_over_time(kube_pod_container_resource_requests{{{where}}}[{recent}]))"
             by_column[Column.GPUS] = f"max({of_one} {instance_filter})"
             of_pods = matchers([pod_selector(self.policy)])
+            window = duration(SCRAPES_PER_WINDOW * MINUTE)
             used, of_whole_pods = (
-                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{duration(SCRAPES_PER_WINDOW * MINUTE)}])"
+                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{window}])"
                 for series in (CONTAINERS, POD_CGROUP)
             )
             if self.scraping.pod_cgroups:

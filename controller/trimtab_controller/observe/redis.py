@@ -23,7 +23,8 @@ from trimtab_controller.model.state import read_only
 from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
 from trimtab_controller.policy.schema import LoadPolicy
 
-RANKING_MAX_BYTES, TEXT_MAX_BYTES = 2 << 20, 1000
+RANKING_MAX_BYTES = 2 << 20
+TEXT_MAX_BYTES = 1000
 MAX_SAFE_INTEGER = 1 << 53
 """The largest integer that Redis' Lua scripts represent exactly."""
 
@@ -69,9 +70,12 @@ def read_redis(
             Problem(error.system, error.message)
         ]
     problems: list[Problem] = []
-    views, with_deferred_jobs = {}, []
+    views = {}
+    with_deferred_jobs = []
     for policy in policies:
-        ranking, limit, fence = next(replies), next(replies), next(replies)
+        ranking = next(replies)
+        limit = next(replies)
+        fence = next(replies)
         state = "" if policy.key in own else next(replies)
         sizes = [next(replies) for _ in range(0 if policy.spec.concurrency is None else 5)]
         caller_replies = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
@@ -166,7 +170,7 @@ def _integer_or_problem(policy: str, what: str, text: str | None, problems: list
     try:
         return parse_integer(text)
     except ValueError:
-        problems.append(Problem(SYSTEM, f"{what} is no integer: {str(text)[:40]!r}", policy=policy))
+        problems.append(Problem(SYSTEM, f"{what} is not an integer: {str(text)[:40]!r}", policy=policy))
         return None
 
 
@@ -183,7 +187,7 @@ def _parse_ranking(policy: str, text: str, problems: list[Problem]) -> tuple[flo
             return published_at, weights
     except Exception:  # noqa: BLE001 - the key is untrusted, and must not affect other policies
         weights = {}
-    why = "the ranking is no ranking document; the next publish replaces it"
+    why = "the stored ranking is not a valid document; the next publish replaces it"
     problems.append(Problem(SYSTEM, why, policy=policy))
     return 0.0, {}
 
@@ -221,9 +225,11 @@ def _parse_callers(wanted: Any, total: Any) -> Reading[Callers]:
 
 def policies_with_waiting_requests(client: redis.Redis, policies: Sequence[LoadPolicy]) -> set[str]:
     """Return the keys of policies that have a wake-up request or queued jobs; empty if Redis is unavailable."""
-    pipeline, keys_asked = client.pipeline(transaction=False), []
+    pipeline = client.pipeline(transaction=False)
+    keys_asked = []
     for policy in policies:
-        keys, concurrency = Keys(policy.key), policy.spec.concurrency
+        keys = Keys(policy.key)
+        concurrency = policy.spec.concurrency
         pipeline.exists(keys.wanted)
         keys_asked.append(policy.key)
         if concurrency is not None:
@@ -272,7 +278,8 @@ def _queue_with_due(reply: object) -> Reading[QueueView]:
         inspection = parse_inspection(reply)
     except QueueError as error:  # workers write there
         return Unknown(str(error))
-    due, count = tuple(DueWork(step.at, step.requests) for step in inspection.due), inspection.counters
+    due = tuple(DueWork(step.at, step.requests) for step in inspection.due)
+    count = inspection.counters
     return Known(
         QueueView(
             depth=inspection.waiting - sum(step.requests for step in due),

@@ -101,7 +101,8 @@ def duplicate_scrape_labels(policy: LoadPolicy, labels: Collection[str]) -> tupl
     kept = {instances.key, *instances.selector, "namespace", "cluster", *POD_NAME_LABELS, "__name__"}
     if not any(name in POD_NAME_LABELS for name in (instances.key, *labels)):
         kept.add("instance")  # nothing else tells the processes apart
-    differ, chars = [], 0
+    differ = []
+    chars = 0
     # A query with the labels of a hundred annotations would be too long for the proxies on its way.
     for name in sorted(set(labels) - kept, key=lambda name: (name not in DEFAULT_TARGET_LABELS, name)):
         chars += len(name) + 2

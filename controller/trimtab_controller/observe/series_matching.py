@@ -11,15 +11,15 @@ from sys import intern
 from typing import NamedTuple, TypeGuard, cast
 
 from trimtab_controller.model.sample import (
-    LARGEST,
-    SMALLEST,
+    MAX_SAMPLE_VALUE,
+    MIN_SAMPLE_VALUE,
     Absent,
     Fresh,
     Invalid,
     Sample,
     Samples,
     Signal,
-    sample_of,
+    classify_sample,
 )
 from trimtab_controller.observe.prometheus_response import LabelCache, Labels, QueryResult
 from trimtab_controller.observe.promql import (
@@ -132,13 +132,16 @@ class _PolicySeries:
 
 def new_label_cache(batch: BatchedQuery) -> LabelCache[SeriesLabels]:
     """Create a cache that splits a batched query's label sets into policy labels, instance name and the rest."""
-    found_by, key, places = batch.labels, batch.key, dict[_PolicyLabels, _PolicyLabels]()
+    found_by = batch.labels
+    key = batch.key
+    places = dict[_PolicyLabels, _PolicyLabels]()
     # An answer to a policy's own query must fit by all of its labels.
     used = () if batch.join is Join.ASKED else (*found_by, key)
 
     def row(labels: Labels) -> SeriesLabels:
         """Split one series' labels into the values that identify its policy, its instance name, and the rest."""
-        policy_labels, name = tuple(labels.get(label, "") for label in found_by), labels.get(key, "")
+        policy_labels = tuple(labels.get(label, "") for label in found_by)
+        name = labels.get(key, "")
         if len(name) > NAME_MAX_CHARS or not name.isprintable():
             name = ""
         other_labels = {label: value for label, value in labels.items() if label not in used}
@@ -202,7 +205,8 @@ def classify_samples(
     if not signals or metrics.failed or metrics.missing or metrics.several:
         return {name: _classify_instance(signal_wants, metrics, name, at) for name in names}
     # Fast path: nearly all values are valid, and a large fleet has very many, so check whole columns at once.
-    fresh_for, samples = signal_wants[0].policy.spec.signals.freshFor, dict[str, Mapping[Signal, Sample]]()
+    fresh_for = signal_wants[0].policy.spec.signals.freshFor
+    samples = dict[str, Mapping[Signal, Sample]]()
     columns = [[*map(metrics.values.get(signal, {}).get, names)] for signal in signals]
     all_valid = all(map(_all_valid, columns))
     for name, numbers in zip(names, zip(*columns, strict=True), strict=True):
@@ -220,8 +224,8 @@ def _all_valid(values: Sequence[float | None]) -> TypeGuard[Sequence[float]]:
     if None in values:
         return False
     known = cast("Sequence[float]", values)
-    least, most = min(filter(None, known), default=SMALLEST), max(known, default=0.0)
-    return math.isfinite(sum(known)) and least >= SMALLEST and most <= LARGEST
+    least, most = min(filter(None, known), default=MIN_SAMPLE_VALUE), max(known, default=0.0)
+    return math.isfinite(sum(known)) and least >= MIN_SAMPLE_VALUE and most <= MAX_SAMPLE_VALUE
 
 
 def _classify_instance(
@@ -261,7 +265,7 @@ def selector_text(policy: LoadPolicy) -> str:
 
 def missing_metrics_message(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
     """Build the message that names the preset's required metrics without series, and the likely cause."""
-    hint = f"is the preset {policy.spec.signals.preset} right? Or had the server no request yet?"
+    hint = f"is the preset {policy.spec.signals.preset} right? Or has the server had no request yet?"
     if (older := f"{policy.spec.signals.preset}-legacy") in preset_names():
         hint += f" For an older release there is the preset {older}."
     if any(name.endswith("_count") for name in metrics.missing):
@@ -273,11 +277,13 @@ def missing_metrics_message(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
 def _group_by_policy(result: QueryResult[SeriesLabels]) -> Mapping[_PolicyLabels, _PolicySeries]:
     """Group a query result by policy labels, keeping the maximum value for each instance."""
     columns = defaultdict[_PolicyLabels, _PolicySeries](_PolicySeries)
-    last, column = None, _PolicySeries()
+    last = None
+    column = _PolicySeries()
     for row, value in zip(result.labels, result.numbers, strict=True):
         policy_labels, name, other_labels = row
         if policy_labels is not last:  # a policy's series are usually adjacent
-            last, column = policy_labels, columns[policy_labels]
+            last = policy_labels
+            column = columns[policy_labels]
         values = column.values
         if name in values:
             column.several[name] = column.several.get(name, 1) + 1
@@ -310,7 +316,8 @@ def _filter_by_selector(policy: LoadPolicy, result: QueryResult[SeriesLabels]) -
 
 def _keep_labels(signal_query: SignalQuery, column: _PolicySeries, metrics: PolicyMetrics) -> None:
     """Store each instance's extra labels in `metrics`; if its series disagree, the newest one wins."""
-    newest, ages = metrics.values[signal_query.what], signal_query.what is ScrapeInfo.NEWEST
+    newest = metrics.values[signal_query.what]
+    ages = signal_query.what is ScrapeInfo.NEWEST
     for (_, name, other_labels), value in column.labelled:
         labels = metrics.labels.get(name)
         if labels is None:
@@ -326,7 +333,8 @@ def _choose_addresses(
 ) -> None:
     """Pick the lowest address of each instance that is scraped at several, so that routing stays stable."""
     parts = [name for name in template_labels(signal_query.policy.spec.instances.endpoint) if name != "pod_ip"]
-    newest, addresses = metrics.values[ScrapeInfo.NEWEST], defaultdict[str, dict[str, Labels]](dict)
+    newest = metrics.values[ScrapeInfo.NEWEST]
+    addresses = defaultdict[str, dict[str, Labels]](dict)
     rules = signal_query.policy.spec.instances
     for (_, name, other_labels), value in labelled if parts else ():
         if value >= newest[name] - (metrics.every or DEFAULT_SCRAPE_INTERVAL_SECONDS):
@@ -340,7 +348,8 @@ def _choose_addresses(
 
 def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: str, at: float) -> Sample:
     """Classify one signal of one instance as a fresh, stale, absent or invalid sample."""
-    policy, newest = signal_query.policy, metrics.newest(name)
+    policy = signal_query.policy
+    newest = metrics.newest(name)
     if signal_query.what in metrics.failed:
         return Absent(metrics.failed[signal_query.what])
     value = metrics.values.get(signal_query.what, {}).get(name)
@@ -358,7 +367,8 @@ def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: st
     if value is None:
         return Absent(_absence_reason(signal_query, metrics, name))
     if name in metrics.several.get(signal_query.what, ()):
-        count, key = metrics.several[signal_query.what][name], policy.spec.instances.key
+        count = metrics.several[signal_query.what][name]
+        key = policy.spec.instances.key
         return Invalid(f"{count} series for one instance; the query must group by {key}")
     return _sample_with_age(policy, metrics, newest, value, at)
 
@@ -384,12 +394,12 @@ def _sample_with_age(
     """Wrap a value in a sample that is fresh or stale according to the time of the instance's newest scrape."""
     fresh_for = policy.spec.signals.freshFor
     if newest is not None:
-        return sample_of(value, at - newest, fresh_for_seconds=fresh_for)
+        return classify_sample(value, at - newest, fresh_for_seconds=fresh_for)
     if metrics.age_unknown:
-        return sample_of(value, 0.0, fresh_for_seconds=fresh_for)
+        return classify_sample(value, 0.0, fresh_for_seconds=fresh_for)
     # A rate outlives its target, so a value whose age nothing tells is as old as an answer can be.
     oldest = max(LOOKBACK_SECONDS, 2 * policy.spec.signals.window, fresh_for + 1)
-    return sample_of(value, oldest, fresh_for_seconds=fresh_for)
+    return classify_sample(value, oldest, fresh_for_seconds=fresh_for)
 
 
 def has_requests(signal_queries: Collection[SignalQuery], metrics: PolicyMetrics) -> bool:

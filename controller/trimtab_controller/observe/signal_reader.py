@@ -90,7 +90,8 @@ class MetricsReader:
 
     def read(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> MetricsResult:
         """Query all policies' metrics at Unix time `at`. Server failures are returned as problems, not raised."""
-        answer, by_url = MetricsResult(), defaultdict[str, list[LoadPolicy]](list)
+        answer = MetricsResult()
+        by_url = defaultdict[str, list[LoadPolicy]](list)
         for policy in policies:
             by_url[(policy.spec.signals.prometheus or self._settings.prometheus_url).rstrip("/")].append(policy)
         self._drop_idle(by_url)
@@ -204,7 +205,8 @@ class _ServerReader:
 
     def _cached_queries(self, policy: LoadPolicy) -> tuple[SignalQuery, ...]:
         """Return the policy's signal queries adapted to its scrape profile, rebuilding them if either has changed."""
-        key, scraping = policy.key, self.scraping[policy.key][1]
+        key = policy.key
+        scraping = self.scraping[policy.key][1]
         if self.wants.get(key, ())[:2] != (policy, scraping):
             self.wants[key] = (
                 policy,
@@ -308,10 +310,11 @@ class _ServerReader:
                 else min(runner.at - since, SELECTOR_HINT_TTL_SECONDS)
             )
             self.diagnoses[policy.key] = _Diagnosis(since, runner.at + pause, reason, selector_hint)
-        metrics.cause, metrics.near = reason, selector_hint
+        metrics.cause = reason
+        metrics.near = selector_hint
         if reason:
             runner.problems.append(
-                Problem(SYSTEM, f"no request figures for {selector_text(policy)}: {reason}", policy=policy.key)
+                Problem(SYSTEM, f"no request metrics for {selector_text(policy)}: {reason}", policy=policy.key)
             )
 
     def _switch(
@@ -348,7 +351,7 @@ class _ServerReader:
         metrics.age_unknown = has_no_up(signal_queries, metrics)
         if metrics.age_unknown and policy.key not in self.warned_ageless:
             self.warned_ageless.add(policy.key)
-            reason = f"age unknown: no `up` series for {selector_text(policy)}, so its samples count as new"
+            reason = f"age unknown: no `up` series for {selector_text(policy)}, so its samples are treated as fresh"
             runner.problems.append(Problem(SYSTEM, reason, policy=policy.key))
 
 
@@ -379,7 +382,7 @@ def _required_names(preset: str) -> tuple[str, ...]:
 def _match_storage(
     preset: str, found: Collection[str], scraping: ScrapeProfile
 ) -> tuple[ScrapeProfile, tuple[str, ...]]:
-    """Return the spelling and histogram form that the found metrics are in, and the required metrics that are missing."""
+    """Infer the name spelling and histogram form from the found metrics; also return the missing required metrics."""
     in_use = scraping.spellings or ORIGINAL_ONLY
     native_names = {f"{name}_count": name for name in preset_histograms(preset)}
     missing_by_spelling = {}

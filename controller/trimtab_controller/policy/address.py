@@ -16,10 +16,10 @@ def validate_endpoint_template(template: str) -> str:
     """Return the template if it expands to an HTTP(S) URL or `host:port`; otherwise raise `ValueError`."""
     for name in _FIELD.findall(template):
         if not _LABEL.fullmatch(name):
-            raise ValueError(f"{{{name}}} is no label name; write {{pod_ip}} or a label such as {{instance}}")
+            raise ValueError(f"{{{name}}} is not a valid label name; write {{pod_ip}} or a label such as {{instance}}")
     bare = _FIELD.sub("1", template)
     if "{" in bare or "}" in bare:
-        raise ValueError("the braces do not pair up; write for example http://{pod_ip}:8000")
+        raise ValueError("the braces are unbalanced; write for example http://{pod_ip}:8000")
     if bare == "1" or _HOST_PORT.fullmatch(bare):
         return template
     _check_http_url(bare, "must be a URL such as http://{pod_ip}:8000, or host:port such as {pod_ip}:8001")

@@ -27,19 +27,25 @@ LabelName = Annotated[str, Field(pattern=LABEL_NAME)]
 
 
 class Instances(Section):
-    """Which series belong to this service, and how clients reach each of its instances."""
+    """The series that belong to this service, and how clients reach its instances."""
 
     selector: Annotated[dict[LabelName, str], Field(min_length=1)] = Field(
-        description="Label matchers (equality) added to every query."
+        description="Labels and values that select the service's series in every query."
     )
-    key: LabelName = Field("pod", description="The label that names an instance.")
+    key: LabelName = Field("pod", description="The label that identifies an instance.")
     endpoint: Annotated[str, Field(min_length=1), AfterValidator(validate_endpoint_template)] = Field(
         "http://{pod_ip}:8000",
-        description="How clients reach an instance; default: the preset's port. `{pod_ip}` comes from Kubernetes, or is the host of the label `instance`.",
+        description=(
+            "Address template of an instance. Default: the pod's IP and the preset's port. "
+            "`{pod_ip}` comes from Kubernetes, or else from the `instance` label."
+        ),
     )
     allow: list[Annotated[str, AfterValidator(validate_allowed_host)]] = Field(
         default_factory=list,
-        description="Where instances may be, networks or ends of DNS names; default: the service's pods, where Kubernetes is asked.",
+        description=(
+            "Networks or DNS suffixes to which clients may be routed. Default: the service's pods, "
+            "if Kubernetes is used."
+        ),
     )
 
 
@@ -65,12 +71,15 @@ Quantile = Annotated[
 class Slo(Section):
     """The service level objective (SLO): latency and error targets."""
 
-    latency: PositiveDuration = Field(0.5, description="Response time to keep.", validate_default=False)
+    latency: PositiveDuration = Field(0.5, description="Target for the end-to-end latency.", validate_default=False)
     ttft: PositiveDuration | None = Field(
-        None, description="Time to first token to keep. With it or `itl`, `latency` counts only where it is given."
+        None,
+        description=(
+            "Target for the time to first token. If this or `itl` is set, `latency` applies only if set explicitly."
+        ),
     )
-    itl: PositiveDuration | None = Field(None, description="Time between two tokens to keep.")
-    quantile: Quantile = Field(0.95, description="Share of requests, or of tokens, that keep it.")
+    itl: PositiveDuration | None = Field(None, description="Target for the inter-token latency.")
+    quantile: Quantile = Field(0.95, description="Share of requests, or of tokens, that must meet the targets.")
     errors: Ratio = Field(0.01, description="Share of requests that may fail.", validate_default=False)
 
     @cached_property
@@ -88,18 +97,18 @@ class Slo(Section):
 class Output(Section):
     """An existing external queue to which the concurrency limit is also applied."""
 
-    kind: Literal["bullmq"] = Field(description="Whose queue it is.")
+    kind: Literal["bullmq"] = Field(description="The type of queue.")
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
         description="Name of the BullMQ queue."
     )
     url: Annotated[str, AfterValidator(validate_broker_url)] | None = Field(
-        None, description="Redis of the queue, without a password; default the daemon's own."
+        None, description="The queue's Redis URL, without a password. Default: the controller's Redis."
     )
     urlFile: Annotated[str, Field(min_length=1)] | None = Field(
-        None, description="File that holds the URL, read for each write, where it carries a password."
+        None, description="File with the URL, for one that contains a password. Reread for each write."
     )
     prefix: Annotated[str, Field(min_length=1, max_length=200)] = Field(
-        "bull", description="BullMQ's key prefix; with braces in a cluster, as there."
+        "bull", description="BullMQ's key prefix, including its braces in a Redis Cluster."
     )
 
     @model_validator(mode="after")

@@ -66,7 +66,7 @@ def validate_timezone(name: str) -> str:
             or next(iter(difflib.get_close_matches(name, names, 1, 0.75)), None)
         )
         hint = f"; did you mean {suggestion}?" if suggestion else ", such as Europe/Berlin or UTC"
-        raise ValueError(f"{name!r} is no IANA time zone{hint}")
+        raise ValueError(f"{name!r} is not an IANA time zone{hint}")
     return name
 
 
@@ -127,7 +127,7 @@ def validate_date(text: str) -> str:
     try:
         date.fromisoformat(text)
     except ValueError:
-        raise ValueError(f"{text!r} is no day of the calendar") from None
+        raise ValueError(f"{text!r} is not a valid date") from None
     return text
 
 
@@ -175,7 +175,8 @@ def _minutes_since_midnight(text: str) -> int:
 
 def _utc_dates(since: float, until: float) -> Iterator[date]:
     """Yield each UTC date between two Unix times, inclusive."""
-    day, last = datetime.fromtimestamp(since, UTC).date(), datetime.fromtimestamp(until, UTC).date()
+    day = datetime.fromtimestamp(since, UTC).date()
+    last = datetime.fromtimestamp(until, UTC).date()
     while day <= last:
         yield day
         day += timedelta(days=1)

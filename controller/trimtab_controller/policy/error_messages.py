@@ -33,7 +33,10 @@ _PATTERN_MESSAGES: Mapping[str, str] = {
     DNS_NAME: "must be lower-case letters, digits, `-` and `.`, such as model-service",
     API_VERSION: "must be a group and a version, such as apps/v1",
     KIND: "must be a kind as Kubernetes spells it, such as LeaderWorkerSet",
-    LABEL_NAME: "must be a Prometheus label name: letters, digits and `_`, not starting with a digit; others, which Prometheus 3 allows, are not supported",
+    LABEL_NAME: (
+        "must be a Prometheus label name: letters, digits and `_`, not starting with a digit; others, "
+        "which Prometheus 3 allows, are not supported"
+    ),
     TIME_OF_DAY: "must be a time of day from 00:00 to 24:00, such as 08:00",
     CALENDAR_DATE: "must be a date such as 2026-12-24",
     QUEUE_NAME: "must be letters, digits and any of `_ . : -`, such as model_requests",
@@ -99,7 +102,8 @@ def describe_error(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> s
 
 def _schedule_hint(error: ErrorDetails) -> str | None:
     """Suggest the correct form of a schedule field that was written in another tool's syntax; None if unclear."""
-    field, value = error_path(error)[-1], error["input"]
+    field = error_path(error)[-1]
+    value = error["input"]
     if error["type"] == "extra_forbidden":
         return (
             f"unknown field; write {FOREIGN_SCHEDULE_FIELDS[str(field)]}" if field in FOREIGN_SCHEDULE_FIELDS else None
@@ -175,7 +179,9 @@ def suggest_time(typed: str) -> str | None:
     clock = _CLOCK.fullmatch(typed.strip())
     if not clock:
         return None
-    hour, minute, half = int(clock[1]), clock[2] or "00", (clock[3] or "").lower()
+    hour = int(clock[1])
+    minute = clock[2] or "00"
+    half = (clock[3] or "").lower()
     hour = hour % 12 + 12 * (half == "pm") if half and 1 <= hour <= 12 else hour
     return f"{hour:02}:{minute}" if hour < 24 or (hour, minute) == (24, "00") else None
 

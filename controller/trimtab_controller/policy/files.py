@@ -70,7 +70,10 @@ def _read_folder(folder: Path, real: Path) -> tuple[PolicyFile, ...]:
     except FileNotFoundError:
         return (_failed_file(str(folder), "there is no such folder; name another one with --policies=FOLDER"),)
     except NotADirectoryError:
-        why = f"this is a file; name its folder, as in --policies={folder.parent}, or check it alone: trimtab validate {folder}"
+        why = (
+            f"this is a file; name its folder, as in --policies={folder.parent}, or check it alone: "
+            f"trimtab validate {folder}"
+        )
         return (_failed_file(str(folder), why),)
     except OSError as error:
         return (_failed_file(str(folder), _read_error_message(error)),)

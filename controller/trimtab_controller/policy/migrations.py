@@ -20,13 +20,19 @@ from trimtab_controller.policy.yaml import Document, Path, dotted
 REMOVED_FIELDS: Mapping[str, str] = {
     "spec.routing.maxChange": "leave it out; a weight goes where it belongs at once, and `maxShare` bounds it",
     "spec.routing.recover": "leave it out; an ejected instance comes back by itself, after longer each time",
-    "spec.scaling.adopt": "leave it out; to keep an HPA as it is, annotate it with `trimtab/paused=true`, or leave out `scaling`",
+    "spec.scaling.adopt": (
+        "leave it out; to keep an HPA as it is, annotate it with `trimtab/paused=true`, or leave out `scaling`"
+    ),
     "spec.scaling.behavior": "leave it out; the HPA keeps its own",
     "spec.scaling.cpu.pointsPerDay": "leave it out; a tuned target rises by 5 points a day at most",
     "spec.scaling.demand.drain": "leave it out; what waits should be served within a minute",
     "spec.scaling.demand.utilisation": "leave it out; what a replica serves within the SLO is learned",
-    "spec.scaling.drain": "leave it out; the HPA and the ReplicaSet choose which pods go, and a preStop hook lets them finish",
-    "spec.scaling.forecast": "leave it out; `schedules` raise minReplicas ahead of what comes at a known time, `demand` ahead of a trend",
+    "spec.scaling.drain": (
+        "leave it out; the HPA and the ReplicaSet choose which pods go, and a preStop hook lets them finish"
+    ),
+    "spec.scaling.forecast": (
+        "leave it out; `schedules` raise minReplicas ahead of what comes at a known time, `demand` ahead of a trend"
+    ),
     "spec.scaling.hpa": "leave it out; Trimtab finds the HPA by the workload that it scales",
     "spec.scaling.steps.turnsPerHour": "leave it out; `steps.lowerEvery` keeps a bound from going up and down",
 }
@@ -72,9 +78,11 @@ class _Draft:
     """A mutable copy of a document being migrated. Warnings refer to the original's lines."""
 
     def __init__(self, document: Document, file: str) -> None:
-        self.file, self.document = file, document
+        self.file = file
+        self.document = document
         self.value = copy.deepcopy(document.value)
-        self.lines, self.empty = dict(document.lines), set(document.empty)
+        self.lines = dict(document.lines)
+        self.empty = set(document.empty)
         self.warnings: list[Fault] = []
 
     def get(self, *path: str | int) -> Any:
@@ -107,7 +115,8 @@ class _Draft:
         """Rename a field and return whether it was renamed. If the new name is also set, drop the old field and
         warn.
         """
-        section, old = self.section(*path[:-1]), str(path[-1])
+        section = self.section(*path[:-1])
+        old = str(path[-1])
         if old not in section:
             return False
         value = section.pop(old)
@@ -115,7 +124,8 @@ class _Draft:
             self.warn(path, f"leave it out; `{name}` stands beside it, and counts")
             return False
         section[name] = value
-        moved, size = (*path[:-1], name), len(path)
+        moved = (*path[:-1], name)
+        size = len(path)
         self.lines |= {(*moved, *p[size:]): line for p, line in self.lines.items() if p[:size] == path}
         self.empty = {(*moved, *p[size:]) if p[:size] == path else p for p in self.empty}
         return True
@@ -139,7 +149,8 @@ def _apply_renames(draft: _Draft, section: Path) -> None:
             continue
         for old, new in _RENAMED_RANGE_FIELDS.items():
             draft.rename((*section, name, old), new)
-        value, note = draft.get(*section, name), ""
+        value = draft.get(*section, name)
+        note = ""
         if isinstance(value, dict) and value.get("from") == 0:
             value |= {"from": 1, "to": value.get("to") or 1}
             note = "; an HPA whose own minReplicas is 0 can still scale to zero"
@@ -181,7 +192,8 @@ def _migrate_concurrency(draft: _Draft) -> None:
             (*CONCURRENCY, "output"),
             f"leave it out; Celery's workers are no longer resized: start them with a fixed `--concurrency={size}`",
         )
-    per_instance, max_limit = concurrency.get("perInstance"), concurrency.get("max", 200)
+    per_instance = concurrency.get("perInstance")
+    max_limit = concurrency.get("max", 200)
     if isinstance(per_instance, int) and isinstance(max_limit, int) and per_instance > max_limit >= 1:
         draft.warn(
             (*CONCURRENCY, "perInstance"),
@@ -202,7 +214,8 @@ def _migrate_scaling(draft: _Draft) -> None:
     """Migrate the deprecated fields of `scaling`, or drop the section if it relies on a removed feature."""
     if draft.get(*SCALING, "adopt") is False:
         message = (
-            "no longer there, so this policy scales nothing: leave `adopt` out if Trimtab may move the bounds of an HPA that is there, "
+            "no longer there, so this policy scales nothing: "
+            "leave `adopt` out if Trimtab may move the bounds of an HPA that is there, "
             "or leave out `scaling`"
         )
         draft.warn((*SCALING, "adopt"), message)
@@ -210,7 +223,10 @@ def _migrate_scaling(draft: _Draft) -> None:
         return
     is_old_style = "target" in draft.section(*SCALING)
     if draft.get(*SCALING, "target", "kind") == "ReplicaSet":
-        message = "ReplicaSets are no longer scaled; write `scaleTargetRef: {kind: Deployment, name: ...}` with the Deployment that owns it"
+        message = (
+            "ReplicaSets are no longer scaled; write `scaleTargetRef: {kind: Deployment, name: "
+            "...}` with the Deployment that owns it"
+        )
         draft.warn((*SCALING, "target", "kind"), message)
         del draft.value["spec"]["scaling"]
         return
@@ -240,5 +256,8 @@ def _apply_former_defaults(draft: _Draft) -> None:
     if "demand" in rules and rules["demand"] is None:
         rules["demand"] = {}
         if (*SCALING, "demand") not in draft.empty:
-            message = "beside `target`, null enables demand-based scaling; with `scaleTargetRef` it disables it. Write {} to keep it enabled"
+            message = (
+                "beside `target`, null enables demand-based scaling; with `scaleTargetRef` it disables it. "
+                "Write {} to keep it enabled"
+            )
             draft.warn((*SCALING, "demand"), message)

@@ -11,7 +11,8 @@ from trimtab_controller.policy.base import DNS_NAME, Section
 from trimtab_controller.policy.quantity import PERCENT_POINTS, Duration
 from trimtab_controller.scaler.kinds import HPA, KINDS
 
-NUMBER_TAG, RANGE_TAG = "[number]", "[range]"
+NUMBER_TAG = "[number]"
+RANGE_TAG = "[range]"
 """Union tags, which pydantic inserts into error paths. They cannot collide with field names."""
 UNREACHABLE_CPU_PERCENT = 1000
 """A CPU target that is never reached, for an HPA that must have a metric but should not scale on it."""
@@ -50,8 +51,8 @@ ReplicasOrZero = Annotated[int, Field(ge=0, le=100_000)]
 class ReplicaRange(Section):
     """The range within which Trimtab may adjust this HPA bound."""
 
-    from_: Replicas = Field(alias="from", description="The bound starts here and never goes below, in replicas.")
-    to: Replicas = Field(description="The bound never goes above, in replicas.")
+    from_: Replicas = Field(alias="from", description="The bound's initial and lowest value, in replicas.")
+    to: Replicas = Field(description="The bound's highest value, in replicas.")
 
     @model_validator(mode="after")
     def _check_order(self) -> ReplicaRange:
@@ -79,14 +80,14 @@ class Steps(Section):
     """Rate limits for changes to minReplicas and maxReplicas, which start or stop pods immediately."""
 
     replicas: Annotated[int, Field(ge=1, le=100_000)] = Field(
-        2, description="Largest change of a bound per step, where `percent` of the bound is not more."
+        2, description="Largest change of a bound per step, in replicas, unless `percent` allows more."
     )
     percent: Annotated[int, Field(ge=0, le=100), PERCENT_POINTS] | None = Field(
-        None, description="The same in percent of the bound; default 20, or 0 where `replicas` is given."
+        None, description="Largest change per step, in percent of the bound. Default: 20, or 0 if `replicas` is set."
     )
-    every: Duration = Field(30.0, description="Shortest time between two raises of a bound.", validate_default=False)
+    every: Duration = Field(30.0, description="Cooldown between two increases of a bound.", validate_default=False)
     lowerEvery: Duration = Field(
-        300.0, description="Shortest time between two lowerings of a bound.", validate_default=False
+        300.0, description="Cooldown between two decreases of a bound.", validate_default=False
     )
 
     def of(self, bound: int) -> int:
@@ -108,9 +109,9 @@ class Steps(Section):
 class CpuTarget(Section):
     """CPU target, percent of the request."""
 
-    target: Percent = Field(70, description="Average CPU use to aim at, percent of the request.")
+    target: Percent = Field(70, description="Target average CPU utilization, in percent of the request.")
     between: Annotated[list[Percent], Field(min_length=2, max_length=2)] | None = Field(
-        None, description="Lets Trimtab tune the target inside this range, from the one that stands."
+        None, description="Range within which Trimtab may tune the target, starting from its current value."
     )
 
     pointsPerDay: ClassVar[int] = 5
@@ -120,7 +121,7 @@ class CpuTarget(Section):
     def _check_target_in_range(self) -> CpuTarget:
         """Reject a `between` range that is reversed or does not contain `target`."""
         if self.between is not None and self.between[0] > self.between[1]:
-            raise ValueError(f"between {self.between} has its larger number first")
+            raise ValueError(f"between {self.between} must list the smaller number first")
         if self.between is not None and not self.between[0] <= self.target <= self.between[1]:
             raise ValueError(f"target {self.target} lies outside between {self.between}")
         return self
@@ -130,21 +131,21 @@ class RequestsTarget(Section):
     """The per-replica target of an HPA metric or KEDA trigger that counts in-flight requests."""
 
     between: Annotated[list[Annotated[int, Field(ge=1, le=100_000)]], Field(min_length=2, max_length=2)] = Field(
-        description="Trimtab moves the target inside this range, from the one that stands, to what it learns."
+        description="Range within which Trimtab moves the target from its current value to the learned capacity."
     )
 
     @model_validator(mode="after")
     def _check_order(self) -> RequestsTarget:
         """Reject a `between` range that is reversed."""
         if self.between[0] > self.between[1]:
-            raise ValueError(f"between {self.between} has its larger number first")
+            raise ValueError(f"between {self.between} must list the smaller number first")
         return self
 
 
 class MemoryTarget(Section):
     """Memory target, percent of the request."""
 
-    target: Percent = Field(80, description="Average memory use to aim at, percent of the request.")
+    target: Percent = Field(80, description="Target average memory utilization, in percent of the request.")
 
 
 def _canonical_kind(typed: object) -> object:
@@ -176,12 +177,12 @@ class ScaleTarget(Section):
 
     apiVersion: Annotated[str, Field(pattern=API_VERSION)] = Field(
         "apps/v1",
-        description="As in an HPA. Needed only for a kind that is not among those of `kind`.",
+        description="The workload's API version. Required only for kinds that `kind` does not list.",
         json_schema_extra=_with_suggestions(API_VERSION, *dict.fromkeys(COMMON_KINDS.values())),
     )
     kind: Annotated[str, BeforeValidator(_canonical_kind), Field(pattern=KIND)] = Field(
         "Deployment",
-        description="Anything with a scale subresource; ScaledObject where KEDA scales it.",
+        description="Any kind with a scale subresource, or ScaledObject if KEDA scales it.",
         json_schema_extra=_with_suggestions(KIND, *COMMON_KINDS),
     )
     name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Name of the workload, or of the ScaledObject.")

@@ -72,25 +72,25 @@ class Routing(Section):
     """Endpoint weights, published to Redis."""
 
     slowAbove: PositiveDuration | None = Field(
-        None, description="Mean response time above which an instance is slow; default slo.latency."
+        None, description="Mean latency above which an instance counts as slow. Default: slo.latency."
     )
     ejectAfter: Duration = Field(
         30.0, description="How long an instance must be slow before it is ejected.", validate_default=False
     )
     floor: Ratio = Field(
         0.1,
-        description="Smallest weight, as a share of an equal share, so that every instance stays known.",
+        description="Minimum weight as a fraction of an equal share, so that every instance keeps being measured.",
         validate_default=False,
     )
     maxShare: Ratio | None = Field(
-        None, description="Largest weight of one instance; default 3 / (instances + 2), as if it were three."
+        None, description="Maximum weight of one instance. Default: 3 / (instances + 2), three times any other's."
     )
     slowStart: Duration = Field(
-        30.0, description="A new instance's weight rises over this time from a tenth.", validate_default=False
+        30.0, description="Time over which a new instance's weight ramps up from 10%.", validate_default=False
     )
     validFor: Interval = Field(
         VALID_FOR_SECONDS,
-        description="How long ranking and limit stay without the controller; at least two intervals.",
+        description="How long the weights and limit stay valid if the controller stops; at least two intervals.",
         validate_default=False,
     )
 
@@ -102,13 +102,16 @@ class Concurrency(Section):
         "model_requests", description="Name of the request queue in Redis."
     )
     perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(5, description="Requests in flight per ready instance.")
-    min: Annotated[int, Field(ge=1, le=10_000_000)] = Field(1, description="The limit never goes below.")
-    max: Annotated[int, Field(ge=1, le=10_000_000)] = Field(200, description="The limit never goes above.")
+    min: Annotated[int, Field(ge=1, le=10_000_000)] = Field(1, description="Lower bound of the limit.")
+    max: Annotated[int, Field(ge=1, le=10_000_000)] = Field(200, description="Upper bound of the limit.")
     adaptive: bool = Field(
         False,
-        description="Find the limit between min and max by the response time; otherwise it is at most perInstance x ready instances.",
+        description=(
+            "Adapt the limit between min and max to the measured latency. "
+            "Otherwise it is at most perInstance x ready instances."
+        ),
     )
-    output: Output | None = Field(None, description="Tell an existing BullMQ queue the limit as well.")
+    output: Output | None = Field(None, description="Also apply the limit to an existing BullMQ queue.")
 
     @model_validator(mode="after")
     def _ordered(self) -> Concurrency:
@@ -129,17 +132,19 @@ class Bound:
 class Schedule(Section):
     """A recurring or dated time window with a higher minReplicas."""
 
-    name: Annotated[str, Field(pattern=DNS_NAME)] = Field(description="Named in reasons, unique in its policy.")
+    name: Annotated[str, Field(pattern=DNS_NAME)] = Field(
+        description="Name shown in decision reasons; unique within the policy."
+    )
     days: Annotated[list[Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]], Field(min_length=1)] | None = Field(
-        None, description="Days on which it opens; default all, or none if `dates` are given."
+        None, description="Weekdays on which the window opens. Default: all, or none if `dates` is set."
     )
     dates: Annotated[
         list[Annotated[str, Field(pattern=CALENDAR_DATE), AfterValidator(validate_date)]], Field(min_length=1)
-    ] = Field(default_factory=list, description="Single dates on which it opens, such as 2026-12-24.")
-    from_: TimeOfDay = Field(alias="from", description="Local time at which it opens, such as 08:00.")
-    to: TimeOfDay = Field(description="Local time at which it closes; not after `from` means on the next day.")
+    ] = Field(default_factory=list, description="Dates on which the window opens, such as 2026-12-24.")
+    from_: TimeOfDay = Field(alias="from", description="Local start time, such as 08:00.")
+    to: TimeOfDay = Field(description="Local end time. If it is before `from`, the window ends on the next day.")
     timezone: Annotated[str, AfterValidator(validate_timezone)] = Field(description="IANA name, such as Europe/Berlin.")
-    minReplicas: Replicas = Field(description="The least minReplicas while it is open.")
+    minReplicas: Replicas = Field(description="Lower bound on minReplicas during the window.")
 
     @property
     def weekdays(self) -> tuple[str, ...]:
@@ -176,45 +181,49 @@ class Scaling(Section):
     """A workload's autoscaler, and the limits within which Trimtab may adjust it."""
 
     scaleTargetRef: ScaleTarget = Field(
-        description="The workload to scale. The HPA that scales it is steered; where there is none, one of the workload's name is created."
+        description="The workload to scale. Trimtab manages its HPA, or creates one named after the workload."
     )
     minReplicas: ZeroOrMore = Field(
         2,
-        description="The least minReplicas; schedules, demand and overload raise it, up to maxReplicas or the range's `to`. "
-        "0, with idleAfter: at least 1 while somebody uses the service. Omitted: an HPA that is there keeps its own.",
+        description="Baseline minReplicas. Schedules, demand and overload raise it, "
+        "up to maxReplicas or the range's `to`. "
+        "0 needs idleAfter, and means 1 while the service is in use. If omitted, an existing HPA keeps its own.",
     )
     maxReplicas: NumberOrRange = Field(
         10,
-        description="The most replicas; with a range, maxReplicas is raised from its one end to the other as load needs it. "
-        "Omitted: an HPA that is there keeps its own.",
+        description="Maximum replicas. With a range, maxReplicas is raised within it as the load requires. "
+        "If omitted, an existing HPA keeps its own.",
     )
     cpu: CpuTarget | None = Field(
         default_factory=CpuTarget,
-        description="CPU target. An HPA that is there gets it only if it has that metric; `cpu: null` creates none.",
+        description="CPU target. Applied to an existing HPA only if it has a CPU metric; null omits the metric.",
     )
     memory: MemoryTarget | None = Field(
         default_factory=MemoryTarget,
-        description="Memory target. An HPA that is there gets it only if it has that metric; `memory: null` creates none.",
+        description="Memory target. Applied to an existing HPA only if it has a memory metric; null omits the metric.",
     )
     requests: RequestsTarget | None = Field(
         None,
-        description="Lets Trimtab move the target of an HPA's metric, or of KEDA's prometheus trigger, that sums running requests.",
+        description="Lets Trimtab tune the target of an HPA metric or KEDA trigger that sums running requests.",
     )
-    steps: Annotated[Steps, WithDefaults] = Field(default_factory=Steps, description="How fast the bounds move.")
-    schedules: list[Schedule] = Field(
-        default_factory=list, description="Windows on the wall clock with a higher minReplicas."
+    steps: Annotated[Steps, WithDefaults] = Field(
+        default_factory=Steps, description="Rate limits for changes to the bounds."
     )
+    schedules: list[Schedule] = Field(default_factory=list, description="Time windows with a higher minReplicas.")
     warmUp: Annotated[Duration, AfterValidator(at_most(6 * 3600.0))] | None = Field(
         None,
-        description="Time a new replica takes to serve; minReplicas is raised this far ahead. Omitted: learned from the pods.",
+        description="Startup time of a replica; minReplicas is raised this far ahead. Default: learned from the pods.",
     )
     idleAfter: Annotated[Interval, AfterValidator(at_most(30 * 86400.0))] | None = Field(
         None,
-        description="Scale to 0 when nobody has used the service for this long, and back for the next request. Omitted: never.",
+        description="Scale to zero after this long without requests, and up again on the next one. Default: never.",
     )
     demand: Demand | None = Field(
         None,
-        description="`{}`: minReplicas follows demand. Default with LLM presets; else only a broken SLO or a backlog raises it.",
+        description=(
+            "`{}` makes minReplicas follow demand, which is the default with LLM presets. "
+            "Otherwise only an SLO violation or a backlog raises it."
+        ),
     )
 
     @property
@@ -249,7 +258,8 @@ class Scaling(Section):
     @model_validator(mode="after")
     def _ordered(self) -> Scaling:
         """Reject minimums above maxReplicas, schedules above the minReplicas range, and duplicate schedule names."""
-        min_range, max_range = self.min, self.max
+        min_range = self.min
+        max_range = self.max
         if min_range.floor > max_range.floor:
             raise ValueError(f"minReplicas {min_range.floor} is above maxReplicas {max_range.floor}")
         if min_range.ceiling > max_range.ceiling:
@@ -257,7 +267,8 @@ class Scaling(Section):
         for index, schedule in enumerate(self.schedules):
             if schedule.minReplicas > min_range.ceiling:
                 raise ValueError(
-                    f"schedule {schedule.name} asks for minReplicas {schedule.minReplicas}, but it may only be raised to {min_range.ceiling}"
+                    f"schedule {schedule.name} asks for minReplicas {schedule.minReplicas}, "
+                    f"but it may only be raised to {min_range.ceiling}"
                 )
             if schedule.name in {other.name for other in self.schedules[:index]}:
                 raise ValueError(f"two schedules are named {schedule.name}")
@@ -272,7 +283,8 @@ class Scaling(Section):
             raise ValueError(f"idleAfter needs an HPA or KEDA's ScaledObject: a {self.scaler.word} wakes nothing")
         if self.minReplicas != 0 and "minReplicas" in self.model_fields_set and self.idleAfter is not None:
             raise ValueError(
-                f"idleAfter scales to 0, and minReplicas forbids less than {self.min.floor}: write `minReplicas: 0`, or leave out one"
+                f"idleAfter scales to 0, and minReplicas forbids less than {self.min.floor}: write `minReplicas: 0`, "
+                "or leave out one"
             )
         return self
 
@@ -281,7 +293,8 @@ class Scaling(Section):
         """Reject `cpu` and `memory` targets for any autoscaler other than a plain HPA."""
         if self.scaler != HPA and any(getattr(self, name) for name in {"cpu", "memory"} & self.model_fields_set):
             raise ValueError(
-                f"a {self.scaler.word} has its targets in its {self.scaler.metrics}, which stay yours: leave out cpu and memory"
+                f"a {self.scaler.word} has its targets in its {self.scaler.metrics}, which Trimtab does not manage: "
+                "leave out cpu and memory"
             )
         return self
 
@@ -297,19 +310,19 @@ class Scaling(Section):
 class Spec(Section):
     """What to observe and what to control. An omitted section is disabled."""
 
-    interval: Interval = Field(15.0, description="How often to decide.", validate_default=False)
+    interval: Interval = Field(15.0, description="Time between two evaluations of the policy.", validate_default=False)
     mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
-    instances: Instances = Field(description="Which instances serve, and how clients reach them.")
-    signals: Signals = Field(description="Where the numbers come from.")
-    slo: Annotated[Slo, WithDefaults] = Field(default_factory=Slo, description="What the service promises.")
+    instances: Instances = Field(description="The service's instances, and how clients reach them.")
+    signals: Signals = Field(description="The source of the metrics.")
+    slo: Annotated[Slo, WithDefaults] = Field(default_factory=Slo, description="The service level objective (SLO).")
     routing: Annotated[Routing | None, WithDefaults] = Field(
-        None, description="Publish endpoint weights; omitted: none are published."
+        None, description="Publish endpoint weights for load balancing. Disabled if omitted."
     )
     concurrency: Annotated[Concurrency | None, WithDefaults] = Field(
-        None, description="Move the queue's limit; omitted: no limit is set."
+        None, description="Manage the request queue's concurrency limit. Disabled if omitted."
     )
     scaling: Annotated[Scaling | None, WithDefaults] = Field(
-        None, description="Steer the HPA; omitted: no HPA is touched."
+        None, description="Manage the workload's autoscaler. Disabled if omitted."
     )
 
     @property
@@ -341,10 +354,11 @@ class Spec(Section):
     @model_validator(mode="after")
     def _check_token_slos_have_queries(self) -> Spec:
         """Reject a TTFT or ITL target for which neither the preset nor the policy has a query."""
-        name, signals = self.signals.preset, self.signals
+        name = self.signals.preset
+        signals = self.signals
         if name is not None and name not in preset_names():  # reported by another check
             return self
-        measured = {*signals.custom(), *(load_preset(name).queries if name else ())} - signals.left_out()
+        measured = {*signals.custom(), *(load_preset(name).queries if name else ())} - signals.disabled()
         for signal in self.slo.tokens.keys() - measured:
             raise ValueError(
                 f"slo.{signal} is given, but {f'the preset {name}' if name else 'the policy'} has no query for it: "
@@ -359,7 +373,7 @@ class LoadPolicy(Section):
     apiVersion: Literal["trimtab/v1"] = Field(description="Version of this schema.")
     kind: Literal["LoadPolicy"] = Field(description="Always LoadPolicy.")
     metadata: Metadata = Field(description="Which service this policy is for.")
-    spec: Spec = Field(description="What to observe and what may be moved.")
+    spec: Spec = Field(description="What to observe and what to control.")
 
     @property
     def key(self) -> str:

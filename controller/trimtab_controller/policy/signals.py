@@ -72,30 +72,34 @@ class Signals(Section):
     """The source of metrics: a preset, plus PromQL to add or override signals. A signal set to null is disabled."""
 
     preset: str | None = Field(
-        None, description="Name of a preset, the queries of a well-known server; docs/presets.md lists them."
+        None, description="Name of a built-in set of queries for a common server; see docs/presets.md."
     )
     prometheus: Annotated[str, AfterValidator(validate_server_url)] | None = Field(
-        None, description="URL of another Prometheus than the controller's own."
+        None, description="URL of a Prometheus to use instead of the controller's default."
     )
     window: Interval = Field(60.0, description="Rate window; at least four scrape intervals.", validate_default=False)
-    freshFor: Interval = Field(60.0, description="A sample older than this freezes decreases.", validate_default=False)
-    latency: CustomSignal | None = Field(None, description="Mean response time, seconds.")
-    latencyQuantile: CustomSignal | None = Field(None, description="Response time at the SLO's quantile, seconds.")
-    ttft: CustomSignal | None = Field(None, description="Time to the first token at the SLO's quantile, seconds.")
-    itl: CustomSignal | None = Field(None, description="Time between two tokens at the SLO's quantile, seconds.")
+    freshFor: Interval = Field(
+        60.0, description="Older samples are stale, and block decreases.", validate_default=False
+    )
+    latency: CustomSignal | None = Field(None, description="Mean latency, in seconds.")
+    latencyQuantile: CustomSignal | None = Field(None, description="Latency at the SLO's quantile, in seconds.")
+    ttft: CustomSignal | None = Field(None, description="Time to first token at the SLO's quantile, in seconds.")
+    itl: CustomSignal | None = Field(None, description="Inter-token latency at the SLO's quantile, in seconds.")
     rate: CustomSignal | None = Field(None, description="Requests finished per second.")
-    errors: CustomSignal | None = Field(None, description="Failed share of the finished requests, 0..1.")
+    errors: CustomSignal | None = Field(None, description="Error ratio of the finished requests, 0..1.")
     cpu: CustomSignal | None = Field(None, description="CPU used, ratio of the limit.")
     memory: CustomSignal | None = Field(None, description="Memory used, ratio of the limit.")
-    utilisation: CustomSignal | None = Field(None, description="How full the server says it is, 0..1.")
-    inFlight: CustomSignal | None = Field(None, description="Requests inside the server, running and waiting.")
-    queue: CustomSignal | None = Field(None, description="Requests waiting inside the server.")
-    arrived: CustomSignal | None = Field(None, description="Requests that ever came: finished (a counter) and inside.")
-    tokens: CustomSignal | None = Field(None, description="Tokens written per second.")
-    itlMean: CustomSignal | None = Field(None, description="Mean time between two tokens, seconds.")
+    utilisation: CustomSignal | None = Field(None, description="Utilization as the server reports it, 0..1.")
+    inFlight: CustomSignal | None = Field(None, description="Requests in flight, both running and queued.")
+    queue: CustomSignal | None = Field(None, description="Requests queued in the server.")
+    arrived: CustomSignal | None = Field(
+        None, description="Total requests received: finished (a counter) plus in flight."
+    )
+    tokens: CustomSignal | None = Field(None, description="Output tokens per second.")
+    itlMean: CustomSignal | None = Field(None, description="Mean inter-token latency, in seconds.")
     awake: CustomSignal | None = Field(None, description="0 while the server takes no requests, otherwise 1.")
 
-    def left_out(self) -> frozenset[Signal]:
+    def disabled(self) -> frozenset[Signal]:
         """Return the signals that the policy disables by setting them to null."""
         return frozenset(s for s in Signal if s.value in self.model_fields_set and getattr(self, s.value) is None)
 

@@ -243,7 +243,7 @@ class _Builder:
         if _is_blank(node):
             self.empty.add(path)
         if any("\ud800" <= character <= "\udfff" for character in node.value):
-            self._fault(node, path, "holds half a surrogate pair, which is no character")
+            self._fault(node, path, "contains an unpaired surrogate, which is not a valid character")
             return None
         self._note_lookalike(node, path)
         value = self.loader.construct_object(node)

@@ -98,26 +98,27 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
     past = past.trimmed()
     if not past.minutes:
         raise ValueError(
-            "no request rates in this time: nobody sent a request, or `signals` does not fit this server (see `trimtab plan`)"
+            "no request rates in this time: nobody sent a request, "
+            "or `signals` does not fit this server (see `trimtab plan`)"
         )
     history = build_timeline(past, policy.spec.slo)
     if all(isnan(over) for over in history.over):
         raise ValueError("no response times in this time, so nothing tells whether the SLO held")
-    covered, notes = (
-        sum(history.seen) / len(history),
-        [
-            *_history_caveats(history),
-            *_slo_caveats(policy.spec.slo, past, history),
-            *_assumption_caveats(policy, history, autoscaler),
-        ],
-    )
-    capacity, rules = fit_capacity(history), effective_scaling(policy, history, autoscaler)
+    covered = sum(history.seen) / len(history)
+    notes = [
+        *_history_caveats(history),
+        *_slo_caveats(policy.spec.slo, past, history),
+        *_assumption_caveats(policy, history, autoscaler),
+    ]
+    capacity = fit_capacity(history)
+    rules = effective_scaling(policy, history, autoscaler)
     warm_up = warm_up_seconds(history) if rules.warmUp is None else rules.warmUp
     if warm_up is None:
         warm_up = DEFAULT_WARM_UP_SECONDS
         notes.append(f"no replica was seen to start: a new one is taken to need {warm_up:.0f} s (`scaling.warmUp`)")
     runs = {"ran": Run(history.ran, tuple(None if isnan(over) else float(over > 1.0) for over in history.over))}
-    target, moves = None, tuple[tuple[float, str], ...]()
+    target = None
+    moves = tuple[tuple[float, str], ...]()
     if capacity is not None:
         if not past.known(Column.CPU) and not policy.spec.spins:  # servers of LLMs spin, and nothing goes by their CPU
             minutes = zip(history.load, history.ready, strict=True)
@@ -135,7 +136,10 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
         if autoscaler is not None:
             hpa_scaler = HpaScaler(autoscaler, replica_model)
             if hpa_scaler.unsupported_metrics:
-                what = f"{autoscaler.scaler.word} {autoscaler.name} also scales by {' and '.join(hpa_scaler.unsupported_metrics)}"
+                what = (
+                    f"{autoscaler.scaler.word} {autoscaler.name} also scales by "
+                    f"{' and '.join(hpa_scaler.unsupported_metrics)}"
+                )
                 notes.append(
                     f"{what}, which this history does not tell: where that asks for more replicas, more would have run"
                 )
@@ -151,8 +155,20 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
         late = f"more than {100.0 * (1.0 - policy.spec.slo.quantile):.3g}% of the requests may miss it"
         notes.insert(0, f"this server tells mean response times only: where the mean keeps the SLO, {late}")
     return BacktestResult(
-        policy.key, history, covered, capacity, warm_up, _score_on_holdout(history), runs, target, gpus, tuple(notes), moves, slept, means
-    )  # fmt: skip
+        policy=policy.key,
+        history=history,
+        covered=covered,
+        capacity=capacity,
+        warm_up=warm_up,
+        trust=_score_on_holdout(history),
+        runs=runs,
+        target=target,
+        gpus=gpus,
+        notes=tuple(notes),
+        moves=moves,
+        slept=slept,
+        means=means,
+    )
 
 
 def _uses_mean_latency(slo: Slo, past: MetricHistory) -> bool:
@@ -189,7 +205,10 @@ def _slo_caveats(slo: Slo, past: MetricHistory, history: Timeline) -> Iterator[s
         if not past.known(column):
             yield f"this history has no figures of `slo.{name}`: the SLO is judged without it"
     if minutes := sum(share > slo.max_error_ratio for share in history.failed):
-        yield f"in {minutes:,} minutes more than {100.0 * slo.max_error_ratio:.3g}% of the requests failed: they count as over the SLO (`slo.errors`)"
+        yield (
+            f"in {minutes:,} minutes more than {100.0 * slo.max_error_ratio:.3g}% of the requests failed: "
+            "they count as over the SLO (`slo.errors`)"
+        )
 
 
 def effective_scaling(policy: LoadPolicy, history: Timeline, autoscaler: HpaView | None) -> Scaling:
@@ -238,8 +257,6 @@ def _score_on_holdout(history: Timeline) -> HoldoutScore | None:
         )
         if predicted is not None and not isnan(over)
     ]
-    right, broken = (
-        sum(predicted is violated for predicted, violated in outcomes),
-        [predicted for predicted, violated in outcomes if violated],
-    )
+    right = sum(predicted is violated for predicted, violated in outcomes)
+    broken = [predicted for predicted, violated in outcomes if violated]
     return HoldoutScore(len(outcomes), right, len(broken), broken.count(False))

@@ -25,10 +25,12 @@ def best_fixed_target(
 ) -> tuple[float, Run]:
     """Find the best fixed requests/s target per replica for an HPA; return it and its simulated run.
 
-    It is the cheapest target that meets the SLO as often as `policy_run` on the first half, so the second half is held out.
+    It is the cheapest target that meets the SLO as often as `policy_run` on the first half of the history. The second
+    half is held out.
     """
     half = len(history) // 2
-    first, allowed = history.part(0, half), _unconfirmed_minutes(policy_run.part(0, half))
+    first = history.part(0, half)
+    allowed = _unconfirmed_minutes(policy_run.part(0, half))
     tried = list[tuple[int, float, float]]()
     for target in (part * capacity.per_second for part in reversed(TARGET_UTILIZATIONS)):
         run = simulate(first, capacity, warm_up, _fixed_target_scaler(target, bounds, capacity))
@@ -66,7 +68,8 @@ def simulate_last_week(history: Timeline, capacity: Capacity, warm_up: float, bo
 def _fixed_target_scaler(target: float, bounds: Bounds, capacity: Capacity) -> Scaler:
     """Build a scaler that models an HPA with a fixed requests/s target, never exceeding the highest observed load."""
     hpa = Hpa((AverageValue(max(1, round(1000.0 * target))),), *bounds)
-    hpa_history, floor = Remembered(), ProvenLoadFloor(capacity)
+    hpa_history = Remembered()
+    floor = ProvenLoadFloor(capacity)
 
     def scaler(state: SimulationState) -> int:
         """Run one HPA sync on the last minute's request rate, and return the replica count."""

@@ -71,7 +71,8 @@ class Capacity:
     """The fitted capacity of one replica.
 
     Args:
-        rps_at_half_breach: the requests/s at which half of the minutes violate the SLO or, if not `reached`, the highest sustained.
+        rps_at_half_breach: the load at which half of the minutes violate the SLO or, if not `reached`, the
+            highest sustained load.
         reached: whether the history shows the limit. Otherwise the capacity is a lower bound.
         backlog_tolerance_seconds: the backlog that still meets the SLO.
         backlog_cap_seconds: the further backlog that can build up.
@@ -165,13 +166,15 @@ class Backlog:
     __slots__ = ("_capacity", "left")
 
     def __init__(self, capacity: Capacity) -> None:
-        self._capacity, self.left = capacity, 0.0
+        self._capacity = capacity
+        self.left = 0.0
 
     def after(self, load: float, ready: float) -> float | None:
         """Advance the backlog by one minute of load, and return the probability of an SLO violation; None if
         unknown.
         """
-        capacity, serving = self._capacity, max(ready, 1.0 / MAX_LOGIT)
+        capacity = self._capacity
+        serving = max(ready, 1.0 / MAX_LOGIT)
         if isnan(load) or isnan(ready):
             self.left = 0.0
             return None
@@ -192,7 +195,8 @@ class ProvenLoadFloor:
     """A minimum replica count that keeps per-replica load within what was observed, if the limit is unknown."""
 
     def __init__(self, capacity: Capacity) -> None:
-        self._capacity, self._loads = capacity, deque[float](maxlen=STABILIZATION_MINUTES)
+        self._capacity = capacity
+        self._loads = deque[float](maxlen=STABILIZATION_MINUTES)
 
     def after(self, load: float) -> int:
         """Record a minute's load, and return the minimum replicas for the recent peak; 0 if the capacity limit is
@@ -216,7 +220,8 @@ def breach_probabilities(capacity: Capacity, load: Sequence[float], ready: Seque
 
 def unexplained_violations(capacity: Capacity, history: Timeline) -> set[int]:
     """Return the indexes of minutes with SLO violations that load does not explain, so more replicas may not help."""
-    probabilities, unexplained_minutes = breach_probabilities(capacity, history.load, history.ready), set[int]()
+    probabilities = breach_probabilities(capacity, history.load, history.ready)
+    unexplained_minutes = set[int]()
     for violated, group in groupby(range(len(history)), lambda minute: history.over[minute] > 1.0):
         minutes = [*group]
         since = max(minutes[0] - LATENCY_LAG_MINUTES, 0)
@@ -243,7 +248,8 @@ def _breach_probability(capacity: Capacity, backlog_seconds: float, serving: flo
 
 def _observation_at(history: Timeline, minute: int) -> tuple[float, bool | None]:
     """Return a minute's load per ready replica, and whether the SLO was violated (None if unknown)."""
-    ready, over = history.ready[minute], history.over[minute]
+    ready = history.ready[minute]
+    over = history.over[minute]
     load = history.load[minute] / ready if ready else nan
     return (load, None) if isnan(load) or isnan(over) else (load, over > 1.0)
 
@@ -253,7 +259,9 @@ def _is_load_ambiguous(history: Timeline, minute: int) -> bool:
 
     That happens just after a scale-up, and when one latency sample also covers a busier minute.
     """
-    ready, over, load = history.ready, history.over, history.load
+    ready = history.ready
+    over = history.over
+    load = history.load
     if min(ready[max(minute - JOIN_LAG_MINUTES, 0) : minute + 1]) < ready[minute]:
         return True
     after = min(minute + 1, len(history) - 1)
@@ -265,11 +273,13 @@ def _fit_backlog_models(observations: Observations, loads: Sequence[float]) -> I
     low, high = loads[len(loads) // 4], loads[-1]
     step = (high / low) ** (1.0 / COARSE_STEPS)
     for backlog_model in BACKLOG_MODELS:
-        fewest_errors, coarse_rps = len(observations) + 1, low
+        fewest_errors = len(observations) + 1
+        coarse_rps = low
         for n in reversed(range(COARSE_STEPS + 1)):
             errors = _count_mispredictions(observations, Capacity(low * step**n, True, *backlog_model), fewest_errors)
             if errors < fewest_errors:
-                fewest_errors, coarse_rps = errors, low * step**n
+                fewest_errors = errors
+                coarse_rps = low * step**n
         log_likelihoods = dict[Capacity, float]()
         for n in range(-FINE_STEPS, FINE_STEPS + 1):
             half = coarse_rps * step ** (n / FINE_STEPS)
@@ -295,11 +305,11 @@ def _fit_backlog_models(observations: Observations, loads: Sequence[float]) -> I
 
 def _count_mispredictions(observations: Observations, capacity: Capacity, max_count: int) -> int:
     """Count the minutes whose SLO outcome a capacity predicts wrongly, stopping early at `max_count`."""
-    backlog_seconds, wrong, seconds_per_rps = 0.0, 0, MINUTE / capacity.rps_at_half_breach
-    tolerance, limit = (
-        capacity.backlog_tolerance_seconds,
-        capacity.backlog_tolerance_seconds + capacity.backlog_cap_seconds,
-    )
+    backlog_seconds = 0.0
+    wrong = 0
+    seconds_per_rps = MINUTE / capacity.rps_at_half_breach
+    tolerance = capacity.backlog_tolerance_seconds
+    limit = capacity.backlog_tolerance_seconds + capacity.backlog_cap_seconds
     for load, violated in observations:
         if isnan(load):
             continue
@@ -320,11 +330,11 @@ def _backlog_margins(observations: Observations, capacity: Capacity) -> list[flo
 
     Quiet minutes that met the SLO are omitted.
     """
-    backlog_seconds, margins, seconds_per_rps = 0.0, [], MINUTE / capacity.rps_at_half_breach
-    tolerance, limit = (
-        capacity.backlog_tolerance_seconds,
-        capacity.backlog_tolerance_seconds + capacity.backlog_cap_seconds,
-    )
+    backlog_seconds = 0.0
+    margins = []
+    seconds_per_rps = MINUTE / capacity.rps_at_half_breach
+    tolerance = capacity.backlog_tolerance_seconds
+    limit = capacity.backlog_tolerance_seconds + capacity.backlog_cap_seconds
     for load, violated in observations:
         if isnan(load):
             continue
@@ -341,7 +351,8 @@ def _backlog_margins(observations: Observations, capacity: Capacity) -> list[flo
 def _log_likelihood(capacity: Capacity, margins: Sequence[float]) -> float:
     """Return the log-likelihood of the observed SLO outcomes under a capacity, given their sorted backlog margins."""
     # `_breach_probability`, written out for a million minutes. Those far from the limit are only counted.
-    seconds, rest = MINUTE * capacity.spread, 1.0 - 2.0 * OUTLIER_PROBABILITY
+    seconds = MINUTE * capacity.spread
+    rest = 1.0 - 2.0 * OUTLIER_PROBABILITY
     near = margins[: bisect_left(margins, SATURATED_LOGIT * seconds)]
     terms = [
         log(OUTLIER_PROBABILITY + rest / (1.0 + exp(-margin / seconds)))
@@ -364,7 +375,8 @@ def _highest_sustained_load(observations: Observations) -> float:
         if held[last] - held[last - SUSTAINED_MINUTES] == SUSTAINED_MINUTES
     ]
     judged = sorted((load, violated) for load, violated in observations if violated is not None)
-    loads, broken = [load for load, _ in judged], [0, *accumulate(int(violated) for _, violated in judged)]
+    loads = [load for load, _ in judged]
+    broken = [0, *accumulate(int(violated) for _, violated in judged)]
     for served in sorted(stretches, reverse=True):
         first, last = (
             bisect_left(loads, (1.0 - LOAD_TOLERANCE_RATIO) * served),

@@ -51,7 +51,8 @@ def _replica_value(replica_metrics: ReplicaMetrics, quantity: str) -> float | No
 
 def triggers_of(autoscaler: HpaView) -> tuple[list[Trigger], list[str]]:
     """Split an autoscaler's metrics into the triggers that can be simulated and the names of the others."""
-    supported, unsupported = list[Trigger](), list[str]()
+    supported = list[Trigger]()
+    unsupported = list[str]()
     for metric in autoscaler.metrics:
         trigger = parse_trigger(metric)
         if trigger is None:
@@ -74,7 +75,8 @@ def parse_behavior(raw: Mapping[str, Any] | None) -> Behavior | None:
 def _parse_direction(raw: Mapping[str, Any], defaults: Direction) -> Direction:
     """Parse the `scaleUp` or `scaleDown` part of an HPA's behavior, taking omitted values from `defaults`."""
     rates: Sequence[Mapping[str, Any]] = raw.get("policies") or ()
-    window, tolerance = raw.get("stabilizationWindowSeconds"), parse_quantity(raw.get("tolerance"))
+    window = raw.get("stabilizationWindowSeconds")
+    tolerance = parse_quantity(raw.get("tolerance"))
     return Direction(
         tuple(RatePolicy(one["type"], one["value"], one["periodSeconds"]) for one in rates) or defaults.policies,
         defaults.window_seconds if window is None else window,

@@ -38,11 +38,13 @@ class SimulatedHpa:
             for t in supported
             if all(map(replica_model.can_predict, t.counts)) and not (has_cpu_target and t.counts == (CPU,))
         ]
-        self._behavior, self._remembered = parse_behavior(autoscaler.behavior), Remembered()
+        self._behavior = parse_behavior(autoscaler.behavior)
+        self._remembered = Remembered()
 
     def __call__(self, spec: HpaSpec, state: SimulationState, replica_metrics: ReplicaMetrics) -> int:
         """Run one HPA sync on the simulated replicas' metrics, and return the desired replica count."""
-        current, ready_count = len(state.replicas), len(state.ready)
+        current = len(state.replicas)
+        ready_count = len(state.ready)
         targets = [Trigger((CPU,), target.percent) for target in spec.targets if target.name == "cpu"]
         triggers = [*targets, *self._others]
         values = [trigger_value(trigger, replica_metrics, ready_count) for trigger in triggers]
@@ -60,11 +62,9 @@ class HpaScaler:
     """A scaler that simulates the existing autoscaler alone, without Trimtab."""
 
     def __init__(self, autoscaler: HpaView, replica_model: ReplicaModel) -> None:
-        self._spec, self._service, self._autoscaler = (
-            autoscaler.spec,
-            replica_model,
-            SimulatedHpa(autoscaler, replica_model),
-        )
+        self._spec = autoscaler.spec
+        self._service = replica_model
+        self._autoscaler = SimulatedHpa(autoscaler, replica_model)
         self.unsupported_metrics = self._autoscaler.unsupported_metrics
 
     def __call__(self, state: SimulationState) -> int:

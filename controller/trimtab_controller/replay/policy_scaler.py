@@ -64,20 +64,18 @@ class PolicyScaler:
         targets = () if rules.cpu is None else (ResourceTarget("cpu", rules.cpu.target),)
         spec = HpaSpec(rules.scaleTargetRef.kind, rules.scaleTargetRef.name, rules.min.floor, rules.max.floor, targets)
         self._hpa = HpaView(spec, name=rules.scaleTargetRef.name, created=True) if autoscaler is None else autoscaler
-        self._autoscaler, self._replica_model, self._memory = (
-            SimulatedHpa(self._hpa, replica_model),
-            replica_model,
-            PolicyState(),
-        )
+        self._autoscaler = SimulatedHpa(self._hpa, replica_model)
+        self._replica_model = replica_model
+        self._memory = PolicyState()
         self._recent: list[tuple[float, float]] = []
         self.moves: list[tuple[float, str]] = []
         """When a bound moved, and why."""
-        self._slo_ratio_curve, self._itl_curve = (
-            LoadCurve(history, history.live_slo_ratio),
-            LoadCurve(history, history.mean_itl_seconds),
-        )
-        self._capacity, self._floor = replica_model.capacity, ProvenLoadFloor(replica_model.capacity)
-        self._output_tokens, slo = history.per_request[1], policy.spec.slo
+        self._slo_ratio_curve = LoadCurve(history, history.live_slo_ratio)
+        self._itl_curve = LoadCurve(history, history.mean_itl_seconds)
+        self._capacity = replica_model.capacity
+        self._floor = ProvenLoadFloor(replica_model.capacity)
+        self._output_tokens = history.per_request[1]
+        slo = policy.spec.slo
         self._slo_targets = dict(slo.tokens)
         if not self._slo_targets or "latency" in slo.model_fields_set:
             self._slo_targets[Signal.LATENCY_QUANTILE] = slo.latency
@@ -86,10 +84,13 @@ class PolicyScaler:
         """Run the policy on the simulated metrics if they may change its decision, then return the HPA's replica
         count.
         """
-        current, replica_metrics, hpa = len(state.replicas), self._replica_model(state), self._hpa
+        current = len(state.replicas)
+        replica_metrics = self._replica_model(state)
+        hpa = self._hpa
         if self._can_skip_decision(state):
             return self._desired_replicas(state, replica_metrics)
-        signals, serving = self._signals(replica_metrics, len(state.ready), broke=state.broke), len(state.ready)
+        signals = self._signals(replica_metrics, len(state.ready), broke=state.broke)
+        serving = len(state.ready)
         instances = tuple(
             Instance(one.name, one.name, signals, True, one.name, created_at=one.created_at, ready_at=one.ready_at)
             if n < serving
@@ -97,9 +98,16 @@ class PolicyScaler:
             for n, one in enumerate(state.replicas)
         )
         view = HpaView(
-            hpa.spec, hpa.name, scaler=hpa.scaler, current_replicas=current, desired_replicas=current, adopted=True,
-            created=hpa.created, cpu_percent=None if replica_metrics.used is None else round(100.0 * replica_metrics.used), least=hpa.least,
-        )  # fmt: skip
+            hpa.spec,
+            hpa.name,
+            scaler=hpa.scaler,
+            current_replicas=current,
+            desired_replicas=current,
+            adopted=True,
+            created=hpa.created,
+            cpu_percent=None if replica_metrics.used is None else round(100.0 * replica_metrics.used),
+            least=hpa.least,
+        )
         snapshot = ServiceSnapshot(
             self._policy.key, state.at, instances, hpa=Known(view), scale=Known(ScaleView(current, current))
         )
@@ -114,7 +122,8 @@ class PolicyScaler:
         """Return the simulated HPA's replica count, raised if needed to keep per-replica load within what was
         observed.
         """
-        spec, least = self._hpa.spec, self._floor.after(state.load)
+        spec = self._hpa.spec
+        least = self._floor.after(state.load)
         return max(self._autoscaler(spec, state, replica_metrics), min(least, spec.max_replicas))
 
     def _can_skip_decision(self, state: SimulationState) -> bool:

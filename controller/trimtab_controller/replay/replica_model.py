@@ -20,7 +20,8 @@ class LoadCurve:
     """A metric's median as a function of per-replica load. Violation minutes are excluded, since they may lag."""
 
     def __init__(self, history: Timeline, values: Sequence[float], *, each: bool = False) -> None:
-        self._counts, points = each, []
+        self._counts = each
+        points = []
         for load, ready, value, over in zip(history.load, history.ready, values, history.over, strict=True):
             if ready and over <= 1.0 and not isnan(load) and not isnan(value):
                 points.append((load / ready, value / ready if each else value))
@@ -87,8 +88,10 @@ class ReplicaModel:
         """Predict one ready replica's metrics in a simulation state. Load beyond its capacity appears as queued
         requests.
         """
-        count, capacity_rps = len(state.ready), self.capacity.rps_at_half_breach
-        rate, backlog_seconds = state.load / count, 0.0
+        count = len(state.ready)
+        capacity_rps = self.capacity.rps_at_half_breach
+        rate = state.load / count
+        backlog_seconds = 0.0
         if self.capacity.reached:
             backlog_seconds = state.left / count
             rate = capacity_rps if backlog_seconds else min(rate, capacity_rps)

@@ -34,17 +34,23 @@ class ScaleToZeroEstimate:
 
 def estimate_scale_to_zero(history: Timeline, run: Run, rules: Scaling, warm_up: float) -> ScaleToZeroEstimate:
     """Estimate what scale to zero would have saved on a run, and its cold starts. Minutes without data are not idle."""
-    saved_replica_minutes, waited, wakes, idle_minutes, startup_seconds_left = 0.0, 0.0, 0, 0, 0.0
+    saved_replica_minutes = 0.0
+    waited = 0.0
+    wakes = 0
+    idle_minutes = 0
+    startup_seconds_left = 0.0
     idle_after = DEFAULT_IDLE_SECONDS if rules.idleAfter is None else rules.idleAfter
     minutes = zip(history.load, history.inside, history.seen, run.replicas, strict=True)
     for minute, (load, inside, seen, replicas) in enumerate(minutes):
-        known, at = seen and not isnan(load), float(history.begins + MINUTE * minute)
+        known = seen and not isnan(load)
+        at = float(history.begins + MINUTE * minute)
         idle = known and load == 0.0 and not inside > 0.0 and schedule_floor(rules, at, MINUTE, warm_up) is None
         if idle_minutes * MINUTE >= idle_after:
             if idle:
                 saved_replica_minutes += 0.0 if isnan(replicas) else replicas
             elif known:
-                wakes, startup_seconds_left = wakes + 1, warm_up
+                wakes = wakes + 1
+                startup_seconds_left = warm_up
         if startup_seconds_left > 0.0 and known:
             waited += load * min(startup_seconds_left, MINUTE)
             startup_seconds_left -= MINUTE

@@ -86,14 +86,13 @@ def simulate(history: Timeline, capacity: Capacity, warm_up: float, scaler: Scal
     initial_count = next((int(count) for count in history.ran if not isnan(count) and count >= 1.0), 1)
     since = history.begins - 86400.0
     replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(initial_count)]
-    created_count, last_load, requested, serving, over = (
-        initial_count,
-        0.0,
-        list[float](),
-        list[float](),
-        list[float | None](),
-    )
-    backlog, unexplained_minutes = Backlog(capacity), unexplained_violations(capacity, history)
+    created_count = initial_count
+    last_load = 0.0
+    requested = list[float]()
+    serving = list[float]()
+    over = list[float | None]()
+    backlog = Backlog(capacity)
+    unexplained_minutes = unexplained_violations(capacity, history)
     for minute, load in enumerate(history.load):
         ends = float(history.begins + MINUTE * minute)
         at = ends - MINUTE

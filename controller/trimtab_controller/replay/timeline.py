@@ -73,7 +73,8 @@ class Timeline:
 
 def build_timeline(past: MetricHistory, slo: Slo) -> Timeline:
     """Derive per-minute replicas, load and SLO compliance from a service's raw metric history."""
-    rate, running = past.column(Column.RATE), _running_instances(past)
+    rate = past.column(Column.RATE)
+    running = _running_instances(past)
     serving = [
         0.0 if isnan(served) and not isnan(running_count) else min(served, running_count)
         for served, running_count in zip(past.column(Column.SERVING), running, strict=True)
@@ -157,7 +158,8 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
         if past.known(column)
     ]
     filled = [_forward_fill(list(column)) for column, _ in targets]
-    inside, worst_ratios = past.column(Column.IN_FLIGHT), []
+    inside = past.column(Column.IN_FLIGHT)
+    worst_ratios = []
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
         # Servers that hang finish nothing either.
@@ -173,8 +175,10 @@ def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[f
 
     Also returns the mean input and output tokens per request, or zeros.
     """
-    rate, waiting = past.column(Column.RATE), past.column(Column.WAITING)
-    arrivals, queue_jumps = list(rate), list[int]()
+    rate = past.column(Column.RATE)
+    waiting = past.column(Column.WAITING)
+    arrivals = list(rate)
+    queue_jumps = list[int]()
     for minute, (before, after) in enumerate(pairwise(waiting), 1):
         if after != before and not isnan(after - before + rate[minute]):
             arrivals[minute] = max(0.0, arrivals[minute] + (after - before) / MINUTE)
@@ -208,7 +212,8 @@ def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[f
 
 def _forward_fill(values: list[float]) -> list[float]:
     """Fill NaN values with the last known value, for up to ten minutes."""
-    filled, last = [], -MAX_GAP_MINUTES
+    filled = []
+    last = -MAX_GAP_MINUTES
     for minute, value in enumerate(values):
         if not isnan(value):
             last = minute

@@ -49,10 +49,12 @@ class Metrics:
 
     def __init__(self, history: RecentTicks | None = None) -> None:
         self.history = history or RecentTicks()
-        self.registry, self._of_process = CollectorRegistry(), CollectorRegistry()
-        gauge, counter = partial(self._add, Gauge), partial(self._add, Counter)
+        self.registry = CollectorRegistry()
+        self._of_process = CollectorRegistry()
+        gauge = partial(self._add, Gauge)
+        counter = partial(self._add, Counter)
         gauge("trimtab_build_info", "Always 1; the version is a label.", ["version"]).labels(__version__).set(1)
-        self.leader = gauge("trimtab_leader", "Share of the policies that this replica may act on.")
+        self.leader = gauge("trimtab_leader", "Fraction of the policies that this replica manages.")
         self.ticks = counter("trimtab_ticks", "Ticks by result.", ["result"])
         self.missed = counter("trimtab_ticks_missed", "Ticks that did not start on time.")
         self.turns_missed = counter(
@@ -61,19 +63,17 @@ class Metrics:
         self.duration = self._add(
             Histogram,
             "trimtab_tick_duration_seconds",
-            "Time for one tick.",
+            "Duration of one tick.",
             buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
         )
         self.last_tick = gauge("trimtab_last_tick_timestamp_seconds", "When the last tick ended.")
         self.interval = gauge("trimtab_interval_seconds", "Time from one tick to the next.")
-        self.policies = gauge("trimtab_policies", "Policies in force.")
-        self.late = gauge("trimtab_policies_late", "Policies that were due in the last tick, and did not fit in.")
-        self.policy_load_success = gauge(
-            "trimtab_policy_load_success", "1 while the files in the folder are the policies in force."
-        )
+        self.policies = gauge("trimtab_policies", "Active policies.")
+        self.late = gauge("trimtab_policies_late", "Policies that were due in the last tick but were deferred.")
+        self.policy_load_success = gauge("trimtab_policy_load_success", "1 if all policy files loaded without errors.")
         self.policy_faults = gauge(
             "trimtab_policy_faults",
-            "Faults of a policy's file; the policy is empty where the file does not name it.",
+            "Errors in a policy file; the policy label is empty if it is unknown.",
             ["policy", "file"],
         )
         self.up = gauge("trimtab_dependency_up", "1 while the last call succeeded.", ["system"])
@@ -148,9 +148,11 @@ class _PolicyCollector:
         labels: str,
         read: Callable[[PolicyHistory, PolicyTick], Values],
     ) -> None:
-        self._history, self._read = history, read
+        self._history = history
+        self._read = read
         self._labelnames = ("policy", *labels.split())
-        self._name, self._documentation = name, documentation
+        self._name = name
+        self._documentation = documentation
 
     def describe(self) -> Iterable[Family]:
         """Return the metric's family without samples, for registration."""
@@ -195,7 +197,8 @@ class _PolicyCollector:
                 values if _escaped(texts) == texts else [tuple(map(_escaped, label_values)) for label_values in values]
             )
             lines += [
-                f"{name}{{{label_template.format(policy, *label_values)}}} {float(value) if 0 <= value < 1e6 else _number(value)}\n"
+                f"{name}{{{label_template.format(policy, *label_values)}}} "
+                f"{float(value) if 0 <= value < 1e6 else _number(value)}\n"
                 for label_values, value in zip(labels, values.values(), strict=True)
                 if value is not None
             ]
@@ -216,7 +219,8 @@ def _sample_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
 def _instance_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return each instance's latency at the SLO's quantile, or its mean if there is no quantile."""
     seconds: dict[tuple[str, ...], float | None] = {}
-    quantile, mean = Signal.LATENCY_QUANTILE, Signal.LATENCY
+    quantile = Signal.LATENCY_QUANTILE
+    mean = Signal.LATENCY
     for instance in tick.service.instances[:MAX_ENDPOINT_SERIES]:
         value = fresh_signal_value(instance.signals, quantile)
         seconds[instance.name,] = fresh_signal_value(instance.signals, mean) if value is None else value
@@ -259,7 +263,8 @@ def _would_set(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the limit and replica bounds that an unapplied tick would have written; empty if it was applied."""
     if tick.applied:
         return {}
-    publish, after = tick.plan.publish, None if tick.plan.hpa is None else tick.plan.hpa.after
+    publish = tick.plan.publish
+    after = None if tick.plan.hpa is None else tick.plan.hpa.after
     bounds: Values = {} if after is None else {("min",): after.min_replicas, ("max",): after.max_replicas}
     return {("limit",): None if publish is None else publish.limit, **bounds}
 
@@ -271,23 +276,24 @@ def _panic(_: PolicyHistory, tick: PolicyTick) -> Values:
 
 # fmt: off
 POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick], Values]], ...] = (
-    ("trimtab_changes_total", "Numbers changed.", "kind", lambda s, _: {(k,): n for k, n in dict(s.changed).items()}),
+    ("trimtab_changes_total", "Applied changes by kind.", "kind",
+        lambda s, _: {(k,): n for k, n in dict(s.changed).items()}),
     ("trimtab_samples", "Samples of the last tick.", "freshness", _sample_counts),
-    ("trimtab_endpoint_weight_ratio", "Weight.", "instance", _endpoint_weights),
+    ("trimtab_endpoint_weight_ratio", "Load balancing weight of an instance.", "instance", _endpoint_weights),
     ("trimtab_limit_requests", "Concurrency limit.", "", lambda s, _: {(): s.limit}),
     ("trimtab_overloaded", "1 while more replicas are needed and none can be added.", "",
         lambda _, tick: {(): int(tick.plan.overload is not None)}),
     ("trimtab_hpa_replicas", "The HPA's bounds and replicas.", "of", _hpa_replica_counts),
     ("trimtab_desired_replicas", "Replicas that the service needs now; no series while that is not known.", "",
         lambda _, tick: {(): tick.plan.desired_replicas}),
-    ("trimtab_held", "1 while an actuator is held.", "actuator reason",
+    ("trimtab_held", "1 while an actuator's change is blocked.", "actuator reason",
         lambda _, tick: {(change_kind(hold.field), hold.reason.code.name): 1 for hold in tick.plan.holds}),
-    ("trimtab_would_set", "What would be written, were the policy enforced by this replica: limit, min, max.", "of", _would_set),
-    ("trimtab_ranking_expires_timestamp_seconds", "When the ranking in Redis expires, unless it is published again.", "",
+    ("trimtab_would_set", "The limit, min and max that would be written if enforced.", "of", _would_set),
+    ("trimtab_ranking_expires_timestamp_seconds", "When the published weights expire unless they are renewed.", "",
         lambda s, _: {(): s.expires}),
     ("trimtab_panic", "1 while more than half of the instances fail and all weights are equal.", "", _panic),
-    ("trimtab_response_time_seconds", "Response time of an instance at the SLO's quantile, as it was read.", "instance", _instance_latencies),
-    ("trimtab_slo_seconds", "Response time that the policy asks for.", "",
+    ("trimtab_response_time_seconds", "An instance's latency at the SLO's quantile.", "instance", _instance_latencies),
+    ("trimtab_slo_seconds", "The policy's latency target.", "",
         lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.latency}),
     ("trimtab_queue_requests", "Requests in the queue.", "state", _queue_counts),
     ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _endpoint_state_counts),

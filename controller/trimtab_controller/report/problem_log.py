@@ -61,7 +61,8 @@ class ProblemLog:
                 self._open[name] = _OpenProblem(line, at, at)
                 self.log.warning("problem", **_fields(name), message=line)
             elif at - open_problem.logged_at >= REMIND_AFTER_SECONDS:
-                open_problem.message, open_problem.logged_at = line, at
+                open_problem.message = line
+                open_problem.logged_at = at
                 self.log.warning("problem", **_fields(name), message=line, for_seconds=round(at - open_problem.since))
         # While a system is down it is not known whether a policy's own trouble with it is over.
         recovered = [

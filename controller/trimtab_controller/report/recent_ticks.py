@@ -76,10 +76,10 @@ class PolicyHistory:
 
     def add(self, tick: PolicyTick) -> None:
         """Record a tick: update the charts' data, the recent changes, the SLO status and the change counters."""
-        plan, before = tick.plan, known(tick.service.published)
-        self.last = replace(
-            tick, plan=replace(plan, breakdown=None)
-        )  # which is the journal's, and as large as the rest
+        plan = tick.plan
+        before = known(tick.service.published)
+        # Only the journal needs the breakdown, which would double the memory held.
+        self.last = replace(tick, plan=replace(plan, breakdown=None))
         now, _ = slo_status(tick)
         if now != self.standing[0]:
             self.standing = now, plan.at
@@ -103,7 +103,8 @@ class PolicyHistory:
 
     def _pack_chart_values(self, tick: PolicyTick) -> tuple[tuple[str, ...], array[float]]:
         """Return the names of a tick's charted instances, and an array of its figures, weights and latencies."""
-        shares, service = current_weights(tick), tick.service
+        shares = current_weights(tick)
+        service = tick.service
         names = tuple([instance.name for instance in service.instances])
         if len(names) > MAX_CHARTED_INSTANCES or not service.instances_complete:
             names = tuple(row["instance"] for row in instance_rows(tick)[:MAX_CHARTED_INSTANCES])
@@ -124,7 +125,8 @@ class PolicyHistory:
         """Return the policy's settings and the figures of its last tick as JSON for the dashboard."""
         if self.policy is None:
             return {}
-        slo, tick = self.policy.spec.slo, self.last
+        slo = self.policy.spec.slo
+        tick = self.last
         rules = {
             "policy": self.policy.key,
             "mode": self.policy.spec.mode.value,
@@ -153,7 +155,7 @@ class RecentTicks:
         self.clock = clock
         self.services: dict[str, PolicyHistory] = {}
         self.elsewhere: Mapping[str, str] = {}
-        """By policy, the replica that looks after it instead of this one."""
+        """The replica that manages each policy that this one does not, by policy key."""
 
     def keep(self, policies: Iterable[LoadPolicy]) -> None:
         """Track exactly these policies, dropping others' history and resizing each buffer to fit the total limit."""
@@ -203,7 +205,8 @@ def change_kind(what: str) -> str:
 
 def _summarize(service: PolicyHistory) -> dict[str, Any]:
     """Summarize a policy's last tick and last change for the overview, with fewer instances and columns."""
-    latest, moves = service.latest(), tuple(service.moves)
+    latest = service.latest()
+    moves = tuple(service.moves)
     rows = latest.get("instances")
     if rows is not None:
         columns = ("instance", "state", "weight", "latency", "age")

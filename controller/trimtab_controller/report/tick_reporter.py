@@ -76,7 +76,8 @@ class TickReporter:
 
     def _log_overload(self, service: PolicyHistory, plan: Plan) -> None:
         """Log a warning when a service becomes overloaded, and a message when it recovers."""
-        was, now = service.overloaded, plan.overload
+        was = service.overloaded
+        now = plan.overload
         service.overloaded = now is not None
         if now is not None and not was:
             self.log.warning(
@@ -97,11 +98,13 @@ class TickReporter:
         holds = tuple((h.field, h.reason.code) for h in plan.holds if h.reason.code not in WAITING)
         summary = (holds, tuple((o.actuator, o.result) for o in tick.outcomes if o.result in NOTABLE))
         changes = tuple((c.field, c.before, c.after) for c in plan.changes)
-        previous, service.last_summary = service.last_summary, (summary, changes)
+        previous = service.last_summary
+        service.last_summary = (summary, changes)
         is_news = summary != previous[0] or (bool(changes) and changes != previous[1])
         if is_news:
             self.log.info("decision", **decision_summary(tick))
-        at, has_content = tick.service.at, bool(changes or plan.holds)
+        at = tick.service.at
+        has_content = bool(changes or plan.holds)
         if (
             self.keep
             and has_content
@@ -160,7 +163,8 @@ def detect_silent_instances(snapshot: ServiceSnapshot, service: PolicyHistory) -
     if snapshot.instances_complete:
         silent &= serving.keys()
     still_silent = sorted(silent & service.silent_instances)
-    service.reporting, service.silent_instances = reporting | silent, silent
+    service.reporting = reporting | silent
+    service.silent_instances = silent
     if not still_silent:
         return None
     named = ", ".join(still_silent[:MAX_NAMED_INSTANCES]) + (

@@ -82,12 +82,17 @@ class WarmStartLoader:
             except Exception as error:  # noqa: BLE001 - the daemon goes on without it
                 why = str(error) if isinstance(error, TrimtabError) else repr(error)
                 if policy.key in self._requested_at:
-                    self._log.warning("no past", policy=policy.key, message=why, effect="it learns within an hour")
+                    self._log.warning(
+                        "no past",
+                        policy=policy.key,
+                        message=why,
+                        effect="capacity is learned from live traffic within an hour",
+                    )
                 continue
             if policy.key not in self._requested_at:  # it was forgotten meanwhile
                 continue
             if state is None:
-                self._log.info("no past", policy=policy.key, message="it tells nothing of one replica under load")
+                self._log.info("no past", policy=policy.key, message="the history does not show a replica under load")
             else:
                 self._loaded[policy.key] = state
                 self._log.info("past read", policy=policy.key, seconds=round(self._clock.monotonic() - since, 1))
@@ -97,7 +102,7 @@ class WarmStartLoader:
         insufficient.
         """
         if waited_seconds > MAX_QUEUE_SECONDS:
-            raise TimedOut("Prometheus", f"the past of other policies took {waited_seconds:.0f} s")
+            raise TimedOut("Prometheus", f"loading other policies' history took {waited_seconds:.0f} s")
         server = PrometheusServer(
             policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings, self._clock
         )

@@ -13,7 +13,7 @@ from lab.clock import VirtualClock
 from lab.emulator.emulator import Emulator
 from lab.prometheus import PrometheusServer
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.scaler.triggers import target_of
+from trimtab_controller.scaler.triggers import movable_target
 
 pytestmark = pytest.mark.integration
 ROUTER = 'vllm:num_requests_running{server="http://10.0.0.1:8000"} 3\n'
@@ -204,7 +204,7 @@ def test_each_cluster_gives_its_services_addresses_and_autoscalers_and_nothing_e
     services, written, problems = found("odd")
     assert services == {"odd/api": "HPA api, 2 to 6"}
     assert 'endpoint: "http://{pod_ip}:8080"' in written["odd.api.yaml"]
-    assert "a Job works off its own list" in problems
+    assert "it is a batch Job" in problems
 
 
 def test_a_scaled_object_by_running_requests_for_what_nothing_scales(found, command):
@@ -213,7 +213,7 @@ def test_a_scaled_object_by_running_requests_for_what_nothing_scales(found, comm
     assert made["spec"]["scaleTargetRef"] == {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "ms-decode"}
     (trigger,) = made["spec"]["triggers"]
     assert trigger["metadata"]["query"].startswith("sum(vllm:num_requests_running{")
-    assert target_of(trigger) == ResourceTarget("requests", 16)
+    assert movable_target(trigger) == ResourceTarget("requests", 16)
     assert trigger["metadata"]["ignoreNullValues"] == "false", "otherwise KEDA reads missing series as 0"
     policy = yaml.safe_load(written["llm-d.ms-decode.yaml"])["spec"]["scaling"]
     assert policy["scaleTargetRef"] == {"kind": "ScaledObject", "name": "ms-decode"}

@@ -22,5 +22,5 @@ def test_the_keys_of_a_daemon_that_runs_stay(command, tmp_path):
         done = uninstall(age=5.0)
         assert (done.returncode, "Trimtab still runs" in done.stderr, redis.exists(KEYS.ranking)) == (2, True, 1)
         done = uninstall(age=300.0)
-        assert (done.returncode, "HPAs and ScaledObjects are not looked at" in done.stderr) == (0, True)
+        assert (done.returncode, "HPAs and ScaledObjects are skipped" in done.stderr) == (0, True)
         assert redis.exists(KEYS.ranking) == 0

@@ -176,9 +176,9 @@ def test_a_dripping_api_server_is_cut_off_on_time_by_the_system_clock(api, tmp_p
     ("answer", "words"),
     [
         pytest.param(Answer(how="close"), "closed connection|aborted", id="closes"),
-        pytest.param(Answer(200, b"not json"), "no JSON object", id="rubbish"),
-        pytest.param(Answer(200, b"[1]"), "no JSON object", id="array"),
-        pytest.param(Answer(200, b"[" * 100_000), "no JSON object", id="deep"),
+        pytest.param(Answer(200, b"not json"), "not a JSON object", id="rubbish"),
+        pytest.param(Answer(200, b"[1]"), "not a JSON object", id="array"),
+        pytest.param(Answer(200, b"[" * 100_000), "not a JSON object", id="deep"),
     ],
 )
 def test_a_broken_answer_is_unreachable(kube, api, answer, words):

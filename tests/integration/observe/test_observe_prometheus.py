@@ -144,7 +144,7 @@ def test_targets_that_refuse_the_scrape_are_named_as_such(serve, policy, tmp_pat
     exporter = serve(lambda handler: handler.reply(b"", 401))
     target = Target(exporter.url.removeprefix("http://"), {"service": "svc"})
     made = policy(signals={"preset": "vllm"})
-    text = 'no request figures for {service="svc"}: all targets (1) are down, `up` is 0: '
+    text = 'no request metrics for {service="svc"}: all targets (1) are down, `up` is 0: '
     refused = "server returned HTTP status 401 Unauthorized"
     with PrometheusServer.start(tmp_path, targets=[target]) as server:
         eventually(lambda: f"Prometheus: policy models/svc: {text}{refused}" in first_answer(server.url, made).problems)

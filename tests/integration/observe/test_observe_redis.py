@@ -76,7 +76,7 @@ def test_rubbish_in_place_of_a_ranking_is_said_and_may_be_replaced(redis_client,
     redis_client.set(Keys(made.key).ranking, text)
     views, problems = read_redis(redis_client, [made])
     assert dict(views[made.key].published.value.weights) == {}
-    assert "no ranking document" in problems[0]
+    assert "not a valid document" in problems[0]
 
 
 def test_a_limit_that_is_no_number_is_said(redis_client, policy):

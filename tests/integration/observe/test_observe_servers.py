@@ -71,8 +71,8 @@ def drip(handler):
         pytest.param(lambda h: h.reply(b"", 500), Unreachable, "HTTP 500", id="500"),
         pytest.param(lambda h: h.reply(b"", 503, Retry_After="3600"), Unreachable, "HTTP 503", id="503"),
         pytest.param(failure(503, "query timed out in expression evaluation"), TimedOut, "timed out", id="its timeout"),
-        pytest.param(lambda h: h.reply(b"<html>log in</html>"), Rejected, "is this its URL", id="HTML"),
-        pytest.param(lambda h: h.reply(b"[]"), Rejected, "is this its URL", id="a list"),
+        pytest.param(lambda h: h.reply(b"<html>log in</html>"), Rejected, "check the URL", id="HTML"),
+        pytest.param(lambda h: h.reply(b"[]"), Rejected, "check the URL", id="a list"),
         pytest.param(lambda h: h.reply({"status": "success"}), Rejected, "not Prometheus'", id="no data"),
         pytest.param(lambda h: h.reply({"status": "error", "error": "no"}), Rejected, "no", id="error with 200"),
         pytest.param(

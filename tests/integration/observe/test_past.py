@@ -309,9 +309,9 @@ def test_the_command_of_the_pages_needs_nothing_but_a_prometheus(url, tmp_path):
     [
         pytest.param("lm", {}, "lm: no such policy; known are models/llm", id="no such policy"),
         pytest.param("llm", {"from_file": "none"}, "none: No such file", id="no file"),
-        pytest.param("llm", {"from_file": "mine/llm.yaml"}, "it is no history of trimtab", id="another file"),
+        pytest.param("llm", {"from_file": "mine/llm.yaml"}, "not a Trimtab history file", id="another file"),
         pytest.param("llm", {"since": "1h ago", "until": "2h ago"}, "is not before --until", id="backwards"),
-        pytest.param("llm", {"save": "a", "from_file": "b"}, "give one of them", id="both files"),
+        pytest.param("llm", {"save": "a", "from_file": "b"}, "cannot be used together", id="both files"),
     ],
 )
 def test_one_clear_line_says_what_is_wrong(tmp_path, monkeypatch, name, wanted, words):

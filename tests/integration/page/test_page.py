@@ -112,10 +112,10 @@ def test_a_replica_names_who_looks_after_the_other_policies(history, url, tmp_pa
     page, said = shown(f"{url}/", tmp_path)
     assert said == []
     assert KEY in page
-    assert "trimtab-b looks after models/p0, models/p1, models/p2, models/p3, models/p4, models/p5 and 2 more." in page
-    assert "trimtab-c looks after models/llm." in page
+    assert "trimtab-b manages models/p0, models/p1, models/p2, models/p3, models/p4, models/p5 and 2 more." in page
+    assert "trimtab-c manages models/llm." in page
     page, _ = shown(f"{url}/#/models/llm", tmp_path)
-    assert "The replica trimtab-c looks after models/llm." in page
+    assert "The replica trimtab-c manages models/llm." in page
 
 
 def test_a_person_sees_which_instance_is_slow_and_what_it_gets(history, url, tmp_path):
@@ -126,7 +126,7 @@ def test_a_person_sees_which_instance_is_slow_and_what_it_gets(history, url, tmp
     share = next(row["weight"] for row in ask(f"{url}/services/{KEY}")["instances"] if row["instance"] == "web-d")
     notes = re.search(r'<ul class="notes">.*?</ul>', page).group()
     assert "web-d" in notes
-    assert ("ejected" in notes) if share == 0.0 else ("web-d answers in 3.00 s, the others in 100 ms" in notes)
+    assert ("ejected" in notes) if share == 0.0 else ("web-d has a latency of 3.00 s, the others of 100 ms" in notes)
     assert page.count("<svg") >= 2
 
 
@@ -149,8 +149,8 @@ def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen)
 @pytest.mark.parametrize(
     ("seen", "first"),
     [
-        pytest.param({}, "Nothing is wrong. The SLO is kept.", id="well"),
-        pytest.param({"seconds": (2.0, 2.1)}, "over its SLO.*p95 2.05 s is over the SLO 0.5 s", id="all over"),
+        pytest.param({}, "No problems. The SLO is met.", id="well"),
+        pytest.param({"seconds": (2.0, 2.1)}, "SLO violated.*p95 2.05 s is over the SLO 0.5 s", id="all over"),
         pytest.param({"seconds": (), "metrics_problem": "no answer"}, "SLO not measured.*no answer", id="no data"),
         pytest.param({"seconds": (), "scale": Known(ScaleView(0, 0))}, "asleep.*no replica runs", id="asleep"),
     ],

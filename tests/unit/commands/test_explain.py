@@ -90,8 +90,8 @@ def test_what_changed_since_is_summed_up(settings, capsys):
     [
         pytest.param("nope", None, ConfigError, "nope: no such policy; known are models/model-service", id="policy"),
         pytest.param(KEY, "13:59", TrimtabError, "the first record of models/model-service is of 2026-11-27T14:00:00", id="early"),
-        pytest.param(KEY, "soon", ConfigError, "--at 'soon': no time", id="no time"),
-        pytest.param(KEY, "25:00", ConfigError, "--at '25:00': no time", id="no clock time"),
+        pytest.param(KEY, "soon", ConfigError, "--at 'soon': invalid time", id="no time"),
+        pytest.param(KEY, "25:00", ConfigError, "--at '25:00': invalid time", id="no clock time"),
     ],
 )  # fmt: skip
 def test_one_clear_line_says_what_is_wrong(settings, policy, at, error, words):

@@ -69,7 +69,7 @@ def test_a_record_becomes_the_snapshot_that_made_it(settings):
             "nothing was changed or held for models/model-service since 1s ago",
             id="nothing since",
         ),
-        pytest.param({}, "soon", ConfigError, "no time", id="no time"),
+        pytest.param({}, "soon", ConfigError, "invalid time", id="no time"),
     ],
 )
 def test_one_clear_line_says_what_is_wrong(settings, more, since, error, words):

@@ -125,7 +125,9 @@ def test_a_missing_required_metric_is_named(policy):
     assert said.startswith(
         'http_request_duration_seconds_count has no series for {namespace="models", service="svc"}: '
     )
-    assert "is the preset fastapi right? Or had the server no request yet? There is no native histogram either" in said
+    assert (
+        "is the preset fastapi right? Or has the server had no request yet? There is no native histogram either" in said
+    )
 
 
 def test_series_go_to_the_policy_whose_labels_they_carry(policy):

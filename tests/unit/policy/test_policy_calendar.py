@@ -83,22 +83,22 @@ def test_a_window_ends_on_its_minute(at):
         pytest.param("Europe/Berlim", "did you mean Europe/Berlin?", id="near"),
         pytest.param("Shanghai", "did you mean Asia/Shanghai?", id="no region"),
         pytest.param("new york", "did you mean America/New_York?", id="as spoken"),
-        pytest.param("CEST+2", "is no IANA time zone", id="abbreviation"),
-        pytest.param("../etc/passwd", "is no IANA time zone", id="a path"),
-        pytest.param("/etc/localtime", "is no IANA time zone", id="an absolute path"),
-        pytest.param("Europe", "is no IANA time zone", id="a folder"),
-        pytest.param("localtime", "is no IANA time zone", id="the machine's own"),
-        pytest.param("", "is no IANA time zone", id="empty"),
+        pytest.param("CEST+2", "is not an IANA time zone", id="abbreviation"),
+        pytest.param("../etc/passwd", "is not an IANA time zone", id="a path"),
+        pytest.param("/etc/localtime", "is not an IANA time zone", id="an absolute path"),
+        pytest.param("Europe", "is not an IANA time zone", id="a folder"),
+        pytest.param("localtime", "is not an IANA time zone", id="the machine's own"),
+        pytest.param("", "is not an IANA time zone", id="empty"),
     ],
 )
 def test_unknown_zones_are_refused(name, says):
-    with pytest.raises(ValueError, match="is no IANA time zone") as refused:
+    with pytest.raises(ValueError, match="is not an IANA time zone") as refused:
         validate_timezone(name)
     assert says in str(refused.value)
 
 
 def test_a_day_that_never_was_is_refused():
-    with pytest.raises(ValueError, match="no day of the calendar"):
+    with pytest.raises(ValueError, match="not a valid date"):
         validate_date("2026-02-30")
 
 

@@ -170,7 +170,7 @@ def test_an_empty_signal_is_the_presets():
     policy = yaml.safe_load((EARLIER / "c0f410a" / "triton.yaml").read_text())
     text = yaml.safe_dump(policy).replace("preset: triton", "preset: triton\n    cpu:")
     found = load_files([PolicyFile("p.yaml", text.encode())])
-    assert found.policies[0].policy.spec.signals.left_out() == frozenset()
+    assert found.policies[0].policy.spec.signals.disabled() == frozenset()
     assert "signals.cpu: empty, so the preset's is used" in "\n".join(told(found.warnings))
 
 

@@ -53,7 +53,7 @@ def test_what_loads(change):
         pytest.param({"to": "evening"}, ".schedules[0].to", "must be a time of day", id="words"),
         pytest.param({"to": "24:30"}, ".schedules[0].to", "must be a time of day", id="after midnight"),
         pytest.param({"to": "08:00"}, ".schedules[0]", "a whole day is from 00:00 to 24:00", id="empty window"),
-        pytest.param({"dates": ["2026-02-30"]}, ".schedules[0].dates[0]", "no day of the calendar", id="no such day"),
+        pytest.param({"dates": ["2026-02-30"]}, ".schedules[0].dates[0]", "not a valid date", id="no such day"),
         pytest.param({"days": ["weekdays"]}, ".schedules[0].days[0]", "must be mon, tue", id="day"),
         pytest.param(
             {"minReplicas": 7},

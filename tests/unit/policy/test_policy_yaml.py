@@ -34,7 +34,7 @@ def messages(text):
         pytest.param("a:\n\tb: 1", "f.yaml:2: not valid YAML: a tab cannot indent YAML; use spaces", id="tab"),
         pytest.param("a: [1, 2", "not valid YAML", id="unclosed"),
         pytest.param("a: *nowhere", "not valid YAML", id="unknown-alias"),
-        pytest.param('a: "\\ud800"', "half a surrogate pair", id="surrogate"),
+        pytest.param('a: "\\ud800"', "an unpaired surrogate", id="surrogate"),
         pytest.param("a: 1\nb: \x07", "f.yaml:2: the character U+0007 is not allowed", id="control-character"),
         pytest.param(b"a: \xff\n", "f.yaml:1: the file is not UTF-8 text (byte 0xff)", id="latin-1"),
         pytest.param("a: 1".encode("utf-16"), "UTF-16 text; save it as UTF-8", id="utf-16"),

@@ -89,8 +89,9 @@ def init(
         problems.append(f"{action}: {', '.join(str(folder / name) for name in sorted(existing))}")
     if installed and new:
         problems.append(
-            f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: {', '.join(new)}. "
-            "A new namespace needs rights, too: docs/install.md"
+            f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: "
+            f"{', '.join(new)}. "
+            "A new namespace also needs RBAC permissions: docs/install.md"
         )
     _write_files(folder, new)
     problems += _check_folder(folder, fleet, kept)
@@ -104,7 +105,8 @@ def init(
         print_safe(f"trimtab: {problem}", sys.stderr)
     if fleet and not as_json:
         print_safe(
-            f"\nWrote {len(new)} of {len(files)} files into {folder}, and changed nothing else. To see what Trimtab would do:"
+            f"\nWrote {len(new)} of {len(files)} files into {folder}, and changed nothing else. "
+            "To see what Trimtab would do:"
         )
         _print_next_steps(folder, given, advice, can_install=templates.KUSTOMIZATION in files)
     return 0 if fleet else 1
@@ -125,7 +127,8 @@ def _check_folder(folder: Path, fleet: Sequence[DiscoveredService], kept: set[st
         if name in kept and name in valid_files and not is_covered:
             problems.append(
                 f"no policy was written for {json.dumps(selector, ensure_ascii=False)}: {folder / name} exists and "
-                "has another selector. If it is for another service, rename that file and its policy, and run init again"
+                "has another selector. If it is for another service, rename that file and its policy, "
+                "and run init again"
             )
     return problems
 
@@ -146,7 +149,9 @@ def discover_fleet(
     """Discover model services from Prometheus at Unix time `at`; return the cluster inventory, services and
     warnings.
     """
-    deadline, problems, kube = Deadline.after(DISCOVERY_TIMEOUT_SECONDS), list[str](), None
+    deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)
+    problems = list[str]()
+    kube = None
     try:
         kube = KubeApi.connect(settings)
     except ConfigError as error:
@@ -192,7 +197,8 @@ def discover_fleet(
 
 def _summary_row(service: DiscoveredService) -> dict[str, Any]:
     """Summarize a discovered service for the output table: its server type, autoscaler and what Trimtab would do."""
-    scaler, action = service.scaler, "publish endpoint weights"
+    scaler = service.scaler
+    action = "publish endpoint weights"
     is_managed = scaler and scaler.low and not scaler.owner
     return {
         "service": f"{service.namespace}/{service.name}",

@@ -25,7 +25,10 @@ GROUPING_LABELS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app"
 """Labels that distinguish services within one job if there is no `service` label, as with a PodMonitor."""
 METRICS_ONLY_PORTS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})
 """Ports on which Triton, KServe, Dynamo, Knative and Istio expose metrics but serve no requests."""
-_RAY = "its requests come through Ray's own proxy, which chooses a replica itself. To watch it, write a policy with `preset: {}`"
+_RAY = (
+    "its requests come through Ray's own proxy, which chooses a replica itself. To watch it, "
+    "write a policy with `preset: {}`"
+)
 PROXIED_PRESETS = {
     "dynamo": "its requests come through Dynamo's frontend, which chooses a worker itself",
     "ray-serve-llm": _RAY.format("ray-serve-llm"),
@@ -140,10 +143,8 @@ def _targets_matching_preset(run_query: RunQuery, preset: Preset) -> dict[tuple[
         for name in wanted
         for series in _recent_series_queries(name)
     )
-    metrics, models = (
-        defaultdict[tuple[str | None, ...], set[str]](set),
-        defaultdict[tuple[str | None, ...], set[str]](set),
-    )
+    metrics = defaultdict[tuple[str | None, ...], set[str]](set)
+    models = defaultdict[tuple[str | None, ...], set[str]](set)
     for series in run_query(query).series:
         metrics[_target_identity(series.labels)].add(series.labels.get("metric", ""))
         models[_target_identity(series.labels)].update(filter(None, [series.labels.get(MODEL_LABEL)]))
@@ -189,7 +190,9 @@ def group_into_services(
         # A Service may lead to several workloads; what one PodMonitor selects need not serve the same model.
         workload = None if "service" in target.selector else cluster.workloads.get(target.place)
         groups[tuple(target.selector.items()), workload].append(target)
-    fleet, skipped, taken = [], [], set[tuple[str, str]]()
+    fleet = []
+    skipped = []
+    taken = set[tuple[str, str]]()
     selector_counts = Counter(selector for selector, _ in groups)
     for (selector, _), group in sorted(groups.items(), key=lambda item: (-len(item[1]), str(item[0]))):
         places = {target.place for target in group}
@@ -243,7 +246,9 @@ def _build_service(
 ) -> DiscoveredService:
     """Describe a group of servers as one service: its name, endpoint, workload, autoscalers and recent latency."""
     target = max(group, key=lambda target: target.every)
-    preset, selector, namespace = target.preset, target.selector, target.place[0]
+    preset = target.preset
+    selector = target.selector
+    namespace = target.place[0]
     scaled = sorted({workload for target in group if (workload := cluster.scaled_workload(target.place))})
     workloads: list[Workload | None] = [*scaled] or [*{cluster.workloads.get(target.place) for target in group}]
     workload = workloads[0] if len(workloads) == 1 else None
@@ -299,7 +304,8 @@ def _slug(title: str) -> str:
 
 def _choose_key_and_endpoint(group: Sequence[ModelServer], cluster: ClusterInventory) -> tuple[str, str]:
     """Choose the label that identifies an instance, and the endpoint template by which clients reach it."""
-    preset, key = group[0].preset, group[0].key
+    preset = group[0].preset
+    key = group[0].key
     ports: dict[tuple[str, str], set[int]] = defaultdict(set)
     for target in group:
         port = target.labels.get("instance", "").rpartition(":")[2]

@@ -34,11 +34,13 @@ def render_files(fleet: Iterable[DiscoveredService], prometheus: str, problems: 
         if why := _skip_reason(service):
             problems.append(f"{service.namespace}/{service.name}: no ScaledObject is written: {why}")
             continue
-        workload, replicas = (service.workload or ("", ""))[1], service.instances
+        workload = (service.workload or ("", ""))[1]
+        replicas = service.instances
         with_autoscaler = service._replace(scalers=(AutoscalerInfo(SCALED_OBJECT, workload, replicas, 2 * replicas),))
         texts[f"{FOLDER}/{name}"] = _render_scaled_object(service, prometheus)
         texts[name] = (
-            f"{templates.render_policy(with_autoscaler)}    requests: {{between: {TARGET_REQUESTS_RANGE}}}  # how many one replica may have inside\n"
+            f"{templates.render_policy(with_autoscaler)}    requests: "
+            f"{{between: {TARGET_REQUESTS_RANGE}}}  # range for the target of in-flight requests per replica\n"
         )
     return texts
 
@@ -48,7 +50,7 @@ def _skip_reason(service: DiscoveredService) -> str:
     if service.scalers:
         return " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers) + " scales it"
     if service.workload is None or service.workload[0] not in DEFAULT_API_VERSIONS:
-        return "Kubernetes tells of nothing that runs it and can be scaled"
+        return "no scalable workload was found for it in Kubernetes"
     return (
         ""
         if _running_requests_metric(service)
@@ -74,7 +76,7 @@ spec:
       metadata:
         serverAddress: {prometheus}  # as KEDA reaches it
         query: {templates.quote(_trigger_query(service))}
-        threshold: "{INITIAL_TARGET_REQUESTS}"  # requests inside one replica; with `mode: enforce` Trimtab moves it to what it learns
+        threshold: "{INITIAL_TARGET_REQUESTS}"  # in-flight requests per replica; tuned in `mode: enforce`
         ignoreNullValues: "false"  # without series KEDA keeps the replicas; by default it would read 0
 """
 

@@ -38,23 +38,20 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
 
     `cluster_known` tells whether the cluster inventory is complete.
     """
-    target, p95_seconds = service.target, service.p95_seconds
+    target = service.target
+    p95_seconds = service.p95_seconds
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     scrape_seconds = round_scrape_interval(target.every)
     if p95_seconds is None or math.isnan(p95_seconds):  # where CPU says nothing, it is a server of LLMs
         targets = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
-        why = (
-            "its response times are not measured" if p95_seconds is None else "there were no requests in the last hour"
-        )
+        why = "its latency is not measured" if p95_seconds is None else "there were no requests in the last hour"
     elif service.tokens:  # the response time of an LLM is as long as its answer
         targets = {str(signal): _suggest_slo_seconds(seconds) for signal, seconds in service.tokens.items()}
         times = " and ".join(f"{signal} {seconds:.2g} s" for signal, seconds in service.tokens.items())
         why = f"95 % took up to {times} in the last hour"
     else:
-        targets, why = (
-            {"latency": _suggest_slo_seconds(p95_seconds)},
-            f"95 % took up to {p95_seconds:.2g} s in the last hour",
-        )
+        targets = {"latency": _suggest_slo_seconds(p95_seconds)}
+        why = f"95 % took up to {p95_seconds:.2g} s in the last hour"
     slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in targets.items())
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
@@ -65,12 +62,12 @@ spec:
   mode: observe  # observe changes nothing, enforce acts
   instances:
     selector: {{{selector}}}  # the labels of its series in Prometheus
-    key: {service.key}  # the label that names an instance
+    key: {service.key}  # the label that identifies an instance
     endpoint: "{service.endpoint}"  # where clients reach an instance
   signals:
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
     window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
-  slo: {{{slo}}}  # {why}: set what you promise
+  slo: {{{slo}}}  # {why}: set your own target
   routing: {{}}  # endpoint weights for clients, in Redis
 {_render_scaling(service, cluster_known=cluster_known)}"""
 
@@ -85,18 +82,24 @@ def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
     autoscaler = service.scaler
     if len(service.scalers) > 1:
         names = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
-        return f"  # no `scaling`: its instances are scaled by {names}, and a policy steers one\n"
+        return f"  # no `scaling`: its instances are scaled by {names}, and a policy can manage only one\n"
     if not cluster_known and autoscaler is None:
-        return "  # no `scaling`: Kubernetes did not tell whether there is an autoscaler\n"
+        return "  # no `scaling`: the autoscalers could not be read from Kubernetes\n"
     if autoscaler is None or service.workload is None:
         return "  # no `scaling`: no autoscaler was found, and Trimtab would create one\n"
     if autoscaler.owner:
         return f"  # no `scaling`: {autoscaler.scaler.word} {autoscaler.name} belongs to {autoscaler.owner}\n"
     kind, name = service.workload if autoscaler.scaler == HPA else (autoscaler.scaler.kind, autoscaler.name)
     api = "" if kind in DEFAULT_API_VERSIONS else f"apiVersion: {autoscaler.api}, "
-    text = f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {scalar(name)}}}  # scaled by {autoscaler.scaler.word} {autoscaler.name}\n"
+    text = (
+        f"  scaling:\n    scaleTargetRef: {{{api}kind: {kind}, name: {scalar(name)}}}  # scaled by "
+        f"{autoscaler.scaler.word} {autoscaler.name}\n"
+    )
     if autoscaler.low:
-        text += f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, up to its {autoscaler.high}\n"
+        text += (
+            f"    minReplicas: {autoscaler.low}  # as it is now; raised when load needs it, "
+            f"up to its {autoscaler.high}\n"
+        )
     return text
 
 
@@ -169,7 +172,7 @@ transformers:
     }
     for namespace in others:
         files[f"{namespace}/{KUSTOMIZATION}"] = f"""\
-# The rights of Trimtab in namespace {namespace}.
+# Trimtab's RBAC permissions in namespace {namespace}.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: {scalar(namespace)}

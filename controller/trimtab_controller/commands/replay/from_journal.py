@@ -37,7 +37,9 @@ def replay_journal(
         TrimtabError: the journal is unreadable, or has no complete record in that period.
     """
     if not settings.journal:
-        raise ConfigError("replay needs a journal: --journal DIR (TRIMTAB_JOURNAL), where the daemon keeps its records")
+        raise ConfigError(
+            "replay needs a journal: --journal DIR (TRIMTAB_JOURNAL), where the controller records decisions"
+        )
     folder = Path(settings.journal)
     key = resolve_policy_key(settings, folder, policy)
     current_policy = next((p for p in PolicyStore(Path(settings.policies)).load().policies if p.key == key), None)
@@ -100,7 +102,7 @@ def _to_text(key: str, records: list[dict[str, Any]], comparisons: Comparisons) 
     lines.append(f"  other numbers in {len(differ)} of them" + (f": {summary}" if summary else ""))
     incomplete_count = sum(not has_inputs(record) for record in records)
     if incomplete_count:
-        lines.append(f"  {incomplete_count} records hold no whole inputs and were left out")
+        lines.append(f"  {incomplete_count} records have incomplete inputs and were skipped")
     return "\n".join(lines)
 
 

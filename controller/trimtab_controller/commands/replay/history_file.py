@@ -64,7 +64,7 @@ class HistoryFile:
                 with path.open("a", encoding="utf-8") as file:
                     file.write("\n" if path.stat().st_size else "")  # an interrupted call may have left half a line
         except (OSError, UnicodeDecodeError) as error:
-            raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'it is no history of trimtab'}") from error
+            raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a Trimtab history file'}") from error
 
     def find(self, policy: str, mark: str, since: int, until: int) -> MetricHistory | None:
         """Return the saved history for a period if one chunk with this query fingerprint covers all of it, else
@@ -137,9 +137,9 @@ class HistoryFile:
                     self._load_line(json.loads(text))
                     valid_lines += 1
                 except (ValueError, KeyError, TypeError, AttributeError):
-                    self.problems.append(f"{path}:{number}: no line of a history, left out")
+                    self.problems.append(f"{path}:{number}: invalid history line, skipped")
         if not valid_lines and self.problems:
-            raise ConfigError(f"{path}: it is no history of trimtab")
+            raise ConfigError(f"{path}: not a Trimtab history file")
 
     def _load_line(self, line: dict[str, Any]) -> None:
         """Load one parsed line of a history file: a policy, an autoscaler or a chunk of history."""
@@ -193,7 +193,8 @@ def fetch_histories(
     Raises:
         DependencyError: Prometheus is unavailable. The days read so far stay saved.
     """
-    policies, servers = list(policies), dict[str, PrometheusServer]()
+    policies = list(policies)
+    servers = dict[str, PrometheusServer]()
     scalers, problems = _read_autoscalers(settings, [item.policy for item in policies])
     for problem in problems:
         print_safe(f"trimtab: {problem}", sys.stderr)
@@ -219,7 +220,8 @@ def fetch_histories(
                     [_short_history_warning(servers[url], policy, until) or error.message],
                 )
                 continue
-            days, parts = [*_split_by_utc_day(since, until)], list[MetricHistory]()
+            days = [*_split_by_utc_day(since, until)]
+            parts = list[MetricHistory]()
             for number, (first, last) in enumerate(days):
                 _progress(policy.key, number, len(days))
                 past = store.find(policy.key, queries.mark, first, last)
@@ -230,7 +232,8 @@ def fetch_histories(
             _progress(policy.key, len(days), len(days))
             past = merge_histories(policy.key, [*store.pieces(policy.key, queries.mark), *parts]).between(since, until)
             if not past.known(Column.RATE) and (young := _short_history_warning(servers[url], policy, until)):
-                past, queries.problems = MetricHistory(policy.key, since), [young]
+                past = MetricHistory(policy.key, since)
+                queries.problems = [young]
             queries.problems += store.left_out(past, since)
             yield BacktestInput(policy, past, scalers.get(policy.key), queries.problems)
     finally:

@@ -44,7 +44,8 @@ def apply_suggestion(source: PolicySource, change: SuggestedChange) -> str:
     Raises:
         ConfigError: the file cannot be read, or the place to edit cannot be found.
     """
-    path, place = Path(source.file), ("spec", "scaling", change.field)
+    path = Path(source.file)
+    place = ("spec", "scaling", change.field)
     line = f"{change.field}: {change.after}"
     try:
         lines = path.read_text(encoding="utf-8").splitlines(keepends=True)

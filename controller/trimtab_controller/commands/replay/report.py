@@ -26,7 +26,9 @@ MIN_GAIN_RATIO = 0.02
 
 def as_json(result: BacktestResult) -> dict[str, Any]:
     """Convert a backtest result to a JSON object, with null for unknown values."""
-    history, capacity, trust = result.history, result.capacity, result.trust
+    history = result.history
+    capacity = result.capacity
+    trust = result.trust
     return {
         "policy": result.policy,
         "from": history.begins - MINUTE,
@@ -80,7 +82,8 @@ def as_text(result: BacktestResult, gpu_hour: float | None) -> str:
 
 def describe_period(result: BacktestResult) -> str:
     """Describe the length, end and data coverage of the backtested history."""
-    span, last = len(result.history) / 1440, result.history.begins + MINUTE * (len(result.history) - 1)
+    span = len(result.history) / 1440
+    last = result.history.begins + MINUTE * (len(result.history) - 1)
     ends = datetime.fromtimestamp(last, UTC).strftime("%Y-%m-%d %H:%M UTC")
     length = f"{span:.1f} days" if span >= 1.0 else f"{24 * span:.1f} hours"
     return f"{length} until {ends}, {result.covered:.0%} of the minutes  (nothing was changed)"
@@ -88,7 +91,8 @@ def describe_period(result: BacktestResult) -> str:
 
 def comparison_table(result: BacktestResult) -> tuple[list[str], list[tuple[str, ...]]]:
     """Build the header and rows that compare each run's hours, SLO violation minutes and replica range."""
-    runs, gpus = result.runs, result.gpus or 1.0
+    runs = result.runs
+    gpus = result.gpus or 1.0
     hours = [gpus * run.hours for run in runs.values()]
     rows = [
         ("GPU-hours" if result.gpus else "replica-hours", *(f"{n:,.0f}" if n >= 10 else f"{n:.1f}" for n in hours)),
@@ -106,14 +110,17 @@ def saved_hours(result: BacktestResult) -> float:
     """Return the replica-hours that the policy saves over the actual run, in minutes whose SLO outcome is
     predictable.
     """
-    ran, policy = result.runs["ran"], result.runs["policy"]
+    ran = result.runs["ran"]
+    policy = result.runs["policy"]
     minutes = zip(ran.replicas, policy.replicas, policy.over, strict=True)
     return sum(before - after for before, after, over in minutes if over is not None and not isnan(before)) / 60.0
 
 
 def conclusions(result: BacktestResult, gpu_hour: float | None) -> Iterator[str]:
     """Yield the report's sentences: the savings, the estimated capacity, the holdout accuracy and the caveats."""
-    ran, policy, trust = result.runs["ran"], result.runs.get("policy"), result.trust
+    ran = result.runs["ran"]
+    policy = result.runs.get("policy")
+    trust = result.trust
     if policy is not None and ran.hours:
         yield _describe_gain(result, gpu_hour)
         if result.target is not None:
@@ -124,19 +131,27 @@ def conclusions(result: BacktestResult, gpu_hour: float | None) -> Iterator[str]
     if trust is not None and trust.minutes:
         missed = f", and missed {trust.missed} of the {trust.broken} bad ones" if trust.broken else "; none was bad"
         apart = f"{trust.minutes / 1440:.1f} days" if trust.minutes >= 1440 else f"{trust.minutes} minutes"
-        yield f"Can you trust it?  On {apart} that it had not seen, it was right about the SLO in {trust.right / trust.minutes:.1%} of the minutes{missed}."
+        yield (
+            f"Can you trust it?  On {apart} that it had not seen, "
+            f"it was right about the SLO in {trust.right / trust.minutes:.1%} of the minutes{missed}."
+        )
     if policy is not None and policy.minutes_unknown:
         share = policy.minutes_unknown / len(policy.over)
-        yield f"Not counted: {share:.1%} of the minutes. They have no figures, or need more load on a replica than yours ever had."
+        yield (
+            f"Not counted: {share:.1%} of the minutes. They have no figures, "
+            "or need more load on a replica than yours ever had."
+        )
     yield from (f"Note: {note}." for note in result.notes)
 
 
 def _describe_gain(result: BacktestResult, gpu_hour: float | None) -> str:
     """Describe in one sentence how the policy's cost and SLO violations compare with the actual run."""
-    ran, policy = result.runs["ran"], result.runs["policy"]
+    ran = result.runs["ran"]
+    policy = result.runs["policy"]
     saved = saved_hours(result)
     both = zip(ran.over, policy.over, strict=True)
-    share, fewer = saved / ran.hours, round(sum(was - one for was, one in both if was is not None and one is not None))
+    share = saved / ran.hours
+    fewer = round(sum(was - one for was, one in both if was is not None and one is not None))
     if abs(share) < MIN_GAIN_RATIO and fewer <= 0:
         return "No gain here: this policy would have saved nothing."
     money = f", about {abs(saved) * (result.gpus or 1.0) * gpu_hour:,.0f} dollars" if gpu_hour else ""
@@ -144,7 +159,10 @@ def _describe_gain(result: BacktestResult, gpu_hour: float | None) -> str:
         worse = f", with {-fewer} more minutes over the SLO" if fewer < 0 else ""
         return f"It would have saved {share:.0%} of the replica-hours{money}{worse}."
     if fewer <= 0:
-        return f"No gain here: this policy would have needed {-share:.0%} more replica-hours{money}, and kept the SLO no better."
+        return (
+            f"No gain here: this policy would have needed {-share:.0%} more replica-hours{money}, "
+            "and kept the SLO no better."
+        )
     cost = f" for {-share:.0%} more replica-hours{money}" if share <= -MIN_GAIN_RATIO else ""
     return f"It would have kept the SLO in {fewer} more minutes{cost}."
 
@@ -168,14 +186,18 @@ def _describe_fixed_target(result: BacktestResult, target: float) -> Iterator[st
 
 def _describe_capacity(result: BacktestResult) -> str:
     """Describe the estimated throughput of one replica within the SLO, and whether its limit was observed."""
-    capacity, history = result.capacity, result.history
+    capacity = result.capacity
+    history = result.history
     if capacity is None:
         return "What one replica serves is not known: the SLO was never seen to hold for ten minutes under load."
     read, written = history.per_request
     tokens = f"{read:,.0f} tokens read and {written:,.0f}" if read else f"{written:,.0f} tokens"
     size = f" ({tokens} written each)" if history.tokens else ""
     if capacity.reached:
-        return f"One replica serves {capacity.per_second:.3g} requests/s{size} within the SLO; a new one takes {result.warm_up:.0f} s."
+        return (
+            f"One replica serves {capacity.per_second:.3g} requests/s{size} within the SLO; "
+            f"a new one takes {result.warm_up:.0f} s."
+        )
     served = f"One replica has served {capacity.per_second:.3g} requests/s{size} within the SLO; more was never tried."
     fewest = min(_known_replica_counts(result.runs.get("policy", result.runs["ran"])), default=0.0)
     if (less := capacity.proven_rps(fewest)) < (1.0 - MIN_GAIN_RATIO) * capacity.per_second:

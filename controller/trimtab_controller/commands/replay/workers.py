@@ -57,7 +57,9 @@ def backtest_and_render(inputs: BacktestInput, gpu_hour: float | None, *, with_s
         result = run_backtest(inputs.policy, inputs.past, inputs.scaler)
     except ValueError as error:
         return RenderedReport(refused=str(error))
-    document, text, change = as_json(result), as_text(result, gpu_hour), None
+    document = as_json(result)
+    text = as_text(result, gpu_hour)
+    change = None
     if with_suggestion:
         change = suggest(inputs.policy, result, inputs.scaler)
         document["suggestion"] = suggestion_as_json(change)

@@ -49,7 +49,7 @@ function trouble(row, rows, slo) {
   return known(row.latency) && known(others) && row.latency > slo.latency && row.latency > 2 * others ? "slow" : "";
 }
 // How the service stands against its SLO, since when, and what was done about it: the first thing that a person reads.
-const STANDING = { over: ["over its SLO", "bad"], unknown: ["SLO not measured", "bad"], asleep: ["asleep", "soft"], idle: ["idle", "soft"] };
+const STANDING = { over: ["SLO violated", "bad"], unknown: ["SLO not measured", "bad"], asleep: ["asleep", "soft"], idle: ["idle", "soft"] };
 function standing(service) {
   const now = service.standing;
   if (!now || !STANDING[now.is]) return null;
@@ -57,7 +57,7 @@ function standing(service) {
   const fields = new Map();
   for (const move of moves) fields.set(move.field, { ...move, after: (fields.get(move.field) || move).after }); // the newest comes first
   const did = [...fields.values()].map(change).join(", "), would = service.mode === "observe" ? "Trimtab would have changed" : "Trimtab changed";
-  const told = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : ` ${would} no limit and no replicas since.`;
+  const told = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : " No action has been taken since.";
   return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `since ${clock(now.since)}: ${now.text}.${told}` };
 }
 // What a person should know now: the SLO, instances that are slow but still serve, and what the controller says that the first line does not.
@@ -65,7 +65,7 @@ const TOLD = { unknown: "no data", asleep: "held" };
 function notesOf(service) {
   const rows = service.instances || [], others = (row) => median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
   const slow = rows.filter((row) => trouble(row, rows, service.slo) === "slow")
-    .map((row) => ({ is: "slow", text: `${row.instance} answers in ${seconds(row.latency)}, the others in ${seconds(others(row))}. It gets ${percent(row.weight)} of new requests.` }));
+    .map((row) => ({ is: "slow", text: `${row.instance} has a latency of ${seconds(row.latency)}, the others of ${seconds(others(row))}. It gets ${percent(row.weight)} of new requests.` }));
   const more = [...slow, ...(service.notes || []).filter((note) => note.is !== TOLD[service.standing?.is])].map((note) => ({ tone: tone(note.is), ...note }));
   return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
@@ -107,11 +107,11 @@ function overview(services, now) {
     const slowest = rows.reduce((most, row) => Math.max(most, row.latency || 0), 0);
     const cell = (label, ...value) => h("span", {}, h("span", { class: "label" }, label), h("span", { class: "value" }, ...value));
     return h("a", { class: "panel service", href: `#/${service.policy}`, id: `to-${service.policy}` },
-      h("span", { class: "title" }, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observes") : null),
+      h("span", { class: "title" }, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null),
       cell("slowest instance", h("span", { class: slowest > service.slo.latency ? "bad whole" : "whole" }, slowest ? seconds(slowest) : "–"), " ", h("span", { class: "soft whole" }, `SLO ${seconds(service.slo.latency)}`)),
-      h("span", {}, h("span", { class: "label" }, `shares of ${service.count ?? 0} instances`), shares(rows, service.slo)),
+      h("span", {}, h("span", { class: "label" }, `weights of ${service.count ?? 0} instances`), shares(rows, service.slo)),
       cell("requests", traffic(service)),
-      cell(known(service.limit) ? "in flight, of limit" : "in flight", ratio(service.in_flight, service.limit)),
+      cell(known(service.limit) ? "in flight / limit" : "in flight", ratio(service.in_flight, service.limit)),
       cell("replicas", bounds(service)),
       note ? h("span", { class: `note ${note.tone}` }, h("b", {}, note.is), ` ${note.text}`)
         : move ? h("span", { class: "note soft" }, `${ago(move.at, now)}: ${change(move)}: ${move.why}`) : null);
@@ -123,7 +123,7 @@ function elsewhere(replicas) {
   const policies = Object.keys(replicas).sort();
   return [...new Set(Object.values(replicas))].sort().map((replica) => {
     const its = policies.filter((policy) => replicas[policy] === replica), more = its.length - MOST_LABELS;
-    return h("p", { class: "soft" }, `${replica} looks after ${its.slice(0, MOST_LABELS).join(", ")}${more > 0 ? ` and ${more} more` : ""}.`);
+    return h("p", { class: "soft" }, `${replica} manages ${its.slice(0, MOST_LABELS).join(", ")}${more > 0 ? ` and ${more} more` : ""}.`);
   });
 }
 
@@ -179,10 +179,10 @@ function charts(service) {
   const each = (field) => Object.entries(past.instances).map(([name, line]) => ({ name, values: line[field], kind: odd.has(name) ? "odd" : "usual", label: odd.has(name) || (few && rows.some((row) => row.instance === name)) ? short(name) : "" }))
     .sort((a, b) => (a.kind === "odd") - (b.kind === "odd")).filter((line) => line.values.some(known));
   const found = [], latencies = each("latency"), weights = each("weight"), usual = median(rows.map((row) => row.latency).filter(known));
-  if (latencies.length) found.push(chart({ title: "Response times", now: `usual ${seconds(usual)}, SLO ${seconds(service.slo.latency)}`, at, lines: latencies, slo: service.slo.latency, show: seconds }));
-  if (weights.length) found.push(chart({ title: service.written ? "Share of new requests" : "Share that it would get", now: `${rows.length} instances`, at, lines: weights, show: percent }));
+  if (latencies.length) found.push(chart({ title: "Latency", now: `median ${seconds(usual)}, SLO ${seconds(service.slo.latency)}`, at, lines: latencies, slo: service.slo.latency, show: seconds }));
+  if (weights.length) found.push(chart({ title: service.written ? "Share of new requests" : "Share of new requests, if enforced", now: `${rows.length} instances`, at, lines: weights, show: percent }));
   if (past.replicas.some(known)) found.push(chart({ title: "Replicas and bounds", now: `${bounds(service)}${past.replicas.includes(null) ? "; gaps: Kubernetes did not answer" : ""}`, at, band: [past.min_replicas, past.max_replicas], show: count,
-    lines: [{ name: "replicas", values: past.replicas, kind: "main", label: "running" }, { name: "wanted by the HPA", values: past.desired_replicas, kind: "second" }] }));
+    lines: [{ name: "replicas", values: past.replicas, kind: "main", label: "running" }, { name: "desired by the HPA", values: past.desired_replicas, kind: "second" }] }));
   if (past.limit.some(known)) found.push(chart({ title: "In flight and limit", now: `${ratio(service.in_flight, service.limit)}, ${count(service.waiting)} waiting`, at, show: count,
     lines: [...(past.waiting.some((value) => value > 0) ? [{ name: "waiting", values: past.waiting, kind: "waiting", label: "waiting" }] : []), { name: "limit", values: past.limit, kind: "second", label: "limit" }, { name: "in flight", values: past.in_flight, kind: "main", label: "in flight" }] }));
   if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: traffic(service), at, show: count,
@@ -203,52 +203,52 @@ function instances(service) {
     return [row.instance, h("span", { class: word ? tone(word) : "good" }, word || row.state || "seen"), percent(row.weight), seconds(row.latency), count(row.signals.inFlight), count(row.signals.rate), row.why];
   });
   return h("section", { class: "panel" }, h("h2", {}, "Instances"),
-    table([["instance"], ["state"], ["share", "n"], ["response time", "n"], ["in flight", "n"], ["requests/s", "n"], ["why this share", "long"]], body),
+    table([["instance"], ["state"], ["weight", "n"], ["latency", "n"], ["in flight", "n"], ["requests/s", "n"], ["reason", "long"]], body),
     left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
 }
 
 function detail(service, now) {
   document.title = `${service.policy} – Trimtab`;
-  const top = [h("a", { href: "#/", id: "back", class: "soft" }, "← all services"), h("h1", {}, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observes") : null)];
-  if (!service.instances) return [...top, h("p", {}, "No tick has ended yet.")];
-  if (service.mode === "observe") top.push(h("p", { class: "soft" }, "This policy writes nothing. You see what it would do; ", h("code", {}, "mode: enforce"), " makes it do so."));
+  const top = [h("a", { href: "#/", id: "back", class: "soft" }, "← all services"), h("h1", {}, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null)];
+  if (!service.instances) return [...top, h("p", {}, "Waiting for the first evaluation.")];
+  if (service.mode === "observe") top.push(h("p", { class: "soft" }, "This policy only observes. The values show what it would do; ", h("code", {}, "mode: enforce"), " applies them."));
   const notes = notesOf(service).map((note) => h("li", { class: note.tone }, h("b", {}, note.is), note.text));
   if (service.published_at && service.at - service.published_at > 3 * service.interval) {
     notes.push(h("li", { class: "wait" }, h("b", {}, "old"), `The weights in Redis were published ${ago(service.published_at, now)}.`));
   }
   const moves = service.moves.map((move) => [clock(move.at), `${move.written ? "" : "would: "}${change(move)}`, move.why]);
   const ahead = service.schedules.map((opening) => [opening.name, clock(opening.opens_at), clock(opening.closes_at), String(opening.min_replicas)]);
-  if (!notes.length) top.push(h("p", { class: "good" }, "Nothing is wrong. The SLO is kept."));
-  else if (service.standing?.is === "kept") top.push(h("p", { class: "good" }, "The SLO is kept."));
+  if (!notes.length) top.push(h("p", { class: "good" }, "No problems. The SLO is met."));
+  else if (service.standing?.is === "kept") top.push(h("p", { class: "good" }, "The SLO is met."));
   if (notes.length) top.push(h("ul", { class: "notes" }, notes));
   return [...top, charts(service),
     h("div", { class: "stack" }, service.instances.length ? instances(service) : null,
-      h("section", { class: "panel" }, h("h2", {}, "Latest moves"), moves.length ? table([["at"], ["move"], ["why", "long"]], moves) : h("p", { class: "soft" }, "None since this process started.")),
-      ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules of the next day"), table([["name"], ["opens"], ["closes"], ["least replicas", "n"]], ahead)) : null)];
+      h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves) : h("p", { class: "soft" }, "None since this process started.")),
+      ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["opens"], ["closes"], ["min replicas", "n"]], ahead)) : null)];
 }
 
 function tellAge(data) {
   const ticks = data.services ? data.services.filter((service) => service.at) : [data];
   const newest = Math.max(...ticks.map((service) => service.at || 0)), patience = 3 * Math.min(...ticks.map((service) => service.interval || 15));
-  if (!newest || newest < 0) { age.textContent = "no tick has ended yet"; return; }
+  if (!newest || newest < 0) { age.textContent = "waiting for the first evaluation"; return; }
   const old = data.now - newest;
   age.className = old > patience ? "old" : "";
-  age.title = `times are those of ${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
-  age.textContent = old > patience ? `Old data: the last tick was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`;
+  age.title = `times are in ${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
+  age.textContent = old > patience ? `Stale data: the last evaluation was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`;
 }
 
 async function refresh() {
   const place = decodeURIComponent(location.hash.replace(/^#\/?/, ""));
   try {
     const answer = await fetch(place ? `services/${place}` : "services", { signal: AbortSignal.timeout(5000) });
-    if (answer.status === 404 && place) { main.replaceChildren(h("p", {}, `No policy ${place} is in force. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
+    if (answer.status === 404 && place) { main.replaceChildren(h("p", {}, `There is no active policy ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
     if (!answer.ok) throw new Error(`status ${answer.status}`);
     const data = await answer.json();
-    if (data.replica) { main.replaceChildren(h("p", {}, `The replica ${data.replica} looks after ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
+    if (data.replica) { main.replaceChildren(h("p", {}, `The replica ${data.replica} manages ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
     if (place !== decodeURIComponent(location.hash.replace(/^#\/?/, ""))) return; // another page was asked for meanwhile
     answered = Date.now();
     const focused = document.activeElement && document.activeElement.id, scrolled = [...main.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
-    main.replaceChildren(...(place ? detail(data, data.now) : data.services.length ? [...overview(data.services, data.now), ...elsewhere(data.elsewhere)] : [h("p", {}, "No policies are in force.")]));
+    main.replaceChildren(...(place ? detail(data, data.now) : data.services.length ? [...overview(data.services, data.now), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
     if (shownAt === place) {
       [...main.querySelectorAll(".scroll")].forEach((box, number) => { box.scrollLeft = scrolled[number] || 0; });
       if (focused && focused !== "main") document.getElementById(focused)?.focus({ preventScroll: true });
@@ -257,7 +257,7 @@ async function refresh() {
     tellAge(data);
   } catch (error) {
     age.className = "old";
-    age.textContent = answered ? `Trimtab does not answer since ${clock(answered / 1000)}` : "Trimtab does not answer";
+    age.textContent = answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable";
   }
 }
 
