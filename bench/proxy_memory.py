@@ -74,10 +74,10 @@ def main(queries: int) -> int:
     url = f"http://127.0.0.1:{store.server_port}"
     with closing(PrometheusServer(url, Settings(prometheus_url=url))) as prometheus:
         for _ in range(WARM_UP_QUERIES):
-            prometheus.ask("up", time.time(), Deadline.after(10))
+            prometheus.instant_query("up", time.time(), Deadline.after(10))
         before_mib = resident_mib()
         for _ in range(queries):
-            prometheus.ask("up", time.time(), Deadline.after(10))
+            prometheus.instant_query("up", time.time(), Deadline.after(10))
         after_mib = resident_mib()
     proxied = forwarded.value - WARM_UP_QUERIES
     print(f"{proxied} of {queries} queries went through the proxy; RSS {before_mib:.1f} -> {after_mib:.1f} MiB")

@@ -99,7 +99,7 @@ def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
     """What it tells."""
     with prometheus_of(truth.text()) as lab:
         server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))
-        server.begin()
+        server.reload_credentials()
         return read_history(server, build_history_queries(server, given, truth.begins, ends), truth.begins, ends)
 
 

@@ -68,7 +68,7 @@ def lines(url: str, policy: str, hpa: Mapping[str, object] | None, began: float,
     yield "The same run, played again by `trimtab replay`: here a second stands for a minute"
     try:
         given = LoadPolicy.model_validate(yaml.safe_load(policy))
-        server.begin()
+        server.reload_credentials()
         past = read_history(server, build_history_queries(server, given, since, until), since, until)
         verdict = run_backtest(given, past, None if hpa is None else read_hpa(dict(hpa)))
     except (TrimtabError, ValueError) as error:

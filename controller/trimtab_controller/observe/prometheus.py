@@ -186,7 +186,7 @@ class PrometheusServer:
         for scheme in ("http://", "https://"):
             session.mount(scheme, _Adapter())
 
-    def begin(self) -> None:
+    def reload_credentials(self) -> None:
         """Reload the bearer token or password from its file. Called once per tick, so that rotation takes effect.
 
         Raises:
@@ -206,7 +206,7 @@ class PrometheusServer:
         except ConfigError as error:
             raise Denied(SYSTEM, str(error)) from error
 
-    def ask(self, query: str, at: float, deadline: Deadline) -> QueryResult[Labels]:
+    def instant_query(self, query: str, at: float, deadline: Deadline) -> QueryResult[Labels]:
         """Run an instant query at Unix time `at`. A scalar result is returned as one series without labels."""
         return self.read(query, at, deadline, LabelCache(lambda labels: labels))
 

@@ -69,7 +69,7 @@ class QueryRunner:
     _series: int = 0
     _failures: list[tuple[BatchedQuery, DependencyError]] = field(default_factory=list)
 
-    def ask(self, batches: Iterable[BatchedQuery]) -> None:
+    def run_all(self, batches: Iterable[BatchedQuery]) -> None:
         """Run batched queries and store the results in each policy's metrics. Recently failed queries run last."""
         pending = sorted(batches, key=lambda batch: self.state.failed.get(batch.query, 0.0))
         while pending:
@@ -85,7 +85,7 @@ class QueryRunner:
 
     def run_diagnostic(self, query: str) -> QueryResult[Labels]:
         """Run a diagnostic instant query, whose failure is raised but not recorded against any policy."""
-        return self._guarded_call(lambda: self.server.ask(query, self.at, self.deadline))
+        return self._guarded_call(lambda: self.server.instant_query(query, self.at, self.deadline))
 
     def labels(self, series: str) -> tuple[str, ...]:
         """Return the label names of the recent series that match a selector."""

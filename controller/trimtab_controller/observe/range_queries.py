@@ -290,7 +290,7 @@ def _fill_scrape_gaps(
         ends = since + MINUTE * gap[-1]
         for column, query in history_queries.for_window(float(MINUTE * len(gap))).items():
             if column in fillable and not history_queries.patience.expired():
-                series = server.ask(
+                series = server.instant_query(
                     query, ends, Deadline.after(history_queries.patience.cap(MAX_TIMEOUT_SECONDS), server.clock)
                 ).series
                 for n in gap if series else ():
@@ -361,7 +361,7 @@ def _has_native_histograms(
         """Return whether any of the preset's histograms has series with this name suffix."""
         query = " or ".join(f"count({name}{suffix}{{{selector}}})" for name in sorted(names))
         query = in_spellings(query, preset, spellings)
-        return bool(server.ask(query, at, Deadline.after(MAX_TIMEOUT_SECONDS, server.clock)).series)
+        return bool(server.instant_query(query, at, Deadline.after(MAX_TIMEOUT_SECONDS, server.clock)).series)
 
     return bool(names) and not has_series("_count") and has_series("")
 

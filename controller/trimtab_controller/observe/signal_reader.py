@@ -166,7 +166,7 @@ class _ServerReader:
             self.client, at, deadline, {policy.key: PolicyMetrics() for policy in policies}, self.state
         )
         try:
-            self.client.begin()
+            self.client.reload_credentials()
         except DependencyError as error:
             runner.down = error
         self._refresh_scrape_profiles(runner, policies)
@@ -180,7 +180,7 @@ class _ServerReader:
             )
         for key, metrics in runner.metrics.items():
             metrics.every = self.scraping[key][1].every
-        runner.ask(self.last_batches[1])
+        runner.run_all(self.last_batches[1])
         if runner.down is None:
             self._run_follow_up_queries(runner, signal_queries)
             self._check_kubelets(runner, signal_queries)
@@ -224,7 +224,7 @@ class _ServerReader:
             for key in signal_queries
             if lacks_age(runner.metrics[key]) and ScrapeInfo.NEWEST not in runner.metrics[key].failed
         ]
-        runner.ask(
+        runner.run_all(
             batch_queries(
                 last_seen_query(w) for key in undated for w in signal_queries[key] if w.what is ScrapeInfo.NEWEST
             )
@@ -258,7 +258,7 @@ class _ServerReader:
                 )
                 scraping, missing = _match_storage(preset, found, self.scraping[key][1])
                 if scraping != self.scraping[key][1]:
-                    runner.ask(batch_queries(self._switch(runner, signal_queries, key, scraping)))
+                    runner.run_all(batch_queries(self._switch(runner, signal_queries, key, scraping)))
                 self._record_preset_check(runner, signal_queries[key][0].policy, missing, gaps[key])
         runner.report_failures()
 
@@ -276,7 +276,7 @@ class _ServerReader:
             self.unlabelled[key] = runner.at + DETECTION_TTL_SECONDS, own
             if own:
                 changed += self._switch(runner, signal_queries, key, self.scraping[key][1]._replace(pod_cgroups=True))
-        runner.ask(batch_queries(changed))
+        runner.run_all(batch_queries(changed))
         for key, (_, instances) in self.unlabelled.items():
             if (
                 instances

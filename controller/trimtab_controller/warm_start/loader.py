@@ -107,7 +107,7 @@ class WarmStartLoader:
             policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings, self._clock
         )
         try:
-            server.begin()
+            server.reload_credentials()
             deadline = Deadline.after(LOAD_TIMEOUT_SECONDS, self._clock)
             until = int(self._clock.time()) // MINUTE * MINUTE
             history_queries = build_history_queries(server, policy, until - DAY_SECONDS, until)

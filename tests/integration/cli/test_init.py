@@ -123,9 +123,9 @@ def test_a_server_is_found_from_its_first_scrape_on(prometheus):
         prometheus.url, Settings(prometheus_url=prometheus.url, prometheus_timeout_seconds=PATIENCE_SECONDS)
     )
     with closing(server):
-        server.begin()
+        server.reload_credentials()
         found = find_model_servers(
-            lambda query: server.ask(query, SCRAPES[0] + 0.001, Deadline.after(PATIENCE_SECONDS))
+            lambda query: server.instant_query(query, SCRAPES[0] + 0.001, Deadline.after(PATIENCE_SECONDS))
         )
     assert sum(one.preset.name == "vllm" for one in found) == 4
 

@@ -38,8 +38,8 @@ def settings(url, **more):
 def ask(url, query="up", own=None, **more):
     server = PrometheusServer(url, settings(own or url, **more))
     try:
-        server.begin()
-        return server.ask(query, AT, Deadline.after(3600))  # so that only the timeout of the settings applies
+        server.reload_credentials()
+        return server.instant_query(query, AT, Deadline.after(3600))  # so that only the timeout of the settings applies
     finally:
         server.close()
 
@@ -161,12 +161,12 @@ def test_a_token_is_read_anew_each_tick(serve, tmp_path):
     prometheus = PrometheusServer(server.url, settings(server.url, prometheus_token_file=str(token)))
     for text in ("first\n", "second\n"):
         token.write_text(text)
-        prometheus.begin()
-        prometheus.ask("up", AT, Deadline.after(PATIENCE_SECONDS))
+        prometheus.reload_credentials()
+        prometheus.instant_query("up", AT, Deadline.after(PATIENCE_SECONDS))
     assert [headers["Authorization"] for _, headers in server.requests] == ["Bearer first", "Bearer second"]
     token.unlink()
     with pytest.raises(Denied, match="--prometheus-token-file"):
-        prometheus.begin()
+        prometheus.reload_credentials()
     prometheus.close()
 
 

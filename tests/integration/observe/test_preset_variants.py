@@ -99,7 +99,7 @@ def test_init_and_replay_read_rewritten_names(url, observe):
     store(url, "collected", "p", VLLM, underscores)
     histories = []
     with closing(PrometheusServer(url, Settings(prometheus_timeout_seconds=PATIENCE_SECONDS))) as server:
-        targets = find_model_servers(lambda query: server.ask(query, NOW, Deadline.after(PATIENCE_SECONDS)))
+        targets = find_model_servers(lambda query: server.instant_query(query, NOW, Deadline.after(PATIENCE_SECONDS)))
         for service in ("plain", "collected"):
             made = observe(service, "vllm", slo={"itl": "50ms"})[0]
             asked = range_queries.build_history_queries(server, made, NOW - 900, NOW)

@@ -24,7 +24,7 @@ def run_init(tmp_path, monkeypatch, capsys):
     def run(fleet, *, overwrite=False):
         monkeypatch.setattr(command.KubeApi, "connect", lambda _settings: None)
         monkeypatch.setattr(command, "read_cluster", lambda *_arguments: ClusterInventory())
-        monkeypatch.setattr(command.PrometheusServer, "begin", lambda _server: None)
+        monkeypatch.setattr(command.PrometheusServer, "reload_credentials", lambda _server: None)
         monkeypatch.setattr(command.discovery, "find_model_servers", lambda _ask: [])
         monkeypatch.setattr(command.discovery, "group_into_services", lambda *_arguments: (fleet, []))
         assert (

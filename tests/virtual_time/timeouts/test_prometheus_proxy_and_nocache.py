@@ -16,7 +16,7 @@ AT = 1_790_000_000.0
 TIMEOUT_SECONDS = 7.0
 EMPTY = Answer(200, {"status": "success", "data": {"resultType": "vector", "result": []}})
 QUERIES = {
-    "instant": lambda prometheus, deadline: prometheus.ask("up", AT, deadline),
+    "instant": lambda prometheus, deadline: prometheus.instant_query("up", AT, deadline),
     "range": lambda prometheus, deadline: prometheus.range("up", AT - 60, AT, 60, deadline),
 }
 
@@ -42,11 +42,11 @@ def count_subclasses(base):
 
 def test_queries_through_a_proxy_create_no_classes_and_share_one_connection(proxied, api, clock, sockets):
     api.handler = lambda _request: EMPTY
-    proxied.ask("up", AT, Deadline.after(60, clock))
+    proxied.instant_query("up", AT, Deadline.after(60, clock))
     gc.collect()
     classes = count_subclasses(HTTPConnectionPool)
     for _ in range(3):
-        proxied.ask("up", AT, Deadline.after(60, clock))
+        proxied.instant_query("up", AT, Deadline.after(60, clock))
     assert count_subclasses(HTTPConnectionPool) == classes
     assert (len(api.requests), len(sockets.connects)) == (4, 1)
 
@@ -55,7 +55,7 @@ def test_queries_through_a_proxy_create_no_classes_and_share_one_connection(prox
 def test_a_stalled_proxy_is_cut_off_at_exactly_the_timeout(proxied, api, clock, how):
     api.script.append(Answer(how=how))
     with pytest.raises(TimedOut):
-        proxied.ask("up", AT, Deadline.after(60, clock))
+        proxied.instant_query("up", AT, Deadline.after(60, clock))
     assert clock.elapsed == TIMEOUT_SECONDS
 
 
@@ -76,6 +76,6 @@ def test_an_invalid_query_does_not_turn_nocache_off(api, clock):
     api.script.extend([rejection, rejection, EMPTY])
     with connect(api.url, clock) as prometheus:
         with pytest.raises(Rejected):
-            prometheus.ask("up{", AT, Deadline.after(60, clock))
-        prometheus.ask("up", AT, Deadline.after(60, clock))
+            prometheus.instant_query("up{", AT, Deadline.after(60, clock))
+        prometheus.instant_query("up", AT, Deadline.after(60, clock))
     assert api.requests[-1].query["nocache"] == "1"

@@ -20,7 +20,7 @@ LIMITS = [
     pytest.param(2.5, 2.5, id="earlier tick deadline"),
 ]
 CALLS = {
-    "query": lambda prometheus, deadline: prometheus.ask("up", AT, deadline),
+    "query": lambda prometheus, deadline: prometheus.instant_query("up", AT, deadline),
     "labels": lambda prometheus, deadline: prometheus.labels("up", AT, deadline),
     "targets": lambda prometheus, deadline: prometheus.targets(deadline),
 }
@@ -34,7 +34,7 @@ def settings(api):
 @pytest.fixture
 def prometheus(api, settings, clock):
     with closing(PrometheusServer(api.url, settings, clock)) as client:
-        client.begin()
+        client.reload_credentials()
         yield client
 
 
@@ -45,7 +45,7 @@ def test_a_stalled_query_ends_at_exactly_its_limit(
 ):
     api.script.append(Answer(how=how))
     with pytest.raises(TimedOut) as raised:
-        prometheus.ask("up", AT, Deadline.after(tick_seconds, clock))
+        prometheus.instant_query("up", AT, Deadline.after(tick_seconds, clock))
     assert clock.elapsed == limit_seconds
     assert raised.value.message == f"{api.url}: no answer within {limit_seconds} s"
     assert (sockets.connects, sockets.reads) == ([limit_seconds], {limit_seconds})

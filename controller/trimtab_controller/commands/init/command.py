@@ -157,9 +157,9 @@ def discover_fleet(
     except ConfigError as error:
         problems.append(str(error))
     server = PrometheusServer(settings.prometheus_url, settings)
-    ask = partial(server.ask, at=at, deadline=deadline)
+    ask = partial(server.instant_query, at=at, deadline=deadline)
     try:
-        server.begin()
+        server.reload_credentials()
         all_targets = discovery.find_model_servers(ask)
     except DependencyError as error:
         ports = read_cluster(kube, (), deadline).prometheus() if kube else []

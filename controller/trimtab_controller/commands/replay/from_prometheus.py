@@ -168,7 +168,7 @@ def _discover_policies(settings: Settings, begins: int, at: int) -> list[LoadedP
     last = min(server.clock.time(), float(at + MINUTE))
     short_history_warning = None
     with suppress(DependencyError):  # discovery below reports the failure, with advice
-        server.begin()
+        server.reload_credentials()
         points = server.range(
             "count(up)", begins + (at - begins) % step, at, step, Deadline.after(TIMEOUT_SECONDS, server.clock)
         )

@@ -204,7 +204,7 @@ def fetch_histories(
             url = (policy.spec.signals.prometheus or settings.prometheus_url).rstrip("/")
             if url not in servers:
                 servers[url] = PrometheusServer(url, settings)
-                servers[url].begin()
+                servers[url].reload_credentials()
             store.add_policy(item)
             if policy.key in scalers:
                 store.add_scaler(policy.key, scalers[policy.key])
