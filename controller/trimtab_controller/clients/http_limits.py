@@ -78,6 +78,7 @@ class CallLimits:
         return _ACTIVE_LIMITS.get()
 
     def __enter__(self) -> Self:
+        """Make these the thread's active limits, and start the timer."""
         self._token = _ACTIVE_LIMITS.set(self)
         self._timer = self._clock.call_later(self.seconds, self._expire)
         return self
@@ -85,6 +86,7 @@ class CallLimits:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Deactivate the limits, and cancel the timer."""
         _ACTIVE_LIMITS.reset(self._token)
         self._finish()
 

@@ -119,7 +119,7 @@ class KubeApi:
                 load.load_incluster_config(client_configuration=configuration)
             else:
                 may_block = load_kubeconfig(settings.kubeconfig, configuration, timeout_seconds)
-        except Exception as error:  # the loaders raise whatever the file makes them stumble on
+        except Exception as error:  # a malformed file can raise anything
             raise ConfigError(_credentials_error_message(settings, error)) from error
         return cls(client.ApiClient(configuration), timeout_seconds=timeout_seconds, credentials_may_block=may_block)
 

@@ -158,7 +158,7 @@ def translate_redis_error(error: Exception) -> DependencyError:
     if message.startswith("a password is required"):
         return Denied(SYSTEM, "a password is required; give --redis-password-file")
     code = message.partition(" ")[0].rstrip(":,.")
-    if message.startswith("Error running script"):  # Redis before 7 has the code of what failed within
+    if message.startswith("Error running script"):  # Redis before 7 embeds the error code in the text
         code = next((word[1:] for word in message.split() if word.startswith("-") and word[1:].isupper()), code)
     if isinstance(error, exceptions.TimeoutError | TimeoutError):
         return TimedOut(SYSTEM, "no answer in time")

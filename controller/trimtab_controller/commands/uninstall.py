@@ -107,7 +107,7 @@ def _await_stop(kube: KubeApi, installation: str, deadline: Deadline) -> None:
         if running:
             raise ConfigError(f"Trimtab still runs in {installation} ({running[0]}): first `kubectl delete -k FOLDER`")
         deadline.clock.sleep(1.0)
-    with contextlib.suppress(NotFound):  # one outside the cluster has no pod there
+    with contextlib.suppress(NotFound):  # a controller outside the cluster has a Lease but no pod
         lease_spec = (
             kube.get(resource_path(lease.API, "leases", installation, lease.NAME), deadline=deadline).get("spec") or {}
         )
@@ -162,6 +162,7 @@ class _Handover:
     dry_run: bool
 
     def __post_init__(self) -> None:
+        """Create the writers for autoscalers and for workloads that were scaled to zero."""
         self._hpas = HpaWriter(self.kube)
         self._sleep = SleepWriter(self.kube, self._hpas, self.installation)
 

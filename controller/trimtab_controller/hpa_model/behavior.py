@@ -175,7 +175,7 @@ def _rate_limit(direction: Direction, history: History, current: int, at: float,
             allowed.append(start + sign * policy.value)
         else:
             exact = start * (1 + sign * policy.value / 100)
-            # Up is rounded up, or one replica could never become two; down is cut, likewise.
+            # Round away from the current count, or a small fleet could never change.
             allowed.append(ceil(exact) if sign > 0 else int(exact))
     farthest = (direction.select is Select.MAX) == (sign > 0)
     return max(allowed) if farthest else min(allowed)

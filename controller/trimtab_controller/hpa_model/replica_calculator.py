@@ -145,7 +145,7 @@ def propose(
             existing = replicas.status
             if existing > 0 and allowed.within(usage / (target * existing)):
                 return existing
-            # Nothing shared by none is not a number, and such a ratio is in no tolerance.
+            # With zero replicas the ratio is undefined, so the tolerance does not apply.
             return min(ceil(usage / target), MAX_INT32)
 
 
@@ -177,7 +177,7 @@ def _replicas_for_ratio(ratio: float, pods: Sequence[Pod], current: int, toleran
     return min(ceil(ratio * ready), MAX_INT32)
 
 
-def _replicas_for_pod_metric(  # noqa: PLR0911 - the controller's own questions, one return each
+def _replicas_for_pod_metric(  # noqa: PLR0911 - mirrors the controller's checks
     metric: Utilization | PodsAverage,
     read: Mapping[str, PodMetric],
     pods: Sequence[Pod],
@@ -191,7 +191,7 @@ def _replicas_for_pod_metric(  # noqa: PLR0911 - the controller's own questions,
     if not pods:
         return Failed("no pods returned by selector")
     counted, unready, missing = _classify_pods(pods, read, metric.resource, timing, at)
-    # Numbers of a pod that the controller does not know (yet) stay among the others.
+    # Like the controller, keep the metrics of pods that are not in the pod list.
     known = {p.name for p in pods}
     used = {p.name: read[p.name].value_milli for p in counted}
     used |= {name: m.value_milli for name, m in read.items() if name not in known}

@@ -92,7 +92,7 @@ def sync(
     if current == 0 and not _can_scale_from_zero(hpa, history, config):
         return SyncResult(0, rescaled=False, active="ScalingDisabled"), history
     if current > 0 and not hpa.min_replicas <= current <= hpa.max_replicas:
-        # maxReplicas is asked first.
+        # The controller checks maxReplicas first.
         desired = hpa.max_replicas if current > hpa.max_replicas else hpa.min_replicas
         result = SyncResult(desired, rescaled=True, bypassed=True, able="SucceededRescale")
         return result, history.rescaled(hpa.behavior, current, desired, at)

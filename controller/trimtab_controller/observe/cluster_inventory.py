@@ -122,7 +122,7 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
             )
             if cluster.workloads[pod_key][0] == "Job":
                 cluster.no_traffic_reasons[pod_key] = "it is a batch Job, which serves no clients"
-        for scaler in KINDS.values():  # in this order, as KEDA makes an HPA for each ScaledObject
+        for scaler in KINDS.values():  # later kinds override the HPAs that they generate
             path = resource_path(scaler.api, scaler.plural, namespace)
             for live in filter(None, parse_autoscaler_list(items(path), scaler)):
                 spec = live.spec

@@ -267,7 +267,7 @@ def build_instances(
 def warn_disallowed_addresses(policy: LoadPolicy, metrics: PolicyMetrics, instances: Iterable[Instance]) -> str | None:
     """Return a warning about instances that were dropped because their address is not allowed, or None."""
     dropped = sorted(metrics.names() - {instance.name for instance in instances})
-    if not dropped or (is_keyed_by_pod(policy) and not policy.spec.instances.allow):  # else they are pods that are gone
+    if not dropped or (is_keyed_by_pod(policy) and not policy.spec.instances.allow):  # the rest are deleted pods
         return None
     where = "in instances.allow" if policy.spec.instances.allow else "a pod's; list other addresses in instances.allow"
     return f"{len(dropped)} instances left out, such as {dropped[0]}: their address is not {where}"
@@ -292,7 +292,7 @@ def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeVie
     scaling = policy.spec.scaling
     if scaling is None or SERVICE_LABEL in policy.spec.instances.selector:
         return None
-    # A pod that is gone is seen for a scrape, and some stores show its series for minutes.
+    # Ignore deleted pods, whose series linger for a scrape interval or, in some stores, for minutes.
     since = at - 1.5 * (metrics.every or DEFAULT_SCRAPE_INTERVAL_SECONDS)
     others = {
         name for name in instances_outside_workload(policy, metrics, kube) if (metrics.newest(name) or 0.0) >= since

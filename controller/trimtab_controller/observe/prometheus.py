@@ -215,6 +215,7 @@ class PrometheusServer:
         seconds = deadline.cap(self._settings.prometheus_timeout_seconds)
 
         def query_once(options: Mapping[str, str], timeout: float) -> QueryResult[R]:
+            """Send the instant query once, with the given extra parameters and timeout."""
             params = {"time": f"{at:.3f}", **options}
             return self._parse_instant_result(
                 labels, self._client.custom_query(query, params, timeout), self._document()
@@ -233,6 +234,7 @@ class PrometheusServer:
         begin, end = (datetime.fromtimestamp(at, UTC) for at in (since, until))
 
         def query_once(options: Mapping[str, str], timeout: float) -> tuple[tuple[float, float], ...]:
+            """Send the range query once, with the given extra parameters and timeout."""
             series = self._client.custom_query_range(query, begin, end, f"{step:.0f}", dict(options), timeout)
             return _parse_range_points(series, self._document())
 
@@ -262,6 +264,7 @@ class PrometheusServer:
         deadline = Deadline.after(seconds, self.clock)
 
         def attempt(timeout: float, **options: str) -> A:
+            """Run the query within the limits, passing the server a slightly shorter timeout."""
             options["timeout"] = _server_side_timeout(timeout)
             return self._call_with_limits(lambda: query_once(options, timeout), timeout)
 

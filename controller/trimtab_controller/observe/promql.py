@@ -152,9 +152,7 @@ def signal_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Signa
     templates |= {signal: (query, None) for signal, query in signals.custom().items()}
     excluded = signals.disabled() | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
     scaling = policy.spec.scaling
-    if scaling is None or (
-        scaling.demand is None and not policy.spec.spins
-    ):  # it is on by default where CPU says nothing
+    if scaling is None or (scaling.demand is None and not policy.spec.spins):  # demand is the default for LLMs
         excluded |= DEMAND_SIGNALS
     templates = {signal: entry for signal, entry in templates.items() if signal not in excluded}
     signal_queries = [SignalQuery(policy, signal, query, source) for signal, (query, source) in templates.items()]
@@ -285,7 +283,7 @@ def _group_by_labels(signal_query: SignalQuery) -> tuple[str, ...]:
     if isinstance(signal_query.what, ScrapeInfo):
         labels.update(template_labels(instances.endpoint))
         if "pod_ip" in labels:
-            labels.add("instance")  # its host, where Kubernetes is not asked
+            labels.add("instance")  # provides the host without Kubernetes
         if signal_query.preset is not None:
             labels.add(MODEL_LABEL)
     return tuple(sorted(labels))

@@ -179,7 +179,7 @@ class QueryRunner:
             late = TimedOut(SYSTEM, f"{self.server.url}: no time left in the tick")
             self.down = (
                 self._consecutive_errors[-1] if self._consecutive_errors and not self.answered else late
-            )  # what took the time
+            )  # the real cause
             raise self.down
         try:
             result = call()

@@ -125,7 +125,7 @@ def build_history_queries(
     for metric in ("up", *(_first_required(preset, spellings_of(preset.name)) if preset else ())):
         seen = seen or f"{metric}{{{selector}}}"
         step = max(5 * MINUTE, (until - since) // 5000 // MINUTE * MINUTE)
-        begin = until - (until - since) // step * step  # so that the end is one of the instants
+        begin = until - (until - since) // step * step  # align the steps with `until`
         points = server.range(
             f"count({metric}{{{selector}}})", begin, until, step, Deadline.after(MAX_TIMEOUT_SECONDS, server.clock)
         )
@@ -168,7 +168,7 @@ def build_history_queries(
         queries_for_window(window),
         lambda seconds: queries_for_window(
             seconds + PRESENCE_INTERVALS * scrape_interval
-        ),  # a longer one begins with the last scrape before it
+        ),  # include the last scrape before the window
         max(1, int(window) // MINUTE),
         _duplicate_scrapes_query(required[0], selector, duplicate_scrape_labels(policy, labels))
         if len(required) == 1
@@ -221,7 +221,7 @@ def read_history(server: PrometheusServer, history_queries: HistoryQueries, sinc
     running = columns[Column.RUNNING]
     margin = MINUTE * MAX_GAP_MINUTES
     for edge, at in ((0, since), (len(rate) - 1, until)):
-        if isnan(rate[edge]) and not isnan(running[edge]):  # a gap that goes on outside, as over midnight
+        if isnan(rate[edge]) and not isnan(running[edge]):  # the gap crosses the period's edge
             neighborhood = _read_columns(server, history_queries, at - margin, at + margin)
             for minute in range(max(edge - MAX_GAP_MINUTES, 0), min(edge + MAX_GAP_MINUTES + 1, len(rate))):
                 for column in (COUNTER_COLUMNS | {Column.SERVING}) & columns.keys() if isnan(rate[minute]) else ():
@@ -312,7 +312,7 @@ def _read_in_chunks(
 ) -> None:
     """Fill `values` with a query's per-minute results, halving the chunk size when the server is slow or refuses."""
     step_seconds = MINUTE * (history_queries.window if column in HISTOGRAM_COLUMNS else STEP_MINUTES.get(column, 1))
-    filled = len(values) - 1 if column is Column.GPUS else 0  # the last one counts
+    filled = len(values) - 1 if column is Column.GPUS else 0  # only the latest GPU count is used
     while filled < len(values) and not history_queries.patience.expired():
         span = min(history_queries.spans.get(column, MAX_CHUNK_MINUTES), len(values) - filled)
         begin = since + MINUTE * filled
@@ -322,7 +322,7 @@ def _read_in_chunks(
             limit = Deadline.after(
                 history_queries.patience.cap(MAX_TIMEOUT_SECONDS if smallest else CHUNK_TIMEOUT_SECONDS), server.clock
             )
-            # At the same instants however long the pieces are. Each covers the minutes that end with it.
+            # Align to the step, so that results do not depend on the chunk size. A point covers the minutes before it.
             first, last = (-(-(begin + MINUTE * n) // step_seconds) * step_seconds for n in (0, span - 1))
             points = server.range(query, first, last, step_seconds, limit)
         except (Rejected, TimedOut):
@@ -383,7 +383,7 @@ class _HistoryQueryBuilder:
         answered = " > 0" if self.seen.startswith("up{") else ""
         running = f"count(group by ({key}) ({recent}))"
         up = f"count(max by ({key}) ({recent}) > 0)" if answered else running
-        # A millisecond less, as a range of Prometheus 2 takes in both of its ends.
+        # One millisecond less, because ranges in Prometheus 2 include both ends.
         last_round = f"count(group by ({key}) (last_over_time({self.seen}[{duration(interval - 0.001)}])))"
         instance_filter = f"and on ({key}) group by ({key}) ({recent})"
         window = self.policy.spec.signals.window

@@ -276,7 +276,7 @@ def _queue_with_due(reply: object) -> Reading[QueueView]:
     """Parse a queue inspection reply into a view that separates deferred jobs from the immediate backlog."""
     try:
         inspection = parse_inspection(reply)
-    except QueueError as error:  # workers write there
+    except QueueError as error:  # workers can write arbitrary data there
         return Unknown(str(error))
     due = tuple(DueWork(step.at, step.requests) for step in inspection.due)
     count = inspection.counters

@@ -138,7 +138,7 @@ def use_native_histograms(template: str, histograms: frozenset[str]) -> str:
     """Rewrite a query's `_bucket`, `_sum` and `_count` series into their native histogram equivalents."""
     for name in histograms:
         escaped = re.escape(name)
-        # There is no largest of histograms, and twice as many observations have the same quantiles.
+        # `max` does not work on native histograms. `sum` is safe, since duplicates do not change quantiles.
         template = re.sub(rf"max (without \([^)]*\) \(rate\({escaped})_bucket\b", r"sum \1", template)
         template = re.sub(rf"\b{escaped}_bucket\b", name, template)
         sums = rf"\brate\({escaped}_(sum|count)(\{{[^}}]*\}}\[\$window\])\)"

@@ -135,7 +135,7 @@ def new_label_cache(batch: BatchedQuery) -> LabelCache[SeriesLabels]:
     found_by = batch.labels
     key = batch.key
     places = dict[_PolicyLabels, _PolicyLabels]()
-    # An answer to a policy's own query must fit by all of its labels.
+    # Results of unbatched queries keep all labels, to be checked against the selector.
     used = () if batch.join is Join.ASKED else (*found_by, key)
 
     def row(labels: Labels) -> SeriesLabels:
@@ -358,7 +358,7 @@ def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: st
         metric for metric in metrics.missing if value is None or metric.removesuffix("_count") in signal_query.template
     ]
     if signal_query.preset is not None and lacks:
-        cause = metrics.cause or metrics.near  # what else may be wrong is said once, not of each signal
+        cause = metrics.cause or metrics.near  # generic hints are reported once, not per signal
         return Absent(
             missing_metrics_message(policy, metrics) if cause else f"{', '.join(metrics.missing)} has no series"
         )
@@ -379,7 +379,7 @@ def _absence_reason(signal_query: SignalQuery, metrics: PolicyMetrics, name: str
         return "its target is down, `up` is 0"
     if reason := metrics.cause or metrics.near:
         return f"no series for {selector_text(signal_query.policy)}: {reason}"
-    # What a preset reads of other programs, as of the kubelet, is said in its notes.
+    # Metrics from other exporters, such as the kubelet, are covered by the preset's notes.
     metric = (
         first_metric_name(signal_query.template)
         if signal_query.preset is not None and "$selector" in signal_query.template
@@ -397,7 +397,7 @@ def _sample_with_age(
         return classify_sample(value, at - newest, fresh_for_seconds=fresh_for)
     if metrics.age_unknown:
         return classify_sample(value, 0.0, fresh_for_seconds=fresh_for)
-    # A rate outlives its target, so a value whose age nothing tells is as old as an answer can be.
+    # A rate outlives its target, so assume the worst for a value without a timestamp.
     oldest = max(LOOKBACK_SECONDS, 2 * policy.spec.signals.window, fresh_for + 1)
     return classify_sample(value, oldest, fresh_for_seconds=fresh_for)
 

@@ -231,7 +231,7 @@ class _ServerReader:
         )
         for key in undated if runner.down is None else ():
             self._note_unknown_age(runner, signal_queries[key])
-        # What is missing from a partial answer may well be there.
+        # A partial result does not prove that a metric is missing.
         answered = [key for key in signal_queries if runner.metrics[key].problem is None]
         gaps = {key: _absent_of_preset(signal_queries[key], runner.metrics[key]) for key in answered}
         unverified = [
@@ -301,7 +301,7 @@ class _ServerReader:
                 selector_hint = (
                     suggest_selector_fix(policy, runner.run_diagnostic) if not reason and not metrics.names() else ""
                 )
-            # Nothing found may be a scrape that failed or is yet to come, or a query without an answer.
+            # An inconclusive diagnosis may be due to a failed scrape or query, so retry it with backoff.
             pause = (
                 DIAGNOSIS_TTL_SECONDS
                 if reason

@@ -101,7 +101,7 @@ def _is_ignored(entry: os.DirEntry[str]) -> bool:
 def _read_file(path: Path, name: str) -> PolicyFile:
     """Read a regular file up to just over the size limit; return an entry with an error if that fails."""
     try:
-        # Asked before opening: opening a pipe would wait for its writer.
+        # Check first, because opening a pipe would block.
         if not stat.S_ISREG(path.stat().st_mode):
             return _failed_file(name, "not a regular file")
         with path.open("rb") as file:

@@ -67,6 +67,7 @@ def at_least(min_seconds: float) -> Callable[[float], float]:
     """Build a validator that rejects durations shorter than the given number of seconds."""
 
     def check(seconds: float) -> float:
+        """Return the duration, or raise `ValueError` if it is below the minimum."""
         if seconds < min_seconds:
             raise ValueError(f"must be at least {duration_text(min_seconds)}")
         return seconds
@@ -78,6 +79,7 @@ def at_most(max_seconds: float) -> Callable[[float], float]:
     """Build a validator that rejects durations longer than the given number of seconds."""
 
     def check(seconds: float) -> float:
+        """Return the duration, or raise `ValueError` if it is above the maximum."""
         if seconds > max_seconds:
             raise ValueError(f"must be at most {duration_text(max_seconds)}")
         return seconds

@@ -165,6 +165,7 @@ def _with_suggestions(pattern: str, *usual: str) -> Callable[[dict[str, Any]], N
     """Build a JSON Schema hook that makes editors suggest common values while accepting any that match `pattern`."""
 
     def extend(field: dict[str, Any]) -> None:
+        """Replace a field's JSON Schema type with a choice between the suggested values and the pattern."""
         field.pop("pattern", None)
         if field.pop("type", None):
             field["anyOf"] = [{"type": "string", "enum": list(usual)}, {"type": "string", "pattern": pattern}]

@@ -241,7 +241,7 @@ class Scaling(Section):
         """The range in which minReplicas may be adjusted. A plain number may be raised up to maxReplicas."""
         if isinstance(self.minReplicas, ReplicaRange):
             return Bound(self.minReplicas.from_, self.minReplicas.to)
-        least = max(self.minReplicas, 1)  # no HPA may have 0: `idleAfter` goes past it
+        least = max(self.minReplicas, 1)  # scale to zero bypasses the HPA, whose minimum is 1
         return Bound(least, max(least, self.max.ceiling))
 
     @property

@@ -120,7 +120,7 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
     target = None
     moves = tuple[tuple[float, str], ...]()
     if capacity is not None:
-        if not past.known(Column.CPU) and not policy.spec.spins:  # servers of LLMs spin, and nothing goes by their CPU
+        if not past.known(Column.CPU) and not policy.spec.spins:  # LLM servers never scale on CPU
             minutes = zip(history.load, history.ready, strict=True)
             utilization = tuple(load / max(ready, 1.0) / capacity.per_second for load, ready in minutes)
             history = replace(

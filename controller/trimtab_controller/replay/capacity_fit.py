@@ -97,7 +97,7 @@ class Capacity:
         """
         if not self.reached:
             return self.rps_at_half_breach
-        if self.backlog_tolerance_seconds:  # single minutes with more even out
+        if self.backlog_tolerance_seconds:  # the tolerated backlog absorbs short peaks
             return self.rps_at_half_breach
         return self.rps_at_half_breach * (
             1.0 - min(self.spread, TYPICAL_SPREAD) * log(1.0 / SAFE_VIOLATION_PROBABILITY - 1.0)
@@ -180,11 +180,9 @@ class Backlog:
             return None
         capacity_rps = capacity.rps_at_half_breach if capacity.reached else capacity.proven_rps(serving)
         backlog_seconds = (self.left + load / capacity_rps * MINUTE) / serving - MINUTE
-        if not capacity.reached:  # what came beyond may have piled up
+        if not capacity.reached:  # load above the observed maximum may have built up a backlog
             self.left = max(0.0, backlog_seconds) * serving
-            return (
-                None if backlog_seconds > LOAD_TOLERANCE_RATIO * MINUTE else 0.0
-            )  # it was a mean: single minutes had more
+            return None if backlog_seconds > LOAD_TOLERANCE_RATIO * MINUTE else 0.0  # the observed load was a mean
         self.left = (
             min(max(0.0, backlog_seconds), capacity.backlog_tolerance_seconds + capacity.backlog_cap_seconds) * serving
         )
@@ -314,7 +312,7 @@ def _count_mispredictions(observations: Observations, capacity: Capacity, max_co
         if isnan(load):
             continue
         backlog_seconds += load * seconds_per_rps - MINUTE
-        if (backlog_seconds <= tolerance) is violated:  # told wrong; never so where `broke` is None
+        if (backlog_seconds <= tolerance) is violated:  # a misprediction; never true for None
             wrong += 1
             if wrong >= max_count:
                 break

@@ -39,7 +39,7 @@ def to_hpa_metric(trigger: Trigger) -> AverageValue | Value:
 
 def _replica_value(replica_metrics: ReplicaMetrics, quantity: str) -> float | None:
     """Return one replica's request rate, running requests, waiting requests or CPU percent; None if unknown."""
-    if quantity == IN_FLIGHT:  # of them, those that run
+    if quantity == IN_FLIGHT:  # running requests exclude the queued ones
         return (
             None if replica_metrics.inside is None else max(0.0, replica_metrics.inside - (replica_metrics.wait or 0.0))
         )

@@ -51,7 +51,7 @@ class PolicyScaler:
         replica_model: ReplicaModel,
         autoscaler: HpaView | None = None,
     ) -> None:
-        # The rules are those that its preset leads to.
+        # `rules` already includes the preset's defaults.
         signals = policy.spec.signals.model_copy(update={"preset": None})
         scaling_only = {
             "scaling": rules,

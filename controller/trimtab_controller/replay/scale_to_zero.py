@@ -54,7 +54,7 @@ def estimate_scale_to_zero(history: Timeline, run: Run, rules: Scaling, warm_up:
         if startup_seconds_left > 0.0 and known:
             waited += load * min(startup_seconds_left, MINUTE)
             startup_seconds_left -= MINUTE
-        # While it sleeps, a gap in the figures is no request.
+        # A gap in the data does not wake a service that is at zero.
         idle_minutes = (
             idle_minutes + 1 if idle else idle_minutes if not known and idle_minutes * MINUTE >= idle_after else 0
         )

@@ -63,6 +63,7 @@ class Timeline:
     failed: tuple[float, ...] = ()
 
     def __len__(self) -> int:
+        """Return the number of minutes."""
         return len(self.load)
 
     def part(self, first: int, last: int) -> Timeline:
@@ -128,7 +129,7 @@ def warm_up_seconds(history: Timeline) -> float | None:
     """Return the median time from a scale-up until its replicas were ready; None if none was observed."""
     durations = []
     for minute, (before, after) in enumerate(pairwise(history.ran), 1):
-        half = (before + after) / 2.0  # of many that start together, the last one is later than usual
+        half = (before + after) / 2.0  # wait for half of the new replicas, as the last is an outlier
         if not after > before or history.ready[minute] >= half:
             continue
         for later in range(minute + 1, len(history)):
@@ -162,7 +163,7 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     worst_ratios = []
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
-        # Servers that hang finish nothing either.
+        # A zero rate with requests in flight means hung servers, not idle ones.
         idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
         worst = max(ratios, default=0.0 if idle else nan)
         partial = rate > 0.0 and any(isnan(column[minute]) for column in filled)
@@ -183,11 +184,11 @@ def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[f
         if after != before and not isnan(after - before + rate[minute]):
             arrivals[minute] = max(0.0, arrivals[minute] + (after - before) / MINUTE)
             queue_jumps += [minute] * (abs(after - before) > LARGE_QUEUE_CHANGE_RATIO * MINUTE * rate[minute])
-    # The rate covers more time than the step of the queue: where a long queue has gone, the two do not meet.
+    # The rate's window is longer than the queue's step, so smooth the minutes in which the queue jumped.
     smooth = {minute: median(arrivals[minute - 1 : minute + 2]) for minute in queue_jumps}
     for minute, value in smooth.items():
         arrivals[minute] = arrivals[minute] if isnan(value) else value
-    # What the servers had begun by then ends in the next minutes, and did not come in them.
+    # Requests from a drained queue finish in the following minutes, and must not count as new arrivals.
     for minute in (
         minute for minute in queue_jumps if waiting[minute] < waiting[minute - 1] and minute + 1 not in smooth
     ):
@@ -196,7 +197,7 @@ def _arrival_rates(past: MetricHistory, failed: Sequence[float]) -> tuple[list[f
             arrivals[minute + 1 : last] = (
                 min(one, max(arrivals[minute], arrivals[last])) for one in arrivals[minute + 1 : last]
             )
-    # Only minutes that have all three: a counter may have had another name.
+    # Use only minutes with requests, input tokens and output tokens, since a counter may have been renamed.
     served = (total if isnan(share) else total * (1.0 - share) for total, share in zip(rate, failed, strict=True))
     prompts = past.column(Column.PROMPT) if past.known(Column.PROMPT) else [0.0] * len(rate)
     each = enumerate(zip(served, prompts, past.column(Column.ANSWER), strict=True))

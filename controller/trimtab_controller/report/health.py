@@ -33,6 +33,7 @@ class Health:
     """A warning that the policies do not fit into one tick; empty if they do."""
 
     def __post_init__(self) -> None:
+        """Start the liveness timer."""
         self.last_tick = self.clock.monotonic()
 
     def tick_done(self, policies: int, asked: Iterable[str], failed: Iterable[str]) -> None:

@@ -47,6 +47,7 @@ class TickReporter:
     problems: ProblemLog = field(init=False)
 
     def __post_init__(self) -> None:
+        """Create the problem log."""
         self.problems = ProblemLog(self.log)
 
     def explain(self, tick: TickReport) -> None:
@@ -134,7 +135,7 @@ def _write_problems(outcomes: tuple[Outcome, ...], read: frozenset[str]) -> list
     problems = []
     for system, policies in failed.items():
         if system in served or (system == "Kubernetes" and system in read):
-            # What is written for all of them together has no policy.
+            # A write on behalf of all policies has an empty policy key.
             same = Counter(detail for policy, detail in policies.items() if policy)
             problems += [Problem(system, d, policy=p) for p, d in policies.items() if same[d] < MIN_POLICIES_TO_GROUP]
             shared = {

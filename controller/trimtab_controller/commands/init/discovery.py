@@ -103,7 +103,7 @@ def find_model_servers(run_query: RunQuery) -> list[ModelServer]:
         for preset in presets
         if preset.name in PROXIED_PRESETS or ("kubernetes" in preset.extends and preset.port)
     ]
-    # Servers of LLMs have general HTTP metrics too: what says most of a server comes first.
+    # LLM servers also export generic HTTP metrics, so try the most specific presets first.
     first = {name: place for place, name in enumerate(PROXIED_PRESETS)}
     presets.sort(
         key=lambda preset: (first.get(preset.name, len(first)), Signal.CPU in preset.queries, -len(preset.requires))
@@ -117,7 +117,7 @@ def find_model_servers(run_query: RunQuery) -> list[ModelServer]:
         places |= models.keys()
         if models:
             either = " or ".join(_recent_series_queries(preset.requires[0]))
-            # The age of the newest sample just before the next one: the scrape interval, also of a target that is new.
+            # The maximum age of the newest sample is the scrape interval. This works for new targets too.
             age = "time() - timestamp(up)"
             every = f"(max_over_time(({age})[5m:1s]) or {age}) and up and on ({_TARGET_IDENTITY_LABELS}) ({either})"
             targets = ((series, models.get(_target_identity(series.labels))) for series in run_query(every).series)
@@ -231,7 +231,7 @@ def _skip_reason(service: DiscoveredService, *, alone: bool, models: Sequence[Se
     """Return why no policy can be written for a service, such as an ambiguous selector; None if one can."""
     if why := PROXIED_PRESETS.get(service.target.preset.name):
         return why
-    if service.scaler is not None:  # Kubernetes tells its pods, by the workload that is scaled
+    if service.scaler is not None:  # the scaled workload identifies its pods
         return None
     if len(models) > 1:
         names = ", ".join(sorted({name for part in models for target in part for name in target.models}))

@@ -42,10 +42,10 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
     p95_seconds = service.p95_seconds
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     scrape_seconds = round_scrape_interval(target.every)
-    if p95_seconds is None or math.isnan(p95_seconds):  # where CPU says nothing, it is a server of LLMs
+    if p95_seconds is None or math.isnan(p95_seconds):  # presets without a CPU signal are LLM servers
         targets = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
         why = "its latency is not measured" if p95_seconds is None else "there were no requests in the last hour"
-    elif service.tokens:  # the response time of an LLM is as long as its answer
+    elif service.tokens:  # an LLM's latency depends on its output length
         targets = {str(signal): _suggest_slo_seconds(seconds) for signal, seconds in service.tokens.items()}
         times = " and ".join(f"{signal} {seconds:.2g} s" for signal, seconds in service.tokens.items())
         why = f"95 % took up to {times} in the last hour"

@@ -212,7 +212,7 @@ def fetch_histories(
                 queries = build_history_queries(
                     servers[url], policy, since, until, by_cpu=_scales_on_cpu(scalers.get(policy.key))
                 )
-            except NotFound as error:  # another service may well have a past
+            except NotFound as error:  # the other services may still have history
                 yield BacktestInput(
                     policy,
                     MetricHistory(policy.key, since),
