@@ -1,4 +1,4 @@
-"""Composition root: the one module that knows all the others. Builds the loop, turns it, stops it."""
+"""The composition root: build the controller from its parts, run it, and stop it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from trimtab_controller.act.policy_backup import PolicyBackup
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.clients.redis import connect as connect_redis
-from trimtab_controller.decide.tick_budget import TickLoad
+from trimtab_controller.decide.tick_budget import TickBudget
 from trimtab_controller.election.lease import LeaseLeader
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.election.sharding import ShardingLeader
@@ -59,24 +59,28 @@ TICK_SHARE = 0.9
 """A tick ends within this share of the interval, so that the next one starts on time."""
 
 REDIS_SHARE = 0.25
-"""One Redis command may take this share of the interval: one that hangs is waited for twice a tick, and the next one must start on time."""
+"""The share of the interval that one Redis command may take. A tick can wait for two, and must still end on time."""
 
-LIMIT_SECONDS, LIMIT_TURN_SECONDS, LIMIT_REDIS_SECONDS = 1.0, 0.8, 0.25
-"""How often an adaptive limit may move; a turn ends within the second, one Redis command within the third."""
+LIMIT_SECONDS = 1.0
+"""The interval of the per-second limiter."""
+LIMIT_TURN_SECONDS = 0.8
+"""The deadline of one of its runs."""
+LIMIT_REDIS_SECONDS = 0.25
+"""The timeout of one of its Redis commands."""
 
 SHUTDOWN_WRITE_SECONDS = 5.0
-"""On a stop, for queues that let no limit expire (`Actor.before_stop`)."""
+"""The time allowed at shutdown for resetting external queues whose limit does not expire."""
 
 DUE_SLACK_SECONDS = 0.5
 """A policy is due this much before its interval is over: a tick that starts a little early must not skip it."""
 
 GC_YOUNG_THRESHOLD = 100_000
-"""New containers between two looks of Python's cycle collector; a small fleet's process reaches that after many ticks."""
+"""Allocations between two runs of the cycle collector. A small fleet reaches this only after many ticks."""
 
 
 @dataclass(slots=True)
 class App:
-    """One process: its settings, policies, clients, loop, and what it reports."""
+    """One controller process: its settings, policies, clients, control loop and reporting."""
 
     settings: Settings
     store: PolicyStore
@@ -88,15 +92,15 @@ class App:
     log: FilteringBoundLogger
     clock: Clock
     limits: LimitLoop | None = None
-    clockwork: TickScheduler | None = None
+    scheduler: TickScheduler | None = None
     restorer: Restorer | None = None
     last_good: PolicyBackup | None = None
     bounds_watch: BoundsWatch | None = None
     forget: tuple[Callable[[Collection[str]], None], ...] = ()
-    """Each drops what a part remembers of other policies than these."""
-    load: TickLoad = field(default_factory=TickLoad)
+    """Callbacks that each make one component drop its state of all policies except the given ones."""
+    load: TickBudget = field(default_factory=TickBudget)
     policies: Sequence[LoadPolicy] = field(init=False)
-    """Those that this replica looks after: all, unless it shares them with others."""
+    """The policies that this replica handles: all of them, unless they are sharded."""
     _ticked_at: dict[str, float] = field(default_factory=dict)
     _early: frozenset[str] = frozenset()
     """The policies that are due now, whatever their interval."""
@@ -107,13 +111,13 @@ class App:
         self.policies = self.store.policies
 
     def once(self, policies: Sequence[LoadPolicy]) -> TickReport:
-        """One tick over these policies, however recently they had one; as patient as all its calls together."""
+        """Run a single tick over these policies, whether or not they are due, and return its report."""
         self._report_policy_faults(self.store.current)
         patience = self.settings.prometheus_timeout_seconds + self.settings.kubernetes_timeout_seconds
         return self.loop.tick(policies, Deadline.after(2.0 * patience, self.clock))
 
     def run(self) -> None:
-        """Turn the loop until SIGTERM or SIGINT; the running tick is finished first.
+        """Serve HTTP and run the control loop until SIGTERM or SIGINT. A running tick is finished first.
 
         Raises:
             TrimtabError: the port is taken.
@@ -121,6 +125,7 @@ class App:
         stop = self.clock.event()
 
         def on_signal(number: int, _frame: FrameType | None) -> None:
+            """Log the signal, and ask the control loop to stop."""
             self.log.info("stopping", signal=signal.Signals(number).name)
             stop.set()
 
@@ -144,17 +149,17 @@ class App:
     def run_until(self, stop: threading.Event) -> None:
         """Compete for leadership and run scheduled ticks until `stop` is set, then hand over cleanly."""
         self.loop.leader.start()
-        self.clockwork = TickScheduler(self.tick, shortest_interval(self.policies), self._on_tick_missed, self.clock)
-        self.loop.now = self.clockwork.at
+        self.scheduler = TickScheduler(self.tick, shortest_interval(self.policies), self._on_tick_missed, self.clock)
+        self.loop.now = self.scheduler.at
         if self.limits:
-            self.clockwork.add_limiter_job(self.turn, LIMIT_SECONDS, self._on_limiter_run_missed)
-            self.clockwork.set_limiter_running(on=any(map(_needs_limiter, self.policies)))
-        self.clockwork.run(stop)
+            self.scheduler.add_limiter_job(self.turn, LIMIT_SECONDS, self._on_limiter_run_missed)
+            self.scheduler.set_limiter_running(on=any(map(_needs_limiter, self.policies)))
+        self.scheduler.run(stop)
         self._before_stop()
         self.loop.leader.stop()
 
     def tick(self) -> None:
-        """One turn: take up changed policies, then tick those that are due."""
+        """Reload changed policies, run a tick over those that are due, and do the periodic housekeeping."""
         started = self.clock.monotonic()
         self._reload()
         policies = self.policies
@@ -169,7 +174,7 @@ class App:
             cpu = self.clock.cpu_time()
             with _garbage_collector_paused():
                 report = self.loop.tick(due, deadline)
-            if self.bounds_watch and self.clockwork:  # ticks that are driven by hand start no threads
+            if self.bounds_watch and self.scheduler:  # ticks that are driven by hand start no threads
                 self.bounds_watch.update(due, report)
             self._report_tick_budget(
                 report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3)
@@ -184,6 +189,7 @@ class App:
         self.metrics.duration.observe(self.clock.monotonic() - started)
 
     def _before_stop(self) -> None:
+        """Reset external queues to their default limit before shutting down, if this replica leads."""
         fence = self.loop.leader.fence()
         if self.loop.actor is None or fence is None:
             return
@@ -193,24 +199,25 @@ class App:
             self.log.info("parting", policy=outcome.policy, result=outcome.result.value, message=outcome.detail)
 
     def turn(self) -> None:
-        """Move the adaptive limits of the policies that are in force, and see who waits for a service that sleeps."""
+        """Run the per-second limiter once, and check whether callers wait for a sleeping service."""
         deadline = Deadline.after(LIMIT_TURN_SECONDS, self.clock)
         if self.limits:
             self.limits.turn(self.policies, deadline)
             if self.limits.watch:
-                self.limits.watch.set_limiter_running(self.policies, deadline)
+                self.limits.watch.wake(self.policies, deadline)
 
     def run_now(self, policies: Collection[str]) -> None:
         """Tick these policies now."""
         self._early |= frozenset(policies)
-        if self.clockwork:
-            self.clockwork.run_now()
+        if self.scheduler:
+            self.scheduler.run_now()
 
     def _is_due(self, policy: LoadPolicy, now: float) -> bool:
+        """Return whether a policy's interval has passed since its last tick."""
         return now - self._ticked_at.get(policy.key, -float("inf")) >= policy.spec.interval - DUE_SLACK_SECONDS
 
     def _report_tick_budget(self, report: TickReport, *, busy: float) -> None:
-        """One line when there are more policies than a tick carries, and one when it carries all again."""
+        """Update the tick budget, and log when policies begin or cease to exceed it."""
         before = self.load.most
         self.load.learn(report, busy=busy)
         self.metrics.late.set(self.load.late)
@@ -221,7 +228,7 @@ class App:
             self.log.info("each tick carries all policies again")
 
     def _reload(self) -> None:
-        """Take up changed files, and what other replicas have taken or left."""
+        """Reload changed policy files, and apply any change in which policies this replica handles."""
         state = self.store.refresh()
         self._report_policy_faults(state)
         replicas = self.loop.leader.share(policy.key for policy in state.policies)
@@ -244,17 +251,17 @@ class App:
         if self.restorer:
             self.restorer.changed(state.policies, state.stopped())
         self.health.interval_seconds = interval = shortest_interval(mine)
-        if self.clockwork:
-            self.clockwork.set_interval(interval)
-            self.clockwork.set_limiter_running(on=any(map(_needs_limiter, mine)))
+        if self.scheduler:
+            self.scheduler.set_interval(interval)
+            self.scheduler.set_limiter_running(on=any(map(_needs_limiter, mine)))
 
     def _report_policy_faults(self, state: PolicySet) -> None:
-        """One line for each fault that is new, with what it stops."""
+        """Log each new error or warning in the policy files once, and update the metrics and health status."""
         self.metrics.loaded(len(state.policies), state.faults)
         self.health.rejected = tuple(map(str, state.faults))
         for fault in state.faults:
             if fault not in self._reported_faults:
-                goes_on = "its last good version stays in force" if state.stands(fault) else "not in force"
+                goes_on = "its last good version stays in force" if state.has_last_good(fault) else "not in force"
                 self.log.error("policy rejected", **asdict(fault), effect=goes_on)
         for warning in state.warnings:
             if warning in self._reported_faults:
@@ -266,6 +273,7 @@ class App:
         self._reported_faults = (*state.faults, *state.warnings)
 
     def _report_leadership(self) -> None:
+        """Update the leader metric, and log when this replica's leadership has changed."""
         fence, policies = self.loop.leader.fence(), self.store.policies
         led = sum(fence.covers(policy.key) for policy in policies) if fence else 0
         self.metrics.leader.set(led / max(1, len(policies)))
@@ -275,10 +283,12 @@ class App:
             self.log.info("lead", message=status)
 
     def _on_tick_missed(self, reason: str) -> None:
+        """Count and log a tick that did not start or that raised."""
         self.metrics.missed.inc()
         self.log.error("tick missed", message=reason, exc_info=sys.exception())
 
     def _on_limiter_run_missed(self, reason: str) -> None:
+        """Count a run of the limiter that did not start or that raised, and log it at debug level."""
         self.metrics.turns_missed.inc()
         self.log.debug("turn missed", message=reason)
 
@@ -362,6 +372,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
 
 
 def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> BoundsWatch:
+    """Create the watch that restores lowered HPA bounds, and register its shutdown."""
     watch = BoundsWatch(
         kube,
         identity=app.settings.identity,
@@ -376,9 +387,9 @@ def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextli
 
 
 def tune_garbage_collector() -> None:
-    """Leave what exists now, modules and clients, out of the cycle collector's looks, and have it look seldom.
+    """Freeze existing objects and raise the garbage collector's thresholds.
 
-    The values of a tick form no cycles, so reference counts free them; looking at each took a quarter of a large fleet's tick.
+    A tick's values form no cycles, and scanning them took a quarter of a large fleet's tick.
     """
     gc.collect()
     gc.freeze()
@@ -387,7 +398,7 @@ def tune_garbage_collector() -> None:
 
 @contextlib.contextmanager
 def _garbage_collector_paused() -> Iterator[None]:
-    """The cycle collector pauses. A tick frees as many old values as it makes new ones, so afterwards there is little to collect."""
+    """Disable the cycle collector within the block. A tick frees as much as it allocates, so little accumulates."""
     gc.disable()
     try:
         yield
@@ -396,12 +407,12 @@ def _garbage_collector_paused() -> Iterator[None]:
 
 
 def _needs_limiter(policy: LoadPolicy) -> bool:
-    """Whether something of the policy is looked after between two ticks."""
+    """Return whether a policy needs the per-second loop, for its concurrency limit or for waking from zero."""
     return enforces_limit(policy) or policy.spec.sleeps
 
 
 def _connect_limiter_redis(settings: Settings, closing: contextlib.ExitStack) -> Redis:
-    """A connection for what runs each second: what a tick waits for must not keep it waiting."""
+    """Open a separate Redis client with a short timeout, so that a slow tick never delays the limiter."""
     patience = min(settings.redis_timeout_seconds, LIMIT_REDIS_SECONDS)
     redis = connect_redis(replace(settings, redis_timeout_seconds=patience), text=False)
     closing.callback(redis.close)
@@ -409,6 +420,7 @@ def _connect_limiter_redis(settings: Settings, closing: contextlib.ExitStack) ->
 
 
 def _create_leader(settings: Settings, kube: KubeApi | None, changed: Callable[[], None], clock: Clock) -> Leader:
+    """Create the leader election that the settings ask for: none, a single leader, or sharding."""
     if not (settings.leader_election or settings.shares):
         return SingleLeader()
     if kube is None:
@@ -425,7 +437,7 @@ def _create_leader(settings: Settings, kube: KubeApi | None, changed: Callable[[
 
 
 def _installation_name(settings: Settings) -> str:
-    """The namespace of the Lease: those who share it take turns, so they are one installation. Empty when there is none."""
+    """Return the namespace of the Lease, which identifies this installation; empty if there is none."""
     try:
         return settings.lease_namespace or _own_namespace()
     except ConfigError:
@@ -433,6 +445,7 @@ def _installation_name(settings: Settings) -> str:
 
 
 def _own_namespace() -> str:
+    """Return the namespace of the pod that this process runs in, or raise `ConfigError` outside a pod."""
     try:
         return POD_NAMESPACE.read_text(encoding="utf-8").strip()
     except OSError:
@@ -440,5 +453,5 @@ def _own_namespace() -> str:
 
 
 def shortest_interval(policies: Sequence[LoadPolicy]) -> float:
-    """Seconds between two turns of the loop: the shortest that any policy asks for."""
+    """Return the shortest interval of these policies in seconds, which is the period of the control loop."""
     return min((policy.spec.interval for policy in policies), default=15.0)

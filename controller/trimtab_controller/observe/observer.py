@@ -176,7 +176,9 @@ class Observer:
         metrics = answer.policies.pop(policy.key)
         pods = Known((*kube.pods.value, *canary_pods)) if canary_pods and isinstance(kube.pods, Known) else kube.pods
         try:
-            instances = build_instances(policy, answer.wants[policy.key], metrics, replace(kube, pods=pods), at)
+            instances = build_instances(
+                policy, answer.signal_queries[policy.key], metrics, replace(kube, pods=pods), at
+            )
             instances = self._sleeping.mark(policy.key, instances, metrics)
             complete_list = canary_pods is not None and is_instance_list_complete(policy, metrics, kube)
             problem = metrics.problem
@@ -203,7 +205,7 @@ class Observer:
             queue=published.queue,
             callers=published.callers,
             client_errors=published.client_errors,
-            scraped_every=metrics.every,
+            scraped_every=metrics.scrape_seconds,
             others=frozenset(instance.name for instance in instances if instance.pod in canaries),
             ready_pods=self.ready.learn(policy.key, kube, instances),
         )
@@ -293,7 +295,7 @@ def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeVie
     if scaling is None or SERVICE_LABEL in policy.spec.instances.selector:
         return None
     # Ignore deleted pods, whose series linger for a scrape interval or, in some stores, for minutes.
-    since = at - 1.5 * (metrics.every or DEFAULT_SCRAPE_INTERVAL_SECONDS)
+    since = at - 1.5 * (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS)
     others = {
         name for name in instances_outside_workload(policy, metrics, kube) if (metrics.newest(name) or 0.0) >= since
     }

@@ -68,12 +68,16 @@ _FALLBACKS = {
 
 def reads_kubelet(signal_query: SignalQuery) -> bool:
     """Return whether this is a preset's query for the CPU or memory of containers."""
-    return signal_query.preset is not None and signal_query.what in _FALLBACKS and CONTAINERS in signal_query.template
+    return (
+        signal_query.preset is not None
+        and signal_query.measurement in _FALLBACKS
+        and CONTAINERS in signal_query.template
+    )
 
 
 def with_fallback(signal_query: SignalQuery) -> str:
     """Return the template of a query that `reads_kubelet`, extended to pods without container series."""
-    return f"({signal_query.template})\nor {_FALLBACKS[Signal(signal_query.what)]}"
+    return f"({signal_query.template})\nor {_FALLBACKS[Signal(signal_query.measurement)]}"
 
 
 def find_unlabelled(runner: QueryRunner, policies: Iterable[LoadPolicy]) -> dict[str, frozenset[str]]:
@@ -90,11 +94,11 @@ def explain_missing(signal_queries: Sequence[SignalQuery], metrics: PolicyMetric
     """Say which signals are missing for lack of a `container` label; return an empty string if none is."""
     instances = unlabelled & metrics.names()
     missing = [
-        signal_query.what.value
+        signal_query.measurement.value
         for signal_query in signal_queries
         if reads_kubelet(signal_query)
-        and signal_query.what not in metrics.failed
-        and instances.isdisjoint(metrics.values.get(signal_query.what, ()))
+        and signal_query.measurement not in metrics.failed
+        and instances.isdisjoint(metrics.values.get(signal_query.measurement, ()))
     ]
     if not instances or not missing:
         return ""

@@ -63,7 +63,7 @@ class SignalQuery:
     """One per-instance measurement that a policy needs, and the PromQL template that provides it."""
 
     policy: LoadPolicy
-    what: Measurement
+    measurement: Measurement
     template: str
     preset: str | None = None
 
@@ -80,7 +80,7 @@ class BatchedQuery:
     query: str
     join: Join
     key: str
-    wants: tuple[SignalQuery, ...]
+    signal_queries: tuple[SignalQuery, ...]
     labels: tuple[str, ...]
     label_values: tuple[tuple[str, ...], ...]
 
@@ -172,7 +172,7 @@ def last_seen_query(signal_query: SignalQuery) -> SignalQuery:
     template = f"max_over_time(({signal_query.template})[{duration(seconds)}:15s])"
     if signal_query.template == UP_AGE:
         template += " or max by ($by) (up{$selector} * 0)"
-    return SignalQuery(signal_query.policy, signal_query.what, template, signal_query.preset)
+    return SignalQuery(signal_query.policy, signal_query.measurement, template, signal_query.preset)
 
 
 def batch_queries(signal_queries: Iterable[SignalQuery]) -> tuple[BatchedQuery, ...]:
@@ -280,7 +280,7 @@ def _group_by_labels(signal_query: SignalQuery) -> tuple[str, ...]:
         return tuple(sorted({"namespace", instances.key}))
     labels = {instances.key, *instances.selector}
     # Only the age carries the endpoint's labels, else an instance with two ports would have two latencies.
-    if isinstance(signal_query.what, ScrapeInfo):
+    if isinstance(signal_query.measurement, ScrapeInfo):
         labels.update(template_labels(instances.endpoint))
         if "pod_ip" in labels:
             labels.add("instance")  # provides the host without Kubernetes

@@ -75,10 +75,10 @@ class QueryRunner:
         while pending:
             batch = pending.pop(0)
             if not self._run_and_distribute(batch):
-                affected_policies = {signal_query.policy.key for signal_query in batch.wants}
+                affected_policies = {signal_query.policy.key for signal_query in batch.signal_queries}
                 pending.sort(
                     key=lambda other: affected_policies.issuperset(
-                        signal_query.policy.key for signal_query in other.wants
+                        signal_query.policy.key for signal_query in other.signal_queries
                     )
                 )
         self.report_failures()
@@ -109,7 +109,7 @@ class QueryRunner:
     def report_failures(self) -> None:
         """Record each queued query failure against the policies that needed the result."""
         for batch, error in self._failures:
-            for signal_query in batch.wants:
+            for signal_query in batch.signal_queries:
                 self._record_failure(signal_query, error)
         self._failures.clear()
 
@@ -143,10 +143,13 @@ class QueryRunner:
         try:
             result = self._run_tracking_failures(batch)
         except DependencyError as error:
-            if isinstance(error, Rejected) and len(batch.wants) > 1 and "HTTP 400" not in error.message:
+            if isinstance(error, Rejected) and len(batch.signal_queries) > 1 and "HTTP 400" not in error.message:
                 # One policy's series may be the cause, or the response may be too large.
-                middle = len(batch.wants) // 2
-                for part in (*batch_queries(batch.wants[:middle]), *batch_queries(batch.wants[middle:])):
+                middle = len(batch.signal_queries) // 2
+                for part in (
+                    *batch_queries(batch.signal_queries[:middle]),
+                    *batch_queries(batch.signal_queries[middle:]),
+                ):
                     self._run_and_distribute(part)
                 return True
             self._failures.append((batch, error))
@@ -202,9 +205,9 @@ class QueryRunner:
         reason = error.message
         if self.answered or self.down is None:
             origin = f" of preset {signal_query.preset}" if signal_query.preset else ""
-            reason = f"signal {signal_query.what.value}{origin}: {error.message}"
+            reason = f"signal {signal_query.measurement.value}{origin}: {error.message}"
             self.problems.append(Problem(SYSTEM, reason, policy=signal_query.policy.key))
-            if isinstance(signal_query.what, Signal):  # the policy's other signals are still usable
-                self.metrics[signal_query.policy.key].failed[signal_query.what] = reason
+            if isinstance(signal_query.measurement, Signal):  # the policy's other signals are still usable
+                self.metrics[signal_query.policy.key].failed[signal_query.measurement] = reason
                 return
-        self.metrics[signal_query.policy.key].fail(signal_query.what, reason)
+        self.metrics[signal_query.policy.key].fail(signal_query.measurement, reason)

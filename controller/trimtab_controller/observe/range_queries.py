@@ -87,8 +87,8 @@ class HistoryQueries:
         duplicate_check: PromQL that is 0 for an hour without duplicate scrapes; empty if that cannot be determined.
         without_deduplication: queries without deduplication, three times faster, for periods without duplicate scrapes.
         problems: messages about columns that could not be read.
-        spans: each column's chunk size in minutes, if reduced after a slow or rejected query.
-        patience: the overall deadline, after which no more queries are sent.
+        chunk_minutes: each column's chunk size in minutes, if reduced after a slow or rejected query.
+        deadline: the overall deadline, after which no more queries are sent.
     """
 
     policy: LoadPolicy
@@ -98,8 +98,8 @@ class HistoryQueries:
     duplicate_check: str = ""
     without_deduplication: Mapping[Column, str] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
-    spans: dict[Column, int] = field(default_factory=dict)
-    patience: Deadline = field(default_factory=lambda: Deadline.after(inf))
+    chunk_minutes: dict[Column, int] = field(default_factory=dict)
+    deadline: Deadline = field(default_factory=lambda: Deadline.after(inf))
 
     @property
     def mark(self) -> str:
@@ -139,7 +139,9 @@ def build_history_queries(
     scraping = [
         _detect_scraping_at(server, policy, at) for at in dict.fromkeys((points[0][0] + 4 * MINUTE, points[-1][0]))
     ]
-    scrape_interval = float(round(max(detected.every or 0.0 for detected in scraping))) or MINUTE / SCRAPES_PER_WINDOW
+    scrape_interval = (
+        float(round(max(detected.scrape_seconds or 0.0 for detected in scraping))) or MINUTE / SCRAPES_PER_WINDOW
+    )
     labels = tuple(sorted({label for detected in scraping for label in detected.labels}))
     spellings = tuple(spelling for spelling in Spelling if any(spelling in detected.spellings for detected in scraping))
     reads_cpu = by_cpu or (preset is not None and Signal.CPU in preset.queries)
@@ -251,7 +253,7 @@ def _read_columns(
 
 def _scraped_once(server: PrometheusServer, history_queries: HistoryQueries, since: int, until: int) -> bool:
     """Return True only if Prometheus confirms that no server was scraped by two targets during the period."""
-    if not history_queries.duplicate_check or history_queries.patience.expired():
+    if not history_queries.duplicate_check or history_queries.deadline.expired():
         return False
     try:
         hours = server.range(
@@ -259,7 +261,7 @@ def _scraped_once(server: PrometheusServer, history_queries: HistoryQueries, sin
             since,
             until + HOUR,
             HOUR,
-            Deadline.after(history_queries.patience.cap(CHUNK_TIMEOUT_SECONDS), server.clock),
+            Deadline.after(history_queries.deadline.cap(CHUNK_TIMEOUT_SECONDS), server.clock),
         )
     except (Rejected, TimedOut):
         return False
@@ -289,9 +291,9 @@ def _fill_scrape_gaps(
             continue
         ends = since + MINUTE * gap[-1]
         for column, query in history_queries.for_window(float(MINUTE * len(gap))).items():
-            if column in fillable and not history_queries.patience.expired():
+            if column in fillable and not history_queries.deadline.expired():
                 series = server.instant_query(
-                    query, ends, Deadline.after(history_queries.patience.cap(MAX_TIMEOUT_SECONDS), server.clock)
+                    query, ends, Deadline.after(history_queries.deadline.cap(MAX_TIMEOUT_SECONDS), server.clock)
                 ).series
                 for n in gap if series else ():
                     columns[column][n] = float(f"{series[0].value:.6g}")
@@ -313,14 +315,14 @@ def _read_in_chunks(
     """Fill `values` with a query's per-minute results, halving the chunk size when the server is slow or refuses."""
     step_seconds = MINUTE * (history_queries.window if column in HISTOGRAM_COLUMNS else STEP_MINUTES.get(column, 1))
     filled = len(values) - 1 if column is Column.GPUS else 0  # only the latest GPU count is used
-    while filled < len(values) and not history_queries.patience.expired():
-        span = min(history_queries.spans.get(column, MAX_CHUNK_MINUTES), len(values) - filled)
+    while filled < len(values) and not history_queries.deadline.expired():
+        span = min(history_queries.chunk_minutes.get(column, MAX_CHUNK_MINUTES), len(values) - filled)
         begin = since + MINUTE * filled
         started_at = server.clock.monotonic()
         smallest = span <= MIN_CHUNK_MINUTES
         try:
             limit = Deadline.after(
-                history_queries.patience.cap(MAX_TIMEOUT_SECONDS if smallest else CHUNK_TIMEOUT_SECONDS), server.clock
+                history_queries.deadline.cap(MAX_TIMEOUT_SECONDS if smallest else CHUNK_TIMEOUT_SECONDS), server.clock
             )
             # Align to the step, so that results do not depend on the chunk size. A point covers the minutes before it.
             first, last = (-(-(begin + MINUTE * n) // step_seconds) * step_seconds for n in (0, span - 1))
@@ -328,10 +330,10 @@ def _read_in_chunks(
         except (Rejected, TimedOut):
             if smallest:
                 raise
-            history_queries.spans[column] = span // 2
+            history_queries.chunk_minutes[column] = span // 2
             continue
         if server.clock.monotonic() - started_at > CHUNK_TIMEOUT_SECONDS / 2:
-            history_queries.spans[column] = max(MIN_CHUNK_MINUTES, span // 2)
+            history_queries.chunk_minutes[column] = max(MIN_CHUNK_MINUTES, span // 2)
         for at, value in points:
             after = round((at - since) / MINUTE) + 1
             rounded = float(f"{value:.6g}")
@@ -377,7 +379,7 @@ class _HistoryQueryBuilder:
 
     def queries(self) -> dict[Column, str]:
         """Build the PromQL query for each history column."""
-        interval = self.scraping.every or MINUTE / SCRAPES_PER_WINDOW
+        interval = self.scraping.scrape_seconds or MINUTE / SCRAPES_PER_WINDOW
         key = self.policy.spec.instances.key
         recent = f"last_over_time({self.seen}[{duration(PRESENCE_INTERVALS * interval)}])"
         answered = " > 0" if self.seen.startswith("up{") else ""
@@ -412,7 +414,7 @@ class _HistoryQueryBuilder:
             full_window_filter: a PromQL suffix that keeps only fully scraped windows; others understate the rate.
         """
         wants = {
-            signal_query.what: signal_query
+            signal_query.measurement: signal_query
             for signal_query in adapt_to_scraping(
                 signal_queries_for(self._policy_with_scaling(), self.preset), self.scraping
             )
@@ -446,7 +448,7 @@ class _HistoryQueryBuilder:
             original = adapt_to_scraping(
                 signal_queries_for(self._policy_with_scaling(), self.preset), self.scraping._replace(spellings=())
             )
-            itl = next(signal_query for signal_query in original if signal_query.what is Signal.ITL)
+            itl = next(signal_query for signal_query in original if signal_query.measurement is Signal.ITL)
             by_column[Column.PACE] = " or ".join(self._time_per_token_queries(itl)) or by_column[Column.ITL]
         return by_column
 

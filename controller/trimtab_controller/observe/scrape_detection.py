@@ -47,14 +47,14 @@ class ScrapeProfile(NamedTuple):
     """How a policy's instances are scraped.
 
     Args:
-        every: seconds between two scrapes; None when that is not known.
+        scrape_seconds: seconds between two scrapes; None when that is not known.
         labels: those that Prometheus gives to its targets.
         native: whether the server's histograms are stored as native ones.
         spellings: how the preset's metric names are stored; empty if unknown, in which case the original is read.
         pod_cgroups: whether some kubelet measures only whole pods.
     """
 
-    every: float | None = None
+    scrape_seconds: float | None = None
     labels: tuple[str, ...] = DEFAULT_TARGET_LABELS
     native: bool = False
     spellings: tuple[Spelling, ...] = ()
@@ -82,7 +82,7 @@ def adapt_to_scraping(signal_queries: Iterable[SignalQuery], scraping: ScrapePro
     for signal_query in signal_queries:
         template = signal_query.template
         if signal_query.preset is not None and "$selector" in template:
-            if isinstance(signal_query.what, Signal):
+            if isinstance(signal_query.measurement, Signal):
                 template = deduplicate_scrapes(template, duplicate_scrape_labels(signal_query.policy, scraping.labels))
             if scraping.native:
                 template = use_native_histograms(template, preset_histograms(signal_query.preset))

@@ -62,10 +62,10 @@ class PolicyMetrics:
         failed: the error of each measurement whose query failed.
         missing: the preset's required metrics that have no series.
         cause: a diagnosis of the scrape targets or the rate window, if they are at fault.
-        near: a description of series that almost match the selector, if any.
+        selector_hint: a description of series that almost match the selector, if any.
         age_unknown: whether there is no `up` series from which to tell the samples' age.
         addresses: the addresses of each instance that is scraped at more than one.
-        every: the measured scrape interval in seconds, if known.
+        scrape_seconds: the measured scrape interval in seconds, if known.
         problem: why the results are missing or partial; None if they are complete.
     """
 
@@ -76,10 +76,10 @@ class PolicyMetrics:
     failed: dict[Measurement, str] = field(default_factory=dict)
     missing: tuple[str, ...] = ()
     cause: str = ""
-    near: str = ""
+    selector_hint: str = ""
     age_unknown: bool = False
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    every: float | None = None
+    scrape_seconds: float | None = None
     problem: str | None = None
 
     def fail(self, what: Measurement, reason: str) -> None:
@@ -162,25 +162,25 @@ def distribute_series(
     """Store each series of a batched query's result in the metrics of the policies whose selector it matches."""
     columns = {} if batch.join is Join.ASKED else _group_by_policy(result)
     nothing = _PolicySeries()
-    for signal_query, policy_labels in zip(batch.wants, batch.label_values, strict=True):
+    for signal_query, policy_labels in zip(batch.signal_queries, batch.label_values, strict=True):
         metrics = into[signal_query.policy.key]
         try:
             if batch.join is Join.ASKED:
                 columns = _group_by_policy(_filter_by_selector(signal_query.policy, result))
             column = columns.get(policy_labels, nothing)
-            known = metrics.values.get(signal_query.what)
+            known = metrics.values.get(signal_query.measurement)
             # Policies in a namespace share one mapping: a copy for each would need pods x policies entries.
-            metrics.values[signal_query.what] = (
+            metrics.values[signal_query.measurement] = (
                 {**known, **_merge_max(known, column.values)} if known else column.values
             )
-            if column.several and isinstance(signal_query.what, Signal):
-                metrics.several[signal_query.what] = column.several
+            if column.several and isinstance(signal_query.measurement, Signal):
+                metrics.several[signal_query.measurement] = column.several
             if batch.join is Join.PODS:
-                metrics.pods.add(signal_query.what)
+                metrics.pods.add(signal_query.measurement)
             elif column.labelled:
                 _keep_labels(signal_query, column, metrics)
         except Exception as error:  # noqa: BLE001 - malformed series must not affect other policies
-            metrics.fail(signal_query.what, f"the series cannot be read ({type(error).__name__})")
+            metrics.fail(signal_query.measurement, f"the series cannot be read ({type(error).__name__})")
         if result.warnings and metrics.problem is None:
             metrics.problem = f"partial answer: {'; '.join(result.warnings)}"
 
@@ -192,7 +192,7 @@ def found_metrics(batch: BatchedQuery, result: QueryResult[SeriesLabels]) -> dic
         metrics[row.policy_labels].add(row.other_labels.get("metric", ""))
     return {
         signal_query.policy.key: metrics[policy_labels]
-        for signal_query, policy_labels in zip(batch.wants, batch.label_values, strict=True)
+        for signal_query, policy_labels in zip(batch.signal_queries, batch.label_values, strict=True)
     }
 
 
@@ -200,8 +200,10 @@ def classify_samples(
     signal_queries: Collection[SignalQuery], metrics: PolicyMetrics, names: Collection[str], at: float
 ) -> Mapping[str, Mapping[Signal, Sample]]:
     """Classify each instance's signal values as fresh, stale, absent or invalid; return them by instance name."""
-    signal_wants = [signal_query for signal_query in signal_queries if isinstance(signal_query.what, Signal)]
-    signals = tuple(signal_query.what for signal_query in signal_wants if isinstance(signal_query.what, Signal))
+    signal_wants = [signal_query for signal_query in signal_queries if isinstance(signal_query.measurement, Signal)]
+    signals = tuple(
+        signal_query.measurement for signal_query in signal_wants if isinstance(signal_query.measurement, Signal)
+    )
     if not signals or metrics.failed or metrics.missing or metrics.several:
         return {name: _classify_instance(signal_wants, metrics, name, at) for name in names}
     # Fast path: nearly all values are valid, and a large fleet has very many, so check whole columns at once.
@@ -233,9 +235,9 @@ def _classify_instance(
 ) -> Mapping[Signal, Sample]:
     """Classify all signals of one instance. At zero request rate, NaN latencies and error ratios count as idle."""
     samples = {
-        signal_query.what: _classify_signal(signal_query, metrics, name, at)
+        signal_query.measurement: _classify_signal(signal_query, metrics, name, at)
         for signal_query in signal_queries
-        if isinstance(signal_query.what, Signal)
+        if isinstance(signal_query.measurement, Signal)
     }
     rate = samples.get(Signal.RATE)
     if isinstance(rate, Fresh) and rate.value == 0.0:
@@ -251,7 +253,7 @@ def _may_be_unused(signal_query: SignalQuery, metrics: PolicyMetrics) -> bool:
     Some counters have no series before the first request. The preset's required metrics must exist.
     """
     return (
-        signal_query.what is Signal.RATE
+        signal_query.measurement is Signal.RATE
         and signal_query.preset is not None
         and not metrics.missing
         and signal_query.policy.spec.sleeps
@@ -270,7 +272,7 @@ def missing_metrics_message(policy: LoadPolicy, metrics: PolicyMetrics) -> str:
         hint += f" For an older release there is the preset {older}."
     if any(name.endswith("_count") for name in metrics.missing):
         hint += " There is no native histogram either"
-    reason = metrics.cause or metrics.near or hint
+    reason = metrics.cause or metrics.selector_hint or hint
     return f"{', '.join(metrics.missing)} has no series for {selector_text(policy)}: {reason}"
 
 
@@ -316,8 +318,8 @@ def _filter_by_selector(policy: LoadPolicy, result: QueryResult[SeriesLabels]) -
 
 def _keep_labels(signal_query: SignalQuery, column: _PolicySeries, metrics: PolicyMetrics) -> None:
     """Store each instance's extra labels in `metrics`; if its series disagree, the newest one wins."""
-    newest = metrics.values[signal_query.what]
-    ages = signal_query.what is ScrapeInfo.NEWEST
+    newest = metrics.values[signal_query.measurement]
+    ages = signal_query.measurement is ScrapeInfo.NEWEST
     for (_, name, other_labels), value in column.labelled:
         labels = metrics.labels.get(name)
         if labels is None:
@@ -337,7 +339,7 @@ def _choose_addresses(
     addresses = defaultdict[str, dict[str, Labels]](dict)
     rules = signal_query.policy.spec.instances
     for (_, name, other_labels), value in labelled if parts else ():
-        if value >= newest[name] - (metrics.every or DEFAULT_SCRAPE_INTERVAL_SECONDS):
+        if value >= newest[name] - (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS):
             labels = {**rules.selector, rules.key: name, **other_labels}
             addresses[name][" ".join(labels.get(part, "") for part in parts)] = other_labels
     for name, places in addresses.items():
@@ -350,15 +352,15 @@ def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: st
     """Classify one signal of one instance as a fresh, stale, absent or invalid sample."""
     policy = signal_query.policy
     newest = metrics.newest(name)
-    if signal_query.what in metrics.failed:
-        return Absent(metrics.failed[signal_query.what])
-    value = metrics.values.get(signal_query.what, {}).get(name)
+    if signal_query.measurement in metrics.failed:
+        return Absent(metrics.failed[signal_query.measurement])
+    value = metrics.values.get(signal_query.measurement, {}).get(name)
     # Signals from other metrics stay valid, but a sum with a missing term could wrongly read zero.
     lacks = [
         metric for metric in metrics.missing if value is None or metric.removesuffix("_count") in signal_query.template
     ]
     if signal_query.preset is not None and lacks:
-        cause = metrics.cause or metrics.near  # generic hints are reported once, not per signal
+        cause = metrics.cause or metrics.selector_hint  # generic hints are reported once, not per signal
         return Absent(
             missing_metrics_message(policy, metrics) if cause else f"{', '.join(metrics.missing)} has no series"
         )
@@ -366,8 +368,8 @@ def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: st
         return _sample_with_age(policy, metrics, newest, 0.0, at)
     if value is None:
         return Absent(_absence_reason(signal_query, metrics, name))
-    if name in metrics.several.get(signal_query.what, ()):
-        count = metrics.several[signal_query.what][name]
+    if name in metrics.several.get(signal_query.measurement, ()):
+        count = metrics.several[signal_query.measurement][name]
         key = policy.spec.instances.key
         return Invalid(f"{count} series for one instance; the query must group by {key}")
     return _sample_with_age(policy, metrics, newest, value, at)
@@ -377,7 +379,7 @@ def _absence_reason(signal_query: SignalQuery, metrics: PolicyMetrics, name: str
     """Explain why an instance has no value for a signal."""
     if metrics.values.get(ScrapeInfo.TARGET, {}).get(name) == 0.0:
         return "its target is down, `up` is 0"
-    if reason := metrics.cause or metrics.near:
+    if reason := metrics.cause or metrics.selector_hint:
         return f"no series for {selector_text(signal_query.policy)}: {reason}"
     # Metrics from other exporters, such as the kubelet, are covered by the preset's notes.
     metric = (
@@ -405,9 +407,9 @@ def _sample_with_age(
 def has_requests(signal_queries: Collection[SignalQuery], metrics: PolicyMetrics) -> bool:
     """Return whether any instance has a rate-based signal or, if the policy defines none, any series at all."""
     rates = [
-        signal_query.what
+        signal_query.measurement
         for signal_query in signal_queries
-        if isinstance(signal_query.what, Signal) and "$window" in signal_query.template
+        if isinstance(signal_query.measurement, Signal) and "$window" in signal_query.template
     ]
     return any(metrics.values.get(what) for what in rates) if rates else bool(metrics.names())
 
@@ -421,7 +423,8 @@ def lacks_age(metrics: PolicyMetrics) -> bool:
 def has_no_up(signal_queries: Collection[SignalQuery], metrics: PolicyMetrics) -> bool:
     """Return whether a policy without a preset has values but no `up` series to date them."""
     plain = any(
-        signal_query.what is ScrapeInfo.NEWEST and signal_query.template == UP_AGE for signal_query in signal_queries
+        signal_query.measurement is ScrapeInfo.NEWEST and signal_query.template == UP_AGE
+        for signal_query in signal_queries
     )
     return (
         plain

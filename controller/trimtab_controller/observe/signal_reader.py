@@ -65,7 +65,7 @@ class _Diagnosis(NamedTuple):
     since: float
     until: float = -math.inf
     cause: str = ""
-    near: str = ""
+    selector_hint: str = ""
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ class MetricsResult:
     """Each policy's raw metrics and the queries that produced them, by policy key, and the problems encountered."""
 
     policies: dict[str, PolicyMetrics] = field(default_factory=dict)
-    wants: dict[str, tuple[SignalQuery, ...]] = field(default_factory=dict)
+    signal_queries: dict[str, tuple[SignalQuery, ...]] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
 
 
@@ -109,16 +109,18 @@ class MetricsReader:
                 failed = as_dependency_error(SYSTEM, error)
                 part = failed_metrics(server_policies, type(failed)(SYSTEM, f"{url}: {failed.message}"))
                 for key, metrics in part.policies.items():
-                    metrics.every = server.scraping.get(key, _UNKNOWN)[1].every
+                    metrics.scrape_seconds = server.scraping.get(key, _UNKNOWN)[1].scrape_seconds
             answer.policies |= part.policies
-            answer.wants |= part.wants
+            answer.signal_queries |= part.signal_queries
             answer.problems += part.problems
         return answer
 
     def forget(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         for server in self._servers.values():
-            retain_only(kept, server.wants, server.verified_gaps, server.diagnoses, server.scraping, server.unlabelled)
+            retain_only(
+                kept, server.signal_queries, server.verified_gaps, server.diagnoses, server.scraping, server.unlabelled
+            )
             server.warned_ageless.intersection_update(kept)
 
     def close(self) -> None:
@@ -140,7 +142,7 @@ class _ServerReader:
     """The client of one Prometheus server, with caches by policy key.
 
     Args:
-        wants: each policy's queries, valid while the policy and its scrape profile are unchanged.
+        signal_queries: each policy's queries, valid while the policy and its scrape profile are unchanged.
         last_batches: the last tick's signal queries and their batched form.
         scraping: the expiry time and the scrape profile.
         verified_gaps: by policy and preset, the signals that were absent when the preset was last verified.
@@ -152,7 +154,7 @@ class _ServerReader:
     client: PrometheusServer
     call: BackgroundCall[MetricsResult]
     state: ServerState = field(default_factory=ServerState)
-    wants: dict[str, tuple[LoadPolicy, ScrapeProfile, tuple[SignalQuery, ...]]] = field(default_factory=dict)
+    signal_queries: dict[str, tuple[LoadPolicy, ScrapeProfile, tuple[SignalQuery, ...]]] = field(default_factory=dict)
     last_batches: tuple[dict[str, tuple[SignalQuery, ...]], tuple[BatchedQuery, ...]] = ({}, ())
     scraping: dict[str, tuple[float, ScrapeProfile]] = field(default_factory=dict)
     verified_gaps: dict[tuple[str, str | None], frozenset[Signal]] = field(default_factory=dict)
@@ -179,7 +181,7 @@ class _ServerReader:
                 ),
             )
         for key, metrics in runner.metrics.items():
-            metrics.every = self.scraping[key][1].every
+            metrics.scrape_seconds = self.scraping[key][1].scrape_seconds
         runner.run_all(self.last_batches[1])
         if runner.down is None:
             self._run_follow_up_queries(runner, signal_queries)
@@ -191,13 +193,13 @@ class _ServerReader:
         new = [policy for policy in policies if runner.at >= self.scraping.get(policy.key, _UNKNOWN)[0]]
         for key, scraping in (detect_scraping(runner, new) if new else {}).items():
             before = self.scraping.get(key, _UNKNOWN)[1]
-            until = runner.at + (DETECTION_RETRY_SECONDS if scraping.every is None else DETECTION_TTL_SECONDS) * (
-                runner.down is None
-            )
+            until = runner.at + (
+                DETECTION_RETRY_SECONDS if scraping.scrape_seconds is None else DETECTION_TTL_SECONDS
+            ) * (runner.down is None)
             self.scraping[key] = (
                 until,
                 before._replace(
-                    every=scraping.every or before.every,
+                    scrape_seconds=scraping.scrape_seconds or before.scrape_seconds,
                     labels=scraping.labels,
                     spellings=scraping.spellings or before.spellings,
                 ),
@@ -207,13 +209,15 @@ class _ServerReader:
         """Return the policy's signal queries adapted to its scrape profile, rebuilding them if either has changed."""
         key = policy.key
         scraping = self.scraping[policy.key][1]
-        if self.wants.get(key, ())[:2] != (policy, scraping):
-            self.wants[key] = (
+        if self.signal_queries.get(key, ())[:2] != (policy, scraping):
+            self.signal_queries[key] = (
                 policy,
                 scraping,
-                adapt_to_scraping(_default_queries(adapt_to_scrape_interval(policy, scraping.every)), scraping),
+                adapt_to_scraping(
+                    _default_queries(adapt_to_scrape_interval(policy, scraping.scrape_seconds)), scraping
+                ),
             )
-        return self.wants[key][2]
+        return self.signal_queries[key][2]
 
     def _run_follow_up_queries(self, runner: QueryRunner, signal_queries: dict[str, tuple[SignalQuery, ...]]) -> None:
         """Investigate gaps in the first results: diagnose missing metrics, date stale samples and verify presets."""
@@ -226,7 +230,7 @@ class _ServerReader:
         ]
         runner.run_all(
             batch_queries(
-                last_seen_query(w) for key in undated for w in signal_queries[key] if w.what is ScrapeInfo.NEWEST
+                last_seen_query(w) for key in undated for w in signal_queries[key] if w.measurement is ScrapeInfo.NEWEST
             )
         )
         for key in undated if runner.down is None else ():
@@ -243,7 +247,7 @@ class _ServerReader:
             signal_query
             for key in unverified
             for signal_query in signal_queries[key]
-            if signal_query.what is ScrapeInfo.NEWEST and signal_query.preset is not None
+            if signal_query.measurement is ScrapeInfo.NEWEST and signal_query.preset is not None
         ]
         required_names = {
             signal_query.preset: _required_names(signal_query.preset)
@@ -254,7 +258,8 @@ class _ServerReader:
             answer = runner.try_run(batch)
             for key, found in (found_metrics(batch, answer) if answer is not None else {}).items():
                 preset = (
-                    next(signal_query.preset for signal_query in batch.wants if signal_query.policy.key == key) or ""
+                    next(signal_query.preset for signal_query in batch.signal_queries if signal_query.policy.key == key)
+                    or ""
                 )
                 scraping, missing = _match_storage(preset, found, self.scraping[key][1])
                 if scraping != self.scraping[key][1]:
@@ -311,7 +316,7 @@ class _ServerReader:
             )
             self.diagnoses[policy.key] = _Diagnosis(since, runner.at + pause, reason, selector_hint)
         metrics.cause = reason
-        metrics.near = selector_hint
+        metrics.selector_hint = selector_hint
         if reason:
             runner.problems.append(
                 Problem(SYSTEM, f"no request metrics for {selector_text(policy)}: {reason}", policy=policy.key)
@@ -330,7 +335,7 @@ class _ServerReader:
             if signal_query.template != before.template
         ]
         for signal_query in changed:
-            runner.metrics[key].values.pop(signal_query.what, None)
+            runner.metrics[key].values.pop(signal_query.measurement, None)
         return changed
 
     def _record_preset_check(
@@ -359,10 +364,10 @@ def failed_metrics(policies: Sequence[LoadPolicy], error: DependencyError) -> Me
     """Build a result in which every query of every policy has failed with the given error."""
     answer = MetricsResult(problems=[Problem(error.system, error.message)])
     for policy in policies:
-        answer.wants[policy.key] = _default_queries(policy)
+        answer.signal_queries[policy.key] = _default_queries(policy)
         answer.policies[policy.key] = PolicyMetrics()
-        for signal_query in answer.wants[policy.key]:
-            answer.policies[policy.key].fail(signal_query.what, error.message)
+        for signal_query in answer.signal_queries[policy.key]:
+            answer.policies[policy.key].fail(signal_query.measurement, error.message)
     return answer
 
 
@@ -398,9 +403,9 @@ def _match_storage(
 def _lacks_kubelet_data(signal_queries: Sequence[SignalQuery], metrics: PolicyMetrics) -> bool:
     """Return whether any instance lacks a CPU or memory value that the kubelet should provide."""
     signals = [
-        signal_query.what
+        signal_query.measurement
         for signal_query in signal_queries
-        if reads_kubelet(signal_query) and signal_query.what not in metrics.failed
+        if reads_kubelet(signal_query) and signal_query.measurement not in metrics.failed
     ]
     names = metrics.names() if signals else set()
     return any(not names <= metrics.values.get(signal, {}).keys() for signal in signals)
@@ -414,10 +419,10 @@ def _preset_key(policy: LoadPolicy) -> tuple[str, str | None]:
 def _absent_of_preset(signal_queries: tuple[SignalQuery, ...], metrics: PolicyMetrics) -> frozenset[Signal]:
     """Return the preset's signals whose query succeeded but returned no series."""
     return frozenset(
-        signal_query.what
+        signal_query.measurement
         for signal_query in signal_queries
-        if isinstance(signal_query.what, Signal)
+        if isinstance(signal_query.measurement, Signal)
         and signal_query.preset is not None
-        and signal_query.what not in metrics.failed
-        and not metrics.values.get(signal_query.what)
+        and signal_query.measurement not in metrics.failed
+        and not metrics.values.get(signal_query.measurement)
     )

@@ -35,7 +35,7 @@ class PolicySet:
         """The active policies, without their source documents."""
         return tuple(item.policy for item in self.loaded)
 
-    def stands(self, fault: Fault) -> bool:
+    def has_last_good(self, fault: Fault) -> bool:
         """Return whether a last good version is active for the policy, file or folder that has this error."""
         if fault.policy:
             return any(policy.key == fault.policy for policy in self.policies)

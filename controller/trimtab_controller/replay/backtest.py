@@ -116,7 +116,9 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
     if warm_up is None:
         warm_up = DEFAULT_WARM_UP_SECONDS
         notes.append(f"no replica was seen to start: a new one is taken to need {warm_up:.0f} s (`scaling.warmUp`)")
-    runs = {"ran": Run(history.ran, tuple(None if isnan(over) else float(over > 1.0) for over in history.over))}
+    runs = {
+        "ran": Run(history.actual_replicas, tuple(None if isnan(over) else float(over > 1.0) for over in history.over))
+    }
     target = None
     moves = tuple[tuple[float, str], ...]()
     if capacity is not None:
@@ -225,7 +227,7 @@ def effective_scaling(policy: LoadPolicy, history: Timeline, autoscaler: HpaView
 
 def _peak_replicas(history: Timeline) -> int:
     """Return the highest replica count in the history, and at least 1."""
-    return max([1, *(int(count) for count in history.ran if not isnan(count))])
+    return max([1, *(int(count) for count in history.actual_replicas if not isnan(count))])
 
 
 def _assumption_caveats(policy: LoadPolicy, history: Timeline, autoscaler: HpaView | None) -> Iterator[str]:

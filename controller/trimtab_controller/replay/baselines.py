@@ -56,7 +56,7 @@ def simulate_last_week(history: Timeline, capacity: Capacity, warm_up: float, bo
         """Return the replicas for last week's load over the startup time; in the first week, the actual count."""
         then = int(state.at - history.begins) // MINUTE + 1 - MINUTES_PER_WEEK
         if then < 0:
-            ran = history.ran[then + MINUTES_PER_WEEK]
+            ran = history.actual_replicas[then + MINUTES_PER_WEEK]
             return len(state.replicas) if isnan(ran) else int(ran)
         known = [load for load in history.load[then : then + ahead + 1] if not isnan(load)]
         wanted = ceil(max(known) / capacity.per_second) if known else len(state.replicas)

@@ -83,7 +83,7 @@ class Run:
 
 def simulate(history: Timeline, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:
     """Simulate a scaler on the recorded load, starting from the actual replica count; `warm_up` is in seconds."""
-    initial_count = next((int(count) for count in history.ran if not isnan(count) and count >= 1.0), 1)
+    initial_count = next((int(count) for count in history.actual_replicas if not isnan(count) and count >= 1.0), 1)
     since = history.begins - 86400.0
     replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(initial_count)]
     created_count = initial_count

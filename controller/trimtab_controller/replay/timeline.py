@@ -30,7 +30,7 @@ class Timeline:
 
     Args:
         begins: the Unix time at which the first minute ends.
-        ran: the replicas that existed, including those still starting.
+        actual_replicas: the replicas that existed, including those still starting.
         ready: the replicas that were serving.
         load: the arrival rate in requests/s, weighted by request size if tokens are counted.
         over: the worst ratio of a measurement to its SLO target; above 1 is a violation.
@@ -47,7 +47,7 @@ class Timeline:
     """
 
     begins: int
-    ran: tuple[float, ...]
+    actual_replicas: tuple[float, ...]
     ready: tuple[float, ...]
     load: tuple[float, ...]
     over: tuple[float, ...]
@@ -128,12 +128,12 @@ def _running_instances(past: MetricHistory) -> list[float]:
 def warm_up_seconds(history: Timeline) -> float | None:
     """Return the median time from a scale-up until its replicas were ready; None if none was observed."""
     durations = []
-    for minute, (before, after) in enumerate(pairwise(history.ran), 1):
+    for minute, (before, after) in enumerate(pairwise(history.actual_replicas), 1):
         half = (before + after) / 2.0  # wait for half of the new replicas, as the last is an outlier
         if not after > before or history.ready[minute] >= half:
             continue
         for later in range(minute + 1, len(history)):
-            if history.ran[later] < after:
+            if history.actual_replicas[later] < after:
                 break
             if history.ready[later] >= half:
                 durations.append(float(MINUTE * (later - minute)))

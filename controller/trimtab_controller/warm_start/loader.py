@@ -113,7 +113,7 @@ class WarmStartLoader:
             history_queries = build_history_queries(server, policy, until - DAY_SECONDS, until)
             queries = {column: query for column, query in history_queries.queries.items() if column in SEED_COLUMNS}
             past = read_history(
-                server, replace(history_queries, queries=queries, patience=deadline), until - DAY_SECONDS, until
+                server, replace(history_queries, queries=queries, deadline=deadline), until - DAY_SECONDS, until
             )
         finally:
             server.close()

@@ -43,9 +43,9 @@ def test_a_preset_reads_native_histograms(backfilled_prometheus, policy):
         assert answer.problems == []
         for made in policies:
             name = made.metadata.name
-            found = classify_samples(answer.wants[made.key], answer.policies[made.key], [f"{name}-0"], now + 1)[
-                f"{name}-0"
-            ]
+            found = classify_samples(
+                answer.signal_queries[made.key], answer.policies[made.key], [f"{name}-0"], now + 1
+            )[f"{name}-0"]
             assert found[Signal.RATE] == Fresh(pytest.approx(2, rel=0.01), pytest.approx(1, abs=0.01))
             assert found[Signal.LATENCY].value == pytest.approx(SECONDS)
             assert found[Signal.IN_FLIGHT].value == pytest.approx(2 * SECONDS, rel=0.01)

@@ -43,7 +43,7 @@ def hints(serve, policy):
         )
         for tick in range(ticks):
             read = reader.read([made], AT + 15.0 * tick, Deadline.after(PATIENCE_SECONDS))
-            said.append(read.policies[made.key].near)
+            said.append(read.policies[made.key].selector_hint)
         reader.close()
         return said, asked
 

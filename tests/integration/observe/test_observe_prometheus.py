@@ -43,7 +43,7 @@ def read():
         answer = reader.read(policies, at, Deadline.after(PATIENCE_SECONDS))
         judged = {
             p.key: {
-                name: classify_samples(answer.wants[p.key], answer.policies[p.key], [name], at)[name]
+                name: classify_samples(answer.signal_queries[p.key], answer.policies[p.key], [name], at)[name]
                 for name in answer.policies[p.key].names()
             }
             for p in policies
@@ -174,8 +174,8 @@ def test_window_and_age_follow_the_scrapes(backfilled_prometheus, policy):
         at = now + 540 + 75
         answer = first_answer(url, made, at)
         assert answer.problems == []
-        assert answer.policies[made.key].every == 60
-        found = classify_samples(answer.wants[made.key], answer.policies[made.key], ["a"], at)["a"]
+        assert answer.policies[made.key].scrape_seconds == 60
+        found = classify_samples(answer.signal_queries[made.key], answer.policies[made.key], ["a"], at)["a"]
         assert found[Signal.RATE] == Fresh(pytest.approx(1 / 60, rel=0.2), 75.0)
 
 

@@ -117,7 +117,7 @@ def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe
     sleeping, memory, reported = SleepingServers(), PolicyState(), metrics.values[Signal.AWAKE]
     for tick, (awake, is_routed) in enumerate([(reported, False), ({}, False), ({**reported, "a": 1.0}, True)]):
         metrics.values[Signal.AWAKE] = awake
-        instances = build_instances(made, answer.wants[made.key], metrics, KubeView(), NOW)
+        instances = build_instances(made, answer.signal_queries[made.key], metrics, KubeView(), NOW)
         instances = sleeping.mark(made.key, instances, metrics)
         service = ServiceSnapshot(policy=made.key, at=NOW + 15 * tick, instances=instances, instances_complete=True)
         plan, memory = decide(made, service, memory)

@@ -109,7 +109,7 @@ def read(backfilled_prometheus, policy):
     reader.close()
     found = {}
     for case, made in policies.items():
-        metrics, wants = answer.policies[made.key], answer.wants[made.key]
+        metrics, wants = answer.policies[made.key], answer.signal_queries[made.key]
         names = {name for what, values in metrics.values.items() if what not in metrics.pods for name in values}
         found[case] = classify_samples(wants, metrics, names, now), metrics.problem
     return found

@@ -66,7 +66,7 @@ def test_the_page_loads_nothing_and_takes_text_as_text():
     history = Timeline(
         60, (2.0,) * 300, (2.0,) * 300, (5.0,) * 300, (0.5,) * 300, (), (), (), (), (), (), (True,) * 300
     )
-    runs = {"ran": Run(history.ran, (0.0,) * 300), "policy": Run((1.0,) * 300, (0.0,) * 299 + (None,))}
+    runs = {"ran": Run(history.actual_replicas, (0.0,) * 300), "policy": Run((1.0,) * 300, (0.0,) * 299 + (None,))}
     moves = ((60.0, "minReplicas 2 -> 1: <script>calm</script>"),)
     verdict = BacktestResult(
         "models/llm", history, 1.0, Capacity(6.0, True), 60.0, None, runs, notes=("<b>",), moves=moves

@@ -163,7 +163,7 @@ def test_pod_series_join_by_namespace_and_name_and_make_no_instance(policy):
         ScrapeInfo.TARGET: (Series(labels("p1"), 1.0),),
     }
     for question in batch_queries(wants):
-        hear(question, into, *answers[question.wants[0].what])
+        hear(question, into, *answers[question.signal_queries[0].measurement])
     (instance,) = build_instances(made, wants, into[made.key], KubeView(), AT)
     assert (instance.name, instance.signal(Signal.CPU)) == ("p1", Fresh(0.5, 2.0))
 
@@ -349,7 +349,7 @@ def test_a_target_that_does_not_answer_is_an_instance_without_samples(policy):
     wants = signal_queries_for(made, None)
     into = {made.key: PolicyMetrics()}
     for question in batch_queries(wants):
-        found = (Series(labels("p1"), 0.0),) if question.wants[0].what is ScrapeInfo.TARGET else ()
+        found = (Series(labels("p1"), 0.0),) if question.signal_queries[0].measurement is ScrapeInfo.TARGET else ()
         hear(question, into, *found)
     (instance,) = build_instances(made, wants, into[made.key], KubeView(), AT)
     assert (instance.endpoint, type(instance.signal(Signal.RATE))) == ("http://p1:8000", Absent)

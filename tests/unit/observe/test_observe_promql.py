@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.model.sample import OF_DEMAND, Signal
+from trimtab_controller.model.sample import DEMAND_SIGNALS, Signal
 from trimtab_controller.observe.promql import (
     MATCHERS_MAX_CHARS,
     Join,
@@ -94,14 +94,14 @@ def ask(*policies):
 
 def test_a_signal_that_is_null_is_not_asked_for(policy):
     asked = ask(policy("a", signals={"preset": "fastapi", "cpu": None}))
-    assert Signal.CPU not in {want.what for question in asked for want in question.wants}
-    assert len(asked) == len(load_preset("fastapi").queries.keys() - OF_DEMAND) + 1
+    assert Signal.CPU not in {want.measurement for question in asked for want in question.signal_queries}
+    assert len(asked) == len(load_preset("fastapi").queries.keys() - DEMAND_SIGNALS) + 1
 
 
 def test_queries_depend_on_the_preset_not_on_the_number_of_policies(policy):
     one, ten = ask(policy("a")), ask(*(policy(f"p{i}") for i in range(10)))
-    assert len(ten) == len(one) == len(load_preset("fastapi").queries.keys() - OF_DEMAND) + 2  # age and targets
-    assert all(len(question.wants) == 10 for question in ten)
+    assert len(ten) == len(one) == len(load_preset("fastapi").queries.keys() - DEMAND_SIGNALS) + 2  # age and targets
+    assert all(len(question.signal_queries) == 10 for question in ten)
 
 
 def test_placeholders_are_filled(policy):
@@ -123,7 +123,7 @@ def test_the_endpoints_labels_are_asked_for_with_the_age_and_the_targets_only(po
 
 def test_targets_are_asked_for_where_kubernetes_does_not_list_the_pods(policy):
     scaled = policy("a", scaling={"scaleTargetRef": {"kind": "Deployment", "name": "a"}})
-    asked = [[question.wants[0].what for question in ask(p)] for p in (policy("a"), scaled)]
+    asked = [[question.signal_queries[0].measurement for question in ask(p)] for p in (policy("a"), scaled)]
     assert [ScrapeInfo.TARGET in what for what in asked] == [True, False]
 
 
@@ -149,7 +149,7 @@ def test_the_window_parts_only_the_queries_that_use_it(policy):
         "rate": {"query": "sum by ($by) (rate(r{$selector}[$window]))"},
     }
     asked = ask(policy("a", signals=signals), policy("b", signals={**signals, "window": "2m"}))
-    assert sorted(len(question.wants) for question in asked) == [1, 1, 2, 2, 2]
+    assert sorted(len(question.signal_queries) for question in asked) == [1, 1, 2, 2, 2]
 
 
 def test_a_query_without_by_is_shared_when_its_text_is_identical(policy):
@@ -159,8 +159,8 @@ def test_a_query_without_by_is_shared_when_its_text_is_identical(policy):
     )
     same = [q for q in ask(policy("a", signals=plain), policy("b", signals=plain)) if q.join is Join.ASKED]
     apart = [q for q in ask(policy("a", signals=own), policy("b", signals=own)) if q.join is Join.ASKED]
-    assert [len(q.wants) for q in same] == [2]
-    assert [len(q.wants) for q in apart] == [1, 1]
+    assert [len(q.signal_queries) for q in same] == [2]
+    assert [len(q.signal_queries) for q in apart] == [1, 1]
 
 
 def test_pod_queries_know_namespaces_only(policy):
@@ -176,7 +176,7 @@ def test_pod_queries_know_namespaces_only(policy):
 def test_policies_share_a_pod_query_whatever_labels_their_selectors_have(policy):
     signals = {"cpu": {"query": CPU}}
     asked = ask(policy("a", signals=signals), policy("b", selector={"job": "b", "app": "b"}, signals=signals))
-    assert [len(q.wants) for q in asked if q.join is Join.PODS] == [2]
+    assert [len(q.signal_queries) for q in asked if q.join is Join.PODS] == [2]
 
 
 JOINED = (
@@ -202,7 +202,9 @@ def test_long_matchers_are_split_and_nobody_is_lost(policy):
     policies = [policy(f"{'x' * 200}{i}", selector={"service": f"{'y' * 200}{i}"}) for i in range(60)]
     asked = ask(*policies)
     assert all(len(question.query) <= MATCHERS_MAX_CHARS for question in asked)
-    ages = [want.policy.key for question in asked for want in question.wants if want.what.value == "age"]
+    ages = [
+        want.policy.key for question in asked for want in question.signal_queries if want.measurement.value == "age"
+    ]
     assert sorted(ages) == sorted(p.key for p in policies)
 
 
@@ -222,5 +224,5 @@ def test_last_seen_covers_the_rate_window_twice(policy):
 )
 def test_what_demand_needs_is_asked_for_where_it_scales(policy, preset, scaling, asked):
     made = policy(signals={"preset": preset}, **({"scaling": scaling} if scaling else {}))
-    wanted = {want.what for want in signal_queries_for(made, load_preset(preset))}
+    wanted = {want.measurement for want in signal_queries_for(made, load_preset(preset))}
     assert (Signal.TOKENS in wanted) is asked

@@ -82,7 +82,10 @@ def test_a_bad_file_holds_back_no_other_one(tmp_path):
     write(tmp_path, a=POLICY.format(name="changed"), b="kind: x", c="[")
     state = store.refresh()
     assert names(state) == ["changed", "three"]
-    assert {Path(fault.file).name: state.stands(fault) for fault in state.faults} == {"b.yaml": False, "c.yaml": True}
+    assert {Path(fault.file).name: state.has_last_good(fault) for fault in state.faults} == {
+        "b.yaml": False,
+        "c.yaml": True,
+    }
     (tmp_path / "c.yaml").unlink()
     assert names(store.refresh()) == ["changed"]
 
@@ -156,7 +159,7 @@ def test_a_folder_that_vanishes_is_a_fault_and_comes_back(tmp_path):
     gone = store.refresh()
     assert names(gone) == ["one"]
     assert "there is no such folder" in str(gone.faults[0])
-    assert gone.stands(gone.faults[0])
+    assert gone.has_last_good(gone.faults[0])
     (tmp_path / "away").rename(folder)
     back = store.refresh()
     assert (names(back), back.faults) == (["one"], ())

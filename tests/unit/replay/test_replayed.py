@@ -220,7 +220,7 @@ def hpa(*metrics, low=2, targets=(), scaler=HPA, **more):
 
 def test_the_best_fixed_target_is_chosen_on_the_first_half():
     history = build_timeline(past(days=1.0, ran=8), SLO)
-    capacity, ours = Capacity(3.5, reached=True), Run(history.ran, (False,) * 1440)
+    capacity, ours = Capacity(3.5, reached=True), Run(history.actual_replicas, (False,) * 1440)
     target, run = best_fixed_target(history, capacity, 180.0, (1, 12), ours)
     assert run.part(0, 720).minutes_over == 0
     assert run.hours < ours.hours
@@ -230,8 +230,8 @@ def test_the_best_fixed_target_is_chosen_on_the_first_half():
 def test_last_week_is_the_forecast_from_the_second_week_on():
     history, capacity = build_timeline(past(days=7.5, ran=8), SLO), Capacity(3.5, reached=True)
     run, week = simulate_last_week(history, capacity, 180.0, (1, 12)), 7 * 1440
-    assert run.replicas[1:week] == history.ran[1:week]
-    assert run.part(week, len(history)).hours < history.ran[0] * 12
+    assert run.replicas[1:week] == history.actual_replicas[1:week]
+    assert run.part(week, len(history)).hours < history.actual_replicas[0] * 12
     assert simulate_last_week(history.part(0, week), capacity, 180.0, (1, 12)) is None
 
 

@@ -61,7 +61,7 @@ def test_a_replica_counts_until_it_goes(running, last_round, ran):
     world.columns["running"][:] = world.columns["serving"][:] = running
     world.columns["lastRound"][:] = last_round
     history = build_timeline(world, SLO)
-    assert list(history.ran) == list(history.ready) == ran
+    assert list(history.actual_replicas) == list(history.ready) == ran
 
 
 def test_of_many_that_start_together_the_usual_one_tells_how_long_it_takes():
