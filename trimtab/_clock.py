@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Protocol
 
 
@@ -36,7 +36,7 @@ class Clock:
 
     def now(self) -> datetime:
         """Return the wall-clock time in UTC."""
-        return datetime.fromtimestamp(self.time(), UTC)
+        return datetime.fromtimestamp(self.time(), timezone.utc)
 
     def sleep(self, seconds: float) -> None:
         """Block the calling thread for `seconds`."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Self
+from typing import Any
+
+from trimtab._compat import Self
 
 
 class PickledByArguments:

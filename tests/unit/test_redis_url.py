@@ -39,7 +39,7 @@ def test_each_usual_form_is_understood(url, hosts, master, read):
     "url", ["http://r", "r:6379", "redis://r:port", "redis://r:0", "redis://a:b:1", "redis://r?db=x"]
 )
 def test_what_is_no_url_of_a_redis_is_refused_at_once(url):
-    with pytest.raises(ValueError, match=r"one of these forms|no HOST:PORT|'db'"):
+    with pytest.raises(ValueError, match=r"one of these forms|not a valid HOST:PORT|'db'"):
         RedisTopology(url)
 
 

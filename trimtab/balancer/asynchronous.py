@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress
 from types import TracebackType
-from typing import Any, Self, overload
+from typing import Any, overload
 
 from redis.asyncio import Redis, RedisCluster
 from redis.exceptions import NoPermissionError, NoScriptError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from trimtab import _compat
+from trimtab._compat import Self
 from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import AsyncSubscription
 from trimtab.balancer.base import BalancerBase
@@ -103,7 +105,7 @@ class AsyncBalancer(BalancerBase):
             self._start_sync()
         if self._task is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._wait_seconds):
+                async with _compat.timeout(self._wait_seconds):
                     await self._ready.wait()
         return self
 
@@ -114,7 +116,7 @@ class AsyncBalancer(BalancerBase):
         self._needs_start = False
         if task is None:
             return
-        task.cancel()
+        _compat.cancel(task)
         await asyncio.wait([task], timeout=3.0 * CALL_SECONDS)
 
     async def __aenter__(self) -> Self:
@@ -138,6 +140,7 @@ class AsyncBalancer(BalancerBase):
         self._task = loop.create_task(follower.run(), name=f"trimtab {self.policy}")
         # If the loop ends before the balancer does, the next pick restarts the task in another loop.
         self._task.add_done_callback(self._on_task_done)
+        _compat.track_loop_shutdown(self._task)
 
     def _is_syncing(self) -> bool:
         """Return whether the background task is running."""
@@ -166,7 +169,7 @@ class AsyncBalancer(BalancerBase):
 def _should_continue() -> bool:
     """Return whether the current task has not been cancelled. redis-py can swallow a cancellation during a timeout."""
     task = asyncio.current_task()
-    return task is not None and not task.cancelling()
+    return task is not None and not _compat.cancelling(task)
 
 
 class _RedisSync:
@@ -289,7 +292,7 @@ class _RedisSync:
     async def _shut_down(self) -> None:
         """Delete this client's heartbeat row and close the Redis client if we created it, ignoring errors."""
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
-            async with asyncio.timeout(CALL_SECONDS):
+            async with _compat.timeout(CALL_SECONDS):
                 if self._sends_heartbeats:
                     await self._run_heartbeat_script(*self._session.heartbeat.removal_arguments())
                 if self._owned:

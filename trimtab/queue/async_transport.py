@@ -15,11 +15,20 @@ from redis import exceptions as redis_errors
 from redis.asyncio import Redis, RedisCluster
 from redis.client import NEVER_DECODE
 
+from trimtab import _compat
 from trimtab._event_loops import PerLoop, disconnect_idle
 from trimtab._redis_topology import RedisTopology, describe_error, is_read_only_error, is_wrong_server_error
 from trimtab._subscription import Message, Watchdog, log_dead_connection
 from trimtab.queue.protocol import Script
-from trimtab.queue.transport import CALL_SECONDS, REDIS_ERRORS, pack_command, pack_evalsha, retry_delay, routing_errors
+from trimtab.queue.transport import (
+    CALL_SECONDS,
+    CHECKOUT_ARGUMENTS,
+    REDIS_ERRORS,
+    pack_command,
+    pack_evalsha,
+    retry_delay,
+    routing_errors,
+)
 
 log = logging.getLogger("trimtab.queue")
 
@@ -40,7 +49,7 @@ class _LoopClient:
 
     async def get(self) -> Any:
         """Return the cached connection, or check one out of the pool."""
-        return self._idle.pop() if self._idle else await self.connection_pool.get_connection()
+        return self._idle.pop() if self._idle else await self.connection_pool.get_connection(*CHECKOUT_ARGUMENTS)
 
     async def release(self, connection: Any) -> None:
         """Cache a healthy connection for the next call, or return it to the pool."""
@@ -77,14 +86,14 @@ class DirectLink:
         """Send one packed command and return its raw reply, dropping the connection after a timeout or redirection."""
         client: _LoopClient = self._clients.get()
         task = asyncio.current_task()
-        cancels = task.cancelling() if task is not None else 0
+        cancels = _compat.cancelling(task) if task is not None else 0
         connection = None
         try:
             # Time the whole exchange: redis-py's read timeout would leave the late reply to the next call.
-            async with asyncio.timeout(CALL_SECONDS):
+            async with _compat.timeout(CALL_SECONDS):
                 connection = await client.get()
                 await connection.send_packed_command(packed, check_health=False)
-                if task is not None and task.cancelling() > cancels:
+                if task is not None and _compat.cancelling(task) > cancels:
                     raise asyncio.CancelledError  # noqa: TRY301 - swallowed by wait_for, before Python 3.12
                 read = getattr(connection, "read_reply", connection.read_response)
                 reply = await read(disable_decoding=True, timeout=math.inf)
@@ -226,7 +235,7 @@ class _LoopSubscriber:
             if not self._is_listening():
                 self._task = asyncio.create_task(self._listen())
             with contextlib.suppress(TimeoutError):  # the caller also polls
-                async with asyncio.timeout(CALL_SECONDS):
+                async with _compat.timeout(CALL_SECONDS):
                     await confirmed.wait()
             yield notified
         finally:
@@ -253,7 +262,7 @@ class _LoopSubscriber:
     async def _subscribe(self, names: Iterable[str], *, repeat: bool = False) -> None:
         """Send SUBSCRIBE for the channels that still have a waiter; unless `repeat` is set, only for new ones."""
         try:
-            async with asyncio.timeout(CALL_SECONDS), self._subscribing:
+            async with _compat.timeout(CALL_SECONDS), self._subscribing:
                 wanted = {name for name in names if name in self._waiting}
                 added = wanted - self._requested
                 to_send = wanted if repeat else added
@@ -277,7 +286,7 @@ class _LoopSubscriber:
         self._requested.remove(name)
         channel = self._pubsub
         with contextlib.suppress(*REDIS_ERRORS, TimeoutError):
-            async with asyncio.timeout(CALL_SECONDS), self._subscribing:
+            async with _compat.timeout(CALL_SECONDS), self._subscribing:
                 if channel is self._pubsub:
                     with routing_errors(self._client):
                         await channel.unsubscribe(name)

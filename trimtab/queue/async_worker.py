@@ -14,6 +14,7 @@ from inspect import isawaitable
 from types import FrameType
 from typing import Any, Protocol
 
+from trimtab import _compat
 from trimtab.errors import LeaseLost, QueueUnavailable
 from trimtab.queue.job import Job
 from trimtab.queue.protocol import MAX_BATCH, Settlement, completion
@@ -83,7 +84,7 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
         loop.call_soon_threadsafe(stop.set)
     previous = _previous_handlers[number]
     # For SIGINT, Python's own handler and that of asyncio.run would cut the workers off.
-    is_asyncio_handler = isinstance(getattr(getattr(previous, "func", None), "__self__", None), asyncio.Runner)
+    is_asyncio_handler = _compat.is_asyncio_runner(getattr(getattr(previous, "func", None), "__self__", None))
     if callable(previous) and previous is not signal.default_int_handler and not is_asyncio_handler:
         previous(number, frame)
 

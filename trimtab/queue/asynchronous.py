@@ -8,13 +8,15 @@ import sys
 from collections.abc import Awaitable, Iterable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from redis import Redis, RedisCluster
 from redis.asyncio import Redis as AsyncRedis
 from redis.asyncio import RedisCluster as AsyncRedisCluster
 
+from trimtab import _compat
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._compat import Self
 from trimtab._pickling import PickledByArguments
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut
 from trimtab.queue import protocol as wire
@@ -114,19 +116,18 @@ class AsyncRequestQueue(PickledByArguments):
         if result is not None:
             return result
         try:
-            async with asyncio.timeout(timeout_seconds):
-                async with self._subscriber.subscription(id) as notified:
-                    # Register only after subscribing, so that no notification is missed.
-                    while True:
-                        notified.clear()
-                        result = await self._fetch_result(id, register=True)
-                        if result is not None:
-                            return result
-                        try:
-                            async with asyncio.timeout(RESULT_POLL_SECONDS):
-                                await notified.wait()
-                        except TimeoutError:
-                            await self.step([], 0)  # see RequestQueue.wait
+            async with _compat.timeout(timeout_seconds), self._subscriber.subscription(id) as notified:
+                # Register only after subscribing, so that no notification is missed.
+                while True:
+                    notified.clear()
+                    result = await self._fetch_result(id, register=True)
+                    if result is not None:
+                        return result
+                    try:
+                        async with _compat.timeout(RESULT_POLL_SECONDS):
+                            await notified.wait()
+                    except TimeoutError:
+                        await self.step([], 0)  # see RequestQueue.wait
         except TimeoutError:
             result = await self._sweep_and_fetch_result(id) if timeout_seconds else None
         if result is None:
@@ -139,7 +140,7 @@ class AsyncRequestQueue(PickledByArguments):
         Without workers, a wait shorter than `RESULT_POLL_SECONDS` would otherwise never see an expiry.
         """
         with contextlib.suppress(TimeoutError, QueueUnavailable):
-            async with asyncio.timeout(CALL_SECONDS):
+            async with _compat.timeout(CALL_SECONDS):
                 await self.step([], 0)
                 return await self._fetch_result(name, register=False)
         return None
@@ -198,7 +199,7 @@ class AsyncRequestQueue(PickledByArguments):
         woken = asyncio.Event()
         wake = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
         try:
-            async with asyncio.timeout(min(seconds, notifier.register_waiter(wake))):
+            async with _compat.timeout(min(seconds, notifier.register_waiter(wake))):
                 await woken.wait()
         except TimeoutError:
             pass

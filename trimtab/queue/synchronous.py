@@ -10,11 +10,12 @@ import threading
 import time
 from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from redis import Redis, RedisCluster
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab._compat import Self
 from trimtab._pickling import PickledByArguments
 from trimtab._subscription import Message, Subscription
 from trimtab.errors import LeaseLost, QueueError, QueueUnavailable, RequestCancelled, WaitTimedOut

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from redis import VERSION as REDIS_PY_VERSION
 from redis import Redis, RedisCluster
 from redis import exceptions as redis_errors
 from redis.asyncio import RedisCluster as AsyncRedisCluster
@@ -35,6 +36,8 @@ TRANSIENT_ERRORS = (
 )
 REDIS_ERRORS = (redis_errors.RedisError, redis_errors.RedisClusterException)
 AUTH_ERRORS = (redis_errors.AuthenticationError, redis_errors.AuthorizationError)
+CHECKOUT_ARGUMENTS = ("EVALSHA",) if REDIS_PY_VERSION[:2] < (5, 3) else ()
+"""Arguments of a pool's `get_connection`, which requires a command name before redis-py 5.3 and deprecates it since."""
 INITIAL_BACKOFF_SECONDS = 0.01
 """Delay before the first retry. It is short, because most failures are a stale connection."""
 MAX_BACKOFF_SECONDS = 0.5
@@ -118,7 +121,7 @@ class DirectLink:
         try:
             connection = self._idle.pop()
         except IndexError:
-            connection = self._pool.get_connection()
+            connection = self._pool.get_connection(*CHECKOUT_ARGUMENTS)
         try:
             connection.send_packed_command([packed], check_health=False)
             if ready is not None:

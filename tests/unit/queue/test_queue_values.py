@@ -144,7 +144,7 @@ class Unspeakable(Exception):
         (timedelta(seconds=2), 2000, 2000, "^busy$"),
         (-3, 0, 0, "^busy$"),
         *(
-            (odd, 500, 60_000 * 1.5, "^busy .*back-off")
+            (odd, 500, 60_000 * 1.5, "^busy .*backoff")
             for odd in (math.nan, math.inf, -math.inf, "soon", "", [], Unspeakable(), 1e300)
         ),
     ],
