@@ -190,7 +190,7 @@ def test_an_endpoint_may_have_a_path_or_no_scheme(connect, models):
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_nobody_there_so_another_is_tried(connect, models, refused, method):
+def test_refused_connection_is_retried_on_another_endpoint(connect, models, refused, method):
     one, _ = models
     client = connect(refused, one.url)
     for _ in range(10):
@@ -209,7 +209,7 @@ def test_a_broken_connection_is_retried_when_that_is_safe(connect, models):
     assert set(failures(client)) <= {one.url}
 
 
-def test_a_broken_connection_is_no_reason_to_post_twice(connect, models):
+def test_post_is_not_retried_after_a_broken_connection(connect, models):
     one, two = models
     one.broken = two.broken = True
     client = connect(one.url, two.url)
@@ -219,7 +219,7 @@ def test_a_broken_connection_is_no_reason_to_post_twice(connect, models):
     assert client.balancer.status().in_flight == {}
 
 
-def test_when_nobody_is_left_the_last_error_is_told(connect, refused):
+def test_last_error_is_raised_when_every_endpoint_has_failed(connect, refused):
     client = connect(refused)
     with pytest.raises(client.error) as raised:
         client.send("GET", "/ok")
@@ -237,14 +237,14 @@ def test_retries_may_be_switched_off(connect, models, refused):
     pytest.fail("it never went to the endpoint that refuses")
 
 
-def test_no_endpoint_is_an_error_of_the_clients_own_kind(connect):
+def test_no_endpoint_raises_the_http_librarys_connection_error(connect):
     client = connect()
     with pytest.raises(client.error, match="no endpoint is known"):
         client.send("GET", "/ok")
 
 
 @pytest.mark.parametrize(("status", "counted"), [(200, 0), (404, 0), (429, 1), (500, 1), (503, 1)])
-def test_what_a_status_says_of_the_endpoint(connect, models, status, counted):
+def test_http_status_decides_whether_the_endpoint_is_penalized(connect, models, status, counted):
     client = connect(models[0].url)
     assert client.send("GET", f"/status/{status}")[0] == status
     assert sum(failures(client).values()) == counted
@@ -252,7 +252,7 @@ def test_what_a_status_says_of_the_endpoint(connect, models, status, counted):
 
 
 @pytest.mark.parametrize("path", ["/move", "/whole/move"], ids=["to a path", "to a whole URL"])
-def test_a_redirect_stays_with_the_service(connect, models, path):
+def test_redirect_to_an_endpoint_is_rewritten_to_the_service_url(connect, models, path):
     client = connect(*[server.url for server in models])
     status, _, url = client.send("GET", path, follow_redirects=True)
     assert (status, url) == (200, f"{SERVICE}/ok")
@@ -272,7 +272,7 @@ def test_httpx_counts_a_stream_until_it_is_closed(models):
 
 
 @pytest.mark.parametrize(("http", "ours"), [(httpx, for_httpx), (httpx2, for_httpx2)], ids=["httpx", "httpx2"])
-def test_more_than_100_streams_at_once(models, http, ours):
+def test_adapter_allows_more_than_100_concurrent_streams(models, http, ours):
     balancer = Balancer("models/m", fallback=[server.url for server in models])
     options = {"base_url": SERVICE, "timeout": PATIENCE_SECONDS}
 
@@ -289,7 +289,7 @@ def test_more_than_100_streams_at_once(models, http, ours):
     assert asyncio.run(main()) == [200] * 101
 
 
-def test_httpx_gives_up_a_stream(models):
+def test_abandoned_httpx_stream_releases_its_ticket(models):
     client = Httpx([models[0].url])
     with client.client.stream("GET", "/stream") as response:
         next(response.iter_bytes())
@@ -297,7 +297,7 @@ def test_httpx_gives_up_a_stream(models):
     client.close()
 
 
-def test_requests_goes_round_the_proxy_as_no_proxy_says(models, monkeypatch):
+def test_requests_adapter_applies_no_proxy_to_the_endpoint(models, monkeypatch):
     for name, value in {"HTTP_PROXY": "http://127.0.0.1:9", "NO_PROXY": "127.0.0.0/8"}.items():
         monkeypatch.setenv(name, value)
         monkeypatch.setenv(name.lower(), value)
@@ -320,7 +320,7 @@ def test_requests_counts_a_stream_until_it_is_closed(models):
     client.close()
 
 
-def test_async_httpx_cancelled_in_the_middle(models):
+def test_cancelled_async_httpx_request_releases_its_ticket(models):
     one, _ = models
     balancer = AsyncBalancer("models/m", fallback=[one.url])
 
@@ -456,7 +456,7 @@ def silent():
 
 
 @pytest.mark.parametrize("timeout", [3600, None])
-def test_a_node_that_is_gone_costs_a_second_whatever_the_requests_own_timeout_is(connect, models, silent, timeout):
+def test_connect_timeout_is_one_second_while_another_endpoint_remains(connect, models, silent, timeout):
     """It would wait for an hour, or as long as the kernel likes."""
     client = connect(silent, models[0].url, timeout=timeout)
     while not failures(client):
@@ -465,7 +465,7 @@ def test_a_node_that_is_gone_costs_a_second_whatever_the_requests_own_timeout_is
 
 
 @pytest.mark.parametrize("kind", [Httpx, Requests])
-def test_the_only_server_has_the_requests_whole_time_to_accept(silent, kind):
+def test_only_endpoint_gets_the_callers_full_connect_timeout(silent, kind):
     client = kind([silent], timeout=1.5)
     started = time.monotonic()
     with pytest.raises(client.error):
@@ -475,7 +475,7 @@ def test_the_only_server_has_the_requests_whole_time_to_accept(silent, kind):
 
 
 @pytest.mark.parametrize(("rule", "answered"), [(3, False), (Retry(3, status_forcelist=[503]), True)])
-def test_what_requests_repeats_by_itself_goes_elsewhere(models, rule, answered):
+def test_requests_max_retries_go_to_another_endpoint(models, rule, answered):
     one, two = models
     client = Requests([one.url, two.url], max_retries=rule, retries=0)
     for _ in range(20):
@@ -491,7 +491,7 @@ def test_what_requests_repeats_by_itself_goes_elsewhere(models, rule, answered):
     client.close()
 
 
-def test_requests_gives_up_as_its_rule_says(models):
+def test_requests_adapter_stops_when_max_retries_is_exhausted(models):
     client = Requests([server.url for server in models], max_retries=Retry(2, status_forcelist=[503]))
     with pytest.raises(requests.exceptions.RetryError, match="too many 503"):
         client.send("GET", "/status/503")
@@ -500,7 +500,7 @@ def test_requests_gives_up_as_its_rule_says(models):
     client.close()
 
 
-def test_a_full_pool_says_nothing_of_the_server(models):
+def test_full_connection_pool_does_not_penalize_the_endpoint(models):
     """The limit is the caller's own."""
     balancer = Balancer("models/m", fallback=[models[0].url])
     limited = httpx.HTTPTransport(limits=httpx.Limits(max_connections=1))
@@ -516,7 +516,7 @@ def test_a_full_pool_says_nothing_of_the_server(models):
 
 
 @pytest.mark.parametrize(("http", "ours"), [(httpx, for_httpx), (httpx2, for_httpx2)], ids=["httpx", "httpx2"])
-def test_a_page_that_was_left_leaves_nothing_in_flight(models, http, ours):
+def test_client_disconnect_leaves_nothing_in_flight(models, http, ours):
     """As a web framework does when its client hangs up: the answer's generator is dropped in the middle, and nobody closes the response."""
     balancer = AsyncBalancer("models/m", fallback=[models[0].url])
 

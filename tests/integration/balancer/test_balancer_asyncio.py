@@ -26,7 +26,7 @@ def seq(balancer):
     return balancer.status().seq
 
 
-def test_nothing_known_and_then_something(lab):
+def test_async_balancer_picks_up_a_ranking_published_after_start(lab):
     async def main():
         balancer = AsyncBalancer(POLICY, lab.url, wait_seconds=0.1, poll_seconds=0.1)
         with pytest.raises(NoEndpoints):
@@ -40,7 +40,7 @@ def test_nothing_known_and_then_something(lab):
     asyncio.run(main())
 
 
-def test_one_balancer_in_two_loops(lab):
+def test_async_balancer_works_in_successive_event_loops(lab):
     lab.publish(1, {A: 1.0})
     balancer = AsyncBalancer(POLICY, lab.url, wait_seconds=PATIENCE_SECONDS)
 
@@ -59,7 +59,7 @@ def test_one_balancer_in_two_loops(lab):
     assert lab.rows() == set()
 
 
-def test_entered_again(lab):
+def test_async_balancer_resumes_syncing_when_entered_again(lab):
     balancer = AsyncBalancer(POLICY, lab.url, wait_seconds=PATIENCE_SECONDS)
 
     async def lifespan():
@@ -92,7 +92,7 @@ asyncio.run(main())
 """
 
 
-def test_a_loop_that_was_closed_with_the_task_in_it(lab):
+def test_async_balancer_restarts_after_its_loop_closed_without_cancelling_it(lab):
     """As `loop.close()` does after `run_until_complete()`. In a process of its own: Python tells of what is left at any later time."""
     lab.publish(1, {A: 1.0})
     command = [sys.executable, "-c", CLOSED_LOOP, POLICY, lab.url]

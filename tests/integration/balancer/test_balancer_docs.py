@@ -12,7 +12,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "client.md"
 EXAMPLE = re.compile(r"(<!-- runs where (\w+) is installed -->\n)?```python\n(.*?)```", re.DOTALL)
 
 
-def test_every_example_runs(lab, models):
+def test_every_balancer_example_in_the_docs_runs(lab, models):
     lab.publish(1, {server.url: 0.5 for server in models})
     examples = EXAMPLE.findall(PAGE.read_text())
     assert len(examples) > 8

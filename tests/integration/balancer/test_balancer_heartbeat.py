@@ -26,7 +26,7 @@ def beat(lab, client, row, max_age=600_000):
 
 
 @pytest.mark.parametrize("write", [written, json.dumps], ids=["as the library writes", "with blanks"])
-def test_counts_are_those_of_all_rows_at_every_beat_and_what_was_served_when_summed_anew(lab, write):
+def test_total_has_exact_counts_on_every_heartbeat_and_service_times_on_recompute(lab, write):
     rng = random.Random(1)
     rows = {}
     for turn in range(300):
@@ -57,7 +57,7 @@ def test_counts_are_those_of_all_rows_at_every_beat_and_what_was_served_when_sum
     assert not lab.client.exists(lab.keys.inflight)
 
 
-def test_clients_that_come_and_go_make_redis_read_no_other_row(lab):
+def test_joining_and_leaving_clients_do_not_trigger_a_recompute(lab):
     beat(lab, "first", {"n": {A: 1}})
     before = lab.client.info("commandstats")["cmdstat_hgetall"]["calls"]
     for n in range(50):
@@ -78,7 +78,7 @@ NONSENSE = [
 
 
 @pytest.mark.parametrize("row", NONSENSE, ids=lambda row: row[:60])
-def test_one_client_that_writes_nonsense_disturbs_nobody(lab, row):
+def test_malformed_heartbeat_row_does_not_affect_other_clients(lab, row):
     lab.client.hset(lab.keys.inflight, "bad", f"{int(time.time() * 1000) + 60_000} {row}")
     for _ in range(3):
         assert beat(lab, "good", {"n": {A: 2}})["n"] == {A: 2}
@@ -88,7 +88,7 @@ def test_one_client_that_writes_nonsense_disturbs_nobody(lab, row):
     assert beat(lab, "good", {"n": {A: 2}}, max_age=0)["n"] == {A: 2}
 
 
-def test_other_clients_go_on_sharing_while_one_writes_nonsense(lab, follow):
+def test_clients_keep_sharing_counts_while_one_writes_malformed_data(lab, follow):
     def heartbeats():
         return lab.client.info("commandstats").get("cmdstat_evalsha", {}).get("calls", 0)
 
@@ -107,7 +107,7 @@ def test_other_clients_go_on_sharing_while_one_writes_nonsense(lab, follow):
         eventually(lambda: two.pick().release() or two._core._known[A].shared + two._core._known[B].shared >= len(held))
 
 
-def test_a_client_of_the_version_before_shares_with_us(lab):
+def test_previous_release_shares_counts_with_the_current_one(lab):
     """Its rows have no "w", and it makes a total without one."""
     beat(lab, "new", {"n": {A: 1}, "f": {}, "w": {A: [2, 0.5]}})
     lab.client.hset(lab.keys.inflight, "old", f'{int(time.time() * 1000) + 600_000} {{"n":{{"{A}":4}},"f":{{}}}}')

@@ -65,7 +65,7 @@ def test_uwsgis_workers_know_the_newest_ranking_from_their_first_request(lab):
 @pytest.mark.parametrize(
     ("options", "named"), [({}, True), ({"enable-threads": b"true"}, False), ({"threads": b"4"}, False)]
 )
-def test_an_older_uwsgi_without_threads_is_told_what_it_lacks(monkeypatch, options, named):
+def test_uwsgi_without_threads_gets_advice_to_enable_them(monkeypatch, options, named):
     """2.0.18 lets them run during requests only."""
     monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(opt=options))
     assert ("enable-threads = true" in uwsgi.threading_advice()) is named
@@ -87,7 +87,7 @@ def test_a_balancer_may_be_handed_to_another_process(lab, method):
 
 
 @pytest.mark.realtime
-def test_nothing_is_fresh_that_nobody_reads(lab, monkeypatch, caplog):
+def test_status_is_not_fresh_while_the_ranking_is_not_being_read(lab, monkeypatch, caplog):
     lab.publish(1, {A: 1.0})
     balancer = Balancer(POLICY, redis.Redis(port=lab.port))  # which waits for an answer for ever
     assert balancer.status().state is State.FRESH

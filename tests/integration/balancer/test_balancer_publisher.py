@@ -40,7 +40,7 @@ def test_the_balancer_follows_the_controller(lab, follow):
         assert {balancer.pick().endpoint for _ in range(50)} == {C}
 
 
-def test_weights_stand_after_the_published_key_has_expired(lab, follow, clock, monkeypatch):
+def test_weights_still_apply_after_the_ranking_key_expires(lab, follow, clock, monkeypatch):
     monkeypatch.setattr(base, "Selector", partial(Selector, clock=clock.monotonic))
     monkeypatch.setattr(base, "UNREAD_SECONDS", math.inf)
     publisher = Publisher(lab.client)

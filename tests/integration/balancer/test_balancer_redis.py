@@ -50,7 +50,7 @@ def test_the_published_ranking_is_there_when_the_constructor_returns(lab, follow
     assert counts[A] / 4000 == pytest.approx(0.75, abs=0.03)
 
 
-def test_a_change_is_announced(lab, follow):
+def test_ranking_change_arrives_by_pubsub(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow(poll_seconds=3600)
     # The ranking is read again once the subscription stands, so an announcement after that cannot be missed.
@@ -60,7 +60,7 @@ def test_a_change_is_announced(lab, follow):
     assert set(picks(balancer)) == {B}
 
 
-def test_a_change_is_found_by_polling(lab, follow):
+def test_unannounced_ranking_change_is_found_by_polling(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow(poll_seconds=0.1)
     lab.publish(2, {B: 1.0}, announce=False)
@@ -77,7 +77,7 @@ def test_an_older_publish_is_refused(lab, follow):
     eventually(lambda: seq(balancer) == 6)
 
 
-def test_last_good_stands_when_the_key_is_gone(lab, follow, clock, monkeypatch):
+def test_last_good_ranking_applies_when_the_key_is_deleted(lab, follow, clock, monkeypatch):
     monkeypatch.setattr(base, "Selector", partial(Selector, clock=clock.monotonic))
     monkeypatch.setattr(base, "UNREAD_SECONDS", math.inf)
     lab.publish(1, {A: 0.9, B: 0.1}, valid_for=600)
@@ -95,7 +95,7 @@ def test_last_good_stands_when_the_key_is_gone(lab, follow, clock, monkeypatch):
     eventually(lambda: balancer.status().state is State.FRESH)
 
 
-def test_nothing_known(follow, lab):
+def test_pick_raises_no_endpoints_without_a_ranking(follow, lab):
     balancer = follow(wait_seconds=0)
     eventually(lambda: balancer.status().fault)
     with pytest.raises(NoEndpoints, match="no endpoint is known"):
@@ -119,7 +119,7 @@ def test_the_constructor_waits_for_the_first_ranking(follow, lab):
     publisher.join()
 
 
-def test_redis_is_not_up_yet(lab, follow):
+def test_balancer_connects_when_redis_starts_later(lab, follow):
     lab.stop()
     balancer = follow(fallback=[B])
     assert (balancer.best(), balancer.status().state) == (B, State.FALLBACK)
@@ -130,7 +130,7 @@ def test_redis_is_not_up_yet(lab, follow):
     eventually(lambda: balancer.status().fault == "")
 
 
-def test_redis_restarts_empty(lab, follow):
+def test_balancer_recovers_after_redis_restarts_empty(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow(poll_seconds=0.2)
     lab.stop()
@@ -161,7 +161,7 @@ def test_no_pick_waits_for_a_hung_redis(lab, follow):
 
 
 @pytest.mark.realtime
-def test_a_socket_that_never_answers(follow):
+def test_unresponsive_redis_does_not_block_the_balancer(follow):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
         balancer = follow(url, fallback=[A], wait_seconds=0.05)
@@ -174,7 +174,7 @@ def test_a_socket_that_never_answers(follow):
             assert set(picks(balancer, 5000)) == {A}
 
 
-def test_counts_are_shared_and_taken_back(lab, follow):
+def test_in_flight_counts_are_shared_and_withdrawn(lab, follow):
     lab.publish(1, {A: 0.5, B: 0.5})
     one, two = follow(), follow()
     eventually(lambda: one.status().clients == two.status().clients == 2)
@@ -200,7 +200,7 @@ time.sleep(600)
 
 
 @pytest.mark.realtime
-def test_a_killed_client_leaves_nothing_behind(lab, follow):
+def test_counts_of_a_killed_client_expire(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow()
     source = HOLD.format(policy=POLICY, url=lab.url)
@@ -218,14 +218,14 @@ def test_a_killed_client_leaves_nothing_behind(lab, follow):
     assert len(lab.rows()) == 1
 
 
-def test_when_all_clients_are_gone_so_is_the_key(lab, follow):
+def test_inflight_key_disappears_when_all_clients_are_gone(lab, follow):
     lab.publish(1, {A: 1.0})
     follow()
     eventually(lab.rows)
     assert 0 < lab.client.pttl(lab.keys.inflight) <= 30_000
 
 
-def test_nonsense_in_the_hash_is_swept_away(lab, follow):
+def test_malformed_inflight_rows_are_deleted(lab, follow):
     lab.publish(1, {A: 1.0})
     nonsense = {"x": "nothing", "y": "99999999999999999 {}", "z": "5 {}", "w": "1 {", "total": "99999999999999 {"}
     lab.client.hset(lab.keys.inflight, mapping=nonsense)
@@ -235,7 +235,7 @@ def test_nonsense_in_the_hash_is_swept_away(lab, follow):
     assert balancer.status().fault == ""
 
 
-def test_a_user_who_may_only_read(lab, follow):
+def test_balancer_works_with_a_read_only_redis_user(lab, follow):
     lab.publish(1, {A: 1.0})
     lab.client.execute_command("ACL", "SETUSER", "reader", "on", ">secret", "resetchannels", "~trimtab:*", "+get")
     balancer = follow(f"redis://reader:secret@127.0.0.1:{lab.port}", poll_seconds=0.1)
@@ -245,7 +245,7 @@ def test_a_user_who_may_only_read(lab, follow):
     assert balancer.status().fault == ""
 
 
-def test_a_wrong_password_is_told_without_the_password(lab, follow):
+def test_authentication_error_does_not_reveal_the_password(lab, follow):
     lab.client.config_set("requirepass", "right")
     balancer = follow(f"redis://:hunter2@127.0.0.1:{lab.port}", wait_seconds=0.1)
     fault = eventually(lambda: balancer.status().fault)
@@ -254,7 +254,7 @@ def test_a_wrong_password_is_told_without_the_password(lab, follow):
 
 
 @pytest.mark.parametrize("decode", [True, False])
-def test_a_client_of_ones_own(lab, follow, own_client, loop_thread, decode):
+def test_balancer_accepts_the_callers_redis_client(lab, follow, own_client, loop_thread, decode):
     lab.publish(1, {A: 1.0})
     client = own_client("Redis", port=lab.port, decode_responses=decode)
     balancer = follow(client)
@@ -268,7 +268,7 @@ def test_a_client_of_ones_own(lab, follow, own_client, loop_thread, decode):
 
 
 @threads_only
-def test_a_forked_child_follows_by_itself(lab, follow):
+def test_forked_child_syncs_the_ranking_itself(lab, follow):
     lab.publish(1, {A: 1.0})
     balancer = follow()
     eventually(lambda: len(lab.rows()) == 1)
@@ -301,7 +301,7 @@ def test_a_forked_child_follows_by_itself(lab, follow):
     eventually(lambda: len(lab.rows()) == 1)
 
 
-def test_a_balancer_that_nobody_uses_ends(lab):
+def test_unreferenced_balancer_stops_its_thread(lab):
     lab.publish(1, {A: 1.0})
     balancer = Balancer(POLICY, lab.url)
     stopped = balancer._follower.stopped
@@ -322,7 +322,7 @@ def test_close_ends_the_thread_and_picks_go_on(lab, follow):
     balancer.close()
 
 
-def test_entered_again_it_follows_again(lab, follow):
+def test_closed_balancer_resumes_syncing_when_entered_again(lab, follow):
     lab.publish(1, {A: 1.0})
     with follow() as balancer:
         assert balancer.best() == A

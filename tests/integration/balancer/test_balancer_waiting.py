@@ -88,14 +88,14 @@ def by_requests(lab, path):
 
 
 @pytest.mark.parametrize("call", [threads, tasks, by_httpx, by_async_httpx, by_requests])
-def test_who_waits_gets_the_first_server(sleeping, models, call):
+def test_waiting_pick_gets_the_first_server(sleeping, models, call):
     waker = when_wanted(sleeping, lambda: sleeping.publish(2, {models[0].url: 1.0}))
     assert call(sleeping, "/ok") in {200, models[0].url}
     waker.join()
     assert 0 < sleeping.client.ttl(sleeping.keys.wanted) <= 60
 
 
-def test_many_wait_and_all_go_on(follow, sleeping, models):
+def test_all_waiting_picks_resume_when_a_server_appears(follow, sleeping, models):
     with follow_sleeping(follow) as balancer, ThreadPoolExecutor(50) as pool:
         picks = [pool.submit(balancer.pick, wait_seconds=PATIENCE_SECONDS) for _ in range(50)]
         eventually(lambda: sleeping.client.get(sleeping.keys.wanted))
@@ -105,7 +105,7 @@ def test_many_wait_and_all_go_on(follow, sleeping, models):
         assert balancer.status().in_flight == {models[0].url: 50}
 
 
-def test_without_waiting_it_raises_at_once_and_says_what_to_do(follow, sleeping):
+def test_pick_without_wait_raises_with_advice_when_scaled_to_zero(follow, sleeping):
     with follow_sleeping(follow) as balancer:
         status = balancer.status()
         assert (status.asleep, status.wake_seconds, status.endpoints) == (True, 30.0, ())
@@ -115,7 +115,7 @@ def test_without_waiting_it_raises_at_once_and_says_what_to_do(follow, sleeping)
 
 
 @pytest.mark.usefixtures("sleeping")
-def test_it_waits_no_longer_than_told(follow):
+def test_waiting_pick_gives_up_after_wait_seconds(follow):
     with follow_sleeping(follow) as balancer:
         began = time.monotonic()
         with pytest.raises(NoEndpoints):
@@ -124,17 +124,17 @@ def test_it_waits_no_longer_than_told(follow):
 
 
 @pytest.mark.parametrize("seconds", [-1, float("nan"), float("inf")])
-def test_what_is_no_time_is_refused(build, seconds):
+def test_invalid_wait_seconds_is_rejected(build, seconds):
     with pytest.raises(ValueError, match="wait_seconds is"):
         build(POLICY, fallback=["http://a"]).pick(wait_seconds=seconds)
 
 
-def test_nobody_waits_for_a_ranking_that_nothing_reads(build):
+def test_pick_does_not_wait_when_the_balancer_is_not_syncing(build):
     with pytest.raises(NoEndpoints):
         build(POLICY).pick(wait_seconds=PATIENCE_SECONDS)
 
 
-def test_a_service_that_serves_is_not_asked_for(follow, lab, models):
+def test_no_wake_request_is_sent_while_there_are_servers(follow, lab, models):
     lab.publish(1, {models[0].url: 1.0})
     with follow() as balancer:
         for _ in range(3):
@@ -145,7 +145,7 @@ def test_a_service_that_serves_is_not_asked_for(follow, lab, models):
         assert lab.client.get(lab.keys.wanted) is None
 
 
-def test_a_user_that_may_not_say_it_is_told_once(follow, sleeping, caplog):
+def test_denied_wake_request_is_logged_once(follow, sleeping, caplog):
     sleeping.client.execute_command("ACL", "SETUSER", "client", "on", ">x", "~*", "&*", "+@all", "-set")
     url = sleeping.url.replace("redis://", "redis://client:x@")
     with follow_sleeping(follow, url) as balancer:

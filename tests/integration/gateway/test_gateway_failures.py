@@ -39,7 +39,7 @@ def test_a_stream_that_the_server_ends_badly_is_a_failure(stage, ending):
     eventually(lambda: judged(stage)[0] == {server})
 
 
-def test_a_complete_stream_an_invalid_request_and_a_hang_up_are_no_failures(stage):
+def test_complete_stream_invalid_request_and_disconnect_are_not_failures(stage):
     assert b"too long" in post(stage, "/events/invalid").content
     with post(stage, "/stream", stream=True) as left_early:
         next(left_early.iter_content(5))

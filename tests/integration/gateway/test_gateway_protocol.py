@@ -40,7 +40,7 @@ def address_of(model):
     return model.url.removeprefix("http://")
 
 
-def test_the_choice_is_a_header_and_metadata(stage, channel):
+def test_picked_server_is_returned_as_header_and_metadata(stage, channel):
     (reply,) = ask(channel, headers())
     chosen = reply["dynamic_metadata"]["envoy.lb"]["x-gateway-destination-endpoint"]
     assert chosen in map(address_of, stage.models)
@@ -48,7 +48,7 @@ def test_the_choice_is_a_header_and_metadata(stage, channel):
     assert header["key"] == "x-gateway-destination-endpoint"
 
 
-def test_only_the_subset_is_chosen_from(stage, channel):
+def test_picker_chooses_only_from_the_subset_hint(stage, channel):
     _, two = map(address_of, stage.models)
     for _ in range(20):
         (reply,) = ask(channel, headers([two, "10.9.9.9:8000"]))
@@ -75,7 +75,7 @@ def test_bodies_pass_unchanged(channel, mode):
     assert (sent, back, trailers) == ({"request_body": whole}, {"response_body": whole}, {"response_trailers": {}})
 
 
-def test_an_answer_of_another_server_is_counted_there(stage, channel):
+def test_in_flight_count_moves_to_the_server_that_answered(stage, channel):
     """The gateway could not reach the chosen one, and went on to the next."""
     one, two = map(address_of, stage.models)
     served = {"filter_metadata": {"envoy.lb": {"x-gateway-destination-endpoint-served": two}}}
@@ -93,7 +93,7 @@ def test_an_answer_of_another_server_is_counted_there(stage, channel):
     eventually(lambda: stage.in_flight() == {})
 
 
-def test_a_long_body_comes_back_whole_in_pieces_and_at_once(channel):
+def test_large_body_is_echoed_intact_whether_chunked_or_not(channel):
     body = bytes(range(256)) * 15_000
     pieces = [body[at : at + 1_000_000] for at in range(0, len(body), 1_000_000)]
     for parts in (pieces, [body]):
@@ -115,7 +115,7 @@ def test_the_health_check_answers(channel, name):
     watch.cancel()
 
 
-def test_the_health_of_something_else_is_not_known(channel):
+def test_health_check_of_an_unknown_service_fails(channel):
     with pytest.raises(grpc.RpcError) as refused:
         HealthStub(channel).Check(HealthCheckRequest(service="else"), timeout=PATIENCE_SECONDS)
     assert refused.value.code() == grpc.StatusCode.NOT_FOUND

@@ -47,7 +47,7 @@ def test_a_session_stays_at_its_server(stage):
     assert set.union(*homes) == {"one", "two"}
 
 
-def test_an_answer_streams_and_counts_until_its_end(stage):
+def test_streamed_response_counts_as_in_flight_until_it_ends(stage):
     with requests.post(f"{stage.url}/stream", stream=True, timeout=PATIENCE_SECONDS) as answer:
         chunks = answer.iter_content(None)
         assert next(chunks) == b"hello"  # while the server has not ended it
@@ -67,7 +67,7 @@ def test_a_client_with_http_1_0_is_answered(stage):
     connection.close()
 
 
-def test_a_client_that_hangs_up_counts_no_more(stage):
+def test_client_disconnect_releases_the_in_flight_count(stage):
     answer = requests.post(f"{stage.url}/stream", stream=True, timeout=PATIENCE_SECONDS)
     eventually(stage.in_flight)
     answer.close()
@@ -79,7 +79,7 @@ def test_a_client_that_hangs_up_counts_no_more(stage):
     [((0.05, 0.05, 0.9), b"small"), ((0.05, 0.05, 0.0, 0.9), b"x" * 10_000_000)],
     ids=["small", "10 MB"],
 )
-def test_a_server_that_is_gone_costs_no_request(stage, weights, body):
+def test_no_request_fails_when_a_listed_server_is_down(stage, weights, body):
     """The third and the fourth server do not listen: each is new to the picker, and tried first."""
     stage.publish(*weights)
     for _ in range(12):
@@ -87,7 +87,7 @@ def test_a_server_that_is_gone_costs_no_request(stage, weights, body):
     assert {len(seen[3]) for model in stage.models for seen in model.seen} == {len(body)}
 
 
-def test_an_endpoint_without_an_ip_address_costs_no_request(stage):
+def test_no_request_fails_when_an_endpoint_has_no_ip_address(stage):
     stage.publish(0.1, 0.1, 0.0, 0.0, 0.8)
     assert [answer_of(stage).status_code for _ in range(12)] == [200] * 12
     eventually(
@@ -114,7 +114,7 @@ def frames(connection):
             yield head[3], head[4], wire.read(int.from_bytes(head[:3], "big"))
 
 
-def test_clients_connect_anew_after_a_while_and_no_stream_of_http_2_is_broken_off(stage, tmp_path):
+def test_client_connections_are_recycled_without_breaking_http2_streams(stage, tmp_path):
     """Some clients drop all streams of an HTTP/2 connection when they are told to leave it (GOAWAY, kind 7)."""
 
     def soon(config):
@@ -149,7 +149,7 @@ def test_clients_connect_anew_after_a_while_and_no_stream_of_http_2_is_broken_of
         envoy.kill()
 
 
-def test_a_gateway_that_demands_tls_of_the_picker_gets_it(stage, tmp_path):
+def test_gateway_can_connect_to_the_picker_with_tls(stage, tmp_path):
     """As Envoy AI Gateway is configured: without the picker's answer, requests would fail."""
 
     def demand(config):

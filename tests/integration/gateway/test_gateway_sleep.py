@@ -34,7 +34,7 @@ def test_requests_wait_and_each_reaches_the_first_server_once(sleeping):
     eventually(lambda: sleeping.in_flight() == {})
 
 
-def test_a_stream_and_a_large_body_wait_too(sleeping):
+def test_streaming_and_large_requests_are_held_during_a_cold_start(sleeping):
     with ThreadPoolExecutor(2) as pool:
         large = pool.submit(ask, sleeping, data=bytes(5_000_000))
         stream = pool.submit(ask, sleeping, "/stream", stream=True)
@@ -48,7 +48,7 @@ def test_a_stream_and_a_large_body_wait_too(sleeping):
     assert bytes(5_000_000) in [body for *_, body in sleeping.models[0].seen]
 
 
-def test_who_waits_goes_on_waiting_when_the_picker_or_redis_dies(sleeping):
+def test_held_requests_survive_the_death_of_the_picker_or_redis(sleeping):
     with ThreadPoolExecutor(10) as pool:
         answers = [pool.submit(ask, sleeping, data=b"%d" % n) for n in range(10)]
         assert not wait(answers, timeout=0.5).done

@@ -25,7 +25,7 @@ PAGE = (ROOT / "docs/quickstart-fastapi.md").read_text()
 ENVOY = Path("manifests/components/gateway/envoy.yaml")
 
 
-def test_six_commands_from_fastapi_to_a_steered_request(tmp_path):
+def test_fastapi_quickstart_ends_with_a_load_balanced_request(tmp_path):
     *commands, request = re.findall(r"^\$ (.*)", PAGE, re.MULTILINE)
     assert len(commands) == 5
     (job,) = yaml.safe_load(re.search(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[1])

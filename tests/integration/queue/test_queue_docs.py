@@ -36,7 +36,7 @@ def own_server(tmp_path):
         yield server
 
 
-def test_python_examples_print_what_they_say(own_server):
+def test_queue_examples_print_their_documented_output(own_server):
     names = {}
     text = "\n".join(blocks("python")).replace("redis://localhost:6379/0", own_server.url)
     text = text.replace("Redis(decode_responses", f"Redis(port={own_server.port}, decode_responses")
@@ -53,7 +53,7 @@ def test_python_examples_print_what_they_say(own_server):
     assert [line for line in said.getvalue().splitlines() if line in promised] == promised
 
 
-def test_the_walk_with_redis_cli_prints_what_it_says(own_server):
+def test_redis_cli_walkthrough_prints_its_documented_output(own_server):
     (walk,) = blocks("sh")
     prelude = f'set -eu\nredis-cli() {{ command redis-cli -p {own_server.port} "$@"; }}\n'
     run = subprocess.run(["bash", "-c", prelude + walk], cwd=ROOT, capture_output=True, text=True, check=False)
@@ -63,7 +63,7 @@ def test_the_walk_with_redis_cli_prints_what_it_says(own_server):
         assert promised in lines, f"{promised!r} is missing, or not in this order:\n{run.stdout}"
 
 
-def test_the_page_names_all_keys():
+def test_queue_internals_page_lists_every_key():
     keys = Keys("namespace/name").queue("NAME")
     table = re.findall(r"^\| `(P:[^`]+)` \| (?:sorted set|set|hash|list) \|", PAGE, flags=re.MULTILINE)
     assert {name.replace("P:", f"{keys.prefix}:") for name in table} == set(stored(keys))

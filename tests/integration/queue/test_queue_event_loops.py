@@ -39,12 +39,12 @@ def worker(server, policy):
 
 
 @pytest.mark.usefixtures("worker")
-def test_a_loop_for_each_call(queue):
+def test_async_queue_works_with_a_new_event_loop_per_call(queue):
     assert [asyncio.run(ask(queue)) for _ in range(10)] == [b"ba"] * 10
 
 
 @pytest.mark.usefixtures("worker")
-def test_loops_of_several_threads_at_once(server, policy):
+def test_async_queue_works_in_event_loops_of_several_threads(server, policy):
     queue = AsyncRequestQueue(policy, redis=server.url)
     answers = []
 
@@ -59,7 +59,7 @@ def test_loops_of_several_threads_at_once(server, policy):
     assert answers == [b"ba"] * 20
 
 
-def test_no_connection_is_left_open(server, redis, policy):
+def test_finished_event_loops_leave_no_connection_open(server, redis, policy):
     queue = AsyncRequestQueue(policy, redis=server.url)
     before = len(redis.client_list())
     for _ in range(3):
@@ -82,6 +82,6 @@ assert asyncio.run(queue.enqueue(b"x"))
 
 
 @pytest.mark.parametrize("given", ["url", "client"])
-def test_a_loop_that_was_only_closed(server, policy, given):
+def test_async_queue_survives_a_loop_closed_without_shutdown(server, policy, given):
     """In a process of its own: such a loop leaves its sockets to Python, which tells of them at any later time."""
     subprocess.run([sys.executable, "-c", CLOSED_LOOP, policy, server.url, given], check=True, timeout=PATIENCE_SECONDS)

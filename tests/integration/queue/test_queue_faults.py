@@ -107,7 +107,7 @@ def test_a_signal_that_reaches_a_handler_stops_the_worker(make_sync, way):
     ],
     ids=["evicts", "forgets", "keeps"],
 )
-def test_a_worker_says_once_what_its_redis_may_lose(make, redis, caplog, settings, expected):
+def test_worker_warns_once_that_redis_is_not_durable(make, redis, caplog, settings, expected):
     before = {name: redis.config_get(name)[name] for name in settings}
     try:
         for name, value in settings.items():
@@ -150,7 +150,7 @@ def test_a_cancelled_request_never_starts_and_its_handler_sees_it_at_once(make):
     assert not queue.cancel("nobody")
 
 
-def test_what_was_in_hand_when_two_workers_were_lost_runs_alone(make):
+def test_job_that_was_running_on_two_lost_workers_is_isolated(make):
     """Of four handlers, three wait until it has ended."""
     doomed, queue = make(lease_seconds=0.1), make(default_limit=10, lease_seconds=600)
     name = queue.enqueue(b"suspect")

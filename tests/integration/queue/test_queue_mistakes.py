@@ -14,7 +14,7 @@ async def coroutine_function(_):
     return b""
 
 
-def test_a_queue_goes_to_another_process_with_its_settings(server, policy):
+def test_pickled_queue_keeps_its_settings(server, policy):
     with RequestQueue(policy, server.url, name="letters") as queue:
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             names = pool.map(queue.enqueue, [b"one", b"two"])
@@ -26,7 +26,7 @@ def test_a_coroutine_function_is_refused_by_the_queue_for_threads(server, policy
         queue.work(coroutine_function)
 
 
-def test_a_plain_function_is_named_by_the_queue_for_asyncio(server, policy):
+def test_async_queue_reports_a_handler_that_is_not_a_coroutine(server, policy):
     async def main():
         async with AsyncRequestQueue(policy, server.url, max_attempts=1) as queue:
             name = await queue.enqueue(b"")
@@ -39,6 +39,6 @@ def test_a_plain_function_is_named_by_the_queue_for_asyncio(server, policy):
 
 
 @pytest.mark.parametrize("name", [5, b"order-5"], ids=["number", "bytes"])
-def test_an_id_that_is_no_text_is_named(make, name):
+def test_non_string_request_id_raises_type_error(make, name):
     with pytest.raises(TypeError, match=r"id .* must be a string"):
         make().enqueue(b"", id=name)

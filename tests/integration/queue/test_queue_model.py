@@ -127,7 +127,7 @@ def machine(url):  # noqa: C901 - one class, whose rules are its branches
     return QueueMachine
 
 
-def test_any_sequence_of_calls(server):
+def test_queue_matches_its_model_for_any_sequence_of_calls(server):
     case = machine(server.url).TestCase
     case.settings = settings(
         max_examples=30,

@@ -59,7 +59,7 @@ def test_each_request_ends_once_while_old_and_new_run_side_by_side(start, earlie
     assert (count["arrivals"], count["completions"], count["failures"], count["lost"]) == (len(names), len(names), 1, 0)
 
 
-def test_the_limit_holds_for_both_whoever_came_first(start, earlier):
+def test_old_and_new_workers_share_one_limit_in_either_start_order(start, earlier):
     """By take alone, so that each step is certain. What one side gives back, either may have."""
     old, new = start(earlier), start(TODAY)
     for n in range(10):
@@ -98,7 +98,7 @@ def test_after_a_rollback_the_old_workers_go_on(earlier, clock, tmp_path):
         assert old.dead_letters() == []
 
 
-def test_what_a_lost_old_worker_had_is_done_by_a_new_one(start, earlier):
+def test_new_worker_takes_over_jobs_of_a_lost_old_worker(start, earlier):
     old, new = start(earlier, lease_seconds=0.5), start(TODAY)
     name = old.enqueue("precious", id="a:1")
     old.take(1)
@@ -107,7 +107,7 @@ def test_what_a_lost_old_worker_had_is_done_by_a_new_one(start, earlier):
     assert new.wait(name, timeout_seconds=PATIENCE_SECONDS) == "did precious"
 
 
-def test_an_end_is_the_same_for_old_and_new(start, earlier):
+def test_old_and_new_clients_see_the_same_outcome(start, earlier):
     """Dead, expired, cancelled and done, each brought about by old and new, and seen by both."""
     programs = old, new = start(earlier), start(TODAY)
     for release, who in zip(("old", "new"), programs, strict=True):
@@ -173,7 +173,7 @@ def elsewhere(request, tmp_path):
         server.kill()
 
 
-def test_a_cluster_and_a_user_with_few_rights_allow_it(elsewhere, earlier):
+def test_mixed_releases_work_on_a_cluster_and_with_a_restricted_user(elsewhere, earlier):
     with Program(earlier, elsewhere, "a/b", **PATIENT) as old, Program(TODAY, elsewhere, "a/b", **PATIENT) as new:
         names = [old.enqueue(f"{n}", id=f"{n}", priority=n, deadline=3600) for n in range(4)]
         with Program(earlier, elsewhere, "a/b", lease_seconds=0.5) as lost:

@@ -87,14 +87,14 @@ def sentinel_queue(form, policy, port):
     return queue_on_own_client(form, policy, connect, connect_async)
 
 
-def test_cluster(form, policy, redis_cluster):
+def test_queue_works_on_redis_cluster(form, policy, redis_cluster):
     with cluster_queue(form, policy, redis_cluster) as (queue, _), redis_cluster.client() as node:
         one_request(queue)
         node.script_flush()
         one_request(queue)
 
 
-def test_a_request_is_in_line_once_though_a_cluster_client_repeats_calls(form, policy, redis_cluster, monkeypatch):
+def test_cluster_client_retries_do_not_duplicate_a_request(form, policy, redis_cluster, monkeypatch):
     def send_twice(*arguments, **options):
         send(*arguments, **options)
         return send(*arguments, **options)
@@ -145,7 +145,7 @@ def in_step(first, second):
 
 
 @pytest.mark.realtime
-def test_sentinel_and_a_failover(form, policy, tmp_path):
+def test_queue_survives_a_sentinel_failover(form, policy, tmp_path):
     with watched_pair(tmp_path) as (first, second, port), sentinel_queue(form, policy, port) as (queue, _):
         one_request(queue)
         name = queue.enqueue(b"before")
@@ -158,7 +158,7 @@ def test_sentinel_and_a_failover(form, policy, tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl to make a certificate")
-def test_tls(make, tmp_path):
+def test_queue_works_over_tls(make, tmp_path):
     subprocess.run(
         [
             "openssl",
@@ -190,7 +190,7 @@ def test_tls(make, tmp_path):
             one_request(queue)
 
 
-def test_a_call_to_a_master_that_became_a_replica_is_repeated_until_there_is_one_again(make, tmp_path):
+def test_call_to_a_demoted_master_is_retried_until_a_master_exists(make, tmp_path):
     with RedisServer(tmp_path / "a") as first, RedisServer(tmp_path / "b") as second, first.client() as client:
         client.replicaof("127.0.0.1", second.port)
         with ThreadPoolExecutor(1) as pool:

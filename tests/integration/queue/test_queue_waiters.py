@@ -47,7 +47,7 @@ def refuse_new_connections(redis):
     redis.config_set("maxclients", 1)
 
 
-def test_waiters_are_told_when_the_request_ends(make, redis, pool):
+def test_waiters_are_notified_when_the_request_ends(make, redis, pool):
     queue = make()
     name = queue.enqueue(b"x")
     waiters = [pool.submit(queue.wait, name, PATIENCE_SECONDS) for _ in range(3)]
@@ -65,7 +65,7 @@ def test_wait_times_out_no_sooner_than_asked(make):
     assert time.monotonic() - began >= 0.05
 
 
-def test_a_waiter_is_told_of_the_deadline_though_there_is_no_worker(make, monkeypatch):
+def test_waiter_sees_an_expired_deadline_without_any_worker(make, monkeypatch):
     set_poll_interval(monkeypatch, 0.05)
     queue = make()
     name = queue.enqueue(b"x", deadline=0.1)

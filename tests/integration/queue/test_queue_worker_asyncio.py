@@ -12,7 +12,7 @@ from trimtab import AsyncRequestQueue
 pytestmark = pytest.mark.integration
 
 
-def test_a_web_server_hears_sigterm_too(server, policy):
+def test_async_worker_forwards_sigterm_to_the_previous_handler(server, policy):
     heard = []
 
     async def service():
@@ -38,7 +38,7 @@ def test_a_web_server_hears_sigterm_too(server, policy):
         signal.signal(signal.SIGTERM, before)
 
 
-def test_the_last_worker_hears_sigterm_when_the_first_has_ended(server, policy):
+def test_sigterm_stops_the_remaining_worker_after_another_has_ended(server, policy):
     async def service():
         async with AsyncRequestQueue(policy, redis=server.url) as queue:
             ended, stop = asyncio.create_task(queue.work(answer)), asyncio.Event()
@@ -58,7 +58,7 @@ def test_the_last_worker_hears_sigterm_when_the_first_has_ended(server, policy):
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_a_handler_that_is_cancelled_frees_its_place(server, policy):
+def test_cancelled_handler_frees_its_slot(server, policy):
     """As when it awaits a task that it shares with others, and that is cancelled."""
 
     async def answer(job):

@@ -61,7 +61,7 @@ def test_the_least_loaded_of_the_draws_wins():
     assert abs(counts["a"] - counts["b"]) <= 4
 
 
-def test_what_others_have_in_flight_counts():
+def test_other_clients_in_flight_counts_affect_the_pick():
     made, _ = core({"a": 0.5, "b": 0.5})
     made.set_peer_load({"a": 100.0})
     assert shares(made, 500)["b"] > 0.9
@@ -89,7 +89,7 @@ def test_one_hiccup_hardly_moves_the_shares():
     assert shares(made, 4000)["a"] == pytest.approx(0.5, abs=0.04)
 
 
-def test_one_that_fails_at_once_gets_next_to_nothing():
+def test_endpoint_that_fails_fast_gets_almost_no_traffic():
     made, clock = core(dict.fromkeys("abcdefghij", 0.1))
     failed = 0
     for _ in range(5000):
@@ -102,7 +102,7 @@ def test_one_that_fails_at_once_gets_next_to_nothing():
     assert failed > 1  # it is tried again now and then, or it could never come back
 
 
-def test_when_all_fail_all_are_tried():
+def test_all_endpoints_get_traffic_when_all_are_failing():
     made, _ = core({"a": 0.5, "b": 0.5})
     for _ in range(20):
         for name in "ab":
@@ -138,7 +138,7 @@ def test_retries_keep_to_the_weights():
         pytest.param({}, ["a"], "no endpoint is known", id="nothing known, and excluded"),
     ],
 )
-def test_nowhere_to_go(weights, exclude, words):
+def test_pick_raises_when_no_endpoint_is_available(weights, exclude, words):
     made, _ = core(weights)
     with pytest.raises(NoEndpoints, match=words):
         made.take(exclude)
@@ -154,7 +154,7 @@ def test_best_is_the_first_with_weight():
         made.best()
 
 
-def test_a_new_table_keeps_what_is_known_and_in_flight():
+def test_new_ranking_keeps_endpoint_statistics_and_in_flight_counts():
     made, _ = core({"a": 0.5, "b": 0.5})
     tickets = [made.take() for _ in range(10)]
     before = made.in_flight()
@@ -177,13 +177,13 @@ def test_an_endpoint_that_flaps_keeps_its_record():
 
 
 @pytest.mark.parametrize("seconds", [-1.0, float("inf"), float("nan")])
-def test_record_wants_a_time(seconds):
+def test_record_rejects_an_invalid_duration(seconds):
     made, _ = core()
     with pytest.raises(ValueError, match="seconds is"):
         made.record("a", seconds, ok=True)
 
 
-def test_record_of_a_stranger_is_ignored():
+def test_record_ignores_an_unknown_endpoint():
     made, _ = core()
     made.record("nobody", 1.0, ok=False)
     assert set(made.names()) == set(WEIGHTS)
@@ -232,7 +232,7 @@ def prepared(weights, busy, samples, seed):
 
 
 @given(situations(), st.integers(0, 99))
-def test_never_one_that_is_excluded_never_weight_zero_while_there_is_another(situation, seed):
+def test_pick_avoids_excluded_endpoints_and_uses_weight_zero_last(situation, seed):
     weights, exclude, busy, samples = situation
     made = prepared(weights, busy, samples, seed)
     allowed = {name for name in weights if name not in exclude}
@@ -246,7 +246,7 @@ def test_never_one_that_is_excluded_never_weight_zero_while_there_is_another(sit
 
 
 @given(situations(), st.integers(0, 99), st.randoms(use_true_random=False))
-def test_names_do_not_matter(situation, seed, shuffler):
+def test_picks_do_not_depend_on_endpoint_names(situation, seed, shuffler):
     weights, exclude, busy, samples = situation
     names = list(weights)
     others = [f"x{name}" for name in names]

@@ -67,7 +67,7 @@ class World:
         pytest.param(("x",), True, 9e5, State.UNIFORM, {"a": 0.333, "b": 0.333, "out": 0.333}, id="uniform for ever"),
     ],
 )
-def test_degradation(fallback, published, after, state, weights):
+def test_ranking_degrades_from_fresh_to_last_good_to_uniform(fallback, published, after, state, weights):
     world = World(fallback)
     if published:
         assert world.offer(document())
@@ -100,7 +100,7 @@ def test_a_new_ranking_ends_every_degradation():
         pytest.param(document(9).replace('"b"', '"a"'), "listed twice", id="an endpoint twice"),
     ],
 )
-def test_what_is_of_no_use_changes_nothing(text, words):
+def test_invalid_ranking_leaves_the_current_one_in_place(text, words):
     world = World()
     world.offer(document(1))
     before = world.weights
@@ -112,7 +112,7 @@ def test_what_is_of_no_use_changes_nothing(text, words):
     assert world.feed.fault == ""
 
 
-def test_the_same_publish_again_is_no_fault_and_no_news():
+def test_rereading_the_same_ranking_changes_nothing():
     world = World()
     world.offer(document(1))
     table = world.core._table
@@ -121,7 +121,7 @@ def test_the_same_publish_again_is_no_fault_and_no_news():
 
 
 @pytest.mark.parametrize("published_at", [NOW, NOW + 1e9], ids=["now", "in the future"])
-def test_a_lower_number_that_was_published_later_starts_a_new_history(published_at):
+def test_lower_sequence_number_is_accepted_if_published_later(published_at):
     """Redis has lost its data, or something else had written the ranking."""
     world = World()
     world.offer(document(2**60, {"evil": 1.0}, published_at=published_at, valid_for=1e9))
@@ -136,7 +136,7 @@ def test_a_lower_number_that_was_published_later_starts_a_new_history(published_
     [(0, State.FRESH), (-7200, State.LAST_GOOD), (7200, State.FRESH)],
     ids=["right", "slow", "fast"],
 )
-def test_a_publisher_with_a_wrong_clock(wrong_by, state):
+def test_ranking_age_tolerates_a_wrong_publisher_clock(wrong_by, state):
     world = World()
     world.feed._last_good_seconds = 1e6
     world.offer(document(1, published_at=NOW + wrong_by))
@@ -167,7 +167,7 @@ def reply(clients, now, at, *rows):
     return [now, at, json.dumps(total)]
 
 
-def test_others_are_all_but_oneself():
+def test_peer_counts_exclude_the_clients_own_row():
     beat = Heartbeat()
     row = json.loads(beat.arguments({"a": 3}, {"b": 1.5})[1])
     assert row == {"n": {"a": 3}, "f": {"b": 1.5}}
@@ -175,7 +175,7 @@ def test_others_are_all_but_oneself():
     assert beat.clients == 2
 
 
-def test_what_others_saw_served_is_all_but_what_oneself_saw():
+def test_peer_service_times_exclude_the_clients_own_samples():
     beat = Heartbeat()
     row = json.loads(beat.arguments({}, {}, {"a": (3.0, 1.5), "b": (2.0, 1.0)})[1])
     assert row["w"] == {"a": [3.0, 1.5], "b": [2.0, 1.0]}
@@ -195,7 +195,7 @@ def test_what_others_saw_served_is_all_but_what_oneself_saw():
         pytest.param(5000, 10, 1.25, id="never so rare that a row would not live"),
     ],
 )
-def test_the_more_clients_the_rarer_each_beats(clients, endpoints, seconds):
+def test_heartbeat_interval_grows_with_the_number_of_clients(clients, endpoints, seconds):
     beat = Heartbeat()
     beat.clients = clients
     assert beat.period_seconds(endpoints) == pytest.approx(seconds)
@@ -227,11 +227,11 @@ def test_a_row_that_did_not_change_is_not_written_again():
     "nonsense",
     ["x", "12", "12 {", "12 []", b"12 3", "12 " + "[" * 100_000, '12 {"n": {"a": 1e999}}', '12 {"clients": 1e999}'],
 )
-def test_a_sum_that_is_none_is_left_to_the_next_heartbeat(nonsense):
+def test_malformed_total_is_ignored_until_the_next_heartbeat(nonsense):
     assert Heartbeat().parse_total(nonsense) is None
 
 
-def test_a_client_without_requests_beats_less_than_once_a_second_and_soon_not_at_all():
+def test_idle_client_slows_and_then_suspends_its_heartbeats():
     world = World()
     world.offer(document(1, {"a": 1.0}))
     session = world.session
@@ -252,7 +252,7 @@ def test_a_client_without_requests_beats_less_than_once_a_second_and_soon_not_at
     assert not session.is_suspended(), "a request is in flight"
 
 
-def test_of_what_was_served_the_row_is_taken_off_that_was_summed_and_of_the_counts_the_newest():
+def test_own_summed_row_is_subtracted_from_service_times_and_newest_row_from_counts():
     beat = Heartbeat()
     beat.arguments({"a": 10}, {}, {"a": (1.0, 0.5)})
     beat.parse_reply(reply(1, 1000, 1000, {"n": {"a": 10}}))
@@ -264,7 +264,7 @@ def test_of_what_was_served_the_row_is_taken_off_that_was_summed_and_of_the_coun
 
 
 @pytest.mark.parametrize("nonsense", [None, [], [1, 2], [1, 2, "{"], ["x", 2, "{}"], [1, 2, "[]"], [1, 2, '{"n": 3}']])
-def test_a_reply_that_is_none(nonsense):
+def test_malformed_heartbeat_reply_is_rejected(nonsense):
     beat = Heartbeat()
     beat.arguments({}, {})
     with pytest.raises(ValueError):  # noqa: PT011 - JSON's own is one too
@@ -284,7 +284,7 @@ def test_counts_of_others_are_forgotten_when_redis_is_silent():
     assert world.core._known["a"].shared == 0
 
 
-def test_attempts_to_reach_redis_grow_rarer():
+def test_redis_reconnects_back_off_exponentially():
     session = World().session
     waits = [session.on_error(TimeoutError("no answer")) for _ in range(10)]
     assert waits == sorted(waits)
@@ -302,7 +302,7 @@ def test_an_empty_ranking_means_that_there_is_no_endpoint():
     assert world.weights == {"b": 1.0}
 
 
-def test_a_balancer_for_asyncio_names_what_works_without_it():
+def test_async_balancer_without_an_event_loop_recommends_balancer():
     balancer = AsyncBalancer("models/llm", "redis://127.0.0.1:1")
     with pytest.raises(NoEndpoints, match="`Balancer` needs none"):
         balancer.pick()

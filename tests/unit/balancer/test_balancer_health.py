@@ -18,7 +18,7 @@ def endpoint(*samples):
     return found
 
 
-def test_without_samples_it_is_typical():
+def test_endpoint_without_samples_has_the_median_latency():
     assert endpoint().penalty(5.0, BASE) == pytest.approx(1.0)
 
 
@@ -40,7 +40,7 @@ def test_without_samples_it_is_typical():
         pytest.param([(0, 0.2, True), (0, 5.0, None)], 0, 5.0, id="given up late: it takes at least that"),
     ],
 )
-def test_latency(samples, now, expected):
+def test_latency_estimate_follows_a_peak_ewma(samples, now, expected):
     assert endpoint(*samples).expected_seconds(now, BASE) == pytest.approx(expected)
 
 
@@ -49,7 +49,7 @@ def test_one_hiccup_among_many_samples_is_soon_over():
     assert found.expected_seconds(0.4, BASE) < 0.2
 
 
-def test_a_time_constant_halves_a_peak_and_more():
+def test_latency_peak_decays_by_more_than_half_in_one_time_constant():
     found = endpoint((0, 1.0, True))
     assert found.expected_seconds(LATENCY_TAU_SECONDS, 0.0) == pytest.approx(0.368, abs=0.001)
 

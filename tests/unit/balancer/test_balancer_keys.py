@@ -31,7 +31,7 @@ def homes(made, keys=KEYS, **options):
     return found
 
 
-def test_a_key_stays_and_all_clients_agree():
+def test_all_clients_map_a_key_to_the_same_endpoint():
     first = homes(core(EQUAL))
     assert first == homes(core(dict(reversed(EQUAL.items())), seed=2))
     assert min(Counter(first.values()).values()) > 300 / 6 / 2
@@ -99,7 +99,7 @@ def test_a_key_leaves_an_endpoint_that_fails_and_comes_back():
     assert homes(made, ["k"])["k"] == home
 
 
-def test_a_retry_goes_to_the_next_of_the_key():
+def test_retry_goes_to_the_next_endpoint_in_the_keys_order():
     made = core(EQUAL)
     first = homes(made)
     second = {key: homes(made, [key], exclude=[home])[key] for key, home in first.items()}
@@ -130,6 +130,6 @@ def test_costs_add_up_to_zero_again(costs, shuffler):
 
 
 @pytest.mark.parametrize("cost", [0, -1.0, float("inf"), float("nan")])
-def test_a_cost_is_above_zero(cost):
+def test_cost_must_be_positive(cost):
     with pytest.raises(ValueError, match="cost is"):
         core(EQUAL).take(cost=cost)

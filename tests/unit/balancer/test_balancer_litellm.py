@@ -62,7 +62,7 @@ def proxy(ours):
     return Proxy(ours)
 
 
-def test_one_deployment_is_left_and_counted_until_its_end(proxy):
+def test_litellm_gets_one_deployment_that_is_counted_until_the_request_ends(proxy):
     chosen = []
     for _ in range(9):
         bases, request = proxy.choose(*BASES)
@@ -75,7 +75,7 @@ def test_one_deployment_is_left_and_counted_until_its_end(proxy):
 
 
 @pytest.mark.parametrize(("status", "counted"), [(None, 1), (500, 1), (429, 1), (400, 0)])
-def test_a_failed_attempt(proxy, status, counted):
+def test_failed_litellm_attempt_releases_its_ticket(proxy, status, counted):
     _, request = proxy.choose(*BASES)
     proxy.report(request, SimpleNamespace(status_code=status))
     assert proxy.in_flight == 0
@@ -116,7 +116,7 @@ def test_deployments_that_the_ranking_does_not_name_keep_their_share(proxy):
     assert set(left) == {tuple(strangers), *((base,) for base in BASES[:2])}
 
 
-def test_what_litellm_holds_for_ill_is_not_chosen(proxy):
+def test_deployment_that_litellm_marks_unhealthy_is_not_picked(proxy):
     assert {tuple(proxy.choose(*BASES[1:])[0]) for _ in range(30)} == {(base,) for base in BASES[1:]}
 
 
@@ -130,7 +130,7 @@ def test_routing_is_made_from_the_environment(ours, monkeypatch):
         ours.routing  # noqa: B018
 
 
-def test_an_attempt_that_litellm_does_not_report_ends_with_the_next_one_elsewhere(proxy):
+def test_unreported_litellm_attempt_is_released_and_retried_elsewhere(proxy):
     """As LiteLLM 1.106 does: of the attempts of one request it reports the first, and the proxy the end."""
     request = {"metadata": {"model_group": "m"}, "litellm_trace_id": "request 1"}
     bases = [proxy.choose(*BASES, **request)[0][0] for _ in BASES]

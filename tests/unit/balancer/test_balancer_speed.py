@@ -45,7 +45,7 @@ def share_of_a(made, requests):
     return counts["a"] / requests
 
 
-def test_answers_fade():
+def test_service_time_samples_decay():
     speed = ServiceTimeStats()
     speed.observe(2.0, 10.0)
     assert speed.evidence(10.0) == (1.0, 2.0)
@@ -53,7 +53,7 @@ def test_answers_fade():
     assert ServiceTimeStats().evidence(5.0) == (0.0, 0.0)
 
 
-def test_few_answers_say_nothing():
+def test_fleet_service_time_is_unknown_with_too_few_samples():
     assert (
         fleet_service_time([(0.5, MIN_FLEET_SAMPLES / 2 - 0.1, 9.0), (0.5, MIN_FLEET_SAMPLES / 2 - 0.1, 9.0)]) is None
     )
@@ -74,7 +74,7 @@ def test_few_answers_say_nothing():
         pytest.param(5e-324, 1.0, 1.0, 1.0, id="an answer of an hour ago"),
     ],
 )
-def test_slowness(served, times, least, most):
+def test_slowness_compares_service_time_with_the_weight(served, times, least, most):
     assert least - 1e-9 <= slowness(0.1, served, served * times * 5.0, 0.5) <= most + 1e-9
 
 
@@ -88,7 +88,7 @@ def test_slower_answers_never_make_an_endpoint_look_faster(served, work, times):
     assert slowness(0.2, served, work * times, 0.5) >= slowness(0.2, served, work, 0.5) - 1e-12
 
 
-def test_one_that_works_at_half_its_speed_gets_about_half():
+def test_endpoint_at_half_speed_gets_about_half_its_share():
     made, _ = core(dict.fromkeys("abcd", 0.25))
     seen = {name: (30.0, 30.0 * (1.0 if name == "a" else 0.5)) for name in "abcd"}
     made.set_peer_load(dict.fromkeys("abcd", 8.0), seen, 0.05)
@@ -115,7 +115,7 @@ def test_the_fuller_the_servers_the_more_goes_to_slow_ones(utilisation, least, m
     assert least < counts["a"] / 1000 < most
 
 
-def test_alone_again_it_goes_by_the_weights():
+def test_picks_follow_the_weights_after_peer_load_is_cleared():
     made, _ = core({"a": 0.5, "b": 0.5})
     made.set_peer_load({"a": 50.0}, {"a": (50.0, 500.0), "b": (50.0, 5.0)}, 0.05)
     made.clear_peer_load()
@@ -138,14 +138,14 @@ def test_with_nothing_in_flight_shares_are_the_weights_whatever_the_speeds():
         pytest.param(300.0, 1.0, 0.0, 0.05, id="long requests"),
     ],
 )
-def test_shared_counts_are_believed_while_what_they_counted_is_still_there(lasts, age, least, most):
+def test_shared_counts_are_trusted_while_younger_than_a_request(lasts, age, least, most):
     made, _ = core({"a": 0.5, "b": 0.5})
     answers = 100.0 / lasts * TAU_SECONDS / 2  # by Little's law, of 100 in flight
     made.set_peer_load({"a": 100.0}, dict.fromkeys("ab", (answers, answers)), age)
     assert least <= share_of_a(made, 4000) <= most
 
 
-def test_shared_counts_are_believed_less_when_none_come():
+def test_confidence_in_shared_counts_decays_without_heartbeats():
     made, clock = core({"a": 0.5, "b": 0.5})
     made.set_peer_load({"a": 100.0}, dict.fromkeys("ab", (200.0, 200.0)), 0.05)
     assert share_of_a(made, 1000) < 0.1
@@ -153,7 +153,7 @@ def test_shared_counts_are_believed_less_when_none_come():
     assert share_of_a(made, 4000) > 0.3
 
 
-def test_one_answer_cannot_be_more_than_so_slow():
+def test_one_slow_response_is_capped_at_the_maximum_slowdown():
     made, _ = core({"a": 0.5, "b": 0.5})
     made.set_peer_load({}, {"a": (50.0, 50.0), "b": (50.0, 50.0)}, 0.05)
     ticket = made.take()
@@ -170,7 +170,7 @@ COUNTS = st.dictionaries(st.sampled_from("ab"), st.floats(0, 1e6))
     st.dictionaries(st.sampled_from("ab"), st.tuples(st.floats(0, 1e6), st.floats(0, 1e6))),
     st.floats(0, 10),
 )
-def test_belief_is_a_probability_whatever_others_say(counts, failed, served, age):
+def test_confidence_is_a_probability_for_any_peer_data(counts, failed, served, age):
     made, _ = core({"a": 0.5, "b": 0.5})
     made.set_peer_load(counts, served, age, failed)
     assert 0.0 <= made._peer_load.confidence <= 1.0
@@ -184,7 +184,7 @@ def test_failures_that_others_saw_count_however_old_the_counts_are():
 
 
 @given(st.dictionaries(st.sampled_from("abcdef"), st.floats(0, 1), min_size=1), st.integers(0, 9))
-def test_never_weight_zero_while_there_is_another_when_shared(weights, seed):
+def test_weight_zero_is_the_last_resort_with_shared_counts(weights, seed):
     made, _ = core(weights, seed)
     made.set_peer_load(dict.fromkeys(weights, 3.0), dict.fromkeys(weights, (9.0, 3.0)), 0.05)
     serving = {name for name, weight in weights.items() if weight > 0}

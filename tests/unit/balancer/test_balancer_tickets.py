@@ -47,12 +47,12 @@ def counts(balancer):
         (SystemExit, None),
     ],
 )
-def test_what_leaving_the_block_says(kind, expected):
+def test_leaving_a_ticket_block_records_the_outcome_by_exception_type(kind, expected):
     assert outcome_of_exception(kind) is expected
 
 
 @pytest.mark.parametrize("error", [ValueError, TimeoutError, KeyboardInterrupt, SystemExit, GeneratorExit])
-def test_any_exception_releases(balancer, error):
+def test_any_exception_releases_the_ticket(balancer, error):
     def request():
         with balancer.pick() as endpoint:
             assert counts(balancer) == {endpoint: 1}
@@ -72,7 +72,7 @@ def test_only_the_first_release_counts(balancer):
     assert balancer._core.recent_failures()[ticket.endpoint] > 0.6  # a success would have halved it
 
 
-def test_a_generator_that_is_abandoned_releases(balancer):
+def test_abandoned_generator_releases_its_ticket(balancer):
     def tokens():
         with balancer.pick():
             yield 1
@@ -85,7 +85,7 @@ def test_a_generator_that_is_abandoned_releases(balancer):
     assert counts(balancer) == {}
 
 
-def test_a_ticket_that_is_dropped_releases(balancer):
+def test_garbage_collected_ticket_is_released(balancer):
     balancer.pick()
     assert counts(balancer) == {}
 
@@ -105,7 +105,7 @@ def test_a_signal_handler_may_pick_while_picks_are_under_way(balancer):
     assert counts(balancer) == {}
 
 
-def test_cancellation_and_timeouts_release(async_balancer):
+def test_cancellation_and_timeouts_release_the_ticket(async_balancer):
     async def request(entered):
         async with async_balancer.pick():
             entered.set()
@@ -144,7 +144,7 @@ def in_child(work):
     return said
 
 
-def test_a_forked_child_starts_at_zero(balancer):
+def test_forked_child_starts_with_nothing_in_flight(balancer):
     held = [balancer.pick() for _ in range(5)]
     before = counts(balancer)
 
@@ -187,7 +187,7 @@ def _multiprocessing_child(balancer, queue):
         queue.put(sum(balancer.status().in_flight.values()))
 
 
-def test_multiprocessing_by_fork(balancer):
+def test_balancer_works_in_forked_multiprocessing_workers(balancer):
     context = multiprocessing.get_context("fork")
     with balancer.pick():
         queue = context.Queue()
@@ -284,11 +284,11 @@ def test_forty_thousand_picks_in_tasks_leak_nothing(async_balancer, clock):
     ],
 )
 @pytest.mark.parametrize("form", [Balancer, AsyncBalancer])
-def test_wrong_arguments_are_told_at_once(form, arguments, words):
+def test_invalid_balancer_arguments_raise_immediately(form, arguments, words):
     with pytest.raises(ValueError, match=words):
         form(*arguments)
 
 
-def test_one_endpoint_is_no_list():
+def test_single_string_is_rejected_as_fallback():
     with pytest.raises(TypeError, match="list of endpoints"):
         Balancer("a/b", fallback="http://a")

@@ -17,5 +17,5 @@ from trimtab_gateway.envoy.ext_proc import envoy_address
         ("http://10.0.0.7:port", ""),
     ],
 )
-def test_an_endpoint_as_envoy_names_it(endpoint, known_as):
+def test_endpoint_url_is_converted_to_envoys_ip_and_port(endpoint, known_as):
     assert envoy_address(endpoint) == known_as

@@ -20,7 +20,7 @@ def files(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("file", "key"), [("one.crt", "one.key"), ("both.pem", "")])
-def test_files_may_be_two_or_one(files, file, key):
+def test_certificate_and_key_load_from_one_file_or_two(files, file, key):
     assert certificate(False, str(files / file), str(files / key) if key else "").context()
 
 
@@ -33,13 +33,13 @@ def test_files_may_be_two_or_one(files, file, key):
         pytest.param(["--tls-cert=none.crt", "--tls-key=one.key"], "No such file", id="no file"),
     ],
 )
-def test_files_of_no_use_are_named(files, monkeypatch, capsys, flags, told):
+def test_error_names_the_unusable_certificate_files(files, monkeypatch, capsys, flags, told):
     monkeypatch.chdir(files)
     assert main(["gateway", "models/llm", *flags]) == 2
     assert told in capsys.readouterr().err
 
 
-def test_new_files_are_used_and_broken_ones_are_not(files, tmp_path, caplog):
+def test_rotated_certificate_is_loaded_and_a_broken_one_is_ignored(files, tmp_path, caplog):
     files = shutil.copytree(files, tmp_path / "copy")  # other tests share the originals
     shown = certificate(False, str(files / "one.crt"), str(files / "one.key"))
     before = shown.context()

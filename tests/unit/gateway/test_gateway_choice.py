@@ -49,25 +49,25 @@ class Gateway:
         return chosen
 
 
-def test_a_server_that_always_fails_loses_its_share_though_the_gateway_names_none():
+def test_failing_server_loses_its_share_when_the_gateway_reports_no_servers():
     gateway = Gateway(BROKEN)
     assert [gateway.request() for _ in range(300)].count(BROKEN) < 30
 
 
-def test_a_failure_without_a_server_is_the_gateways_own_where_it_names_them():
+def test_error_without_a_server_is_ignored_if_the_gateway_normally_reports_one():
     gateway = Gateway(BROKEN)
     gateway.request(served="10.0.0.2:8000")
     assert [gateway.request() for _ in range(300)].count(BROKEN) > 60
 
 
 @pytest.mark.parametrize("name", ["x_session_id", "X_Session_Id", "X_SESSION_ID"])
-def test_a_session_stays_however_its_header_is_written(name):
+def test_session_header_is_case_insensitive(name):
     gateway = Gateway()
     homes = [{gateway.request(**{name: f"chat {n}"}) for _ in range(5)} for n in range(12)]
     assert (set(map(len, homes)), len(set.union(*homes))) == ({1}, 2)
 
 
-def test_our_messages_are_envoys():
+def test_protobuf_fields_match_envoys_definitions():
     """Each field has the number and the kind that it has there."""
     declared = messages_pb2.DESCRIPTOR.message_types_by_name
     checked = set()
@@ -86,7 +86,7 @@ def test_our_messages_are_envoys():
     assert checked == set(declared)
 
 
-def test_the_servers_are_told_as_envoy_reads_them():
+def test_eds_response_parses_with_envoys_definitions():
     peer, kind = Peer(), "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
     asked = discovery_pb2.DiscoveryRequest(resource_names=["servers"], type_url=kind)
     peer.asks(

@@ -47,7 +47,7 @@ pieces = st.one_of(
 
 
 @given(sent=st.lists(pieces, max_size=25), cuts=st.lists(st.integers(0, 100_000), max_size=8))
-def test_whatever_a_peer_sends_nothing_is_left_of_it(sent, cuts):
+def test_arbitrary_frames_leak_no_streams_or_memory(sent, cuts):
     failed = []
     peer, data = Peer(), b"".join(sent)
     with patch.object(
@@ -65,7 +65,7 @@ def test_whatever_a_peer_sends_nothing_is_left_of_it(sent, cuts):
     window=st.integers(0, 100_000),
     steps=st.lists(st.tuples(st.integers(0, 4), st.integers(1, 70_000)), max_size=20),
 )
-def test_each_body_comes_back_whole_however_slowly_a_peer_takes_it(sizes, window, steps):
+def test_bodies_are_echoed_intact_under_any_flow_control(sizes, window, steps):
     peer, sent = Peer(), {2 * n + 1: b"%d" % n * size for n, size in enumerate(sizes)}
     peer.takes_of_each(window)
     for number, body in sent.items():
@@ -91,7 +91,7 @@ def continuation(*blocks):
     return b"".join(frame(kind, end, 1, block) for kind, end, block in zip(kinds, ends, blocks, strict=False))
 
 
-def test_headers_may_come_in_pieces():
+def test_headers_may_be_split_over_continuation_frames():
     peer, block = Peer(), headers(PATHS[0])
     peer.sends(
         continuation(block[:9], block[9:20], block[20:]) + frame(FrameKind.DATA, Flag.END_STREAM, 1, whole(REQUEST))
@@ -99,7 +99,7 @@ def test_headers_may_come_in_pieces():
     assert peer.answers[1].headers["grpc-status"] == "0"
 
 
-def test_padding_is_no_part_of_a_message():
+def test_frame_padding_is_stripped_from_messages():
     peer = Peer()
     peer.sends(frame(FrameKind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + headers(PATHS[0]) + bytes(3)))
     peer.sends(frame(FrameKind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + whole(REQUEST) + bytes(7)))
@@ -123,7 +123,7 @@ def test_padding_is_no_part_of_a_message():
         pytest.param(frame(FrameKind.PING, 0, 0, b"1"), ErrorCode.FRAME_SIZE_ERROR, id="a short ping"),
     ],
 )
-def test_a_peer_that_breaks_the_rules_is_told_why_and_left(sent, error):
+def test_protocol_violation_gets_goaway_with_its_error_code(sent, error):
     peer, told = Peer(), []
     peer._got = lambda kind, _flags, _number, body: told.append((kind, body[4:]))
     peer.sends(sent)
@@ -139,7 +139,7 @@ def test_calls_past_the_limit_are_refused(monkeypatch):
     assert told == [(FrameKind.RST_STREAM, 5, frames.uint32(ErrorCode.REFUSED_STREAM))]
 
 
-def test_what_peers_make_the_picker_hold_has_a_limit(monkeypatch):
+def test_buffered_bytes_stay_within_the_memory_limit(monkeypatch):
     monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", 100_000)
     peer = Peer()
     peer.asks(1, PATHS[0], b"x" * 90_000, ends=False)
@@ -151,7 +151,7 @@ def test_what_peers_make_the_picker_hold_has_a_limit(monkeypatch):
     assert peer.peers.buffered_bytes <= 100_000
 
 
-def test_a_connection_of_no_use_is_closed():
+def test_silent_stuck_and_idle_connections_are_closed():
     peers = {"silent": Peer(), "not reading": Peer(), "idle": Peer(), "busy": Peer()}
     peers["silent"]._connection._got_preface = False
     peers["not reading"]._connection.pause_writing()
@@ -165,7 +165,7 @@ def test_a_connection_of_no_use_is_closed():
     assert closed_at_second == {"silent": 11, "not reading": 61, "idle": 611}
 
 
-def test_a_peer_that_is_asked_to_leave_may_end_what_it_has_begun():
+def test_open_streams_finish_after_goaway():
     peer = Peer()
     peer.asks(1, PATHS[0], REQUEST, ends=False)
     peer._connection.start_draining()

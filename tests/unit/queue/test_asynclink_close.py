@@ -10,7 +10,7 @@ from redis.exceptions import TimeoutError as RedisTimeoutError
 from trimtab import AsyncRequestQueue, QueueUnavailable
 
 
-def test_a_queue_closes_without_an_error_when_redis_does_not_answer_the_goodbye_of_tls(monkeypatch):
+def test_close_succeeds_when_redis_ignores_the_tls_shutdown(monkeypatch):
     closed = []
 
     async def aclose(client):

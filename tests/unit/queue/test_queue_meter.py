@@ -39,7 +39,7 @@ def reading(after_ms=0, **counted):
 
 
 @pytest.mark.parametrize("as_text", [False, True], ids=["bytes", "text"])
-def test_a_reply_is_read_and_its_integrals_reach_its_instant(as_text):
+def test_inspection_extends_integrals_to_the_time_of_the_reply(as_text):
     seen = parse_inspection(reply(as_text=as_text))
     assert (seen.at, seen.limit, seen.waiting, seen.delayed, seen.in_flight, seen.dead) == (1790000000.0, 8, 5, 1, 3, 2)
     assert (seen.slots_in_use, seen.oldest_seconds, seen.counters.since) == (5, 2.5, 1789999940.0)
@@ -68,7 +68,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG)
-def test_another_reply_is_refused(wrong):
+def test_parse_inspection_rejects_other_replies(wrong):
     with pytest.raises(QueueError, match=r"no counters|no reply of inspect"):
         parse_inspection(wrong)
 
@@ -121,7 +121,7 @@ def test_a_window_without_work_has_no_means():
     ],
     ids=["twice", "clock", "anew", "counter", "bucket", "integral", "sum"],
 )
-def test_what_cannot_be_compared_says_why(after, reason):
+def test_incomparable_readings_give_a_discontinuity_with_a_reason(after, reason):
     found = between(reading(), reading(**after))
     assert isinstance(found, Discontinuity)
     assert reason in found.reason

@@ -46,7 +46,7 @@ BOTH = [begins(1.0), begins(1.5, "b"), ends(2.0), ends(2.0, "b")]
         ),
     ],
 )  # fmt: skip
-def test_it_finds(marks, given, says):
+def test_queue_run_judge_detects_each_violation(marks, given, says):
     work = Work("a", "return", cancel_after=given.get("cancel_after"))
     past = Past(given.get("gone", {}), given.get("outages", []), given.get("limits", [(0.0, 99.0, 1)]))
     faults, _ = judge(

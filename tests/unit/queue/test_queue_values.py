@@ -33,7 +33,7 @@ READ_ONLY_6_2 = "Error running script (call to f_ab): @user_script:9: @user_scri
 LEASE = b"1790000000000000:ab.1.2.host:2:0:10000:3:1:4:-5:1790000060000:1789999999000000:0:0:name:with:colons"
 
 
-def test_a_lease_says_all_about_its_job():
+def test_job_attributes_are_parsed_from_its_lease():
     job = Job(LEASE, b'{"a": 1}')
     assert (job.id, job.charged, job.attempt, job.cost, job.priority) == ("name:with:colons", 2, 3, 4, -5)
     assert (job.started_at, job.enqueued_at, job.deadline_at) == (1790000000.0, 1789999999.0, 1790000060.0)
@@ -59,7 +59,7 @@ def test_json_payloads_are_compact_utf8():
     ],
     ids=["cost", "priority", "deadline", "nan", "empty id", "control", "long id", "text"],
 )
-def test_a_wrong_request_is_refused_by_name(wrong, fault):
+def test_error_for_an_invalid_request_names_the_field(wrong, fault):
     with pytest.raises((ValueError, TypeError), match=fault):
         Protocol("a/b", "q", SETTINGS).enqueue([wrong])
 
@@ -76,12 +76,12 @@ def test_a_wrong_request_is_refused_by_name(wrong, fault):
     ],
     ids=["lease", "limit", "attempts", "length", "ttl", "timeout"],
 )
-def test_a_wrong_setting_is_refused_by_name(options, fault):
+def test_error_for_an_invalid_setting_names_it(options, fault):
     with pytest.raises(ValueError, match=fault):
         RequestQueue("a/b", **options)
 
 
-def test_an_asyncio_client_alone_is_not_enough():
+def test_async_queue_with_a_client_requires_a_keeper():
     with pytest.raises(ValueError, match="keeper"):
         AsyncRequestQueue("a/b", redis=AsyncRedis())
     with pytest.raises(TypeError, match=r"redis\.Redis"):
@@ -106,7 +106,7 @@ def test_all_keys_lie_in_the_policys_hash_slot():
 
 
 @given(st.lists(st.binary(max_size=20), max_size=5))
-def test_packing_is_what_redis_reads(arguments):
+def test_commands_are_packed_as_valid_resp(arguments):
     packed, found = pack(arguments), []
     while packed:
         head, packed = packed[1:].split(b"\r\n", 1)
@@ -150,11 +150,11 @@ class Unspeakable(Exception):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else str(value)[:12],
 )
-def test_a_pause_is_taken_as_people_have_it_and_an_unusable_one_is_named(after, least, most, said):
+def test_retry_delay_accepts_common_formats_and_reports_invalid_ones(after, least, most, said):
     paused(after, least, most, said)
 
 
-def test_a_pause_may_be_the_date_of_a_retry_after_header(clock, monkeypatch):
+def test_retry_delay_may_be_an_http_date(clock, monkeypatch):
     monkeypatch.setattr("trimtab.queue.protocol.SYSTEM_CLOCK", clock)
     until = clock.now() + timedelta(hours=1)
     paused(format_datetime(until, usegmt=True), 3_600_000, 3_600_000, "^busy$")
@@ -188,7 +188,7 @@ ERRORS = [kind for kind in vars(errors).values() if isinstance(kind, type) and i
 
 
 @pytest.mark.parametrize("kind", ERRORS, ids=lambda kind: kind.__name__)
-def test_an_error_crosses_processes_as_it_was_raised(kind):
+def test_errors_survive_pickling_unchanged(kind):
     names = inspect.signature(kind).parameters.values() if "__init__" in vars(kind) else []
     positional = [ARGUMENTS.get(name.name, f"a {name.name}") for name in names if name.kind is not name.KEYWORD_ONLY]
     error = kind(*(positional or ["what is wrong"]))
@@ -218,7 +218,7 @@ print(protocol.nonce().decode(), flush=True)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="nothing forks here")
-def test_nonces_never_repeat_in_a_copy_that_python_was_not_told_of():  # uWSGI's workers are such copies
+def test_nonces_stay_unique_after_a_fork_without_python_hooks():  # uWSGI's workers are such copies
     names = subprocess.run([sys.executable, "-c", COPIED], capture_output=True, text=True, check=True).stdout.split()
     assert len(names) == len(set(names)) == 2
 
@@ -264,7 +264,7 @@ def test_counters_read_the_packed_totals_too():
     ],
     ids=["answered", "transient", "old words", "old words for too long", "for too long", "denied", "refused"],
 )
-def test_calls_are_repeated_while_that_can_help(errors, tries, fails):
+def test_only_transient_errors_are_retried_and_only_until_the_timeout(errors, tries, fails):
     clock = itertools.count()
     pending, seen = list(errors), []
 

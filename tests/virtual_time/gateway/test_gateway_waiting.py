@@ -80,7 +80,7 @@ def test_requests_wait_for_the_first_server_in_their_order(clock):
     assert not service.left()
 
 
-def test_nothing_goes_to_a_server_before_the_proxy_knows_it(clock):
+def test_requests_are_held_until_the_proxy_acknowledges_the_server(clock):
     service = Service(clock)
     service.publish(asleep=True)
     service.asks(1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False)
@@ -110,7 +110,7 @@ def test_nothing_goes_to_a_server_before_the_proxy_knows_it(clock):
     [(None, "10"), (25.0, "25"), (400.0, "60"), (0.5, "1")],
     ids=["unknown", "known", "long", "short"],
 )
-def test_one_too_many_is_refused_and_told_when_to_come_back(clock, wake_seconds, says):
+def test_full_hold_queue_answers_503_with_retry_after(clock, wake_seconds, says):
     service = Service(clock, requests=1)
     service.publish(asleep=True, wake_seconds=wake_seconds)
     service.asks(1, PATH, HEADERS, ends=False)
@@ -179,7 +179,7 @@ def test_retry_after_counts_down_from_the_first_held_request(clock, elapsed_seco
     assert service.waiting.retry_after() == retry_after
 
 
-def test_a_client_that_leaves_waits_no_longer(clock):
+def test_disconnected_client_leaves_the_hold_queue(clock):
     service = Service(clock)
     service.publish(asleep=True)
     service.asks(1, PATH, HEADERS, ends=False)
@@ -188,7 +188,7 @@ def test_a_client_that_leaves_waits_no_longer(clock):
     assert len(service.waiting) == 0
 
 
-def test_a_body_that_comes_meanwhile_is_sent_back_in_its_turn(clock):
+def test_body_received_while_held_is_echoed_after_the_routing_response(clock):
     """Other gateways send it along."""
     service = Service(clock)
     service.publish(asleep=True)
@@ -201,7 +201,7 @@ def test_a_body_that_comes_meanwhile_is_sent_back_in_its_turn(clock):
     assert not service.left()
 
 
-def test_a_service_without_servers_that_does_not_sleep_is_answered_at_once(clock):
+def test_requests_are_not_held_unless_the_service_is_scaled_to_zero(clock):
     service = Service(clock)
     service.publish()
     service.asks(1, PATH, HEADERS, ends=False)
@@ -209,7 +209,7 @@ def test_a_service_without_servers_that_does_not_sleep_is_answered_at_once(clock
     assert "headers" not in answer["immediate_response"]
 
 
-def test_bodies_that_wait_have_a_limit(clock):
+def test_bodies_of_held_requests_stay_within_the_memory_limit(clock):
     service = Service(clock)
     service.publish(asleep=True)
     large = ProcessingRequest(request_body={"body": bytes(1 << 20)}).SerializeToString()

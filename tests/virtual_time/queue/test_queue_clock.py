@@ -7,7 +7,7 @@ from trimtab.errors import RequestExpired
 
 
 @pytest.mark.parametrize("step", [-30, -3600])
-def test_what_was_to_end_soon_still_does(make, clock, step):
+def test_timers_still_expire_after_the_server_clock_is_set_back(make, clock, step):
     lost, slow = make(lease_seconds=1), make(lease_seconds=600)
     queue = make(default_limit=6, lease_seconds=2)
     ids = queue.enqueue_many([b"lost"] * 3)

@@ -52,7 +52,7 @@ def test_dead_letters_expire(make, redis, clock):
     assert redis.hlen(queue.protocol.keys.requests) == 0
 
 
-def test_a_great_many_dead_letters_come_back_in_short_calls(make, redis):
+def test_many_dead_letters_are_requeued_in_bounded_batches(make, redis):
     """As after an outage. No one call may hold Redis for long, and the number is the true one."""
     count = 10_000
     queue = make(default_limit=500, max_dead_letters=count, max_length=None)
@@ -65,7 +65,7 @@ def test_a_great_many_dead_letters_come_back_in_short_calls(make, redis):
     assert (seen.waiting, seen.dead, seen.counters.requeued) == (count, 0, count)
 
 
-def test_a_lost_reply_does_not_change_the_number_that_came_back(make, server):
+def test_requeue_returns_the_same_count_after_a_lost_reply(make, server):
     names = bury(make(default_limit=10), 10)
     with Proxy(server.port) as proxy:
         queue = make(redis=proxy.url)

@@ -13,7 +13,7 @@ def names(jobs):
     return [job.payload.decode() for job in jobs]
 
 
-def test_requests_go_first_and_then_what_is_due_first(make):
+def test_deferred_requests_start_after_normal_ones_in_order_of_due_time(make):
     queue = make(default_limit=10)
     for name, due in (("tomorrow", 86_400), ("tonight", 3600), ("now", None), ("soon", 60), ("and now", None)):
         queue.enqueue(name.encode(), due=due)
@@ -38,7 +38,7 @@ HOUR = timedelta(hours=1)
         pytest.param(lambda now: f"{now + HOUR}", id="text"),
     ],
 )
-def test_when_it_is_due_is_said_as_people_say_it(make, clock, monkeypatch, due):
+def test_due_accepts_seconds_durations_and_dates(make, clock, monkeypatch, due):
     queue = make()
     monkeypatch.setattr(protocol, "SYSTEM_CLOCK", clock)
     queue.enqueue(b"x", due=due(clock.now()) if callable(due) else due)
@@ -47,12 +47,12 @@ def test_when_it_is_due_is_said_as_people_say_it(make, clock, monkeypatch, due):
 
 
 @pytest.mark.parametrize("due", ["tomorrow", "8 o'clock", float("nan"), float("inf"), 1e9, object()])
-def test_what_is_no_time_is_refused(make, due):
+def test_invalid_due_time_is_rejected(make, due):
     with pytest.raises(ValueError, match="it is seconds from now"):
         make().enqueue(b"x", due=due)
 
 
-def test_it_is_not_counted_as_a_backlog(make, policy, redis):
+def test_deferred_request_does_not_count_as_backlog(make, policy, redis):
     queue = make()
     queue.enqueue(b"x", due=3600)
     assert redis.zcard(Keys(policy).queue("model_requests").waiting) == 0
@@ -62,7 +62,7 @@ def test_it_is_not_counted_as_a_backlog(make, policy, redis):
     assert queue.inspect().counters.waited_seconds == 0.0  # nobody waited for it
 
 
-def test_it_can_wait_again_after_its_worker_gave_it_back(make):
+def test_released_deferred_request_stays_deferred(make):
     queue = make(default_limit=10)
     queue.enqueue(b"later", id="later", due=3600)
     for put_down in (queue.release, lambda jobs: queue.fail(jobs[0], after_seconds=0)):
@@ -77,7 +77,7 @@ def test_it_can_wait_again_after_its_worker_gave_it_back(make):
     assert job.attempt == 2
 
 
-def test_it_can_be_cancelled_and_can_expire(make, clock):
+def test_deferred_request_can_be_cancelled_and_can_expire(make, clock):
     queue = make()
     assert queue.cancel(queue.enqueue(b"x", due=3600))
     late = queue.enqueue(b"x", due=3600, deadline=60)
@@ -88,14 +88,14 @@ def test_it_can_be_cancelled_and_can_expire(make, clock):
     assert (queue.inspect().waiting, queue.inspect().due) == (0, ())
 
 
-def test_the_same_id_is_the_same_request(make):
+def test_deferred_request_is_deduplicated_by_id(make):
     queue = make()
     for _ in range(2):
         queue.enqueue(b"x", id="one", due=3600)
     assert queue.inspect().waiting == 1
 
 
-def test_a_batch_does_not_fill_the_line_of_the_others(make):
+def test_deferred_requests_do_not_use_up_max_length_of_normal_ones(make):
     queue = make(max_length=5)
     queue.enqueue_many([Request(b"x", due=3600) for _ in range(5)])
     with pytest.raises(QueueFull):
@@ -105,7 +105,7 @@ def test_a_batch_does_not_fill_the_line_of_the_others(make):
         queue.enqueue(b"x")
 
 
-def test_what_is_nearly_late_gets_a_share_of_the_starts(make, clock):
+def test_urgent_deferred_requests_get_a_share_of_the_starts(make, clock):
     queue = make(default_limit=1, max_length=None)
     queue.enqueue(b"first")
     (job,) = queue.take()
@@ -121,7 +121,7 @@ def test_what_is_nearly_late_gets_a_share_of_the_starts(make, clock):
     assert started.count(b"due") == 10
 
 
-def test_inspect_says_what_is_due_when_and_whether_that_can_be_done(make, clock):
+def test_inspect_reports_due_times_and_whether_they_can_be_met(make, clock):
     queue = make(default_limit=2)
     queue.enqueue(b"x")
     (job,) = queue.take()

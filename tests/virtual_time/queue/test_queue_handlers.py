@@ -151,7 +151,7 @@ class HangingHandler:
         self._released.set_result(None)
 
 
-def test_a_handler_that_hangs_loses_its_place_and_nothing_else(make, form, clock):
+def test_hung_handler_frees_its_slot_without_affecting_other_jobs(make, form, clock):
     queue = make(default_limit=3, max_attempts=2, backoff_seconds=0)
     hangs = queue.enqueue(b"hangs")
     beside = queue.enqueue_many([b"beside"] * 9)
@@ -207,7 +207,7 @@ def test_an_asyncio_handler_is_cancelled_at_its_timeout(make, clock):
 
 
 @asyncio_only
-def test_the_place_of_a_handler_that_blocks_its_event_loop_is_free_after_its_time_out(make, clock):
+def test_timeout_frees_the_slot_of_a_handler_that_blocks_its_event_loop(make, clock):
     queue, other = make(default_limit=1, backoff_seconds=60), make(default_limit=1)
     other.enqueue_many([b"hangs", b"next"])
     handler = HangingHandler("threads")  # no await: nothing else runs in this loop
@@ -232,7 +232,7 @@ def fails_in_a_loop(queue):
 
 
 @pytest.mark.parametrize("forget", [drops_it, fails_in_a_loop])
-def test_a_job_that_nobody_has_any_more_fails_within_a_lease(make, clock, forget, caplog):
+def test_unreferenced_job_fails_within_one_lease(make, clock, forget, caplog):
     queue = make(default_limit=1, lease_seconds=30, max_attempts=2, backoff_seconds=0)
     name = queue.enqueue(b"forgotten")
     for _ in range(2):
@@ -293,7 +293,7 @@ def in_asyncio(blocking_queue, done):
         ("asyncio", in_asyncio, 20),
     ],
 )
-def test_a_loop_that_forgets_a_job_in_its_variable_stops_nobody(make, loop, seconds):
+def test_job_leaked_in_a_loop_variable_does_not_block_the_queue(make, loop, seconds):
     queue = make(default_limit=1, lease_seconds=30, max_attempts=1)
     bad, good = queue.enqueue_many([b"bad", b"good"])
     loop(queue, [])
@@ -327,14 +327,14 @@ def worked_on_by_another_thread(queue, wait):
 
 
 @pytest.mark.parametrize("has", [kept_in_a_table, worked_on_by_another_thread])
-def test_a_program_may_ask_for_more_while_somebody_has_a_job(make, has):
+def test_job_referenced_elsewhere_is_not_treated_as_leaked(make, has):
     queue = make(default_limit=2, lease_seconds=3)
     name = queue.enqueue(b"x")
     queue.complete(has(queue, lambda: queue.take(wait_seconds=10)), b"done")
     assert queue.wait(name) == b"done"
 
 
-def test_a_loop_of_ones_own_can_set_a_time_out(make, clock):
+def test_custom_worker_loop_can_set_a_job_timeout(make, clock):
     queue = make(default_limit=1, max_attempts=1)
     name = queue.enqueue(b"x")
     (job,) = queue.take()
@@ -349,7 +349,7 @@ def test_a_loop_of_ones_own_can_set_a_time_out(make, clock):
 
 
 @pytest.mark.parametrize("keep", [lambda job: job.lease, pickle.dumps], ids=["its lease", "a copy for another process"])
-def test_who_has_the_lease_can_settle_the_request_without_the_job(make, clock, keep):
+def test_lease_token_alone_can_settle_a_request(make, clock, keep):
     queue = make()
     name = queue.enqueue(b"x")
     kept = keep(queue.take()[0])

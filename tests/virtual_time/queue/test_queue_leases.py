@@ -128,7 +128,7 @@ def test_a_failed_renewal_is_retried_after_a_tenth_of_the_interval(job, clock, r
     assert expiry_of(job) == 23 + LEASE_SECONDS
 
 
-def test_renewals_outlive_an_error_that_nobody_expected(queue, job, clock, expiry_of, caplog):
+def test_renewals_continue_after_an_unexpected_exception(queue, job, clock, expiry_of, caplog):
     renew, failures = queue._keeper._renew_once, iter([ValueError("read of closed file"), OSError("gone")])
 
     def flawed(link):
@@ -142,7 +142,7 @@ def test_renewals_outlive_an_error_that_nobody_expected(queue, job, clock, expir
     assert expiry_of(job) == 12 + LEASE_SECONDS
 
 
-def test_a_redis_that_is_full_refuses_requests_and_lets_those_within_end(make, redis, clock, expiry_of):
+def test_full_redis_refuses_new_requests_but_finishes_accepted_ones(make, redis, clock, expiry_of):
     queue = make(lease_seconds=LEASE_SECONDS)
     names = queue.enqueue_many([b"x"] * 3)
     (held,) = queue.take()

@@ -20,7 +20,7 @@ def read(request, server, policy):
         yield reading
 
 
-def test_two_readings_say_what_happened_between_them(read, make, clock):
+def test_two_pipeline_readings_give_the_activity_between_them(read, make, clock):
     queue = make()
     queue.set_limit(3)
     queue.enqueue_many([b"before"] * 2)
@@ -42,7 +42,7 @@ def test_two_readings_say_what_happened_between_them(read, make, clock):
     assert (window.seconds, window.mean_service_seconds) == pytest.approx((2, 1))
 
 
-def test_it_agrees_with_the_queues_own_reading(read, make, clock):
+def test_pipeline_reading_matches_inspect(read, make, clock):
     queue = make()
     queue.enqueue_many([b"x"] * 4)
     queue.complete(queue.take(3)[0])
@@ -55,7 +55,7 @@ def test_it_agrees_with_the_queues_own_reading(read, make, clock):
     assert (mine.counters.completions, mine.in_flight, mine.slots_in_use) == (1, 2, own.slots_in_use)
 
 
-def test_counters_that_began_anew_are_seen_though_they_have_passed_the_old_ones(read, make, redis, clock):
+def test_counter_reset_is_detected_even_if_the_new_values_are_higher(read, make, redis, clock):
     queue = make()
     queue.enqueue(b"x")
     before = read()
@@ -76,7 +76,7 @@ def test_an_unused_queue_reads_as_zeros_and_its_first_request_is_counted(read, m
     assert window.arrivals == 1
 
 
-def test_a_wrong_type_fails_by_name(read, policy, redis):
+def test_key_of_the_wrong_type_gives_a_descriptive_error(read, policy, redis):
     redis.set(f"trimtab:{{{policy}}}:queue:model_requests:counters", "text")
     with pytest.raises(Exception, match="WRONGTYPE"):
         read()

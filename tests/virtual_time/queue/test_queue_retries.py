@@ -14,7 +14,7 @@ def proxy(server):
         yield proxy
 
 
-def test_lost_replies_lose_and_double_nothing(make, proxy):
+def test_lost_replies_neither_lose_nor_duplicate_requests(make, proxy):
     queue = make(redis=proxy.url)
     queue.inspect()  # connected
     proxy.drop_replies()

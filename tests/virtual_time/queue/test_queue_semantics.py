@@ -27,7 +27,7 @@ def payloads(jobs):
 @pytest.mark.parametrize(
     "payload", [b"", b"\x00\n\r\n:", bytes(range(256)) * 500], ids=["empty", "separators", "binary"]
 )
-def test_bytes_come_back_as_they_went(make, payload):
+def test_payloads_and_results_round_trip_unchanged(make, payload):
     queue = make()
     name = queue.enqueue(payload)
     (job,) = queue.take()
@@ -37,7 +37,7 @@ def test_bytes_come_back_as_they_went(make, payload):
 
 
 @pytest.mark.parametrize("stage", ["waiting", "in flight", "delayed", "done", "expired"])
-def test_an_id_is_one_request_with_one_payload(make, clock, stage):
+def test_id_deduplicates_equal_payloads_and_rejects_different_ones(make, clock, stage):
     queue = make(default_limit=0 if stage == "expired" else 5)
     queue.enqueue(b"tenant A", id="order-1", deadline=0.001 if stage == "expired" else None)
     if stage == "expired":
@@ -100,7 +100,7 @@ def test_a_higher_priority_starts_first_and_a_long_wait_beats_it(make, clock, wa
     ("limit", "expected"),
     [(None, 2), (b"3", 3), (b"0", 0), *((odd, 2) for odd in (b"nonsense", b"-1", b"", b"nan", b"inf", b"0x4"))],
 )
-def test_the_limit_in_force(make, redis, limit, expected):
+def test_concurrency_limit_caps_the_requests_in_flight(make, redis, limit, expected):
     queue = make(default_limit=2)
     if limit is not None:
         redis.set(queue.protocol.limit, limit)
@@ -130,7 +130,7 @@ def test_a_lowered_limit_starts_nothing_until_there_is_room(make):
     assert queue.inspect().in_flight == 2
 
 
-def test_costs_are_slots(make):
+def test_request_occupies_as_many_slots_as_its_cost(make):
     queue = make(default_limit=5)
     queue.enqueue_many([Request(b"dear", cost=3), Request(b"dear too", cost=3), Request(b"cheap")])
     (first,) = queue.take(3)
@@ -152,7 +152,7 @@ def test_a_cost_above_the_limit_takes_the_whole_limit(make):
     assert queue.inspect().slots_in_use == 0
 
 
-def test_a_lost_worker_gives_back_its_slot_and_is_told_when_it_returns(make):
+def test_expired_lease_frees_its_slot_and_its_worker_gets_lease_lost(make):
     queue = make(default_limit=1)
     queue.enqueue(b"work")
     (stale,) = queue.take()
@@ -167,7 +167,7 @@ def test_a_lost_worker_gives_back_its_slot_and_is_told_when_it_returns(make):
     assert queue.inspect().counters.lost == 1
 
 
-def test_a_poisonous_request_dies_with_its_reason_and_lives_again_when_told(make, clock):
+def test_poison_request_is_dead_lettered_with_its_reason_and_can_be_requeued(make, clock):
     queue = make(max_attempts=2)
     name = queue.enqueue(b"poison")
     for _ in range(3):  # the third time it was alone for sure
@@ -216,7 +216,7 @@ def test_failures_are_tried_again_after_the_back_off_and_then_given_up(make):
     assert queue.inspect().dead == 0
 
 
-def test_a_rejected_request_dies_at_once(make):
+def test_rejected_request_is_dead_lettered_without_retries(make):
     queue = make(max_attempts=5)
     name = queue.enqueue(b"x")
     queue.fail(queue.take()[0], "malformed", retry=False)
@@ -238,7 +238,7 @@ def test_an_expired_request_never_starts_and_its_waiter_is_told(make, clock, lim
     assert queue.inspect().counters.expired == 1
 
 
-def test_thousands_that_expired_unseen_are_all_told_and_hide_nothing(make, clock):
+def test_thousands_of_expired_requests_are_swept_without_blocking_live_ones(make, clock):
     """As after a long pause: more than one call of Lua's unpack can carry."""
     queue = make(default_limit=0, max_length=None)
     for _ in range(10):
@@ -252,7 +252,7 @@ def test_thousands_that_expired_unseen_are_all_told_and_hide_nothing(make, clock
     assert (seen.counters.expired, seen.waiting, seen.in_flight) == (5000, 0, 1)
 
 
-def test_a_full_queue_refuses_all_or_nothing_and_says_when_to_return(make, clock):
+def test_full_queue_refuses_the_whole_batch_with_retry_after(make, clock):
     queue = make(max_length=3, default_limit=100)
     queue.enqueue_many([Request(b"", id="a"), Request(b"", id="b")])
     with pytest.raises(QueueFull) as full:
@@ -270,7 +270,7 @@ def test_a_full_queue_refuses_all_or_nothing_and_says_when_to_return(make, clock
     assert queue.inspect().counters.refused == 3
 
 
-def test_retry_after_is_the_time_that_the_recent_starts_promise(make, redis):
+def test_retry_after_is_estimated_from_the_recent_start_rate(make, redis):
     queue = make(max_length=10)
     queue.enqueue_many([b""] * 10)
     seconds, microseconds = redis.time()
@@ -288,7 +288,7 @@ def test_retry_after_is_the_time_that_the_recent_starts_promise(make, redis):
 
 
 @pytest.mark.parametrize("seconds", [0.0, 0.001, 0.0014])
-def test_the_shortest_wait_ends(make, seconds):
+def test_very_short_wait_does_not_block_for_ever(make, seconds):
     make().idle(seconds)
 
 
@@ -303,7 +303,7 @@ def test_released_work_keeps_its_place_and_its_attempts(make):
         queue.complete(jobs[0])
 
 
-def test_one_call_tells_each_lost_lease_and_settles_the_rest(make):
+def test_batch_settlement_reports_lost_leases_and_settles_the_rest(make):
     queue = make()
     queue.enqueue_many([b"1", b"2"])
     one, two = queue.take(2)
@@ -316,7 +316,7 @@ def test_one_call_tells_each_lost_lease_and_settles_the_rest(make):
     assert queue.wait(two.id) == b"fresh"
 
 
-def test_results_and_ids_are_forgotten_after_their_time(make, clock):
+def test_results_and_ids_expire_after_their_ttl(make, clock):
     queue = make(result_ttl_seconds=60)
     clock.advance(59)
     queue.enqueue(b"", id="x")
@@ -335,7 +335,7 @@ def call_off(queue, redis, *names):
     return redis.eval(script("cancel").text, len(protocol.all_keys), *protocol.all_keys, *names)
 
 
-def test_what_is_called_off_before_it_starts_never_starts(make, redis):
+def test_request_cancelled_while_queued_never_starts(make, redis):
     queue = make(default_limit=1)
     queue.enqueue_many([Request(b"", id="delayed"), Request(b"", id="first", deadline=60), Request(b"", id="second")])
     (job,) = queue.take()
@@ -351,7 +351,7 @@ def test_what_is_called_off_before_it_starts_never_starts(make, redis):
 
 
 @pytest.mark.parametrize("end", ["result", "failure", "lost"])
-def test_what_is_called_off_in_hand_ends_as_cancelled_whatever_its_worker_does(make, redis, clock, end):
+def test_request_cancelled_in_flight_ends_as_cancelled_whatever_its_worker_does(make, redis, clock, end):
     queue = make(default_limit=1)
     queue.enqueue(b"", id="x")
     (job,) = queue.take()
@@ -379,7 +379,7 @@ def test_what_is_called_off_in_hand_ends_as_cancelled_whatever_its_worker_does(m
     assert not redis.exists(queue.protocol.keys.requests, queue.protocol.keys.cancelled)
 
 
-def test_what_is_in_flight_is_named_with_its_worker(make):
+def test_inspect_lists_in_flight_requests_with_their_workers(make):
     queue = make(default_limit=200)
     names = queue.enqueue_many([b""] * 101)
     queue.take(1)
@@ -391,7 +391,7 @@ def test_what_is_in_flight_is_named_with_its_worker(make):
     assert first.seconds >= running[-1].seconds >= 0
 
 
-def test_foreign_members_of_its_keys_stop_no_queue(make, redis, clock):
+def test_foreign_data_in_queue_keys_does_not_stop_the_queue(make, redis, clock):
     queue = make()
     keys = queue.protocol.keys
     name = queue.enqueue(b"x")
@@ -406,7 +406,7 @@ def test_foreign_members_of_its_keys_stop_no_queue(make, redis, clock):
     assert queue.inspect().in_flight == 0
 
 
-def test_unknown_requests_are_said_to_be(make):
+def test_unknown_id_raises_unknown_request(make):
     with pytest.raises(UnknownRequest, match="never enqueued"):
         make().wait("nobody")
 

@@ -13,7 +13,7 @@ def known(queue, names):
     return found
 
 
-def test_a_result_lives_for_the_time_that_its_worker_was_told(make, clock):
+def test_result_ttl_is_the_one_configured_on_its_worker(make, clock):
     short, long = make(result_ttl_seconds=1), make(result_ttl_seconds=3600)
     kept, dropped = [], []
     for _ in range(5):
@@ -26,7 +26,7 @@ def test_a_result_lives_for_the_time_that_its_worker_was_told(make, clock):
     assert all(known(short, kept))
 
 
-def test_a_dead_letter_is_kept_as_its_worker_was_told(make, clock):
+def test_dead_letter_retention_is_the_one_configured_on_its_worker(make, clock):
     few, brief, many = make(max_dead_letters=1), make(dead_letter_ttl_seconds=1), make()
 
     def bury(queue, count):
@@ -49,7 +49,7 @@ def test_a_dead_letter_is_kept_as_its_worker_was_told(make, clock):
     assert left() & {*last_ones} == {last_ones[-1]}
 
 
-def test_a_request_keeps_the_place_that_its_producer_gave_it(make):
+def test_queue_position_follows_the_producers_priority_setting(make):
     eager, even = make(priority_seconds=1000), make(priority_seconds=0)
     eager.enqueue(b"plain")
     eager.enqueue(b"first", priority=1)

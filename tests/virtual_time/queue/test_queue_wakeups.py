@@ -60,7 +60,7 @@ def test_an_idle_process_sends_two_commands_every_three_seconds_however_many_wai
 
 
 @pytest.mark.parametrize("form", ["threads"])
-def test_the_waker_thread_ends_when_closed_just_before_it_blocks(make, server, monkeypatch):
+def test_notifier_thread_ends_when_closed_just_before_it_blocks(make, server, monkeypatch):
     waker = WorkNotifier(make().protocol, server.url, cancelled=lambda _: None, alone=lambda: False)
     is_stopped = waker._stop.is_set
 
