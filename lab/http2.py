@@ -72,7 +72,7 @@ class Peer:
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.balancer = AsyncBalancer("models/fuzz", fallback=["http://10.0.0.1:8000", "http://10.0.0.2:8000"])
-        self.balancer._core.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
+        self.balancer._selector.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
         self.followers = WatchRegistry()
         self.waiting = HoldQueue(self.balancer, self.followers, clock=clock)
         made = services(self.balancer, self.followers, self.waiting)

@@ -38,7 +38,7 @@ def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[flo
     """Each pick timed alone, with the cost of the clock; latencies learnt are lognormal around 0.4 s; `held` are in flight."""
     rng = random.Random(1)
     balancer = Balancer("bench/bench", fallback=names(count))
-    balancer._core.install(unequal(count))  # noqa: SLF001 - weights without a Redis
+    balancer._selector.install(unequal(count))  # noqa: SLF001 - weights without a Redis
     open_tickets = [balancer.pick() for _ in range(held)]
     for name in names(count):
         balancer.record(name, rng.lognormvariate(-1.0, 0.7))

@@ -94,7 +94,7 @@ def disconnect_clients(server):
 
 def stop_renewing(queue):
     """Stop renewing the leases that a queue holds, as if its process had been killed."""
-    queue._keeper._held.clear()
+    queue._lease_renewer._held.clear()
 
 
 class Worker:

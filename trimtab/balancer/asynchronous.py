@@ -201,7 +201,7 @@ class _RedisSync:
 
     async def _sync(self) -> None:
         """Read the ranking, subscribe to its changes, and keep polling until stopped or until Redis fails."""
-        clock = self._session.core.clock
+        clock = self._session.selector.clock
         channel = self._session.keys.changed
         await self._read_ranking()
         async with aclosing(AsyncSubscription(self._client, channel, log, clock)) as subscription:
@@ -213,7 +213,7 @@ class _RedisSync:
 
     async def _poll(self, subscription: AsyncSubscription) -> None:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
-        clock = self._session.core.clock
+        clock = self._session.selector.clock
         listening = await self._try_subscribe(subscription)
         read_at = clock()  # read again, in case it changed before the subscription
         beat_at = clock()
@@ -286,7 +286,7 @@ class _RedisSync:
 
     def _signal_if_ready(self) -> None:
         """Wake the callers that wait for startup, if any endpoint is known."""
-        if self._session.core.names():
+        if self._session.selector.names():
             self._ready.set()
 
     async def _shut_down(self) -> None:

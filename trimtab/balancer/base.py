@@ -65,8 +65,8 @@ class BalancerBase(PickledByArguments):
         if policy.count("/") != 1 or not all(policy.split("/")):
             raise ValueError(f"policy is {policy!r}; it must be 'namespace/name', as in the policy's metadata")
         self.policy = policy
-        self._core = Selector(choices=choices)
-        self._feed = RankingCache(self._core, policy, fallback, last_good_seconds)
+        self._selector = Selector(choices=choices)
+        self._ranking_cache = RankingCache(self._selector, policy, fallback, last_good_seconds)
         self._session = self._new_session(Keys(policy), share=share_inflight)
         self._pid = os.getpid()
         self._needs_start = self._warned = False
@@ -90,7 +90,7 @@ class BalancerBase(PickledByArguments):
         if self._needs_start:
             self._ensure_syncing()
         try:
-            return self._core.take(exclude, key, cost)
+            return self._selector.take(exclude, key, cost)
         except NoEndpoints as error:
             raise self._with_cause(error) from None
 
@@ -103,7 +103,7 @@ class BalancerBase(PickledByArguments):
         if self._needs_start:
             self._ensure_syncing()
         try:
-            return self._core.best()
+            return self._selector.best()
         except NoEndpoints as error:
             raise self._with_cause(error) from None
 
@@ -118,25 +118,25 @@ class BalancerBase(PickledByArguments):
         Raises:
             ValueError: `seconds` is negative, infinite or NaN.
         """
-        self._core.record(endpoint, seconds, ok)
+        self._selector.record(endpoint, seconds, ok)
 
     def status(self) -> Status:
         """Return a snapshot of the ranking, the in-flight counts and any current problem."""
         self._ensure_syncing()
-        now = self._core.clock()
-        self._feed.advance(now)
-        ranking = self._feed.ranking
-        state = self._feed.state
+        now = self._selector.clock()
+        self._ranking_cache.advance(now)
+        ranking = self._ranking_cache.ranking
+        state = self._ranking_cache.state
         stall_reason = "" if ranking is None else self._stall_reason(now)
         return Status(
             state=State.LAST_GOOD if stall_reason and state is State.FRESH else state,
             seq=None if ranking is None else ranking.seq,
-            age_seconds=self._feed.age_seconds(now),
-            endpoints=self._core.names(),
-            serving=self._core.serving(),
-            in_flight=self._core.in_flight(),
+            age_seconds=self._ranking_cache.age_seconds(now),
+            endpoints=self._selector.names(),
+            serving=self._selector.serving(),
+            in_flight=self._selector.in_flight(),
             clients=self._session.heartbeat.clients,
-            fault=stall_reason or self._session.error or self._feed.fault,
+            fault=stall_reason or self._session.error or self._ranking_cache.fault,
             asleep=self.asleep,
             wake_seconds=ranking.wake_seconds if ranking is not None and self.asleep else None,
         )
@@ -144,12 +144,12 @@ class BalancerBase(PickledByArguments):
     @property
     def asleep(self) -> bool:
         """Whether the service is scaled to zero, and will scale up when a client waits for it."""
-        return self._feed.asleep
+        return self._ranking_cache.asleep
 
     @property
     def waiting(self) -> ServerWaiters:
         """The callers that are waiting for a server. While there are any, a scale-up is requested."""
-        return self._core.waiting
+        return self._selector.waiting
 
     def ask_for_servers(self) -> None:
         """Request a scale-up of a service that is scaled to zero. This does not block, and may be called often."""
@@ -159,7 +159,7 @@ class BalancerBase(PickledByArguments):
         """Return whether there is no endpoint yet, while the background sync is running and could deliver one."""
         if self._needs_start:
             self._ensure_syncing()
-        return self._core.is_empty() and self._is_syncing()
+        return self._selector.is_empty() and self._is_syncing()
 
     def _with_cause(self, error: NoEndpoints) -> NoEndpoints:
         """Return a `NoEndpoints` whose message names the cause. If the service is scaled to zero, request a
@@ -168,7 +168,7 @@ class BalancerBase(PickledByArguments):
         if self.asleep and not error.excluded:
             self._session.request_wake()
             return NoEndpoints("the service sleeps, and is being woken: `pick(wait_seconds=300)` waits for it")
-        fault = self._session.error or self._feed.fault
+        fault = self._session.error or self._ranking_cache.fault
         return error if error.excluded or not fault else NoEndpoints(f"no endpoint is known: {fault}")
 
     def _ensure_syncing(self) -> None:
@@ -203,14 +203,14 @@ class BalancerBase(PickledByArguments):
             with _fork_lock:
                 if self._pid != os.getpid():
                     self._after_fork()
-        if not self._warned and self._is_syncing() and (reason := self._stall_reason(self._core.clock())):
+        if not self._warned and self._is_syncing() and (reason := self._stall_reason(self._selector.clock())):
             self._warned = True
             log.warning("%s: requests may go to old addresses: %s", self.policy, reason)
 
     def _after_fork(self) -> None:
         """Reset the in-flight counts and the client id in a forked child."""
         self._pid = os.getpid()
-        self._feed.after_fork()
+        self._ranking_cache.after_fork()
         old = self._session
         self._session = self._new_session(old.keys, share=old.share)
 
@@ -224,22 +224,22 @@ class BalancerBase(PickledByArguments):
             if method := weak_check():
                 method()
 
-        return Session(self._core, self._feed, keys, share=share, check_liveness=check_liveness)
+        return Session(self._selector, self._ranking_cache, keys, share=share, check_liveness=check_liveness)
 
 
 def has_untried_endpoint(balancer: BalancerBase, tried: Collection[str] = ()) -> bool:
     """Return whether another endpoint remains for a retry, besides the current one and those in `tried`."""
-    return len(balancer._core.names()) > len(tried) + 1  # noqa: SLF001 - the same module
+    return len(balancer._selector.names()) > len(tried) + 1  # noqa: SLF001 - the same module
 
 
 def has_alternative(balancer: BalancerBase) -> bool:
     """Return whether more than one endpoint takes requests, so that a retry can go elsewhere."""
-    return balancer._core.serving_count() > 1  # noqa: SLF001 - the same module
+    return balancer._selector.serving_count() > 1  # noqa: SLF001 - the same module
 
 
 def retry_budget(balancer: BalancerBase) -> RetryBudget:
     """Return the budget that all integrations of this balancer share."""
-    return balancer._core.retry_budget  # noqa: SLF001 - the same module
+    return balancer._selector.retry_budget  # noqa: SLF001 - the same module
 
 
 _fork_lock = Lock()

@@ -40,9 +40,9 @@ class RankingCache:
     """
 
     def __init__(
-        self, core: Selector, policy: str, fallback: Sequence[str] = (), last_good_seconds: float = 600.0
+        self, selector: Selector, policy: str, fallback: Sequence[str] = (), last_good_seconds: float = 600.0
     ) -> None:
-        self._core = core
+        self._selector = selector
         self._policy = policy
         self._last_good_seconds = last_good_seconds
         self._lock = RLock()
@@ -63,7 +63,7 @@ class RankingCache:
             document: the value of `Keys.ranking`, or None if the key is absent.
             server_now: Redis's Unix time at the read, so that the client's clock does not matter.
         """
-        now = self._core.clock()
+        now = self._selector.clock()
         previous_read_at = self._read_at
         self._read_at = now
         if document is None:
@@ -146,7 +146,7 @@ class RankingCache:
             rows = []  # what is listed does not serve yet
         total = sum(weight for _, weight in rows) or 1.0
         utilisation = None if self.ranking is None else self.ranking.utilisation
-        self._core.install(((name, weight / total) for name, weight in rows), utilisation)
+        self._selector.install(((name, weight / total) for name, weight in rows), utilisation)
 
     @property
     def asleep(self) -> bool:
@@ -158,5 +158,5 @@ class RankingCache:
         them.
         """
         self._lock = RLock()
-        self._core.after_fork()
+        self._selector.after_fork()
         self._install()

@@ -51,34 +51,34 @@ class Session:
 
     def __init__(
         self,
-        core: Selector,
-        feed: RankingCache,
+        selector: Selector,
+        ranking_cache: RankingCache,
         keys: Keys,
         *,
         share: bool,
         check_liveness: Callable[[], object] = lambda: None,
     ) -> None:
-        self.core = core
-        self.feed = feed
+        self.selector = selector
+        self.ranking_cache = ranking_cache
         self.keys = keys
         self.share = share
         self.heartbeat = Heartbeat()
         self.error = ""
         """The current Redis error, in one line without credentials; empty if there is none."""
-        self._heard_at = core.clock()
+        self._heard_at = selector.clock()
         self._has_peer_load = False
         self._last_activity: tuple[int, float] = (0, 0)
         self._written_activity: tuple[int, float] = (0, 0)
         self._written_at = float("-inf")
-        self._busy_at = core.clock()
+        self._busy_at = selector.clock()
         self._idle = False
         self._retries = 0
-        self.last_active_at = core.clock()
+        self.last_active_at = selector.clock()
         """When the background thread or task last ran."""
         self._check_liveness = check_liveness
         self._wake_requested = False
         self._next_wake_request_at = 0.0
-        core.on_refresh = self._refresh
+        selector.on_refresh = self._refresh
 
     def on_ranking_reply(self, reply: Any) -> None:
         """Pass a (document, server time) reply to the ranking cache, and clear the error state.
@@ -86,23 +86,23 @@ class Session:
         If the reply has no server time, the local clock is used.
         """
         document, clock = reply
-        self.feed.offer(document, int(clock[0]) + int(clock[1]) / 1e6 if clock else time.time())
+        self.ranking_cache.offer(document, int(clock[0]) + int(clock[1]) / 1e6 if clock else time.time())
         self.error = ""
         self._retries = 0
 
     def heartbeat_arguments(self) -> tuple[str, str, int, int]:
         """Build the next heartbeat's ARGV from the selector's counts, and note that they have been written."""
-        self._written_activity = (self.core.picks, self.core.held)
-        self._written_at = self.core.clock()
-        core = self.core
+        self._written_activity = (self.selector.picks, self.selector.held)
+        self._written_at = self.selector.clock()
+        selector = self.selector
         return self.heartbeat.arguments(
-            core.in_flight(), core.recent_failures(), core.evidence(), core.failure_report()
+            selector.in_flight(), selector.recent_failures(), selector.evidence(), selector.failure_report()
         )
 
     def is_row_current(self) -> bool:
         """Return whether this client's row in Redis is recent and unchanged, so a heartbeat only needs to read."""
-        is_recent = self.core.clock() - self._written_at < REWRITE_SECONDS
-        return is_recent and (self.core.picks, self.core.held) == self._written_activity
+        is_recent = self.selector.clock() - self._written_at < REWRITE_SECONDS
+        return is_recent and (self.selector.picks, self.selector.held) == self._written_activity
 
     def on_heartbeat_reply(self, reply: Any) -> None:
         """Apply the other clients' load from a heartbeat reply. Ignore a malformed reply, which any client can
@@ -121,30 +121,30 @@ class Session:
     def _apply_peer_load(self, counts: dict[str, float]) -> None:
         """Pass the other clients' counts to the selector, and note when they arrived."""
         # The mean age is one period: half since the others wrote the counts, and half until they are used here.
-        self.core.set_peer_load(counts, self.heartbeat.served, self._period_seconds(), self.heartbeat.failed)
-        self._heard_at = self.core.clock()
+        self.selector.set_peer_load(counts, self.heartbeat.served, self._period_seconds(), self.heartbeat.failed)
+        self._heard_at = self.selector.clock()
         self._has_peer_load = True
 
     def next_beat_seconds(self) -> float:
         """Return the jittered delay until the next heartbeat, which is longer while the client is idle."""
-        now = self.core.clock()
+        now = self.selector.clock()
         self.last_active_at = now
-        activity = (self.core.picks, self.core.held)
+        activity = (self.selector.picks, self.selector.held)
         if activity != self._last_activity:
             self._last_activity = activity
             self._busy_at = now
-        self._idle = now - self._busy_at >= IDLE_AFTER_SECONDS or not self.core.picks
+        self._idle = now - self._busy_at >= IDLE_AFTER_SECONDS or not self.selector.picks
         period = max(IDLE_HEARTBEAT_SECONDS if self._idle else 0.0, self._period_seconds())
         return period * random.uniform(1.0 - JITTER, 1.0 + JITTER)  # noqa: S311 - not security-sensitive
 
     def needs_heartbeat(self) -> bool:
         """Return whether an idle client has become active, and should refresh its stale peer load at once."""
-        return self._idle and (self.core.picks, self.core.held) != self._last_activity
+        return self._idle and (self.selector.picks, self.selector.held) != self._last_activity
 
     def is_suspended(self) -> bool:
         """Return whether heartbeats are suspended, because nothing has been in flight for a while."""
-        idle = not self.core.held and (self.core.picks, self.core.held) == self._last_activity
-        return idle and self.core.clock() - self._busy_at >= SUSPEND_AFTER_SECONDS
+        idle = not self.selector.held and (self.selector.picks, self.selector.held) == self._last_activity
+        return idle and self.selector.clock() - self._busy_at >= SUSPEND_AFTER_SECONDS
 
     def request_wake(self) -> None:
         """Note that a request found no server, so that a scale-up is requested soon."""
@@ -152,8 +152,8 @@ class Session:
 
     def next_wake_request(self) -> str | None:
         """Return the timestamp to write to `Keys.wanted`, or None if nobody waits or it was written recently."""
-        now = self.core.clock()
-        if now < self._next_wake_request_at or not (self._wake_requested or self.core.waiting):
+        now = self.selector.clock()
+        if now < self._next_wake_request_at or not (self._wake_requested or self.selector.waiting):
             return None
         self._wake_requested = False
         self._next_wake_request_at = now + WAKE_REQUEST_SECONDS
@@ -168,11 +168,11 @@ class Session:
 
     def _period_seconds(self) -> float:
         """Return the heartbeat interval for the current number of clients and endpoints."""
-        return self.heartbeat.period_seconds(len(self.core.names()))
+        return self.heartbeat.period_seconds(len(self.selector.names()))
 
     def on_error(self, error: Exception) -> float:
         """Record a Redis error, and return the exponential backoff in seconds before the next attempt."""
-        self.last_active_at = self.core.clock()
+        self.last_active_at = self.selector.clock()
         if self._next_wake_request_at < math.inf:
             self._next_wake_request_at = 0.0  # Redis may have lost the wake request
         self.error = f"{type(error).__name__}: {describe_error(error)}"
@@ -183,7 +183,7 @@ class Session:
     def _refresh(self, now: float) -> None:
         """Age the ranking and expire stale peer load. Picks call this, so it works even while a Redis call hangs."""
         self._check_liveness()
-        self.feed.advance(now)
+        self.ranking_cache.advance(now)
         if self._has_peer_load and now - self._heard_at > ROW_TTL_SECONDS:
             self._has_peer_load = False
-            self.core.clear_peer_load()
+            self.selector.clear_peer_load()

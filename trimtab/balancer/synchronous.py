@@ -109,7 +109,7 @@ class Balancer(BalancerBase):
 
         In a uWSGI master, which must not start threads, read the ranking once instead.
         """
-        is_stale = self._feed.unread_seconds(self._core.clock()) > 2.0 * self._poll_seconds
+        is_stale = self._ranking_cache.unread_seconds(self._selector.clock()) > 2.0 * self._poll_seconds
         if uwsgi.is_preforking():
             if is_stale:
                 _RedisSync(self._session, self._redis, self._poll_seconds).read_once()
@@ -198,7 +198,7 @@ class _RedisSync:
 
     def _sync(self) -> None:
         """Read the ranking, subscribe to its changes, and keep polling until stopped or until Redis fails."""
-        clock = self._session.core.clock
+        clock = self._session.selector.clock
         channel = self._session.keys.changed
         self._read_ranking()
         with closing(Subscription(self._client, [channel], log, clock)) as subscription:
@@ -210,7 +210,7 @@ class _RedisSync:
 
     def _poll(self, subscription: Subscription) -> None:
         """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
-        clock = self._session.core.clock
+        clock = self._session.selector.clock
         listening = self._try_subscribe(subscription)
         read_at = clock()  # read again, in case it changed before the subscription
         beat_at = clock()
@@ -283,7 +283,7 @@ class _RedisSync:
 
     def _signal_if_ready(self) -> None:
         """Wake the callers that wait for startup, if any endpoint is known."""
-        if self._session.core.names():
+        if self._session.selector.names():
             self.ready.set()
 
     def _shut_down(self) -> None:

@@ -38,15 +38,15 @@ class Ticket:
         open: whether it still counts as in flight.
     """
 
-    __slots__ = ("_core", "cost", "endpoint", "generation", "met", "open", "slot", "started")
+    __slots__ = ("_selector", "cost", "endpoint", "generation", "met", "open", "slot", "started")
 
-    def __init__(self, core: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
-        self._core = core
+    def __init__(self, selector: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
+        self._selector = selector
         self.slot = slot
         self.endpoint = slot.name
         self.started = started
         self.cost = cost
-        self.generation = core.generation
+        self.generation = selector.generation
         self.met = slot.in_flight + slot.shared
         self.open = False
 
@@ -57,7 +57,7 @@ class Ticket:
             ok: whether the endpoint served it; None if it was abandoned or the caller was at fault.
             seconds: its latency; by default, the time since the pick.
         """
-        self._core.release(self, ok, seconds)
+        self._selector.release(self, ok, seconds)
 
     def release_with_status(self, status: int) -> None:
         """Release the ticket, and judge the endpoint by the HTTP status of its response.
@@ -65,7 +65,7 @@ class Ticket:
         429 and 5xx count as failures. Other 4xx responses count as failures only on an endpoint that returns far more
         of them than the others, such as one with the wrong model.
         """
-        self._core.release_with_status(self, status)
+        self._selector.release_with_status(self, status)
 
     def __enter__(self) -> str:
         return self.endpoint
@@ -73,7 +73,7 @@ class Ticket:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._core.release(self, outcome_of_exception(kind), None)
+        self._selector.release(self, outcome_of_exception(kind), None)
 
     async def __aenter__(self) -> str:
         return self.endpoint
@@ -81,11 +81,11 @@ class Ticket:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._core.release(self, outcome_of_exception(kind), None)
+        self._selector.release(self, outcome_of_exception(kind), None)
 
     def __del__(self) -> None:
         if self.open:
-            self._core.drop(self)
+            self._selector.drop(self)
 
     def __repr__(self) -> str:
         return f"<Ticket {self.endpoint} {'open' if self.open else 'released'}>"

@@ -80,7 +80,7 @@ class AsyncRequestQueue(PickledByArguments):
         self._clock = _clock
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
-        self._keeper = LeaseRenewer(self.protocol, keeper if keeper is not None else str(redis), _clock)
+        self._lease_renewer = LeaseRenewer(self.protocol, keeper if keeper is not None else str(redis), _clock)
         self._subscriber = ResultSubscriber(self._link, f"{self.protocol.keys.waiters}:", timeout_seconds)
         self._cancels: set[asyncio.Task[bool]] = set()
 
@@ -180,22 +180,22 @@ class AsyncRequestQueue(PickledByArguments):
     async def take(self, n: int = 1, wait_seconds: float = 0.0) -> list[Job]:
         """Lease up to `n` requests (at most 500), waiting up to `wait_seconds`. Leases are renewed until settled."""
         deadline = self._clock.monotonic() + wait_seconds
-        should_poll = wait_seconds <= 0 or not self._keeper.notifier.is_known_empty
+        should_poll = wait_seconds <= 0 or not self._lease_renewer.notifier.is_known_empty
         while True:
             jobs = (await self.step([], n))[1] if should_poll else []
             idle_since = self._clock.monotonic()
             if jobs or idle_since >= deadline:
                 return jobs
             should_poll = await self.idle(deadline - idle_since)
-            self._keeper.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
+            self._lease_renewer.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
 
     async def idle(self, seconds: float) -> bool:
         """Wait up to `seconds` until there may be work, and return whether to poll for it now."""
-        self._keeper.listen()
-        if self._keeper.alone:  # leave wake-ups to other processes
+        self._lease_renewer.listen()
+        if self._lease_renewer.alone:  # leave wake-ups to other processes
             await asyncio.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        notifier = self._keeper.notifier
+        notifier = self._lease_renewer.notifier
         woken = asyncio.Event()
         wake = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
         try:
@@ -210,7 +210,7 @@ class AsyncRequestQueue(PickledByArguments):
 
     def time_out(self, job: Job, seconds: float) -> None:
         """Fail the job's attempt unless it is settled within `seconds`. This is for custom worker loops."""
-        self._keeper.time_out(job, seconds)
+        self._lease_renewer.time_out(job, seconds)
 
     async def complete(self, job: Job, result: bytes = b"", *, take: int = 0) -> list[Job]:
         """Store a job's result, and lease up to `take` more jobs in the same round trip. May raise `LeaseLost`."""
@@ -235,7 +235,7 @@ class AsyncRequestQueue(PickledByArguments):
         try:
             _, jobs, lost = await self.step(settlements, take)
         except BaseException:  # stop renewing, so that another worker takes over unless the caller retries
-            self._keeper.end(TakePlan(0), settlements, [])
+            self._lease_renewer.end(TakePlan(0), settlements, [])
             raise
         if lost:
             if jobs:
@@ -245,7 +245,7 @@ class AsyncRequestQueue(PickledByArguments):
 
     async def step(self, settlements: Sequence[Settlement], take: int) -> tuple[float, list[Job], tuple[str, ...]]:
         """Settle jobs and lease up to `take` more. Return (seconds to idle, new jobs, ids of lost leases)."""
-        turn = self._keeper.begin(take, settlements)
+        turn = self._lease_renewer.begin(take, settlements)
         if take and not turn.take and not settlements:
             return ALONE_PAUSE_SECONDS, [], ()
         arguments = self.protocol.next(turn.take, settlements, turn.to_release, turn.alone)
@@ -256,7 +256,7 @@ class AsyncRequestQueue(PickledByArguments):
             pause = reply[0] / 1000
             jobs = wire.parse_jobs(reply) if len(reply) > 2 else []
         finally:
-            started = self._keeper.end(turn, settlements, jobs, pause)
+            started = self._lease_renewer.end(turn, settlements, jobs, pause)
         lost = wire.lost_ids(reply, settlements)
         if len(started) < len(jobs):  # a job was held back for isolation, and may be able to run now
             pause, started, _ = await self.step([], take)
@@ -341,7 +341,7 @@ class AsyncRequestQueue(PickledByArguments):
 
     async def close(self) -> None:
         """Stop renewing leases and close the connections. Unsettled jobs are left to expire."""
-        self._keeper.close()
+        self._lease_renewer.close()
         await self._subscriber.close()
         await self._link.close()
 

@@ -88,7 +88,7 @@ class RequestQueue(PickledByArguments):
         self._clock = _clock
         self.protocol = Protocol(policy, name, self.settings)
         self._link = connect(redis, self.protocol.all_keys)
-        self._keeper = LeaseRenewer(self.protocol, redis, _clock)
+        self._lease_renewer = LeaseRenewer(self.protocol, redis, _clock)
 
     # Producers
 
@@ -207,22 +207,22 @@ class RequestQueue(PickledByArguments):
             wait_seconds: how long to wait for the first one. 0: what is there now.
         """
         deadline = self._clock.monotonic() + wait_seconds
-        should_poll = wait_seconds <= 0 or not self._keeper.notifier.is_known_empty
+        should_poll = wait_seconds <= 0 or not self._lease_renewer.notifier.is_known_empty
         while True:
             jobs = self.step([], n)[1] if should_poll else []
             idle_since = self._clock.monotonic()
             if jobs or idle_since >= deadline:
                 return jobs
             should_poll = self.idle(deadline - idle_since)
-            self._keeper.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
+            self._lease_renewer.expire_leaked_jobs(sys._getframe(1), self._clock.monotonic() - idle_since)  # noqa: SLF001 - the caller's frame
 
     def idle(self, seconds: float) -> bool:
         """Wait up to `seconds` until there may be work, and return whether to poll for it now."""
-        self._keeper.listen()
-        if self._keeper.alone:  # leave wake-ups to other processes
+        self._lease_renewer.listen()
+        if self._lease_renewer.alone:  # leave wake-ups to other processes
             self._clock.sleep(min(seconds, ALONE_PAUSE_SECONDS))
             return True
-        notifier = self._keeper.notifier
+        notifier = self._lease_renewer.notifier
         woken = self._clock.event()
         try:
             woken.wait(min(seconds, notifier.register_waiter(woken.set)))
@@ -233,7 +233,7 @@ class RequestQueue(PickledByArguments):
 
     def time_out(self, job: Job, seconds: float) -> None:
         """Fail the job's attempt unless it is settled within `seconds`. This is for custom worker loops."""
-        self._keeper.time_out(job, seconds)
+        self._lease_renewer.time_out(job, seconds)
 
     def complete(self, job: Job, result: bytes = b"", *, take: int = 0) -> list[Job]:
         """Store a job's result, and lease up to `take` more jobs in the same round trip.
@@ -265,7 +265,7 @@ class RequestQueue(PickledByArguments):
         try:
             _, jobs, lost = self.step(settlements, take)
         except BaseException:  # stop renewing, so that another worker takes over unless the caller retries
-            self._keeper.end(TakePlan(0), settlements, [])
+            self._lease_renewer.end(TakePlan(0), settlements, [])
             raise
         if lost:
             if jobs:
@@ -279,7 +279,7 @@ class RequestQueue(PickledByArguments):
         Returns:
             The seconds to idle if no job was leased, the new jobs, and the ids of settled jobs whose lease was lost.
         """
-        turn = self._keeper.begin(take, settlements)
+        turn = self._lease_renewer.begin(take, settlements)
         if take and not turn.take and not settlements:
             return ALONE_PAUSE_SECONDS, [], ()
         arguments = self.protocol.next(turn.take, settlements, turn.to_release, turn.alone)
@@ -290,7 +290,7 @@ class RequestQueue(PickledByArguments):
             pause = reply[0] / 1000
             jobs = wire.parse_jobs(reply) if len(reply) > 2 else []
         finally:
-            started = self._keeper.end(turn, settlements, jobs, pause)
+            started = self._lease_renewer.end(turn, settlements, jobs, pause)
         lost = wire.lost_ids(reply, settlements)
         if len(started) < len(jobs):  # a job was held back for isolation, and may be able to run now
             pause, started, _ = self.step([], take)
@@ -379,7 +379,7 @@ class RequestQueue(PickledByArguments):
 
     def close(self) -> None:
         """Stop renewing leases and close the connections. Unsettled jobs are left to expire."""
-        self._keeper.close()
+        self._lease_renewer.close()
         self._link.close()
 
     def __enter__(self) -> Self:

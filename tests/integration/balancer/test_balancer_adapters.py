@@ -117,7 +117,7 @@ def connect(request):
 
 
 def failures(client):
-    return {name: round(value) for name, value in client.balancer._core.recent_failures().items()}
+    return {name: round(value) for name, value in client.balancer._selector.recent_failures().items()}
 
 
 def test_each_request_goes_to_a_picked_endpoint(connect, models):
@@ -337,7 +337,7 @@ def test_cancelled_async_httpx_request_releases_its_ticket(models):
                 await task
         gc.collect()
         assert balancer.status().in_flight == {}
-        assert balancer._core.recent_failures() == {}
+        assert balancer._selector.recent_failures() == {}
 
     asyncio.run(main())
 
@@ -433,7 +433,7 @@ def test_connections_to_servers_that_have_left_are_closed(models):
     client = Httpx([one.url])
     client.send("GET", "/ok")
     (old,) = client.client._transport._pools.all()
-    client.balancer._core.install([(two.url, 1.0)])
+    client.balancer._selector.install([(two.url, 1.0)])
     client.send("GET", "/ok")
     assert client.client._transport._pools.all() != [old]
     assert len(client.client._transport._pools.all()) == 1
@@ -479,9 +479,9 @@ def test_requests_max_retries_go_to_another_endpoint(models, rule, answered):
     one, two = models
     client = Requests([one.url, two.url], max_retries=rule, retries=0)
     for _ in range(20):
-        client.balancer._core._known[two.url].failures = 5.0  # so that the first attempt goes to the other one
-        client.balancer._core._known[two.url].failures_at = time.monotonic()
-        client.balancer._core._known[one.url].failures = 0.0
+        client.balancer._selector._known[two.url].failures = 5.0  # so that the first attempt goes to the other one
+        client.balancer._selector._known[two.url].failures_at = time.monotonic()
+        client.balancer._selector._known[one.url].failures = 0.0
         one.seen.clear()
         two.seen.clear()
         status, _, _ = client.send("GET", f"/refused-by/{one.name}")
@@ -512,7 +512,7 @@ def test_full_connection_pool_does_not_penalize_the_endpoint(models):
         pytest.raises(httpx.PoolTimeout),
     ):
         client.get("/ok", timeout=0.1)
-    assert balancer._core.recent_failures() == balancer.status().in_flight == {}
+    assert balancer._selector.recent_failures() == balancer.status().in_flight == {}
 
 
 @pytest.mark.parametrize(("http", "ours"), [(httpx, for_httpx), (httpx2, for_httpx2)], ids=["httpx", "httpx2"])
@@ -537,4 +537,4 @@ def test_client_disconnect_leaves_nothing_in_flight(models, http, ours):
                     await asyncio.sleep(0.01)
 
     asyncio.run(main())
-    assert balancer._core.recent_failures() == {}
+    assert balancer._selector.recent_failures() == {}

@@ -104,7 +104,9 @@ def test_clients_keep_sharing_counts_while_one_writes_malformed_data(lab, follow
             lab.client.hset(lab.keys.inflight, "bad", f"{int(time.time() * 1000) + 3000} {row}")
             lab.client.hset(lab.keys.inflight, "total", f"{int(time.time() * 1000)} {row}")
             assert one.status().fault == two.status().fault == "", row[:60]
-        eventually(lambda: two.pick().release() or two._core._known[A].shared + two._core._known[B].shared >= len(held))
+        eventually(
+            lambda: two.pick().release() or two._selector._known[A].shared + two._selector._known[B].shared >= len(held)
+        )
 
 
 def test_previous_release_shares_counts_with_the_current_one(lab):

@@ -180,11 +180,11 @@ def test_in_flight_counts_are_shared_and_withdrawn(lab, follow):
     eventually(lambda: one.status().clients == two.status().clients == 2)
     tickets = [ticket for ticket in (one.pick() for _ in range(60)) if ticket.endpoint == A]
     eventually(lambda: one.status().in_flight == {A: len(tickets)})
-    eventually(lambda: two._core._known[A].shared == len(tickets))
-    assert one._core._known[A].shared == 0, "nobody counts its own twice"
+    eventually(lambda: two._selector._known[A].shared == len(tickets))
+    assert one._selector._known[A].shared == 0, "nobody counts its own twice"
     assert picks(two)[B] > 300
     one.close()
-    eventually(lambda: two._core._known[A].shared == 0)
+    eventually(lambda: two._selector._known[A].shared == 0)
     assert eventually(lambda: two.status().clients == 1)
 
 
@@ -207,14 +207,14 @@ def test_counts_of_a_killed_client_expire(lab, follow):
     with subprocess.Popen([sys.executable, "-c", source], stdout=subprocess.PIPE) as child:
         try:
             assert child.stdout.readline() == b"held\n"
-            eventually(lambda: balancer._core._known[A].shared >= 40)
+            eventually(lambda: balancer._selector._known[A].shared >= 40)
         finally:
             child.kill()
     rows = lab.client.hgetall(lab.keys.inflight)
     ends = [int(row.partition(" ")[0]) for client, row in rows.items() if client != "total"]
     seconds, microseconds = lab.client.time()
     assert max(ends) <= 1000 * seconds + microseconds / 1000 + 3000, "3 s that a row lives"
-    eventually(lambda: balancer.pick().release() or balancer._core._known[A].shared == 0)
+    eventually(lambda: balancer.pick().release() or balancer._selector._known[A].shared == 0)
     assert len(lab.rows()) == 1
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 def test_a_published_limit_leaves_a_wake_up_when_there_is_work_and_room(make, redis):
     queue = make(default_limit=0)
-    queue._keeper.listen()
+    queue._lease_renewer.listen()
     until(lambda: redis.pubsub_numsub(queue.protocol.changed)[0][1] == 1)
     queue.enqueue(b"x")
     assert redis.llen(queue.protocol.keys.wake) == 0

@@ -79,7 +79,7 @@ def test_failed_litellm_attempt_releases_its_ticket(proxy, status, counted):
     _, request = proxy.choose(*BASES)
     proxy.report(request, SimpleNamespace(status_code=status))
     assert proxy.in_flight == 0
-    assert len(proxy.balancer._core.recent_failures()) == counted
+    assert len(proxy.balancer._selector.recent_failures()) == counted
 
 
 def test_a_request_that_ends_unreported_is_not_counted_for_ever(proxy):
@@ -136,7 +136,7 @@ def test_unreported_litellm_attempt_is_released_and_retried_elsewhere(proxy):
     bases = [proxy.choose(*BASES, **request)[0][0] for _ in BASES]
     assert sorted(bases) == sorted(BASES), "each attempt goes where none was before"
     assert proxy.in_flight == 1
-    assert len(proxy.balancer._core.recent_failures()) == 2
+    assert len(proxy.balancer._selector.recent_failures()) == 2
     assert proxy.choose(*BASES, **request)[0], "all were tried, so any will do"
     asyncio.run(
         proxy.routing.async_post_call_failure_hook(
@@ -150,7 +150,7 @@ def test_requests_that_share_their_metadata_do_not_end_each_other(proxy):
     metadata = {"user": "a"}
     for name in ("request 1", "request 2"):
         proxy.choose(*BASES, metadata=metadata, litellm_trace_id=name)
-    assert proxy.balancer._core.recent_failures() == {}
+    assert proxy.balancer._selector.recent_failures() == {}
 
 
 def test_a_synchronous_call_to_a_ranked_server_warns_once_that_it_bypasses_trimtab(proxy, caplog):

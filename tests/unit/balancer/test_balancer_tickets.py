@@ -69,7 +69,7 @@ def test_only_the_first_release_counts(balancer):
         ticket.release(ok=False)
     ticket.release()
     assert counts(balancer) == {}
-    assert balancer._core.recent_failures()[ticket.endpoint] > 0.6  # a success would have halved it
+    assert balancer._selector.recent_failures()[ticket.endpoint] > 0.6  # a success would have halved it
 
 
 def test_abandoned_generator_releases_its_ticket(balancer):
@@ -168,7 +168,7 @@ def test_a_child_forked_while_the_lock_is_held_can_pick(balancer):
     locked, release = threading.Event(), threading.Event()
 
     def hold():  # by another thread, for the locks are re-entrant
-        with balancer._core._lock, balancer._feed._lock:
+        with balancer._selector._lock, balancer._ranking_cache._lock:
             locked.set()
             release.wait()
 

@@ -36,7 +36,7 @@ class Proxy(Peer):
     def publish(self, seq, endpoints, **fields):
         now = self.clock.time()
         fields |= {"policy": "models/fuzz", "valid_for": 3600, "limit": None, "panic": False}
-        assert self.balancer._feed.offer(
+        assert self.balancer._ranking_cache.offer(
             ranking_document(seq=seq, published_at=now, endpoints=endpoints, **fields), now
         )
         self.waiting.poll()

@@ -94,13 +94,13 @@ class Gateway:
 
     def start(self, fallback=(), **options):
         balancer = AsyncBalancer(POLICY, fallback=fallback)
-        balancer._core.clock = self._clock.monotonic
+        balancer._selector.clock = self._clock.monotonic
         now = self._clock.time()
         ranking = ranking_document(
             policy=POLICY, seq=1, published_at=now, valid_for=3600, limit=None, panic=False, endpoints=[], asleep=True
         )
         if not fallback:
-            assert balancer._feed.offer(ranking, now)
+            assert balancer._ranking_cache.offer(ranking, now)
         self.task = self._runner.get_loop().create_task(serve(balancer, "127.0.0.1:0", clock=self._clock, **options))
 
     def run(self, coroutine):

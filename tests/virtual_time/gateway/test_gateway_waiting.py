@@ -42,7 +42,7 @@ class Service(Peer):
             endpoints=rows,
             **more,
         )
-        assert self.balancer._feed.offer(document, self._clock.time())
+        assert self.balancer._ranking_cache.offer(document, self._clock.time())
 
     def look(self):
         self.followers.push_updates()

@@ -129,14 +129,14 @@ def test_a_failed_renewal_is_retried_after_a_tenth_of_the_interval(job, clock, r
 
 
 def test_renewals_continue_after_an_unexpected_exception(queue, job, clock, expiry_of, caplog):
-    renew, failures = queue._keeper._renew_once, iter([ValueError("read of closed file"), OSError("gone")])
+    renew, failures = queue._lease_renewer._renew_once, iter([ValueError("read of closed file"), OSError("gone")])
 
     def flawed(link):
         for error in failures:
             raise error
         renew(link)
 
-    queue._keeper._renew_once = flawed
+    queue._lease_renewer._renew_once = flawed
     clock.advance(12)
     assert caplog.messages == ["leases not renewed, trying again"] * 2
     assert expiry_of(job) == 12 + LEASE_SECONDS
