@@ -1,7 +1,7 @@
 "use strict";
 // Reads /services and /services/NAMESPACE/NAME every few seconds and draws them. All text goes in as text, never as HTML.
 
-const REFRESH_MS = 3000, MOST_ROWS = 50, MOST_LABELS = 6, HIGH = 190, LEFT = 52, RIGHT = 84, TOP = 10, BOTTOM = 20;
+const REFRESH_MS = 3000, MAX_ROWS = 50, MAX_LABELS = 6, CHART_HEIGHT = 190, LEFT = 52, RIGHT = 84, TOP = 10, BOTTOM = 20;
 const main = document.getElementById("main"), age = document.getElementById("age");
 let answered = null, showAll = false, shownAt = "";
 
@@ -30,7 +30,7 @@ function ago(from, to) {
   const past = Math.max(0, to - from);
   return past < 90 ? `${Math.round(past)} s ago` : past < 5400 ? `${Math.round(past / 60)} min ago` : `${Math.round(past / 3600)} h ago`;
 }
-// Names without what all of them begin with, for a chart's narrow margin.
+// Return a function that strips the names' common prefix, to fit a chart's narrow margin.
 function shorten(names) {
   const first = names[0] || "";
   let same = names.length > 1 ? first.length : 0;
@@ -41,14 +41,14 @@ function shorten(names) {
 const median = (values) => values.length ? values.slice().sort((a, b) => a - b)[values.length >> 1] : null;
 const latest = (values) => values.slice(-5).findLast(known) ?? null;
 
-// What is wrong with an instance, in one word; empty when nothing is.
-function trouble(row, rows, slo) {
+// Return an instance's problem as a short label, or an empty string if it is healthy.
+function instanceProblem(row, rows, slo) {
   if (row.state === "stale" && row.endpoint && !known(row.age)) return "no data yet";
   if (row.state && row.state !== "serving") return row.state;
   const others = median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
   return known(row.latency) && known(others) && row.latency > slo.latency && row.latency > 2 * others ? "slow" : "";
 }
-// How the service stands against its SLO, since when, and what was done about it: the first thing that a person reads.
+// Describe the service's SLO status, when it began, and the actions taken since.
 const STANDING = { over: ["SLO violated", "bad"], unknown: ["SLO not measured", "bad"], asleep: ["asleep", "soft"], idle: ["idle", "soft"] };
 function standing(service) {
   const now = service.standing;
@@ -57,16 +57,16 @@ function standing(service) {
   const fields = new Map();
   for (const move of moves) fields.set(move.field, { ...move, after: (fields.get(move.field) || move).after }); // the newest comes first
   const did = [...fields.values()].map(change).join(", "), would = service.mode === "observe" ? "Trimtab would have changed" : "Trimtab changed";
-  const told = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : " No action has been taken since.";
-  return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `since ${clock(now.since)}: ${now.text}.${told}` };
+  const summary = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : " No action has been taken since.";
+  return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `since ${clock(now.since)}: ${now.text}.${summary}` };
 }
-// What a person should know now: the SLO, instances that are slow but still serve, and what the controller says that the first line does not.
-const TOLD = { unknown: "no data", asleep: "held" };
+// List the notes to display: the SLO status, slow instances, and the controller's notes that do not repeat the status.
+const NOTE_IMPLIED_BY_STATUS = { unknown: "no data", asleep: "held" };
 function notesOf(service) {
   const rows = service.instances || [], others = (row) => median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
-  const slow = rows.filter((row) => trouble(row, rows, service.slo) === "slow")
+  const slow = rows.filter((row) => instanceProblem(row, rows, service.slo) === "slow")
     .map((row) => ({ is: "slow", text: `${row.instance} has a latency of ${seconds(row.latency)}, the others of ${seconds(others(row))}. It gets ${percent(row.weight)} of new requests.` }));
-  const more = [...slow, ...(service.notes || []).filter((note) => note.is !== TOLD[service.standing?.is])].map((note) => ({ tone: tone(note.is), ...note }));
+  const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ tone: tone(note.is), ...note }));
   return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
 const tone = (word) => (["ejected", "instance", "slow", "overloaded", "no data"].includes(word) ? "bad" : "wait");
@@ -79,13 +79,13 @@ function traffic(service) {
 function shares(rows, slo) {
   let x = 0;
   const parts = rows.map((row) => {
-    const wide = (row.weight || 0) * 400, from = x, odd = tone(trouble(row, rows, slo)) === "bad";
+    const wide = (row.weight || 0) * 400, from = x, odd = tone(instanceProblem(row, rows, slo)) === "bad";
     x += wide;
     return s("rect", { x: from + 0.5, y: 0, width: Math.max(odd ? 3 : 0, wide - 1), height: 14, fill: odd ? "var(--bad)" : "var(--blue)", opacity: odd ? 1 : 0.55 },
       s("title", {}, `${row.instance}: ${percent(row.weight)}`));
   });
-  const told = rows.slice(0, 5).map((row) => `${row.instance} ${percent(row.weight)}`).join(", ");
-  return s("svg", { class: "strip", viewBox: "0 0 400 14", preserveAspectRatio: "none", role: "img", "aria-label": `shares: ${told}` }, parts);
+  const summary = rows.slice(0, 5).map((row) => `${row.instance} ${percent(row.weight)}`).join(", ");
+  return s("svg", { class: "strip", viewBox: "0 0 400 14", preserveAspectRatio: "none", role: "img", "aria-label": `shares: ${summary}` }, parts);
 }
 
 function bounds(service) {
@@ -118,12 +118,12 @@ function overview(services, now) {
   });
 }
 
-// What other replicas look after.
+// List the policies that other controller replicas manage.
 function elsewhere(replicas) {
   const policies = Object.keys(replicas).sort();
   return [...new Set(Object.values(replicas))].sort().map((replica) => {
-    const its = policies.filter((policy) => replicas[policy] === replica), more = its.length - MOST_LABELS;
-    return h("p", { class: "soft" }, `${replica} manages ${its.slice(0, MOST_LABELS).join(", ")}${more > 0 ? ` and ${more} more` : ""}.`);
+    const its = policies.filter((policy) => replicas[policy] === replica), more = its.length - MAX_LABELS;
+    return h("p", { class: "soft" }, `${replica} manages ${its.slice(0, MAX_LABELS).join(", ")}${more > 0 ? ` and ${more} more` : ""}.`);
   });
 }
 
@@ -137,27 +137,27 @@ function path(at, values, x, y) {
   return text;
 }
 
-// As wide as a chart is shown, so that its text has the same size on every screen; page.css has the same 350 and 12.
+// Return a chart's displayed width, so that its text is the same size on every screen. 350 and 12 match page.css.
 function chartWidth() {
   const inside = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft), columns = Math.max(1, Math.floor((inside + 12) / (350 + 12)));
   return Math.max(240, (inside + 12) / columns - 12 - 32);
 }
 // lines: {name, values, kind, label}; kinds: usual, main, second, odd. band: two rows of values.
 function chart({ title, now, at, lines, slo, band, show }) {
-  const WIDE = chartWidth();
+  const width = chartWidth();
   const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), slo].filter(known);
   const most = Math.max(...all, 0) * 1.08 || 1, from = at[0], to = Math.max(at[at.length - 1], from + 1);
-  const x = (instant) => LEFT + ((instant - from) / (to - from)) * (WIDE - LEFT - RIGHT);
-  const y = (value) => HIGH - BOTTOM - (value / most) * (HIGH - TOP - BOTTOM);
-  const drawn = [s("line", { class: "axis", x1: LEFT, x2: WIDE - RIGHT, y1: y(0), y2: y(0) }),
+  const x = (instant) => LEFT + ((instant - from) / (to - from)) * (width - LEFT - RIGHT);
+  const y = (value) => CHART_HEIGHT - BOTTOM - (value / most) * (CHART_HEIGHT - TOP - BOTTOM);
+  const drawn = [s("line", { class: "axis", x1: LEFT, x2: width - RIGHT, y1: y(0), y2: y(0) }),
     s("text", { x: LEFT - 6, y: y(0), "text-anchor": "end" }, "0"), s("text", { x: LEFT - 6, y: TOP + 8, "text-anchor": "end" }, show(most / 1.08)),
-    s("text", { x: LEFT, y: HIGH - 4 }, clock(from)), s("text", { x: WIDE - RIGHT, y: HIGH - 4, "text-anchor": "end" }, clock(to))];
+    s("text", { x: LEFT, y: CHART_HEIGHT - 4 }, clock(from)), s("text", { x: width - RIGHT, y: CHART_HEIGHT - 4, "text-anchor": "end" }, clock(to))];
   if (band) {
     const inside = at.map((_, place) => place).filter((place) => known(band[0][place]) && known(band[1][place]));
     const edge = (row, places) => places.map((place) => `${x(at[place]).toFixed(1)} ${y(row[place]).toFixed(1)}`);
     if (inside.length > 1) drawn.push(s("path", { class: "band", d: `M${[...edge(band[0], inside), ...edge(band[1], inside.slice().reverse())].join("L")}Z` }));
   }
-  if (known(slo)) drawn.push(s("line", { class: "slo", x1: LEFT, x2: WIDE - RIGHT, y1: y(slo), y2: y(slo) }));
+  if (known(slo)) drawn.push(s("line", { class: "slo", x1: LEFT, x2: width - RIGHT, y1: y(slo), y2: y(slo) }));
   const labels = known(slo) ? [{ text: "SLO", kind: "slo", at: y(slo) }] : [];
   for (const line of lines) {
     drawn.push(s("path", { class: line.kind, d: path(at, line.values, x, y) }, s("title", {}, line.name)));
@@ -167,15 +167,15 @@ function chart({ title, now, at, lines, slo, band, show }) {
   // From the top down, each below the one before it; all of them move up when the last would leave the chart.
   labels.sort((a, b) => a.at - b.at).forEach((label, place) => { label.at = Math.max(label.at, place ? labels[place - 1].at + 12 : 0); });
   const over = labels.length ? Math.max(0, labels[labels.length - 1].at - y(0)) : 0;
-  drawn.push(labels.map((label) => s("text", { class: label.kind, x: WIDE - RIGHT + 6, y: label.at - over + 4 }, label.text)));
+  drawn.push(labels.map((label) => s("text", { class: label.kind, x: width - RIGHT + 6, y: label.at - over + 4 }, label.text)));
   return h("section", { class: "panel chart" }, h("div", { class: "head" }, h("h2", {}, title), h("span", { class: "now" }, [now].flat(2))),
-    s("svg", { viewBox: `0 0 ${WIDE} ${HIGH}`, role: "img", "aria-label": title }, drawn.flat()));
+    s("svg", { viewBox: `0 0 ${width} ${CHART_HEIGHT}`, role: "img", "aria-label": title }, drawn.flat()));
 }
 
 function charts(service) {
   const past = service.past, at = past.at, rows = service.instances;
-  const odd = new Set(rows.filter((row) => tone(trouble(row, rows, service.slo)) === "bad").map((row) => row.instance));
-  const short = shorten(rows.map((row) => row.instance)), few = rows.length <= MOST_LABELS;
+  const odd = new Set(rows.filter((row) => tone(instanceProblem(row, rows, service.slo)) === "bad").map((row) => row.instance));
+  const short = shorten(rows.map((row) => row.instance)), few = rows.length <= MAX_LABELS;
   const each = (field) => Object.entries(past.instances).map(([name, line]) => ({ name, values: line[field], kind: odd.has(name) ? "odd" : "usual", label: odd.has(name) || (few && rows.some((row) => row.instance === name)) ? short(name) : "" }))
     .sort((a, b) => (a.kind === "odd") - (b.kind === "odd")).filter((line) => line.values.some(known));
   const found = [], latencies = each("latency"), weights = each("weight"), usual = median(rows.map((row) => row.latency).filter(known));
@@ -197,9 +197,9 @@ function table(heads, rows) {
 }
 
 function instances(service) {
-  const rows = showAll ? service.instances : service.instances.slice(0, MOST_ROWS), left = service.instances.length - rows.length;
+  const rows = showAll ? service.instances : service.instances.slice(0, MAX_ROWS), left = service.instances.length - rows.length;
   const body = rows.map((row) => {
-    const word = trouble(row, service.instances, service.slo);
+    const word = instanceProblem(row, service.instances, service.slo);
     return [row.instance, h("span", { class: word ? tone(word) : "good" }, word || row.state || "seen"), percent(row.weight), seconds(row.latency), count(row.signals.inFlight), count(row.signals.rate), row.why];
   });
   return h("section", { class: "panel" }, h("h2", {}, "Instances"),
@@ -227,14 +227,14 @@ function detail(service, now) {
       ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["opens"], ["closes"], ["min replicas", "n"]], ahead)) : null)];
 }
 
-function tellAge(data) {
+function showDataAge(data) {
   const ticks = data.services ? data.services.filter((service) => service.at) : [data];
-  const newest = Math.max(...ticks.map((service) => service.at || 0)), patience = 3 * Math.min(...ticks.map((service) => service.interval || 15));
+  const newest = Math.max(...ticks.map((service) => service.at || 0)), staleAfter = 3 * Math.min(...ticks.map((service) => service.interval || 15));
   if (!newest || newest < 0) { age.textContent = "waiting for the first evaluation"; return; }
   const old = data.now - newest;
-  age.className = old > patience ? "old" : "";
+  age.className = old > staleAfter ? "old" : "";
   age.title = `times are in ${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
-  age.textContent = old > patience ? `Stale data: the last evaluation was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`;
+  age.textContent = old > staleAfter ? `Stale data: the last evaluation was ${ago(newest, data.now)}` : `data ${Math.round(Math.max(0, old))} s old`;
 }
 
 async function refresh() {
@@ -245,7 +245,7 @@ async function refresh() {
     if (!answer.ok) throw new Error(`status ${answer.status}`);
     const data = await answer.json();
     if (data.replica) { main.replaceChildren(h("p", {}, `The replica ${data.replica} manages ${place}. `), h("a", { href: "#/", id: "back" }, "All services")); return; }
-    if (place !== decodeURIComponent(location.hash.replace(/^#\/?/, ""))) return; // another page was asked for meanwhile
+    if (place !== decodeURIComponent(location.hash.replace(/^#\/?/, ""))) return; // the user has navigated away
     answered = Date.now();
     const focused = document.activeElement && document.activeElement.id, scrolled = [...main.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
     main.replaceChildren(...(place ? detail(data, data.now) : data.services.length ? [...overview(data.services, data.now), ...elsewhere(data.elsewhere)] : [h("p", {}, "There are no active policies.")]));
@@ -254,7 +254,7 @@ async function refresh() {
       if (focused && focused !== "main") document.getElementById(focused)?.focus({ preventScroll: true });
     } else if (shownAt !== null) { scrollTo(0, 0); }
     shownAt = place;
-    tellAge(data);
+    showDataAge(data);
   } catch (error) {
     age.className = "old";
     age.textContent = answered ? `Trimtab has been unreachable since ${clock(answered / 1000)}` : "Trimtab is unreachable";
