@@ -84,7 +84,7 @@ def test_a_limit_that_is_no_number_is_said(redis_client, policy):
     redis_client.set(Keys(made.key).limit, "many")
     views, problems = read_redis(redis_client, [made])
     assert views[made.key].published.value.limit is None
-    assert "no integer" in problems[0]
+    assert "not an integer" in problems[0]
 
 
 def test_an_outage_is_one_line(policy, refusing_address):
