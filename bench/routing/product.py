@@ -14,7 +14,7 @@ from trimtab.balancer.selector import Selector
 from trimtab.balancer.ticket import Ticket
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.model.sample import Absent, Sample, Signal, sample_of
+from trimtab_controller.model.sample import Absent, Sample, Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
@@ -85,7 +85,9 @@ class Published(Chooser):
             age = 0.0 if row is None else row.age
             fresh_for = self.rules.spec.signals.freshFor
             signals: dict[Signal, Sample] = {
-                signal: Absent("no series") if value is None else sample_of(value, age, fresh_for_seconds=fresh_for)
+                signal: Absent("no series")
+                if value is None
+                else classify_sample(value, age, fresh_for_seconds=fresh_for)
                 for signal, value in found.items()
             }
             signals.setdefault(Signal.RATE, Absent("no series"))

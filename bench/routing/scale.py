@@ -7,10 +7,10 @@ import time
 from random import Random
 
 from bench.routing.product import policy
-from trimtab_controller.app import calm_collector
+from trimtab_controller.app import tune_garbage_collector
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.routing.controller import decide as route
-from trimtab_controller.decide.view import view_of
+from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.plan import Plan, Publish
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
@@ -23,7 +23,7 @@ def routing_seconds(count: int) -> float:
     """The least of a few ticks: what the work itself costs, whatever else the machine does."""
     rng = Random(1)
     rules, memory = policy(15.0, 60.0), PolicyState()
-    calm_collector()  # as the daemon does
+    tune_garbage_collector()  # as the daemon does
     least = float("inf")
     for tick in range(TICKS):
         instances = []
@@ -41,7 +41,7 @@ def routing_seconds(count: int) -> float:
         plan = Plan("models/m", service.at, Publish(None, None, False, 60.0))
         gc.collect()
         began = time.process_time()
-        route(view_of(rules, service, memory), memory.routing, plan)
+        route(build_view(rules, service, memory), memory.routing, plan)
         least = min(least, time.process_time() - began)
         _, memory = decide(rules, service, memory)
     return least

@@ -7,7 +7,7 @@ from math import inf
 
 from bench.scaling.server import ITL_BUCKETS, TTFT_BUCKETS, Kind, Scrape
 from bench.scaling.service import Replica, Seeing
-from trimtab_controller.model.sample import OF_DEMAND, Absent, Sample, Signal, sample_of
+from trimtab_controller.model.sample import DEMAND_SIGNALS, Absent, Sample, Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.policy.signals import Signals
 
@@ -50,7 +50,7 @@ def quantile(share: float, bounds: Sequence[float], before: Sequence[float], aft
 
 
 OF_ALL = (Signal.RATE, Signal.LATENCY, Signal.IN_FLIGHT, Signal.ERRORS)
-OF_LLM = (*OF_ALL, Signal.TTFT, Signal.ITL, Signal.QUEUE, *OF_DEMAND)
+OF_LLM = (*OF_ALL, Signal.TTFT, Signal.ITL, Signal.QUEUE, *DEMAND_SIGNALS)
 OF_ANSWERS = (*OF_ALL, Signal.LATENCY_QUANTILE, Signal.QUEUE, Signal.ARRIVED)
 OF_WEB = (*OF_ALL, Signal.LATENCY_QUANTILE, Signal.CPU, Signal.ARRIVED)
 
@@ -93,7 +93,7 @@ def signals(pod: Replica, at: float, asked: Signals, kind: Kind) -> dict[Signal,
 
 
 def _sample(value: float | None, age: float, fresh_seconds: float) -> Sample:
-    return IDLE if value is None else sample_of(value, age, fresh_for_seconds=fresh_seconds)
+    return IDLE if value is None else classify_sample(value, age, fresh_for_seconds=fresh_seconds)
 
 
 def instances(seeing: Seeing, asked: Signals, kind: Kind) -> tuple[Instance, ...]:

@@ -15,8 +15,8 @@ from bench.report import Report
 from bench.scaling import prometheus, synthetic
 from bench.scaling.__main__ import LOAD, OURS, outcome
 from bench.scaling.kinds import KINDS
-from trimtab_controller.decide.replicas import arrival_rate, demand, replica_capacity
-from trimtab_controller.decide.replicas.replica_capacity import learn
+from trimtab_controller.decide.replicas import demand, forecast, learning, replica_capacity
+from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
 from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
@@ -53,35 +53,60 @@ class Figures(NamedTuple):
         return costs or self.percent >= other.percent + 1.0 or self.unused >= other.unused + 3
 
 
-def _without_cliff(*args: Any, **options: Any) -> CapacityState | None:
-    state = learn(*args, **options)
-    return state and replace(state, cliff=None)
+def _without_ceiling(*args: Any, **options: Any) -> CapacityState | None:
+    state = learn_capacity(*args, **options)
+    return state and replace(state, throughput_ceiling=None)
 
 
-# fmt: off
 RULES = (
-    Rule("arrivals are counted, not a rate", "event", "cache", prometheus, {"OF_LLM": {*prometheus.OF_LLM} - {Signal.ARRIVED}}),
-    Rule("half of the trend", "waves:3", "computing", arrival_rate, {"TREND_PART": 0.0}),
-    Rule("a rise is above the last three minutes", "hump", "computing", arrival_rate, {"CALM_SECONDS": 0.0}),
-    Rule("what usually comes on top", "waves", "web", arrival_rate, {"USUAL": 0.0}),
-    Rule("but not while the load stands still", "event:2", "computing", arrival_rate, {"STILL_SECONDS": inf}),
-    Rule("what waits in the servers", "noise", "slots", demand, {"_waiting": lambda *_: 0.0}, first=4),
-    Rule("at most a fifth above what arrives", "event", "cache", arrival_rate, {"MOST": inf}),
-    Rule("what was needed is kept for five minutes", "waves", "cache", demand, {"highest_of_late": lambda _, now, at, __: ((at, now),)}),
-    Rule("less than a tenth is not taken away", "hump", "computing", demand, {"TOLERANCE": 0.0}),
-    Rule("the line of token times", "noise", "few", replica_capacity, {"SLOWER": 1.0}),
-    Rule("it is followed a little at a time", "waves", "few", replica_capacity, {"FARTHEST": inf}),
-    Rule("70 % full, where a server says how full it is", "event", "web", replica_capacity, {"FULL": 0.0}),
-    Rule("while the SLO has room, more is tried", "waves", "room", replica_capacity, {"TRIED": 1.0, "WARNED": 1.0}),
-    Rule("but not just after a backlog", "event:2", "answers", replica_capacity, {"_recovered": lambda *_: True}),
-    Rule("up to 40 % more near the SLO", "waves", "room", replica_capacity, {"NEAR": inf}),
-    Rule("not past three times the token time", "hump", "computing", replica_capacity, {"MOST_SLOWER": inf}),
-    Rule("where the SLO broke is remembered", "event", "web", replica_capacity, {"learn": _without_cliff}),
-    Rule("so is where requests begin to wait", "noise", "few", replica_capacity, {"SOME": inf}),
-    Rule("a cliff below the usual work is tried again", "noise", "cache", replica_capacity, {"_lifted": lambda cliff, *_: cliff}, during="prompts"),
+    Rule(
+        "arrivals are counted, not a rate",
+        "event",
+        "cache",
+        prometheus,
+        {"OF_LLM": {*prometheus.OF_LLM} - {Signal.ARRIVED}},
+    ),
+    Rule("half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
+    Rule("a rise is above the last three minutes", "hump", "computing", forecast, {"TREND_BASELINE_SECONDS": 0.0}),
+    Rule("what usually comes on top", "waves", "web", forecast, {"TYPICAL_RISE_QUANTILE": 0.0}),
+    Rule("but not while the load stands still", "event:2", "computing", forecast, {"RECENT_RANGE_SECONDS": inf}),
+    Rule("what waits in the servers", "noise", "slots", demand, {"_waiting_in_servers": lambda *_: 0.0}, first=4),
+    Rule("at most a fifth above what arrives", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
+    Rule(
+        "what was needed is kept for five minutes",
+        "waves",
+        "cache",
+        demand,
+        {"sliding_window_max": lambda _, now, at, __: ((at, now),)},
+    ),
+    Rule("less than a tenth is not taken away", "hump", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}),
+    Rule("the line of token times", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
+    Rule("it is followed a little at a time", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
+    Rule(
+        "70 % full, where a server says how full it is", "event", "web", replica_capacity, {"UTILISATION_TARGET": 0.0}
+    ),
+    Rule(
+        "while the SLO has room, more is tried",
+        "waves",
+        "room",
+        replica_capacity,
+        {"MIN_PROBE_FACTOR": 1.0, "MAX_PROBE_FACTOR": 1.0},
+    ),
+    Rule("but not just after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}),
+    Rule("up to 40 % more near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
+    Rule("not past three times the token time", "hump", "computing", replica_capacity, {"MAX_ITL_SLOWDOWN": inf}),
+    Rule("where the SLO broke is remembered", "event", "web", learning, {"learn_capacity": _without_ceiling}),
+    Rule("so is where requests begin to wait", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
+    Rule(
+        "a cliff below the usual work is tried again",
+        "noise",
+        "cache",
+        replica_capacity,
+        {"_lift_ceiling": lambda cliff, *_: cliff},
+        during="prompts",
+    ),
     Rule("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
 )
-# fmt: on
 
 
 def figures(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:

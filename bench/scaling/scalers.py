@@ -115,11 +115,11 @@ class Trimtab:
 
     def begin(self, past: ReplicasState, now: float) -> None:
         """With what was known at this instant, which is 0 here."""
-        assert past.target is not None
+        assert past.capacity is not None
         assert past.arrivals is not None
         minutes = tuple((at - now, rate) for at, rate in past.arrivals.rate_history)
         known = ReplicasState(
-            target=replace(past.target, at=0.0, recent=()),
+            capacity=replace(past.capacity, at=0.0, recent=()),
             arrivals=ArrivalsState(0.0, rate_history=minutes, rates_valid_at=self._policy.spec.signals.window),
         )
         self._memory = replace(self._memory, replicas=known)

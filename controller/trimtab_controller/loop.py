@@ -27,12 +27,12 @@ from trimtab_controller.warm_start.loader import WarmStartLoader
 Planned = Sequence[tuple[LoadPolicy, Plan]]
 
 OBSERVE_SHARE = 0.5
-"""Observing may take this share of a tick; what is left is for acting, so that a hanging read never costs a write."""
+"""The share of a tick that observing may take. The rest is reserved, so that a hanging read never costs a write."""
 
 
 @dataclass(slots=True)
 class Loop:
-    """Holds what must survive from one tick to the next: each policy's memory."""
+    """The control loop, with each policy's state from one tick to the next."""
 
     observer: Observer
     actor: Actor | None
@@ -40,16 +40,16 @@ class Loop:
     explainer: TickReporter
     now: Callable[[], float] = SYSTEM_CLOCK.time
     on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
-    """Called with what each tick sees, by what runs each second between two of them."""
+    """Callbacks that pass each tick's snapshot to the per-second limiter."""
     recall: WarmStartLoader | None = None
     memories: dict[str, PolicyState] = field(default_factory=dict)
     acted: set[str] = field(default_factory=set)
     """The policies that this replica has acted on since it leads."""
     epoch: int | None = None
-    """Of the last tick's right to act."""
+    """The leadership epoch of the last tick."""
 
     def tick(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> TickReport:
-        """Observe once for all policies, decide for each alone, act on what may be acted on, and explain."""
+        """Observe all policies at once, decide for each one, apply the enforced plans, and report the result."""
         self._detect_leader_change()
         at, seconds = self.now(), deadline.remaining_seconds()
         snapshot = self.observer.observe(policies, at, _partial_deadline(deadline, OBSERVE_SHARE))
@@ -74,16 +74,16 @@ class Loop:
         return report
 
     def leads(self) -> bool:
-        """Whether this replica may act now."""
+        """Return whether this replica may write now."""
         return self.leader.fence() is not None
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self.memories)
         self.acted.intersection_update(kept)
 
     def _detect_leader_change(self) -> None:
-        """With another epoch, another replica may have acted since the last tick: what it remembers is newer."""
+        """Distrust the local state after a change of epoch, because another leader may have stored a newer one."""
         fence = self.leader.fence()
         if fence is None or fence.epoch != self.epoch:
             self.acted.clear()
@@ -92,6 +92,7 @@ class Loop:
     def _decide(
         self, policies: Sequence[LoadPolicy], snapshot: Snapshot, led: Collection[str]
     ) -> tuple[Planned, tuple[Exception, ...]]:
+        """Plan every policy, and return the plans and any exceptions. An exception holds only its own policy."""
         planned: list[tuple[LoadPolicy, Plan]] = []
         bugs: list[Exception] = []
         for policy in policies:
@@ -105,20 +106,22 @@ class Loop:
         return planned, tuple(bugs)
 
     def _plan(self, policy: LoadPolicy, snapshot: Snapshot, *, acts: bool) -> Plan:
-        """Goes on from this replica's own memory while it leads, else from what the leader has written."""
+        """Plan one policy, from this replica's own state while it leads, and otherwise from the leader's stored
+        state.
+        """
         key, service = policy.key, snapshot.services[policy.key]
         own = self.memories.get(key, PolicyState())
         # The leader may have had a tick while a command read, and a laptop's clock may be behind.
         newest = snapshot.at if self.actor else self.now() + policy.spec.interval
-        # What this replica wrote itself it need not read back: others may write there too.
+        # Do not read back this replica's own state, which others could have overwritten.
         shared = None if key in self.acted else decode_state(snapshot.states.get(key, ""), key, newest)
         if acts:
             self.acted.add(key)
         if shared is not None and shared.at is not None and shared.at >= (own.at or 0.0):
-            # Who only looks is asked for the leader's next tick: what is due by then is not due yet.
+            # Read-only callers plan for the leader's next tick, so cooldowns are evaluated at that time.
             interval = policy.spec.interval
             at = service.at if acts else shared.at + interval * max(1, ceil((service.at - shared.at) / interval))
-            with suppress(Exception):  # whatever is wrong with a document, it then counts as none
+            with suppress(Exception):  # a stored state that breaks the decision is ignored
                 begun = self._seed_from_history(policy, shared) if acts else shared
                 plan, after = decide(policy, replace(service, at=at), begun)
                 self.memories[key] = after if acts else shared
@@ -127,7 +130,7 @@ class Loop:
         return plan
 
     def _seed_from_history(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
-        """With what is known of the service's past, as soon as it was found. It is looked for where nothing was learned."""
+        """Merge a finished warm start into the state, or begin one if no capacity has been learned yet."""
         past = None if self.recall is None else self.recall.take(policy.key)
         if past is not None:
             return replace(memory, replicas=seeded_from_history(past, memory.replicas))
@@ -137,9 +140,10 @@ class Loop:
 
 
 def _partial_deadline(deadline: Deadline, share: float) -> Deadline:
+    """Return a deadline that leaves only `share` of the remaining time."""
     return Deadline(deadline.at - (1.0 - share) * deadline.remaining_seconds(), deadline.clock)
 
 
 def _elapsed_share(deadline: Deadline, seconds: float) -> float:
-    """The share of these seconds that is over."""
+    """Return which share of the `seconds` before a deadline has passed."""
     return 1.0 - deadline.remaining_seconds() / seconds if seconds > 0.0 else 1.0

@@ -1,8 +1,7 @@
-"""The clockwork: APScheduler, with the defaults that lose ticks turned off.
+"""Schedule ticks with APScheduler, overriding the defaults that would lose ticks.
 
-By default it drops a tick that starts more than a second late, waits a whole interval before the first one, says nothing of a tick
-that was skipped because the last one still ran, and waits for hours when the wall clock is set back; a control loop can afford none
-of that.
+By default it drops a job that starts a second late, waits a whole interval before the first run, skips overlapping runs
+silently, and sleeps for hours after the wall clock is set back.
 """
 
 from __future__ import annotations
@@ -19,18 +18,20 @@ from apscheduler.triggers.interval import IntervalTrigger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 
-JOB, EARLY, LIMIT = "tick", "early", "limit"
+JOB = "tick"
+EARLY = "early"
+LIMIT = "limit"
 LATE_SECONDS = 0.5
-"""A tick that begins later than this after it was due counts from when it began. A clock that moves by more was set."""
+"""A tick that starts later than this counts from its real start. A larger jump of the wall clock is a clock step."""
 WATCH_SECONDS = 1.0
 
 
-class Clockwork:
-    """Calls `tick` every `interval_seconds`, never twice at a time, the first time at once.
+class TickScheduler:
+    """Calls `tick` at once and then every `interval_seconds`, never concurrently.
 
     Args:
-        on_missed: told, with a reason, of each tick that did not start or raised.
-        clock: the source of time. APScheduler itself reads the system clock, so a test with another clock must patch it.
+        on_missed: called with a reason for each tick that did not start, or raised.
+        clock: the source of time. APScheduler reads the system clock itself, so a test must patch that too.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class Clockwork:
     ) -> None:
         self._clock = clock
         self._tick = tick
-        self._hurried = threading.Event()
+        self._extra_tick_pending = threading.Event()
         self._on_missed = on_missed
         self._on_turn_missed = on_missed
         self._interval_seconds = interval_seconds
@@ -57,34 +58,33 @@ class Clockwork:
         """Ticks are due at whole intervals from here on."""
         self._scheduler.add_job(tick, self._every(interval_seconds), id=JOB, next_run_time=self._first)
         self._changing = threading.Lock()
-        """The scheduler waits for the running tick while it stops, and a change that this tick makes would wait for the scheduler."""
+        """Prevents a deadlock: shutdown waits for the running tick, which may be changing the schedule."""
         self._stopped = threading.Event()
 
-    def beside(self, turn: Callable[[], None], every_seconds: float, on_missed: Callable[[str], None]) -> None:
-        """Another job beside the tick, in a thread of its own, asleep until `wake`. Before `start`."""
+    def add_limiter_job(self, turn: Callable[[], None], every_seconds: float, on_missed: Callable[[str], None]) -> None:
+        """Add the limiter as a second periodic job with its own thread, paused at first. Call this before `start`."""
         self._on_turn_missed = on_missed
         self._scheduler.add_job(turn, self._every(every_seconds), id=LIMIT, executor=LIMIT, next_run_time=None)
 
-    def hurry(self) -> None:
-        """A tick more, now, or when the running one has ended."""
+    def run_now(self) -> None:
+        """Run an extra tick now, or as soon as the current one has ended."""
         with self._changing:
-            if self._hurried.is_set() or self._stopped.is_set():
+            if self._extra_tick_pending.is_set() or self._stopped.is_set():
                 return
-            self._hurried.set()
+            self._extra_tick_pending.set()
             # The next one may be asked for while this one ends; they share a thread.
             self._scheduler.add_job(self._early_tick, id=EARLY, replace_existing=True, max_instances=2)
 
-    def wake(self, *, on: bool) -> None:
-        """Whether the job beside the tick runs."""
+    def set_limiter_running(self, *, on: bool) -> None:
+        """Resume or pause the limiter's job."""
         with self._changing:
             job = None if self._stopped.is_set() else self._scheduler.get_job(LIMIT)
             if job is not None and on != (job.next_run_time is not None):
                 job.modify(next_run_time=self._clock.now() if on else None)
 
     def run(self, stop: threading.Event) -> None:
-        """Tick until `stop` is set, from now on. The ticks have a thread of their own; this one sees when the wall clock is set.
-
-        What is awake then runs at once, and counts from there.
+        """Run the scheduler until `stop` is set. After a step of the wall clock, restart the schedule from that
+        moment.
         """
         before = self._clock.time() - self._clock.monotonic()
         self.start()
@@ -99,13 +99,13 @@ class Clockwork:
         self.stop()
 
     def start(self) -> None:
-        """Begin; the first tick runs now, in another thread."""
+        """Start the scheduler. The first tick runs at once, in another thread."""
         self._scheduler.start()
 
     def at(self) -> float:
-        """When the running tick was due, seconds since the epoch: two in a row are exactly an interval apart.
+        """Return when the current tick was due, in seconds since the epoch.
 
-        What waits for a whole number of intervals would else come a tick later now and then.
+        Consecutive ticks are then exactly one interval apart, so that jitter never delays a cooldown by a whole tick.
         """
         now = self._clock.time()
         late = (now - self._first.timestamp()) % self._interval_seconds
@@ -126,15 +126,18 @@ class Clockwork:
         self._scheduler.shutdown(wait=True)
 
     def _early_tick(self) -> None:
-        self._hurried.clear()
+        """Run the extra tick that `run_now` has requested."""
+        self._extra_tick_pending.clear()
         self._tick()
 
     def _every(self, seconds: float) -> IntervalTrigger:
+        """Return a trigger that fires every `seconds`, starting one interval after the first tick."""
         # A trigger that started at `_first` would fire at once unless the clock had moved on since.
         start = self._first + timedelta(seconds=seconds)
         return IntervalTrigger(seconds=seconds, start_date=start, timezone=UTC)
 
     def _missed(self, event: Any) -> None:
+        """Report a tick or a limiter run that raised an exception or did not start."""
         what, tell = ("a turn", self._on_turn_missed) if event.job_id == LIMIT else ("a tick", self._on_missed)
         if isinstance(event, JobExecutionEvent) and event.exception is not None:
             tell(f"{what} raised {event.exception!r}")

@@ -307,7 +307,9 @@ class Recalls:
     def begin(self, policy):
         self.begun.append(policy.key)
         hour = tuple((AT - 60.0 * n, 5.0) for n in range(60, 0, -1))
-        self.found = ReplicasState(target=CapacityState(AT, held=7.0), arrivals=ArrivalsState(AT, minutes=hour))
+        self.found = ReplicasState(
+            capacity=CapacityState(AT, safe_throughput=7.0), arrivals=ArrivalsState(AT, minutes=hour)
+        )
 
     def take(self, _policy):
         found, self.found = self.found, None
@@ -320,7 +322,7 @@ def test_a_policy_of_which_nothing_was_learned_begins_with_its_past():
     for _ in range(3):
         turn.tick(policy)
     learned = turn.loop.memories[policy.key].replicas
-    assert learned.target.held == 7.0
+    assert learned.capacity.safe_throughput == 7.0
     assert len(learned.arrivals.minutes) == 60
     assert recalls.begun == [policy.key]
 

@@ -1,7 +1,6 @@
 """A BentoML service: `bentoml serve bentoml_app:Model`."""
 
 import bentoml
-
 from model import predict
 
 

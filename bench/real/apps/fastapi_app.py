@@ -1,9 +1,8 @@
 """FastAPI as its users run it: `uvicorn fastapi_app:app`."""
 
 from fastapi import FastAPI
-from prometheus_fastapi_instrumentator import Instrumentator
-
 from model import predict
+from prometheus_fastapi_instrumentator import Instrumentator
 
 app = FastAPI()
 Instrumentator(should_instrument_requests_inprogress=True).instrument(app).expose(app)

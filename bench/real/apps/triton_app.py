@@ -3,11 +3,10 @@
 import sys
 
 import numpy as np
+from model import predict
 from pytriton.decorators import batch
 from pytriton.model_config import ModelConfig, Tensor
 from pytriton.triton import Triton, TritonConfig
-
-from model import predict
 
 
 @batch

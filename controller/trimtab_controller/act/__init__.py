@@ -1,1 +1,1 @@
-"""Changes the world: Redis, the HPA, Events. Re-validates first; each part fails alone."""
+"""Apply plans to Redis and Kubernetes. Each write checks the current state first, and fails on its own."""

@@ -12,7 +12,7 @@ from typing import Any
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
-from trimtab_controller.act.events import RESTORED, Recorder
+from trimtab_controller.act.events import RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written
 from trimtab_controller.clients.collection_feed import CollectionFeed
 from trimtab_controller.clients.deadline import Deadline
@@ -26,7 +26,7 @@ from trimtab_controller.model.tick import PolicyTick, TickReport
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.scaler.kinds import BOUNDS
 from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import read, values
+from trimtab_controller.scaler.parse import field_values, parse_autoscaler
 from trimtab_controller.scaler.restore import restore_reason, restored_spec
 
 ACTUATOR = "restore"
@@ -78,7 +78,7 @@ class BoundsWatch:
     ) -> None:
         self._kube = kube
         self._writer = HpaWriter(kube, installation=installation, clock=clock)
-        self._events = Recorder(kube, identity, clock)
+        self._events = EventRecorder(kube, identity, clock)
         self._events_lock = threading.Lock()
         self._fence = fence
         self._record = record
@@ -109,6 +109,7 @@ class BoundsWatch:
         self._sync_feeds()
 
     def _update_one(self, scaling: Scaling, tick: PolicyTick) -> None:
+        """Store, replace or drop one policy's guard according to its latest tick."""
         plan = tick.plan
         hpa = known(tick.service.hpa)
         is_unwritten = any(o.actuator == "hpa" and o.result in {Result.REFUSED, Result.FAILED} for o in tick.outcomes)
@@ -128,11 +129,13 @@ class BoundsWatch:
         self._keys[plan.policy] = key
 
     def _drop(self, policy: str) -> None:
+        """Stop protecting a policy's object, unless another policy has taken it over."""
         key = self._keys.pop(policy, None)
         if key is not None and key not in self._keys.values():  # a renamed policy may protect it by now
             del self._guarded[key]
 
     def _sync_feeds(self) -> None:
+        """Start a feed for each kind and namespace with a protected object, and stop the other feeds."""
         collections = {(scaler, namespace) for scaler, namespace, _ in self._guarded}
         for collection in self._feeds.keys() - collections:
             self._feeds.pop(collection).stop()
@@ -148,12 +151,14 @@ class BoundsWatch:
             )
 
     def _poll_seconds(self) -> float:
+        """Return the polling interval, which grows with the number of feeds that cannot watch."""
         polling = sum(feed.is_polling for feed in tuple(self._feeds.values()))
         return max(POLL_SECONDS, polling / MOST_POLLS_PER_SECOND)
 
     def _on_object(self, scaler: ScalerKind, raw: Mapping[str, Any]) -> None:
+        """Restore a changed object's bounds if they are below its guard, or delay that while it is throttled."""
         try:
-            live = read(raw)
+            live = parse_autoscaler(raw)
         except Rejected:
             return  # the tick reports an object that cannot be read
         key = (scaler, live.namespace, live.name)
@@ -177,13 +182,15 @@ class BoundsWatch:
             return None
         live = restricted_to(live, guarded.scaling.named_fields)
         after = restored_spec(guarded.guard, live, self._clock.time())
-        restored = [bound for bound in BOUNDS if values(after)[bound] != values(live.spec)[bound]]
+        restored = [bound for bound in BOUNDS if field_values(after)[bound] != field_values(live.spec)[bound]]
         if not restored:
             return None
         reason = str(restore_reason(live, restored[0]))
         return HpaWrite(live.namespace, live.name, live.spec, after, reason, overrides_holder=True)
 
     def _restore_later(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:
+        """Schedule a restore after the throttling period, if the object is still protected by then."""
+
         def restore_if_still_guarded() -> None:
             with guarded.lock:
                 guarded.is_waiting = False
@@ -220,10 +227,11 @@ class BoundsWatch:
         self._record([Outcome(guarded.policy, ACTUATOR, written.result, written.detail)])
 
     def _report(self, guarded: _Guarded, written: Written, deadline: Deadline) -> None:
+        """Log a restore as a warning, and post an Event about it."""
         message = written.detail
         if guarded.quick_restores >= MOST_QUICK_RESTORES:
             message = f"every restore is undone at once, so the next one waits {THROTTLED_SECONDS:g} s. {message}"
         self._log.warning("bounds restored", policy=guarded.policy, message=message)
         if written.live is not None:
             with self._events_lock:
-                self._record(self._events.tell(guarded.policy, written.live, RESTORED, message, deadline, warns=True))
+                self._record(self._events.record(guarded.policy, written.live, RESTORED, message, deadline, warns=True))

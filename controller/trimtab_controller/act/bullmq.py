@@ -1,9 +1,7 @@
-"""The limit, where an existing BullMQ queue reads it (`concurrency.output` of the policy).
+"""Write the concurrency limit to an existing BullMQ queue (`concurrency.output`).
 
-After the publish, and alone: a queue that does not answer costs its own time limit and nothing else. BullMQ's global concurrency is the
-field `concurrency` of a queue's meta hash, which its workers read with each job they fetch. BullMQ's `Queue.setGlobalConcurrency` does the
-same HSET. A worker that idles because the limit was reached sees a raise with its next fetch, at the latest after its `drainDelay` (5 s by
-default).
+BullMQ's global concurrency is the field `concurrency` of the queue's meta hash, which `Queue.setGlobalConcurrency` also
+sets. Workers read it with each fetch, so an idle one sees a raise within its `drainDelay` (5 s by default).
 """
 
 from __future__ import annotations
@@ -26,26 +24,26 @@ from trimtab_controller.settings import Settings
 OUTPUT = "output"
 SYSTEM = "BullMQ"
 FIELD = "concurrency"
-READS_IT = (5, 9)
-"""The first version of BullMQ that does."""
+MIN_BULLMQ_VERSION = (5, 9)
+"""The first version of BullMQ that reads the global concurrency."""
 
 
-def system_of(policy: LoadPolicy) -> str:
-    """Who is told the limit; empty without an output."""
+def output_system(policy: LoadPolicy) -> str:
+    """Return the name of the external queue system that gets the policy's limit; empty if there is none."""
     concurrency = policy.spec.concurrency
     return SYSTEM if concurrency is not None and concurrency.output is not None else ""
 
 
 @dataclass(slots=True)
 class OutputWriter:
-    """Writes limits to queues. Keeps one client per Redis."""
+    """Writes limits to external queues, with one client for each Redis URL."""
 
     settings: Settings
     redis: redis_py.Redis
     _clients: dict[str, redis_py.Redis] = field(default_factory=dict)
 
     def write(self, policy: LoadPolicy, limit: int) -> list[Outcome]:
-        """Make `limit` the limit of the policy's queue, unless it is so already.
+        """Set the limit of the policy's external queue, unless it already has that value, and return the outcome.
 
         Raises:
             DependencyError: the queue's system did not do it.
@@ -57,6 +55,7 @@ class OutputWriter:
         return [Outcome(policy.key, OUTPUT, result, f"{SYSTEM}: {detail}")]
 
     def _client(self, output: Output) -> redis_py.Redis:
+        """Return a cached client for the output's Redis, or the controller's own client if it names none."""
         url = _url(output)
         if not url:
             return self.redis
@@ -72,12 +71,13 @@ class OutputWriter:
         return client
 
     def close(self) -> None:
-        """Let go of the connections; a write opens those that it needs."""
+        """Close the cached Redis clients. A later write reconnects."""
         while self._clients:
             self._clients.popitem()[1].close()
 
 
 def _url(output: Output) -> str:
+    """Return the output's Redis URL, reading it from `urlFile` if that is set; empty if it has none."""
     if output.urlFile is None:
         return output.url or ""
     try:
@@ -87,7 +87,7 @@ def _url(output: Output) -> str:
 
 
 def write_limit(client: redis_py.Redis, output: Output, limit: int) -> tuple[Result, str]:
-    """Make `limit` the queue's global concurrency, unless it is so already. 0 pauses.
+    """Set a BullMQ queue's global concurrency unless it already has that value; return the result and a description.
 
     Raises:
         DependencyError: Redis did not do it.
@@ -101,6 +101,6 @@ def write_limit(client: redis_py.Redis, output: Output, limit: int) -> tuple[Res
         client.hset(meta, FIELD, str(limit))
     new = "" if before else ", which no BullMQ has opened yet: is the name right?"
     version = re.search(r"(\d+)\.(\d+)", before.get("version") or "")
-    if version and (int(version[1]), int(version[2])) < READS_IT:
-        new = f", which BullMQ {version[0]} does not read: it needs {READS_IT[0]}.{READS_IT[1]} or newer"
+    if version and (int(version[1]), int(version[2])) < MIN_BULLMQ_VERSION:
+        new = f", which BullMQ {version[0]} does not read: it needs {MIN_BULLMQ_VERSION[0]}.{MIN_BULLMQ_VERSION[1]} or newer"
     return Result.DONE, f"{queue}: concurrency {before.get(FIELD, 'none')} -> {limit}{new}"

@@ -1,7 +1,7 @@
-"""Another writer that undoes what we write again and again: noticed, named, and left alone for long.
+"""Back off from another writer that keeps reverting Trimtab's changes.
 
-A manifest that is applied once more, as by each deployment, is no reason to stop steering (`controller/trimtab_controller/scaler/parse.py`); nor does
-`kubectl replace` leave a mark that would show it as another's. So what we last wrote is remembered, and how often it was undone.
+One revert is an ordinary deployment. `kubectl replace` also leaves no trace in the managed fields. So the last written
+values are remembered, and repeated reverts are counted.
 """
 
 from __future__ import annotations
@@ -13,59 +13,63 @@ from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import INSTALLATION, MANAGER, handed_over, holders, values
+from trimtab_controller.scaler.parse import INSTALLATION, MANAGER, field_managers, field_values, is_handed_over
 
-SOON_SECONDS = 600.0
-"""Undone a second time within so long is a fight; once is a deployment."""
-QUIET_SECONDS, LONGEST_QUIET_SECONDS = 600.0, 3600.0
-"""The first quiet time; undone soon after it, the next one is twice as long, up to the longest."""
+REVERT_WINDOW_SECONDS = 600.0
+"""A second revert within this time starts a backoff."""
+BACKOFF_SECONDS = 600.0
+"""The first backoff."""
+MAX_BACKOFF_SECONDS = 3600.0
+"""A revert soon after a backoff doubles the next one, up to this."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Record:
-    """What stood when last looked at, when it was last found undone, and for how long nothing is written, until when, and why."""
+    """One HPA's last seen values, its last revert, and its current backoff with the reason."""
 
-    stands: Mapping[str, Any]
-    undone_at: float = -inf
-    quiet_seconds: float = 0.0
-    quiet_until: float = -inf
+    values: Mapping[str, Any]
+    reverted_at: float = -inf
+    backoff_seconds: float = 0.0
+    backoff_until: float = -inf
     why: str = ""
 
 
-class Fights:
-    """Of one policy, by HPA. In memory only: after a restart a fight is found out again."""
+class ConflictBackoff:
+    """The reverts of one policy's HPAs. It is kept in memory only, so a restart detects a conflict again."""
 
     def __init__(self, installation: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._installation = installation
         self._clock = clock
         self._records: dict[str, _Record] = {}
 
-    def wrote(self, live: HpaView) -> None:
-        """Remember what stands after a write of ours."""
+    def record_write(self, live: HpaView) -> None:
+        """Remember an HPA's values after Trimtab has written it."""
         before = self._records.get(live.name)
-        self._records[live.name] = _Record(_stands(live)) if before is None else replace(before, stands=_stands(live))
+        self._records[live.name] = (
+            _Record(_moved_values(live)) if before is None else replace(before, values=_moved_values(live))
+        )
 
-    def quiet(self, live: HpaView) -> str | None:
-        """Why nothing should be written now, in words; None when there is no fight."""
-        if handed_over(live):
+    def backoff_reason(self, live: HpaView) -> str | None:
+        """Check an HPA for a revert, and return why writes are suspended, or None if they are not."""
+        if is_handed_over(live):
             self._records.pop(live.name, None)
         record = self._records.get(live.name)
         if record is None:
             return None
-        now, stands = self._clock.monotonic(), _stands(live)
-        if stands != record.stands:
-            who = self._who(live, record.stands)
-            if who is None or now < record.quiet_until:
-                record = replace(record, stands=stands)
+        now, stands = self._clock.monotonic(), _moved_values(live)
+        if stands != record.values:
+            who = self._describe_revert(live, record.values)
+            if who is None or now < record.backoff_until:
+                record = replace(record, values=stands)
             else:
-                record = _undone(record, live, who, now)
+                record = _record_revert(record, live, who, now)
             self._records[live.name] = record
-        return record.why if now < record.quiet_until else None
+        return record.why if now < record.backoff_until else None
 
-    def _who(self, live: HpaView, ours: Mapping[str, Any]) -> str | None:
-        """Whose hand it was; None for another replica of our own, which may have led in between."""
-        moved = [field for field, value in _stands(live).items() if ours.get(field, value) != value]
-        hands = {name for field in moved for name in holders(live, field)}
+    def _describe_revert(self, live: HpaView, ours: Mapping[str, Any]) -> str | None:
+        """Describe who changed which of Trimtab's values; None if it was a replica of this installation."""
+        moved = [field for field, value in _moved_values(live).items() if ours.get(field, value) != value]
+        hands = {name for field in moved for name in field_managers(live, field)}
         by = live.annotations.get(INSTALLATION, "")
         if not moved or (hands == {MANAGER} and by == self._installation):
             return None
@@ -73,17 +77,18 @@ class Fights:
         return f"{', '.join(others)} changed {', '.join(moved)}"
 
 
-def _stands(live: HpaView) -> Mapping[str, Any]:
+def _moved_values(live: HpaView) -> Mapping[str, Any]:
     """Return the values of the fields that the policy moves."""
-    return {field: value for field, value in values(live.spec).items() if field in live.moved}
+    return {field: value for field, value in field_values(live.spec).items() if field in live.moved}
 
 
-def _undone(record: _Record, live: HpaView, who: str, now: float) -> _Record:
-    stands, scaler = _stands(live), live.scaler
-    # Time in which nothing was written does not count: nothing could be undone in it.
-    if now - max(record.undone_at, record.quiet_until) > SOON_SECONDS:
+def _record_revert(record: _Record, live: HpaView, who: str, now: float) -> _Record:
+    """Return the record after a revert, starting or doubling the backoff if the previous revert was recent."""
+    stands, scaler = _moved_values(live), live.scaler
+    # A backoff does not count towards the window, since nothing could be reverted during it.
+    if now - max(record.reverted_at, record.backoff_until) > REVERT_WINDOW_SECONDS:
         return _Record(stands, now)
-    quiet = min(max(QUIET_SECONDS, 2.0 * record.quiet_seconds), LONGEST_QUIET_SECONDS)
+    quiet = min(max(BACKOFF_SECONDS, 2.0 * record.backoff_seconds), MAX_BACKOFF_SECONDS)
     why = (
         f"{who} back again; for {quiet / 60:.0f} min nothing is written except needed raises. "
         f"Let it ignore {live.moved_names} (docs/gitops.md), "

@@ -1,4 +1,4 @@
-"""Kubernetes Events about HPAs: what `kubectl describe hpa` shows a person. Best effort, few, never the same one twice in a row."""
+"""Post Kubernetes Events about HPAs, deduplicated and rate limited. `kubectl describe hpa` shows them."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ EVENTS_API = "events.k8s.io/v1"
 ADOPTED, RESCALED, HELD, RELEASED = "TrimtabAdopted", "TrimtabRescaled", "TrimtabHeld", "TrimtabReleased"
 RESTORED = "TrimtabRestored"
 QUIET_SECONDS = {RESTORED: 120.0, ADOPTED: 120.0, RESCALED: 120.0, HELD: 3600.0, RELEASED: 120.0}
-"""Between two Events that say the same. The API server forgets one after an hour."""
+"""The time between two identical Events, by reason. The API server deletes an Event after an hour."""
 BURST = 10.0
 REFILL_PER_SECOND = 1 / 30
-"""For each object, so that in a fleet of any size each has its Events, and a noisy one uses up only its own."""
+"""The rate limit is per object, so that a noisy HPA cannot suppress the Events of others."""
 NOTE_LIMIT_BYTES = 1000
 
 
-class Recorder:
-    """Posts Events, each (object, reason, what it is about) once per quiet time, and of each object never more than a trickle."""
+class EventRecorder:
+    """Posts Events, suppressing repeats and limiting the rate for each object."""
 
     def __init__(self, kube: KubeApi, identity: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._kube = kube
@@ -35,17 +35,20 @@ class Recorder:
         self._tokens: dict[tuple[str, str], tuple[float, float]] = {}
         """By namespace and name: how many may be posted, as of when."""
 
-    def wanted(self, namespace: str, name: str, reason: str, about: str) -> bool:
-        """Whether this Event is new enough to be posted; `about` tells it from others of its reason."""
+    def should_record(self, namespace: str, name: str, reason: str, about: str) -> bool:
+        """Return whether an Event is neither a recent duplicate nor over the rate limit. `about` identifies its
+        content.
+        """
         now = self._clock.monotonic()
         self._posted = {key: at for key, at in self._posted.items() if now - at < QUIET_SECONDS[key[2]]}
-        return (namespace, name, reason, about) not in self._posted and self._left(namespace, name, now) >= 1
+        return (namespace, name, reason, about) not in self._posted and self._tokens_left(namespace, name, now) >= 1
 
-    def _left(self, namespace: str, name: str, now: float) -> float:
+    def _tokens_left(self, namespace: str, name: str, now: float) -> float:
+        """Return how many Events the rate limit currently allows for one object."""
         tokens, at = self._tokens.get((namespace, name), (BURST, now))
         return min(BURST, tokens + (now - at) * REFILL_PER_SECOND)
 
-    def tell(
+    def record(
         self,
         policy: str,
         live: HpaView,
@@ -56,14 +59,14 @@ class Recorder:
         about: str = "",
         warns: bool = False,
     ) -> list[Outcome]:
-        """Post an Event about this HPA if it is wanted. One that cannot be posted is an outcome of its own: what it tells of has happened.
+        """Post an Event about an HPA unless it is suppressed, and return the outcome. A failure does not raise.
 
         Args:
-            note: for people.
-            about: as for `wanted`; the note, if empty.
-            warns: whether a person should look.
+            note: the message.
+            about: identifies duplicates; the note by default.
+            warns: whether it is a Warning.
         """
-        if not self.wanted(live.namespace, live.name, reason, about or note):
+        if not self.should_record(live.namespace, live.name, reason, about or note):
             return []
         try:
             self._post(live, reason, note, about=about or note, warns=warns, deadline=deadline)
@@ -72,11 +75,12 @@ class Recorder:
         return [Outcome(policy, EVENT, Result.DONE, reason)]
 
     def _post(self, live: HpaView, reason: str, note: str, *, about: str, warns: bool, deadline: Deadline) -> None:
+        """Create the Event in the API server, and count it against the rate limit even if that fails."""
         now, place = self._clock.monotonic(), (live.namespace, live.name)
         self._posted[*place, reason, about] = now
-        self._tokens = {key: self._tokens[key] for key in self._tokens if self._left(*key, now) < BURST}
+        self._tokens = {key: self._tokens[key] for key in self._tokens if self._tokens_left(*key, now) < BURST}
         self._tokens[place] = (
-            self._left(*place, now) - 1,
+            self._tokens_left(*place, now) - 1,
             now,
         )  # also when it fails: a server in trouble is not asked more often
         regarding = {

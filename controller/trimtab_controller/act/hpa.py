@@ -1,4 +1,4 @@
-"""Carries out one write of an HPA or a ScaledObject: looks again, then one server-side apply that touches only our fields."""
+"""Write one HPA or ScaledObject: read it again, then apply only Trimtab's fields with server-side apply."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.act.conflict_backoff import Fights
+from trimtab_controller.act.conflict_backoff import ConflictBackoff
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import FIELD_MANAGER, FieldConflict, KubeApi, resource_path
 from trimtab_controller.errors import Conflict, NotFound, Rejected
@@ -21,18 +21,18 @@ from trimtab_controller.scaler import give_back, patch
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import PAUSED, POLICY, read, steered_by, with_status
+from trimtab_controller.scaler.parse import PAUSED, POLICY, parse_autoscaler, seen_by_policy, with_status
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """How one write ended.
+    """The result of one write to an HPA or ScaledObject.
 
     Args:
-        live: the HPA, for Events; None when there is none.
-        held: whether a person should know that it was not written: another manager holds the fields.
-        adopted: whether it was another's until now.
-        restored: whether it restored a bound that another manager had lowered.
+        live: the object, for Events; None if there is none.
+        held: another manager holds the fields, which the user should be told.
+        adopted: this write took the object over.
+        restored: this write restored a bound that another manager had lowered.
     """
 
     result: Result
@@ -44,38 +44,40 @@ class Written:
 
 
 class HpaWriter:
-    """Remembers which HPAs are put back again and again, so as not to fight. What the API server does not do is a `DependencyError`."""
+    """Writes HPAs and ScaledObjects, backing off from those that keep being reverted. API failures raise
+    `DependencyError`.
+    """
 
     def __init__(self, kube: KubeApi, *, installation: str = "", clock: Clock = SYSTEM_CLOCK) -> None:
         self._kube = kube
         self._clock = clock
         self._installation = installation
-        self._fights: dict[str, Fights] = {}
+        self._backoffs: dict[str, ConflictBackoff] = {}
         """By policy."""
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
-        retain_only(kept, self._fights)
+        """Drop the state of every policy whose key is not in `kept`."""
+        retain_only(kept, self._backoffs)
 
     def write(
         self, write: HpaWrite, *, policy: str, scaling: Scaling, at: float, fence: Fence, deadline: Deadline
     ) -> Written:
-        """Create or change one HPA, or change one ScaledObject.
+        """Create or change an HPA, or change a ScaledObject, unless it has changed since the plan was made.
 
         Args:
-            at: when it was decided, seconds since the epoch.
+            at: when the plan was made, in seconds since the epoch.
         """
         scaler = scaling.scaler
         live = self.read(scaler, write.namespace, write.name, deadline)
-        live = None if live is None else restricted_to(steered_by(live, policy), scaling.named_fields)
+        live = None if live is None else restricted_to(seen_by_policy(live, policy), scaling.named_fields)
         name = f"{scaler.word} {write.name}"
-        objection = patch.objection(live, write, at)
+        objection = patch.write_objection(live, write, at)
         if objection:
             held = live is not None and live.holder is not None and not write.overrides_holder
             return Written(Result.REFUSED, f"{name}: {objection}", live, held=held)
-        wanted = patch.body(write, policy, live, self._installation)
-        if live is not None and patch.is_so(live, wanted, write.after):
-            return Written(Result.UNCHANGED, f"{name}: {patch.show(write.after)}", live)
+        wanted = patch.apply_body(write, policy, live, self._installation)
+        if live is not None and patch.is_up_to_date(live, wanted, write.after):
+            return Written(Result.UNCHANGED, f"{name}: {patch.describe_spec(write.after)}", live)
         if not fence.valid():
             return Written(Result.REFUSED, "this replica no longer leads", live)
         return self._write(write, live, wanted, policy=policy, scaler=scaler, deadline=deadline)
@@ -90,13 +92,14 @@ class HpaWriter:
         scaler: ScalerKind,
         deadline: Deadline,
     ) -> Written:
+        """Apply a checked write, unless a backoff forbids it, and describe the result."""
         name = f"{scaler.word} {write.name}"
-        fights = self._fights.setdefault(policy, Fights(self._installation, self._clock))
-        if live is not None and not write.overrides_holder and (fight := fights.quiet(live)):
+        backoff = self._backoffs.setdefault(policy, ConflictBackoff(self._installation, self._clock))
+        if live is not None and not write.overrides_holder and (backoff_reason := backoff.backoff_reason(live)):
             if write.after.min_replicas <= live.spec.min_replicas:
-                return Written(Result.REFUSED, f"{name}: {fight}", live, held=True)
+                return Written(Result.REFUSED, f"{name}: {backoff_reason}", live, held=True)
             write = _only_raised_bounds(write, live.spec)
-            wanted = patch.body(write, policy, live, self._installation)
+            wanted = patch.apply_body(write, policy, live, self._installation)
         path = resource_path(scaler.api, scaler.plural, write.namespace, write.name)
         try:
             answer = self._apply(path, wanted, live, deadline)
@@ -106,18 +109,18 @@ class HpaWriter:
             return Written(Result.REFUSED, detail, live, held=True)
         except Conflict:
             return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
-        fights.wrote(answer if live is None else replace(answer, moved=live.moved))
+        backoff.record_write(answer if live is None else replace(answer, moved=live.moved))
         adopts = live is not None and not live.adopted
-        detail = f"{name}: {_sentence(write)}{_adoption(live, write, policy) if live is not None and adopts else ''}"
+        detail = f"{name}: {_describe_write(write)}{_describe_adoption(live, write, policy) if live is not None and adopts else ''}"
         return Written(Result.DONE, detail, answer, adopted=adopts)
 
     def give_back(self, live: HpaView, *, at: float, renamed: bool, deadline: Deadline) -> Written:
-        """Put an HPA or a ScaledObject back to what it was found with, and let go of it.
+        """Restore an HPA or ScaledObject to the values it was adopted with, and give up its ownership.
 
         Args:
-            live: as just read; nothing is written if it has changed since.
-            at: now, seconds since the epoch.
-            renamed: whether another policy steers it from now on: then only the mark of the old one goes.
+            live: the object as just read. Nothing is written if it has changed since.
+            at: the current time, in seconds since the epoch.
+            renamed: another policy takes it over, so only the old policy's annotation is removed.
         """
         policy, scaler = live.annotations.get(POLICY, "(unknown)"), live.scaler
         name, path = f"{scaler.word} {live.name}", resource_path(scaler.api, scaler.plural, live.namespace, live.name)
@@ -126,36 +129,39 @@ class HpaWriter:
         if obstacle is not None:
             return Written(Result.REFUSED, f"{name}: policy {policy} is gone, but {obstacle}", live)
         query = {"fieldManager": FIELD_MANAGER}
-        back, words = ([], "another policy steers it now") if renamed else give_back.original(live)
+        back, words = ([], "another policy steers it now") if renamed else give_back.restore_patch(live)
         try:
             if back:
-                live = read(self._kube.patch_json(path, back, query=query, deadline=deadline))
-            self._kube.patch_json(path, give_back.release(live, renamed=renamed), query=query, deadline=deadline)
+                live = parse_autoscaler(self._kube.patch_json(path, back, query=query, deadline=deadline))
+            self._kube.patch_json(path, give_back.release_patch(live, renamed=renamed), query=query, deadline=deadline)
         except Rejected as error:  # the test of its version: it changed since it was read
             return Written(Result.REFUSED, f"{name}: {error.message}", live)
         return Written(Result.DONE, f"{name}: policy {policy} is gone; {words}", live)
 
     def read(self, scaler: ScalerKind, namespace: str, name: str, deadline: Deadline) -> HpaView | None:
-        """The object as it is now; None when there is none."""
+        """Fetch an HPA or ScaledObject from the API server, or return None if it does not exist."""
         try:
-            live = read(self._kube.get(resource_path(scaler.api, scaler.plural, namespace, name), deadline=deadline))
+            live = parse_autoscaler(
+                self._kube.get(resource_path(scaler.api, scaler.plural, namespace, name), deadline=deadline)
+            )
         except NotFound:
             return None
         return self._with_status(live, deadline)
 
     def _with_status(self, live: HpaView, deadline: Deadline) -> HpaView:
+        """Return a ScaledObject with the status of the HPA generated from it. An HPA is returned unchanged."""
         if live.scaler == HPA:
             return live
         return with_status(live, self.read(HPA, live.namespace, live.made, deadline) if live.made else None)
 
     def _apply(self, path: str, wanted: dict[str, Any], live: HpaView | None, deadline: Deadline) -> HpaView:
-        """Forced, since the bounds and targets are ours to move by now."""
+        """Apply the body, forcing it after a field conflict, since ownership has already been checked."""
         try:
-            return read(self._kube.apply(path, wanted, deadline=deadline))
+            return parse_autoscaler(self._kube.apply(path, wanted, deadline=deadline))
         except FieldConflict:
             if live is None:
                 raise
-            return read(self._kube.apply(path, wanted, force=True, deadline=deadline))
+            return parse_autoscaler(self._kube.apply(path, wanted, force=True, deadline=deadline))
 
 
 def _only_raised_bounds(write: HpaWrite, live: HpaSpec) -> HpaWrite:
@@ -164,16 +170,17 @@ def _only_raised_bounds(write: HpaWrite, live: HpaSpec) -> HpaWrite:
     return replace(write, after=replace(live, min_replicas=write.after.min_replicas, max_replicas=maximum))
 
 
-def _sentence(write: HpaWrite) -> str:
-    after = patch.show(write.after)
+def _describe_write(write: HpaWrite) -> str:
+    """Describe an HPA write for logs and Events: the old values, the new ones and the reason."""
+    after = patch.describe_spec(write.after)
     if write.before is None:
         return f"created with {after}"
-    moved = f"{after}, as it was" if write.before == write.after else f"{patch.show(write.before)} -> {after}"
+    moved = f"{after}, as it was" if write.before == write.after else f"{patch.describe_spec(write.before)} -> {after}"
     return moved + (f" ({write.reason})" if write.reason else "")
 
 
-def _adoption(live: HpaView, write: HpaWrite, policy: str) -> str:
-    """What its owner should know of it."""
+def _describe_adoption(live: HpaView, write: HpaWrite, policy: str) -> str:
+    """Return the sentence that tells the owner which fields Trimtab now moves, and how to pause it."""
     if not live.moved:
         return f". Policy {policy} names none of its bounds or targets, so they stay as they are"
     stop = annotate_command(live.scaler, write.name, write.namespace, f"{PAUSED}=true")

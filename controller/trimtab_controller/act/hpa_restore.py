@@ -1,8 +1,7 @@
-"""Give back HPAs and ScaledObjects whose policy is gone, and wake workloads that no policy would wake any more.
+"""Release HPAs and ScaledObjects whose policy is gone, and wake workloads that no policy would wake any more.
 
-There is seldom anything to do, so the cluster is read only when something may have changed. What is left over is found by
-the annotations of this installation. A faulty file, an empty folder and one that cannot be read remove no policy
-(`policy/store.py`).
+The cluster is searched, by this installation's annotations, only after the policies or the leader have changed. An
+invalid file or an empty or unreadable folder does not count as removing a policy.
 """
 
 from __future__ import annotations
@@ -25,17 +24,19 @@ from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler.kinds import KINDS
-from trimtab_controller.scaler.parse import INSTALLATION, POLICY, read_all
+from trimtab_controller.scaler.parse import INSTALLATION, POLICY, parse_autoscaler_list
 
 SETTLE_SECONDS = 60.0
-"""So long a set of policies must stand before HPAs are given back: a file that is only being replaced is back in time."""
-RETRY_SECONDS, DENIED_SECONDS = 30.0, 600.0
-"""Until the next look, after a failure and after an answer 401 or 403."""
+"""How long the policies must be unchanged before HPAs are released, so that replacing a file releases nothing."""
+RETRY_SECONDS = 30.0
+"""The time until the next search after a failure."""
+DENIED_SECONDS = 600.0
+"""The time until the next search after a 401 or 403."""
 
 
 @dataclass
 class Restorer:
-    """Looks a minute after the policies or the leader changed, and again until all is given back.
+    """Searches for leftover HPAs a minute after the policies or the leader have changed, until all are released.
 
     Args:
         installation: this installation's name, the namespace of its Lease; without one nothing is known to be its own.
@@ -63,7 +64,9 @@ class Restorer:
         self._waker = Waker(self.kube, self.installation, self.log, self.clock)
 
     def changed(self, policies: Sequence[LoadPolicy], stopped: frozenset[str] = frozenset()) -> None:
-        """Take note of the policies in force, and of those that a fault has stopped: they are not gone."""
+        """Record the new policies, and schedule a search. The `stopped` ones are invalid, and do not count as
+        removed.
+        """
         self._stopped = stopped
         self._namespaces |= {policy.metadata.namespace for policy in self.policies}
         self._waker.remember_policies(self.policies)
@@ -71,7 +74,7 @@ class Restorer:
         self._look_at = self.clock.monotonic() + self.settle_seconds
 
     def tick(self, fence: Fence | None, deadline: Deadline) -> None:
-        """Look, if it is time; nothing is asked of the API server otherwise."""
+        """Wake and release leftover objects if a search is due. Otherwise, make no API request."""
         if not self.installation or fence is None:
             self._led = False
             return
@@ -98,16 +101,19 @@ class Restorer:
             self._waker.reset()
 
     def _hpas(self, deadline: Deadline) -> Iterator[HpaView]:
+        """Yield every HPA, ScaledObject and PodAutoscaler in the namespaces where this installation may have left
+        one.
+        """
         namespaces = {self.installation, *self._namespaces, *(p.metadata.namespace for p in self.policies)}
         for scaler, namespace in product(KINDS.values(), sorted(namespaces)):
             try:
                 raw = list_or_empty(self.kube, resource_path(scaler.api, scaler.plural, namespace), deadline=deadline)
-                yield from filter(None, read_all(raw, scaler))
+                yield from filter(None, parse_autoscaler_list(raw, scaler))
             except Denied:
                 self._denied = True
 
     def _give_back(self, live: HpaView, fence: Fence, deadline: Deadline) -> bool:
-        """Whether nothing is left to do for this HPA."""
+        """Release an HPA if its policy is gone or renamed, and return whether nothing is left to do for it."""
         marks = live.annotations
         if not live.adopted or marks.get(INSTALLATION) != self.installation or live.deleted:
             return True

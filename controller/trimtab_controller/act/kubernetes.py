@@ -1,4 +1,4 @@
-"""The lane of Kubernetes: HPAs, ScaledObjects, replicas, and the Events that tell of them."""
+"""One tick's writes to Kubernetes: HPAs, ScaledObjects, replica counts, and the Events about them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from dataclasses import replace
 from functools import partial
 
 from trimtab._clock import Clock
-from trimtab_controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, RESTORED, Recorder
+from trimtab_controller.act.events import ADOPTED, HELD, RELEASED, RESCALED, RESTORED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter, Written
 from trimtab_controller.act.scale_to_zero import SleepWriter
-from trimtab_controller.act.write_batch import EVENT, HPA, Lane, Task, asks, holds_of
+from trimtab_controller.act.write_batch import EVENT, HPA, Task, WriteBatch, has_effect, reportable_holds
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.model.outcome import Outcome, Result
@@ -20,54 +20,56 @@ from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.policy.schema import LoadPolicy
 
-Told = list[tuple[str, Written]]
+PendingEvents = list[tuple[str, Written]]
 
 
 class ScalingWriter:
-    """Writes what scales the services."""
+    """Applies the scaling part of plans."""
 
     def __init__(self, kube: KubeApi, identity: str, installation: str, clock: Clock) -> None:
         self._clock = clock
         self._hpas = HpaWriter(kube, installation=installation, clock=clock)
         self._sleep = SleepWriter(kube, self._hpas, installation)
-        self._events = Recorder(kube, identity, clock)
+        self._events = EventRecorder(kube, identity, clock)
         self._failed: dict[str, float] = {}
         """Policy -> when the last write of its HPA was begun, unless it succeeded."""
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._failed)
         self._hpas.forget(kept)
 
-    def write(self, planned: Sequence[Task], lane: Lane) -> None:
-        """All of one tick."""
-        written_hpas = Told()
-        # What failed goes last: one HPA's admission webhook that is down looks like an API server that is, and stops those behind it.
+    def write(self, planned: Sequence[Task], batch: WriteBatch) -> None:
+        """Apply all scaling writes of one tick, then post the Events about the writes and the holds."""
+        written_hpas = PendingEvents()
+        # Previous failures go last: one broken admission webhook looks like an outage, and stops the batch.
         for policy, plan in sorted(planned, key=lambda task: self._failed.get(task[0].key, 0.0)):
-            if asks(HPA, policy, plan):
-                lane.run(policy.key, HPA, partial(self._scale, policy, plan, lane, written_hpas))
-        # After all writes: an Event never costs an HPA its turn. After one that fails no more are sent, as each may wait for its timeout.
+            if has_effect(HPA, policy, plan):
+                batch.run(policy.key, HPA, partial(self._scale, policy, plan, batch, written_hpas))
+        # Events come last, so that they never delay a write. One failure ends them, as each could time out.
         for key, written in written_hpas:
-            outcomes = [] if lane.deadline.expired() else self._tell(key, written, lane.deadline)
-            lane.outcomes[key, HPA] += outcomes
+            outcomes = [] if batch.deadline.expired() else self._post_write_event(key, written, batch.deadline)
+            batch.outcomes[key, HPA] += outcomes
             if any(outcome.result is Result.FAILED for outcome in outcomes):
                 break
         for policy, plan in planned:
-            if asks(EVENT, policy, plan) and lane.stopped is None:
-                lane.run(policy.key, EVENT, partial(self._hold, policy, plan, lane.deadline))
+            if has_effect(EVENT, policy, plan) and batch.stopped is None:
+                batch.run(policy.key, EVENT, partial(self._post_hold_event, policy, plan, batch.deadline))
 
-    def give_back(self, policy: str, live: HpaView, lane: Lane, *, renamed: bool) -> list[Outcome]:
-        """Let go of an HPA whose policy is gone; `renamed`: another policy steers it from now on."""
-        if not renamed and (woken := self._sleep.wake(live, lane.deadline)):
+    def give_back(self, policy: str, live: HpaView, batch: WriteBatch, *, renamed: bool) -> list[Outcome]:
+        """Wake and release an HPA whose policy is gone, and post an Event. `renamed` means that another policy takes
+        it over.
+        """
+        if not renamed and (woken := self._sleep.wake(live, batch.deadline)):
             return [Outcome(policy, HPA, Result.REFUSED, f"HPA {live.name}: policy {policy} is gone; {woken}")]
-        written = self._hpas.give_back(live, at=self._clock.time(), renamed=renamed, deadline=lane.deadline)
+        written = self._hpas.give_back(live, at=self._clock.time(), renamed=renamed, deadline=batch.deadline)
         reason = RELEASED if written.result is Result.DONE else HELD
-        events = self._events.tell(policy, live, reason, written.detail, lane.deadline)
+        events = self._events.record(policy, live, reason, written.detail, batch.deadline)
         return [Outcome(policy, HPA, written.result, written.detail), *events]
 
-    def _scale(self, policy: LoadPolicy, plan: Plan, lane: Lane, told: Told) -> list[Outcome]:
-        """Write one HPA, or its workload's replicas; `told` gets what an Event should tell of it."""
-        scaling, at, fence, deadline = policy.spec.scaling, plan.at, lane.fence, lane.deadline
+    def _scale(self, policy: LoadPolicy, plan: Plan, batch: WriteBatch, pending_events: PendingEvents) -> list[Outcome]:
+        """Write one policy's HPA or replica count, and append the result to `pending_events`."""
+        scaling, at, fence, deadline = policy.spec.scaling, plan.at, batch.fence, batch.deadline
         self._failed[policy.key] = self._clock.monotonic()
         if plan.scale is not None:
             written = self._sleep.write(plan.scale, at=at, fence=fence, deadline=deadline)
@@ -78,32 +80,34 @@ class ScalingWriter:
             if any(change.reason.code is Code.BoundRestored for change in plan.changes):
                 written = replace(written, restored=written.result is Result.DONE)
         self._failed.pop(policy.key, None)
-        told.append((policy.key, written))
+        pending_events.append((policy.key, written))
         return [Outcome(policy.key, HPA, written.result, written.detail)]
 
-    def _tell(self, policy: str, written: Written, deadline: Deadline) -> list[Outcome]:
+    def _post_write_event(self, policy: str, written: Written, deadline: Deadline) -> list[Outcome]:
+        """Post an Event about a write that succeeded, or that another manager blocked."""
         if written.live is None or not (written.held or written.result is Result.DONE):
             return []
         if written.restored:
-            return self._events.tell(policy, written.live, RESTORED, written.detail, deadline, warns=True)
+            return self._events.record(policy, written.live, RESTORED, written.detail, deadline, warns=True)
         reason = HELD if written.held else ADOPTED if written.adopted else RESCALED
         about = f"{HPA}={Code.Refused.name}" if written.held else ""
-        return self._events.tell(
+        return self._events.record(
             policy, written.live, reason, written.detail, deadline, about=about, warns=written.held
         )
 
-    def _hold(self, policy: LoadPolicy, plan: Plan, deadline: Deadline) -> list[Outcome]:
-        scaling, holds = policy.spec.scaling, holds_of(plan)
+    def _post_hold_event(self, policy: LoadPolicy, plan: Plan, deadline: Deadline) -> list[Outcome]:
+        """Post an Event that lists a plan's holds on the HPA, unless the same one was posted recently."""
+        scaling, holds = policy.spec.scaling, reportable_holds(plan)
         if scaling is None:
             return []
-        # Not by the words: their numbers change from tick to tick.
+        # Deduplicate by code, because the numbers in the text change on every tick.
         about = " ".join(sorted({f"{hold.field}={hold.reason.code.name}" for hold in holds}))
         namespace, name = policy.metadata.namespace, plan.hpa_name or scaling.scaleTargetRef.name
-        if not self._events.wanted(namespace, name, HELD, about):
+        if not self._events.should_record(namespace, name, HELD, about):
             return []
         live = self._hpas.read(scaling.scaler, namespace, name, deadline)
         if live is None:
             return []
         note = "; ".join(f"{hold.field}: {hold.reason}" for hold in holds)
         warns = any(hold.reason.code not in AS_WANTED for hold in holds)
-        return self._events.tell(policy.key, live, HELD, note, deadline, about=about, warns=warns)
+        return self._events.record(policy.key, live, HELD, note, deadline, about=about, warns=warns)

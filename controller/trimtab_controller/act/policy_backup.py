@@ -1,8 +1,7 @@
-"""The policies in force, kept in Redis: a restart goes on with the last good version of one that is faulty by then.
+"""Back up the policies in force to Redis, so that a restart can use the last good version of an invalid file.
 
-In Redis, as every installation has it, it outlives pod and node, and it needs no right to write to the cluster. One key, away from
-those of the policies, since a file that cannot be read does not tell which policies it held. What comes back is validated anew, and
-counts only for policies whose file is there and has a fault.
+Redis outlives the pod and needs no extra RBAC. One key holds all policies, because an unreadable file does not reveal
+which ones it held. A backup is validated again, and used only for files that exist and are invalid.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from trimtab_controller.policy.load import deserialize_policies, serialize_polic
 from trimtab_controller.policy.store import PolicyStore
 
 MAX_BYTES = 4 << 20
-AGAIN_SECONDS = 300.0
-"""After which it is written again: Redis may have restarted empty."""
+REWRITE_SECONDS = 300.0
+"""An unchanged backup is written again after this time, in case Redis has restarted empty."""
 
 
-def key_of(installation: str) -> str:
-    """The key of one installation."""
+def backup_key(installation: str) -> str:
+    """Return the Redis key of an installation's policy backup."""
     return f"trimtab:policies:{installation or 'default'}"
 
 
-class LastGood:
-    """Reads the key once, if there is need, and keeps it up to date.
+class PolicyBackup:
+    """Reads the backup once at startup if it is needed, and then keeps it current.
 
     Args:
         installation: this installation's name, as several may share a Redis.
@@ -37,13 +36,13 @@ class LastGood:
     def __init__(self, client: redis.Redis, installation: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._clock = clock
         self._client: Any = client
-        self._key = key_of(installation)
+        self._key = backup_key(installation)
         self._asked = False
         self._written: int | None = None
         self._written_at = 0.0
 
     def read(self, store: PolicyStore) -> None:
-        """Tell the store what was in force before this process, if something is faulty. An outage leaves it for later."""
+        """Load the backup into the store if a policy file is invalid. It is done once, and retried after an outage."""
         if self._asked:
             return
         if store.current.faults:
@@ -55,9 +54,9 @@ class LastGood:
         self._asked = True
 
     def write(self, store: PolicyStore) -> None:
-        """Keep what is in force now, unless it was kept lately, or what was kept is still to be read."""
+        """Back up the policies in force, unless that was done recently or the previous backup has not been read yet."""
         state = store.current
-        young = self._clock.monotonic() - self._written_at < AGAIN_SECONDS
+        young = self._clock.monotonic() - self._written_at < REWRITE_SECONDS
         if (state.hash == self._written and young) or not self._asked:
             return
         try:

@@ -1,4 +1,4 @@
-"""Publishes ranking, weights and limit of one policy to Redis in one atomic, fenced, expiring step."""
+"""Publish a policy's ranking, weights and limit to Redis in one atomic, fenced and expiring step."""
 
 from __future__ import annotations
 
@@ -24,16 +24,18 @@ from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy
 
 ATTEMPTS = 5
-TOGETHER = 100
-"""So many policies are written in one round trip."""
+PIPELINE_SIZE = 100
+"""The number of policies that are written in one round trip."""
 REFUSED_SECONDS = 30.0
-"""A replica whose epoch Redis has refused for so long, and that leads all the while, has renewed its Lease since: there is no newer leader."""
+"""After Redis has refused a leader's epoch for this long, the stored epoch is stale: a newer leader would hold the
+Lease.
+"""
 SCRIPT = files(__package__).joinpath("publish.lua").read_text(encoding="utf-8")
 
 
 @dataclass(frozen=True, slots=True)
-class _Last:
-    """This replica's last publish of a policy: epoch and seq as they were in Redis after it, its ranking, and the SHA-1 of that document."""
+class _LastPublish:
+    """This replica's last publish of a policy: its epoch, sequence number, ranking and the ranking's SHA-1."""
 
     epoch: int
     seq: int
@@ -42,7 +44,7 @@ class _Last:
 
 
 class _Message(NamedTuple):
-    """What `publish.lua` is sent."""
+    """The keys and arguments of one call of `publish.lua`, and its ranking's SHA-1."""
 
     keys: list[str]
     arguments: list[Any]
@@ -50,17 +52,14 @@ class _Message(NamedTuple):
 
 
 class Publisher:
-    """Remembers the last seq of each policy; a refusal teaches it the one that Redis holds.
-
-    What Redis does not do, or not answer, is a `DependencyError`.
-    """
+    """Publishes to Redis, tracking each policy's sequence number. Redis failures raise `DependencyError`."""
 
     def __init__(self, client: redis.Redis, clock: Clock = SYSTEM_CLOCK) -> None:
         self._client = client
         self._clock = clock
         self._script = client.register_script(SCRIPT)  # sends itself anew after SCRIPT FLUSH and restarts
         self._seq: dict[str, int] = {}
-        self._last: dict[str, _Last] = {}
+        self._last: dict[str, _LastPublish] = {}
         self._sent: dict[str, tuple[_Message, Any]] = {}
         """Policy -> what `send` has sent, and the reply."""
         self._refused: dict[str, tuple[int, float]] = {}
@@ -69,7 +68,7 @@ class Publisher:
         """Policy -> the key that its last publish found written by something else, and replaced."""
 
     def send(self, wanted: Iterable[tuple[str, Publish]], *, at: float, fence: Fence) -> None:
-        """Send all of these in one round trip. `publish` then reads the reply for its policy."""
+        """Send several policies' publishes in one round trip. `publish` then consumes each reply."""
         self._sent, pipeline = {}, self._client.pipeline(transaction=False)
         messages = {policy: self._message(policy, publish, at, fence) for policy, publish in wanted}
         for message in messages.values():
@@ -79,7 +78,7 @@ class Publisher:
         self._sent = {policy: (messages[policy], reply) for policy, reply in zip(messages, replies, strict=True)}
 
     def publish(self, policy: str, publish: Publish, *, at: float, fence: Fence) -> int:
-        """Make one publish the current one.
+        """Publish one policy's ranking and limit, retrying if the sequence number is stale, and return that number.
 
         Args:
             at: when it was decided, seconds since the epoch.
@@ -104,7 +103,7 @@ class Publisher:
                 self._refused.pop(policy, None)
                 self.foreign[policy] = foreign
                 if publish.endpoints is not None:
-                    self._last[policy] = _Last(epoch, seq, publish, digest)
+                    self._last[policy] = _LastPublish(epoch, seq, publish, digest)
                 elif last is not None:
                     self._last[policy] = replace(last, epoch=epoch, seq=seq)
                 return seq
@@ -123,28 +122,29 @@ class Publisher:
         )
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._seq, self._last, self._refused, self.foreign)
 
     def remember_hpa(self, policy: str, mark: str) -> None:
-        """Keep in mind that the policy's HPA was there: if it is gone later, a person has deleted it."""
+        """Store the fingerprint of the policy's HPA in Redis, so that its deletion is recognized later."""
         with redis_errors():
             self._client.hset(Keys(policy).fence, "hpa", mark)
 
     def remember(self, states: Sequence[tuple[LoadPolicy, PolicyState]]) -> None:
-        """Keep what is remembered of each policy as long as its ranking, in one round trip for many.
+        """Store each policy's state in Redis, expiring with its ranking.
 
-        Not fenced: of two documents readers take the newer, and the next tick replaces both.
+        This is not fenced: readers take the newer of two states, and the next tick overwrites both.
         """
-        for first in range(0, len(states), TOGETHER):
+        for first in range(0, len(states), PIPELINE_SIZE):
             pipeline = self._client.pipeline(transaction=False)
-            for policy, memory in states[first : first + TOGETHER]:
+            for policy, memory in states[first : first + PIPELINE_SIZE]:
                 text = encode_state(policy.key, memory)
                 pipeline.set(Keys(policy.key).state, text, px=round(policy.spec.valid_for * 1000))
             with redis_errors():
                 pipeline.execute()
 
     def _refused_for_long(self, policy: str, fence: Fence) -> bool:
+        """Return whether Redis has been refusing this epoch for at least `REFUSED_SECONDS`."""
         epoch, since = self._refused.get(policy, (None, 0.0))
         if epoch != fence.epoch:
             since = self._clock.monotonic()
@@ -154,7 +154,9 @@ class Publisher:
     def _reply(
         self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool
     ) -> tuple[str, str, int, int]:
-        """The ranking's digest, then the verdict with the epoch and the seq that stand."""
+        """Run the publish script, or take its pipelined reply; return the ranking's digest, verdict, epoch and
+        sequence.
+        """
         reply: Any
         message, reply = self._sent.pop(policy, (None, None))
         if message is None or isinstance(reply, NoScriptError):
@@ -166,7 +168,7 @@ class Publisher:
         return message.digest, str(reply[0]), int(reply[1]), int(reply[2])
 
     def _message(self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool = False) -> _Message:
-        """The next publish. `foreign`: the ranking that stands is not this replica's, and is replaced."""
+        """Build the publish script's keys and arguments. `foreign` replaces a ranking that someone else has written."""
         keys, seq, last = Keys(policy), self._seq.get(policy, 0), self._last.get(policy)
         stands = last.digest if last is not None and last.seq == seq and not foreign else ""
         limit = "" if publish.limit is None else str(publish.limit)
@@ -177,13 +179,14 @@ class Publisher:
         if publish.queue is not None and publish.default_limit is not None:
             default = str(publish.default_limit)
             names.append(keys.queue(publish.queue).counters)
-        document = _ranking(policy, publish, seq + 1, at)
+        document = _ranking_json(policy, publish, seq + 1, at)
         lifetime = round(publish.valid_for_seconds * 1000)
-        arguments = [fence.epoch, seq + 1, lifetime, keys.changed, limit, default, _overloaded(publish), stands]
+        arguments = [fence.epoch, seq + 1, lifetime, keys.changed, limit, default, _overload_value(publish), stands]
         return _Message(names, [*arguments, document], sha1(document.encode(), usedforsecurity=False).hexdigest())
 
 
-def _ranking(policy: str, publish: Publish, seq: int, at: float) -> str:
+def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
+    """Serialize the ranking document, or return an empty string if the publish has no ranking."""
     if publish.endpoints is None:
         return ""
     return ranking_document(
@@ -203,15 +206,15 @@ def _ranking(policy: str, publish: Publish, seq: int, at: float) -> str:
 
 
 def _as_json(document: Any) -> str:
-    """In an eighth of the time of `json.dumps`, which alone refuses a number that is not finite."""
+    """Serialize a document to JSON eight times faster than `json.dumps`, still rejecting NaN and infinity."""
     text = to_json(document).decode()
     if "NaN" in text or "Infinity" in text:
         json.dumps(document, allow_nan=False)
     return text
 
 
-def _overloaded(publish: Publish) -> str:
-    """Seconds with a digit behind the point, `unknown`, or nothing."""
+def _overload_value(publish: Publish) -> str:
+    """Return the value of the `overloaded` key: the retry time in seconds, `unknown`, or empty without an overload."""
     if publish.overload is None:
         return ""
     seconds = publish.overload.retry_after_seconds

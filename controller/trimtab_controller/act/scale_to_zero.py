@@ -19,7 +19,7 @@ from trimtab_controller.model.outcome import Result
 from trimtab_controller.model.plan import ScaleWrite
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.api_types import ApiResources, Scale, parsed
+from trimtab_controller.scaler.api_types import ApiResources, Scale, parse_object
 from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.parse import ASLEEP, POLICY
 from trimtab_controller.scaler.sleep_marks import NO_MARKS, marks_for, record_of
@@ -42,6 +42,7 @@ class _Workload:
 
     @property
     def is_built_in(self) -> bool:
+        """Return whether the workload is of a built-in kind, whose scale subresource supports server-side apply."""
         return self.path.startswith(BUILT_IN)
 
 
@@ -132,6 +133,7 @@ class SleepWriter:
         self._annotate(live, NO_MARKS, deadline)
 
     def _stop(self, live: HpaView | None, record: SleepRecord, workload: _Workload, deadline: Deadline) -> None:
+        """Record the sleep on the HPA, then scale the workload to zero. Remove the record if scaling is refused."""
         self._mark(live, record, workload, deadline)
         try:
             self._scale(workload, 0, deadline, force=True)
@@ -140,6 +142,7 @@ class SleepWriter:
             raise
 
     def _start(self, live: HpaView | None, workload: _Workload, replicas: int, deadline: Deadline) -> None:
+        """Scale a sleeping workload up to `replicas`, then remove the sleep annotations from its HPA."""
         self._scale(workload, replicas, deadline, force=True)  # a manager that re-applied the 0 would conflict
         self._annotate(live, NO_MARKS, deadline)
 
@@ -198,6 +201,7 @@ class SleepWriter:
         return FieldConflict("the replica count has no manager", (), ())
 
     def _scale(self, workload: _Workload, replicas: int, deadline: Deadline, *, force: bool = False) -> None:
+        """Set a workload's replica count through its scale subresource."""
         if workload.is_built_in:
             self._kube.apply(workload.path, _scale_body(workload, replicas), force=force, deadline=deadline)
             return
@@ -205,19 +209,22 @@ class SleepWriter:
         self._kube.merge(workload.path, {"spec": {"replicas": replicas}}, query=query, deadline=deadline)
 
     def _read(self, record: SleepRecord, deadline: Deadline) -> _Workload:
+        """Discover the scale subresource of a sleep record's workload, and fetch its current values."""
         discovery_path = "/api/v1" if record.api == "v1" else f"/apis/{record.api}"
-        served = parsed(ApiResources, self._kube.get(discovery_path, deadline=deadline)).resources
+        served = parse_object(ApiResources, self._kube.get(discovery_path, deadline=deadline)).resources
         plural = next((r.name for r in served if r.kind == record.kind and "/" not in r.name), record.kind)
         path = f"{resource_path(record.api, plural, record.namespace, record.name)}/scale"
         raw = self._kube.get(path, deadline=deadline)
-        scale = parsed(Scale, raw)
+        scale = parse_object(Scale, raw)
         resource_version = raw.get("metadata", {}).get("resourceVersion", "")
         return _Workload(path, scale.spec.replicas, scale.metadata.uid, resource_version)
 
     def _mark(self, live: HpaView | None, record: SleepRecord, workload: _Workload, deadline: Deadline) -> None:
+        """Annotate the HPA to record that Trimtab has scaled this workload to zero."""
         self._annotate(live, marks_for(replace(record, workload_uid=workload.uid), self._installation), deadline)
 
     def _annotate(self, live: HpaView | None, annotations: Mapping[str, str | None], deadline: Deadline) -> None:
+        """Set annotations on the HPA, if it exists. A value of None removes one."""
         if live is None:
             return
         body = {"metadata": {"annotations": dict(annotations)}}
@@ -241,10 +248,12 @@ def _objection(write: ScaleWrite, live: HpaView | None, replicas: int, at: float
 
 
 def _start_replicas(live: HpaView | None) -> int:
+    """Return the replica count to wake a workload with: its HPA's minimum, and at least 1."""
     return 1 if live is None else max(1, live.spec.min_replicas)
 
 
 def _new_record(live: HpaView, deadline: Deadline) -> SleepRecord:
+    """Return a sleep record for an HPA's workload, starting now."""
     return SleepRecord(
         policy=live.annotations.get(POLICY, ""),
         since=deadline.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ"),
@@ -256,5 +265,6 @@ def _new_record(live: HpaView, deadline: Deadline) -> SleepRecord:
 
 
 def _scale_body(workload: _Workload, replicas: int) -> dict[str, Any]:
+    """Return the Scale object that sets a workload's replica count."""
     metadata = {"name": workload.path.split("/")[-2]}
     return {"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata, "spec": {"replicas": replicas}}

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import Clock
-from trimtab_controller.act.events import HELD, RESCALED, Recorder
+from trimtab_controller.act.events import HELD, RESCALED, EventRecorder
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
 from trimtab_controller.clients.deadline import Deadline
@@ -31,7 +31,7 @@ class Waker:
         self._log = log
         self._clock = clock
         self._sleep = SleepWriter(kube, HpaWriter(kube), installation)
-        self._events = Recorder(kube, "", clock)
+        self._events = EventRecorder(kube, "", clock)
         self._sleeps: dict[str, SleepRecord] = {}
         """By policy. The loop forgets a removed policy before its workload is due to be woken."""
         self._former_policies: dict[str, LoadPolicy] = {}
@@ -125,18 +125,20 @@ class Waker:
         return next((key for key, policy in former if key in selected or steers(policy, live)), None)
 
     def _wake_recorded(self, record: SleepRecord, live: HpaView | None, deadline: Deadline) -> None:
+        """Wake the workload of a sleep record, then log it and post an Event."""
         if woken := self._sleep.wake_recorded(record, live, deadline):
             message = f"{record.kind} {record.name}: {woken}, as policy {record.policy} no longer scales it"
             self._log.info("woken", policy=record.policy, message=message)
             if live is not None:
-                self._events.tell(record.policy, live, RESCALED, message, deadline)
+                self._events.record(record.policy, live, RESCALED, message, deadline)
 
     def _wake_scaled_object(self, policy: str, live: HpaView, deadline: Deadline) -> None:
+        """Wake a ScaledObject's workload, and warn that its trigger reads the metric of a removed policy."""
         woken = self._sleep.wake_scaled_object(live, deadline)
         self._handled.add((live.namespace, live.name))
         message = f"ScaledObject {live.name}: " + "; ".join(filter(None, (woken, own_metric.REPLACE_TRIGGER)))
         self._log.warning("trigger without a policy", policy=policy, message=message)
-        self._events.tell(policy, live, HELD, message, deadline, warns=True)
+        self._events.record(policy, live, HELD, message, deadline, warns=True)
 
 
 def steers(policy: LoadPolicy, live: HpaView) -> bool:
@@ -145,10 +147,12 @@ def steers(policy: LoadPolicy, live: HpaView) -> bool:
 
 
 def _enforces(policy: LoadPolicy, record: SleepRecord) -> bool:
+    """Return whether a policy in `enforce` mode scales the workload of a sleep record."""
     return policy.spec.mode is Mode.ENFORCE and _target_of(policy) == (record.namespace, record.kind, record.name)
 
 
 def _target_of(policy: LoadPolicy) -> tuple[str, str, str] | None:
+    """Return the namespace, kind and name of a policy's `scaleTargetRef`, or None if it has no scaling."""
     scaling = policy.spec.scaling
     if scaling is None:
         return None

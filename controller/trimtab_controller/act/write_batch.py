@@ -1,4 +1,4 @@
-"""One system's writes of one tick: each fails alone, and a system that is down is asked once."""
+"""One tick's writes to one system. Each write fails on its own, and a system that is down is tried only once."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from trimtab_controller.act.bullmq import OUTPUT, system_of
+from trimtab_controller.act.bullmq import OUTPUT, output_system
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.errors import DependencyError, LostLease, Throttled, TimedOut, Unreachable
 from trimtab_controller.model.fence import Fence
@@ -23,8 +23,8 @@ Task = tuple[LoadPolicy, Plan]
 
 
 @dataclass
-class Lane:
-    """One system's effects of one tick. Once it is down, or the lead is lost, the rest is answered without asking."""
+class WriteBatch:
+    """One tick's writes to one system. Once it is down or leadership is lost, the rest fail without being attempted."""
 
     system: str
     fence: Fence
@@ -33,12 +33,13 @@ class Lane:
     stopped: tuple[Result, str] | None = None
 
     def run(self, policy: str, actuator: str, effect: Callable[[], Iterable[Outcome] | None]) -> None:
-        """One effect; whatever it raises becomes its outcome."""
+        """Run one write, and store its outcomes. An exception becomes a failed outcome."""
         self.outcomes[policy, actuator] = list(self._outcomes(policy, actuator, effect))
 
     def _outcomes(
         self, policy: str, actuator: str, effect: Callable[[], Iterable[Outcome] | None]
     ) -> Iterable[Outcome]:
+        """Run one write unless the batch has stopped, and return its outcomes. An outage stops the batch."""
         if self.stopped is None and not self.fence.valid():
             self.stopped = (Result.REFUSED, "this replica no longer leads")
         if self.stopped is None and self.deadline.expired():
@@ -58,29 +59,31 @@ class Lane:
                 self.stopped = (Result.FAILED, error.message)
             return [self._outcome(policy, actuator, Result.FAILED, error.message)]
         except Exception as error:  # noqa: BLE001 - a bug in one policy's effect must not stop the others
-            return [Outcome(policy, actuator, Result.FAILED, _bug(error))]
+            return [Outcome(policy, actuator, Result.FAILED, _describe_bug(error))]
 
     def _outcome(self, policy: str, actuator: str, result: Result, detail: str) -> Outcome:
+        """Build an outcome, naming this batch's system if the write failed."""
         return Outcome(policy, actuator, result, detail, self.system if result is Result.FAILED else "")
 
 
-def holds_of(plan: Plan) -> list[Hold]:
-    """Those that an Event on the HPA tells of: not those of routing and the limit, nor that the next step is not due yet."""
+def reportable_holds(plan: Plan) -> list[Hold]:
+    """Return the plan's holds that deserve an Event: those on the HPA, other than waiting for the next step."""
     return [hold for hold in plan.holds if hold.actuator is Actuator.HPA and hold.reason.code not in WAITING]
 
 
-def asks(actuator: str, policy: LoadPolicy, plan: Plan) -> bool:
-    """Whether the plan has an effect for this actuator, and the policy lets it act."""
+def has_effect(actuator: str, policy: LoadPolicy, plan: Plan) -> bool:
+    """Return whether a plan has anything to write for this actuator, and its policy is in `enforce` mode."""
     if policy.spec.mode is not Mode.ENFORCE:
         return False
     if actuator == PUBLISH:
         return plan.publish is not None or plan.hpa_seen is not None
     if actuator == OUTPUT:
-        return bool(system_of(policy)) and plan.publish is not None and plan.publish.limit is not None
+        return bool(output_system(policy)) and plan.publish is not None and plan.publish.limit is not None
     scales = plan.hpa is not None or plan.scale is not None
-    return scales if actuator == HPA else policy.spec.scaling is not None and bool(holds_of(plan))
+    return scales if actuator == HPA else policy.spec.scaling is not None and bool(reportable_holds(plan))
 
 
-def _bug(error: Exception) -> str:
+def _describe_bug(error: Exception) -> str:
+    """Describe an unexpected exception in one line, with the file and line that raised it."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"a bug in Trimtab: {type(error).__name__}: {error} ({Path(frame.filename).name}:{frame.lineno})"

@@ -1,1 +1,3 @@
-"""Pure: a snapshot, a policy and a memory become a Plan with reasons. No clock, no network, no library client."""
+"""Pure decision logic: a snapshot, a policy and the previous state become a plan. No clock, network or client
+library.
+"""

@@ -1,6 +1,7 @@
-"""One decision: what is known of a service, and its policy, become a plan. Pure: the same arguments give the same plan.
+"""The entry point of the decision logic. It is pure: the same arguments give the same plan.
 
-Three controllers of equal rank look at one view. Each adds its own part to the plan, and keeps a state of its own that no other reads.
+Three controllers (concurrency, routing and replicas) read one view of the service. Each adds its part to the plan, and
+has a state of its own.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
 from trimtab_controller.decide.slo import unmeasurable_objectives
-from trimtab_controller.decide.view import ServiceView, view_of
+from trimtab_controller.decide.view import ServiceView, build_view
 from trimtab_controller.model.plan import Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import ServiceSnapshot
@@ -21,31 +22,31 @@ from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
 
 Controller = Callable[[ServiceView, Any, Plan], tuple[Plan, Any]]
-"""(view, its state, plan so far) -> the plan with its part, and its next state."""
+"""Takes the view, its own state and the plan so far; returns the extended plan and its next state."""
 CONTROLLERS: Mapping[str, Controller] = {
     "concurrency": concurrency.decide,
     "routing": routing.decide,
     "replicas": scale_to_zero.decide,
 }
-"""By the name of its state in `PolicyState`."""
+"""Keyed by the name of the controller's field in `PolicyState`."""
 
 
 def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> tuple[Plan, PolicyState]:
-    """What to do now, and what to remember.
+    """Decide one policy's weights, concurrency limit and replica bounds; return the plan and the next state.
 
-    What stands (weights, limit, bounds) is read from the snapshot where it answers, so that a plan that was not carried
-    out (a dry run, a failed write) leaves nothing wrong behind in the memory.
+    Current values are read from the snapshot rather than from the state, so a plan that was not applied leaves nothing
+    wrong behind.
 
     Args:
-        policy: the service's policy; a section that is omitted does nothing.
-        service: everything known at `service.at`; no other clock is read.
-        memory: as returned by the last call, or `PolicyState()`.
+        policy: the service's policy. An omitted section does nothing.
+        service: everything known at `service.at`. No other clock is read.
+        memory: the state that the last call returned, or `PolicyState()`.
     """
     if memory.at is not None and memory.at > service.at:
-        # The clock went back: what it has stamped would lie in the future and hold up everything until then.
+        # The clock has stepped back. Timestamps in the future would block every cooldown, so start again.
         memory = PolicyState()
     policy = adapt_to_scrape_interval(policy, service.scraped_every)
-    spec, view = policy.spec, view_of(policy, service, memory)
+    spec, view = policy.spec, build_view(policy, service, memory)
     publishes = spec.routing is not None or spec.concurrency is not None
     promises = unmeasurable_objectives(spec.slo, service).items()
     plan = Plan(
@@ -58,6 +59,6 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     states = {}
     for name, controller in CONTROLLERS.items():
         plan, states[name] = controller(view, getattr(memory, name), plan)
-    plan = concurrency.overload(view, plan)
+    plan = concurrency.report_stopped_queue(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)
     return plan, PolicyState(service.at, read_only({m.name: m.memory for m in view.fleet}), begun=begun, **states)

@@ -1,8 +1,7 @@
-"""Which instances fail or are slow now, while the others are not.
+"""Find the instances that fail or are slow while the others do not.
 
-Full is no outlier: an instance that is slow because it works as much as it can gets fewer requests by its backlog. New is
-no yardstick: an instance that has just begun is quick because it is idle. A trouble that most share is an overload. One
-that is a little slower than the usual one has a smaller weight already.
+A saturated instance is not an outlier, since its backlog already reduces its weight. A new instance is not a baseline,
+since it is fast only because it is idle. A problem that most instances share is an overload.
 """
 
 from __future__ import annotations
@@ -11,64 +10,84 @@ from collections.abc import Mapping
 from math import inf
 from statistics import median_low
 
-from trimtab_controller.decide.instances import PROOF, Facts, Member
+from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, InstanceMetrics, Member
 from trimtab_controller.model.state import InstanceFault
 from trimtab_controller.policy.schema import Spec
 
-FAILING_TIMES_SLO, FAILING_LEAST = 10.0, 0.1
-"""An instance fails when its error ratio is over ten times the SLO's, and over one request in ten."""
-FULL = 0.8
-"""Utilisation from which an instance is slow because it is full."""
-SLOW_TIMES_USUAL = 2.0
-"""An instance is slow when it takes so many times as long as the usual one."""
+MIN_FAILING_ERROR_RATIO = 0.1
+"""No instance counts as failing below this error ratio, however strict the SLO is."""
+FAILING_SLO_FACTOR = 10.0
+"""An instance counts as failing when its error ratio exceeds this multiple of the SLO's."""
+SATURATED_UTILISATION = 0.8
+"""From this utilisation on, slowness is attributed to load rather than to a fault."""
+SLOW_MEDIAN_FACTOR = 2.0
+"""An instance counts as slow when its latency exceeds this multiple of the fleet's median."""
 
 
-def faults_of(spec: Spec, fleet: tuple[Member, ...], now: float) -> Mapping[str, InstanceFault]:
-    """What is wrong, by instance. Empty without routing: nothing would cure it."""
+def find_faults(spec: Spec, fleet: tuple[Member, ...], now: float) -> Mapping[str, InstanceFault]:
+    """Return the fault of each failing or slow instance, by name. Empty if the policy has no routing to act on it."""
     if spec.routing is None:
         return {}
-    routable = [m for m in fleet if m.routable]
+    routable = [member for member in fleet if member.routable]
     settled = spec.routing.slowStart + spec.signals.window
-    new = {m.name for m in routable if m.memory.serving_since is not None and now - m.memory.serving_since < settled}
-    tokens, failing = by_tokens(spec), failing_from(spec)
-    seconds = {m.name: m.facts.quantile if tokens else m.facts.latency for m in routable}
+    new = {
+        member.name
+        for member in routable
+        if member.memory.serving_since is not None and now - member.memory.serving_since < settled
+    }
+    tokens, failing = is_judged_by_tokens(spec), failing_error_ratio(spec)
+    seconds = {member.name: member.facts.quantile if tokens else member.facts.latency for member in routable}
     settled_seconds = [s for name, s in seconds.items() if s is not None and name not in new]
-    usual, most = median_low(settled_seconds) if settled_seconds else inf, slow_from(spec)
-    slow = max(most, SLOW_TIMES_USUAL * usual) if usual <= most else inf
-    # Most are neither.
-    odd = [m for m in routable if (m.facts.errors or 0.0) > failing or (seconds[m.name] or 0.0) > slow]
-    faults = ((m.name, _fault(m, spec, inf if m.name in new else slow)) for m in odd)
+    median_seconds, threshold_seconds = (
+        median_low(settled_seconds) if settled_seconds else inf,
+        slow_latency_seconds(spec),
+    )
+    slow = max(threshold_seconds, SLOW_MEDIAN_FACTOR * median_seconds) if median_seconds <= threshold_seconds else inf
+    # Filter cheaply first, since most instances are healthy.
+    candidates = [
+        member for member in routable if (member.facts.errors or 0.0) > failing or (seconds[member.name] or 0.0) > slow
+    ]
+    faults = ((member.name, _classify(member, spec, inf if member.name in new else slow)) for member in candidates)
     return {name: fault for name, fault in faults if fault is not None}
 
 
-def failing_from(spec: Spec) -> float:
-    """The error ratio from which an instance fails."""
-    return max(FAILING_TIMES_SLO * spec.slo.errors, FAILING_LEAST)
+def failing_error_ratio(spec: Spec) -> float:
+    """Return the error ratio above which an instance counts as failing."""
+    return max(FAILING_SLO_FACTOR * spec.slo.errors, MIN_FAILING_ERROR_RATIO)
 
 
-def slow_from(spec: Spec) -> float:
-    """The response time from which an instance is slow, seconds."""
+def slow_latency_seconds(spec: Spec) -> float:
+    """Return the latency above which an instance can count as slow."""
     slow_above = None if spec.routing is None else spec.routing.slowAbove
     return spec.slo.latency if slow_above is None else slow_above
 
 
-def by_tokens(spec: Spec) -> bool:
-    """Whether an instance is slow by its tokens: the SLO is of them, and the policy gives no `slowAbove`."""
+def is_judged_by_tokens(spec: Spec) -> bool:
+    """Return whether slowness is judged by token times: the SLO has them, and the policy sets no `slowAbove`."""
     return bool(spec.slo.tokens) and (spec.routing is None or spec.routing.slowAbove is None)
 
 
-def response_time(f: Facts, spec: Spec) -> float | None:
-    """What `slow_from` is compared with, seconds."""
-    return f.quantile if by_tokens(spec) else f.latency
+def judged_latency(metrics: InstanceMetrics, spec: Spec) -> float | None:
+    """Return the instance's latency in seconds that is compared with the slowness threshold."""
+    return metrics.quantile if is_judged_by_tokens(spec) else metrics.latency
 
 
-def _fault(m: Member, spec: Spec, slow: float) -> InstanceFault | None:
-    f = m.facts
-    if f.rate == 0.0:
+def _classify(member: Member, spec: Spec, slow: float) -> InstanceFault | None:
+    """Return whether an instance is failing or slow, given enough requests as evidence; None if it is neither."""
+    metrics = member.facts
+    if metrics.rate == 0.0:
         return None
-    requests = inf if f.rate is None else f.rate * spec.signals.window
-    if f.errors is not None and f.errors > failing_from(spec) and f.errors * requests >= PROOF:
+    requests = inf if metrics.rate is None else metrics.rate * spec.signals.window
+    if (
+        metrics.errors is not None
+        and metrics.errors > failing_error_ratio(spec)
+        and metrics.errors * requests >= MIN_REQUESTS_FOR_EVIDENCE
+    ):
         return InstanceFault.FAILING
-    full = f.load is None or f.load >= FULL  # not known is not idle
-    seconds = response_time(f, spec)
-    return InstanceFault.SLOW if seconds is not None and seconds > slow and requests >= PROOF and not full else None
+    full = metrics.load is None or metrics.load >= SATURATED_UTILISATION  # an unknown load does not count as idle
+    seconds = judged_latency(metrics, spec)
+    return (
+        InstanceFault.SLOW
+        if seconds is not None and seconds > slow and requests >= MIN_REQUESTS_FOR_EVIDENCE and not full
+        else None
+    )

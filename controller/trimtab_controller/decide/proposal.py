@@ -1,4 +1,4 @@
-"""One number on its way from a rule to the plan, with its reason."""
+"""A proposed change of one integer, on its way from a rule through the guards into the plan."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from trimtab_controller.model.reason import Code, Reason
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One integer that may move.
+    """A proposed change of one integer, such as minReplicas or the concurrency limit.
 
     Args:
-        before: what stands now; None when nothing does.
-        after: what should stand; None when nothing should.
+        before: the current value; None if there is none.
+        after: the proposed value; None to have none.
         reason: why they differ.
-        held: why it stays, though something asked it to move; None when nothing did.
-        asked: what was asked for first; None while nothing has held it or made it smaller.
+        held: why the value stays although a change was proposed.
+        asked: the original proposal, once a guard has blocked or reduced it.
     """
 
     field: str
@@ -30,18 +30,18 @@ class Move:
 
     @property
     def fewer(self) -> bool:
-        """Whether it means fewer replicas, or requests."""
+        """Return whether the move leads to fewer replicas or requests."""
         return self.before is not None and self.after is not None and self.after < self.before
 
     def keep(self, why: Reason) -> Move:
-        """Stay at what stands."""
+        """Cancel the move, so that the current value stays, and record why."""
         if self.after == self.before:
             return self
         asked = () if self.after is None else (Code.Asked(value=self.after),)
         return replace(self, after=self.before, held=why.and_(*asked, self.reason), asked=self._first())
 
     def to(self, after: int, why: Reason) -> Move:
-        """Move there instead; the same value changes nothing."""
+        """Redirect the move to another value, and record why."""
         if after == self.after:
             return self
         if after == self.before:
@@ -49,21 +49,22 @@ class Move:
         return replace(self, after=after, reason=self.reason.and_(why) if self.reason else why, asked=self._first())
 
     def _first(self) -> int | None:
+        """Return the value that was originally proposed."""
         return self.after if self.asked is None else self.asked
 
 
 @dataclass(frozen=True, slots=True)
 class TargetMove(Move):
-    """A metric target of an HPA that may move: a higher one, or one less, means fewer replicas."""
+    """A proposed change of an HPA's metric target. Raising or removing a target leads to fewer replicas."""
 
     @property
     def fewer(self) -> bool:
-        """Whether it means fewer replicas."""
+        """Return whether the new target leads to fewer replicas."""
         return self.after is None or (self.before is not None and self.after > self.before)
 
 
 def with_moves(plan: Plan, moves: Iterable[Move], actuator: Actuator = Actuator.PUBLISH) -> Plan:
-    """The plan with a line for each number that moves or is held."""
+    """Return the plan with a change for each move that takes effect, and a hold for each that is blocked."""
     changes, holds = [], []
     for move in moves:
         asked = move.after if move.asked is None else move.asked

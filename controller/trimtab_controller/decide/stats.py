@@ -1,33 +1,48 @@
-"""What is kept of values over time: a straight line through them as five sums, and the highest of late."""
+"""Incremental statistics that fit into the stored state: a linear regression and a sliding-window maximum."""
 
 from __future__ import annotations
 
-Sums = tuple[float, float, float, float, float]
-LEAST_SPREAD = 0.03
-"""Of the mean x, below which a line is chance."""
+RegressionSums = tuple[float, float, float, float, float]
+"""The weighted sums of 1, x, y, x * x and x * y."""
+MIN_RELATIVE_SPREAD = 0.03
+"""The least standard deviation of x, relative to its mean, at which a fitted slope is more than noise."""
 
 
-def with_point(sums: Sums, x: float, y: float, *, weight: float, kept: float) -> Sums:
-    """The sums with one more point, and with so much of the older ones."""
-    count, of_x, of_y, of_xx, of_xy = (kept * old for old in sums)
-    return count + weight, of_x + weight * x, of_y + weight * y, of_xx + weight * x * x, of_xy + weight * x * y
+def add_regression_point(sums: RegressionSums, x: float, y: float, *, weight: float, decay: float) -> RegressionSums:
+    """Return the regression sums with one more point, after multiplying the older points' weights by `decay`."""
+    total_weight, sum_x, sum_y, sum_xx, sum_xy = (decay * old for old in sums)
+    return (
+        total_weight + weight,
+        sum_x + weight * x,
+        sum_y + weight * y,
+        sum_xx + weight * x * x,
+        sum_xy + weight * x * y,
+    )
 
 
-def rising(sums: Sums) -> tuple[float, float] | None:
-    """(y at 0, rise) of the line, both above 0; None where there is no such line."""
-    count, x, y, xx, xy = sums
-    if count <= 0.0:
+def fit_rising_line(sums: RegressionSums) -> tuple[float, float] | None:
+    """Return the (intercept, slope) of the least-squares line, or None unless both are positive."""
+    total_weight, sum_x, sum_y, sum_xx, sum_xy = sums
+    if total_weight <= 0.0:
         return None
-    at, value = x / count, y / count
-    # Products, as a power raises an error where it leaves the range of numbers.
-    spread, least = xx / count - at * at, LEAST_SPREAD * at
-    rise = (xy / count - at * value) / spread if spread > least * least else 0.0
-    start = value - rise * at
-    return (start, rise) if rise > 0.0 < start else None
+    mean_x = sum_x / total_weight
+    mean_y = sum_y / total_weight
+    # Multiply rather than square with **, which raises on overflow.
+    variance = sum_xx / total_weight - mean_x * mean_x
+    min_deviation = MIN_RELATIVE_SPREAD * mean_x
+    has_spread = variance > min_deviation * min_deviation
+    slope = (sum_xy / total_weight - mean_x * mean_y) / variance if has_spread else 0.0
+    intercept = mean_y - slope * mean_x
+    return (intercept, slope) if slope > 0.0 and intercept > 0.0 else None
 
 
-def highest_of_late(
+def sliding_window_max(
     recent: tuple[tuple[float, float], ...], value: float, at: float, seconds: float
 ) -> tuple[tuple[float, float], ...]:
-    """The (instant, value) pairs that may still be the highest of the last so many seconds; the first one is."""
-    return (*((t, v) for t, v in recent if t > at - seconds and v > value), (at, value))
+    """Add a sample to a sliding-window maximum over the last `seconds`.
+
+    Returns:
+        The (time, value) pairs that can still become the maximum. The first one is the current maximum.
+    """
+    candidates = ((then, old) for then, old in recent if then > at - seconds and old > value)
+    return (*candidates, (at, value))

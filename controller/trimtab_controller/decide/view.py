@@ -1,36 +1,36 @@
-"""What is known of one service in one tick, made in one pass: what the controllers look at."""
+"""The view of one service in one tick, derived from its snapshot and shared by all three controllers."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from trimtab_controller.decide.instances import Member, learn, members_of
-from trimtab_controller.decide.outliers import faults_of
-from trimtab_controller.decide.slo import measure
+from trimtab_controller.decide.instances import Member, build_members, learn_capacities
+from trimtab_controller.decide.outliers import find_faults
+from trimtab_controller.decide.slo import measure_service_level
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
 from trimtab_controller.model.state import InstanceFault, PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 
-UNWATCHED = 4.0
-"""Intervals without a tick that make a gap."""
+GAP_INTERVALS = 4.0
+"""This many intervals without a tick count as a gap in observation."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceView:
-    """One service now.
+    """One service at one tick.
 
     Args:
-        fleet: every instance that exists or may still exist, with this tick's capacity in its memory.
-        serving: those that take requests now.
-        ready: how many that are; None when that is not known.
-        ejected: the serving instances to which the published ranking gives nothing.
-        faults: what is wrong with single instances.
-        suspects: both: what they do says nothing of the fleet.
-        level: the fleet's service level.
-        published, hpa, scale, queue: what was answered; None when there is none, or no answer.
-        watched: whether the ticks before this one were not long ago. After a gap, such as a restart, it is not known whether all was calm.
+        fleet: every instance that exists or may still exist, with its updated capacity estimate.
+        serving: the instances that take requests now.
+        ready: how many of them there are; None if that is unknown.
+        ejected: the serving instances that have weight 0 in the published ranking.
+        faults: the instances that fail or are slow while the others are not.
+        suspects: the ejected and faulty instances, whose metrics are left out of the service level.
+        level: the fleet's latency and errors against the SLO.
+        published: Trimtab's values in Redis. Like `hpa`, `scale` and `queue`, None if absent or unreadable.
+        watched: whether the previous tick was recent. After a gap, a calm period starts again.
     """
 
     policy: LoadPolicy
@@ -50,26 +50,26 @@ class ServiceView:
 
     @property
     def now(self) -> float:
-        """Seconds since the epoch."""
+        """Return the time of this tick, in seconds since the epoch."""
         return self.service.at
 
     @property
     def ranking(self) -> Mapping[str, float]:
-        """The published weights, by instance."""
+        """Return the published weights by instance name."""
         return {} if self.published is None else self.published.weights
 
     @property
     def none_ready(self) -> bool:
-        """Whether Kubernetes says that nothing can answer. Not known is not zero."""
+        """Return whether Kubernetes confirms that no pod is ready. An unknown count is not zero."""
         return self.service.ready_pods == 0 and not self.serving
 
     @property
     def trusted(self) -> bool:
-        """Whether the metrics are whole."""
+        """Return whether Prometheus has answered completely."""
         return self.service.metrics_problem is None
 
-    def of_scaled(self) -> ServiceView:
-        """The view of the workload that is scaled alone. A canary behind the same Service has its own replicas."""
+    def without_canaries(self) -> ServiceView:
+        """Return the view of the scaled workload alone, without other workloads behind the same Service."""
         others = self.service.others
         if not others:
             return self
@@ -80,20 +80,20 @@ class ServiceView:
             serving=serving,
             ready=None if self.ready is None else len(serving),
             ejected=self.ejected - others,
-            level=measure(self.policy.spec.slo, self.service, serving, self.suspects),
+            level=measure_service_level(self.policy.spec.slo, self.service, serving, self.suspects),
         )
 
 
-def view_of(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> ServiceView:
-    """The view of this tick."""
+def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> ServiceView:
+    """Derive this tick's view of a service from its snapshot and the previous state."""
     spec, published, trusted = policy.spec, known(service.published), service.metrics_problem is None
     ranking = {} if published is None else published.weights
     slots = None if spec.concurrency is None else spec.concurrency.perInstance
-    fleet = members_of(service, memory, ranking, slots, spec.slo if spec.slo.tokens else None)
-    fleet = learn(fleet, spec.signals.window, service.at, trusted=trusted)
+    fleet = build_members(service, memory, ranking, slots, spec.slo if spec.slo.tokens else None)
+    fleet = learn_capacities(fleet, spec.signals.window, service.at, trusted=trusted)
     serving = tuple(m for m in fleet if m.seen is not None and m.seen.serving)
     ejected = frozenset(m.name for m in serving if ranking.get(m.name) == 0.0)
-    faults = faults_of(spec, fleet, service.at) if trusted else {}
+    faults = find_faults(spec, fleet, service.at) if trusted else {}
     failing = sum(fault is InstanceFault.FAILING for fault in faults.values())
     suspects = ejected if 2 * failing > len(serving) else ejected | faults.keys()
     return ServiceView(
@@ -105,16 +105,19 @@ def view_of(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -
         ejected,
         faults,
         suspects,
-        measure(spec.slo, service, serving, suspects),
+        measure_service_level(spec.slo, service, serving, suspects),
         published,
         known(service.hpa),
         known(service.scale),
         known(service.queue),
-        memory.at is None or service.at - memory.at <= UNWATCHED * spec.interval,
+        memory.at is None or service.at - memory.at <= GAP_INTERVALS * spec.interval,
     )
 
 
 def _ready(service: ServiceSnapshot, serving: tuple[Member, ...]) -> int | None:
-    """Kubernetes' word on readiness counts. Without it an instance counts as long as it is listed: a missed scrape is no lost one."""
+    """Return the number of ready instances, or None if it is unknown.
+
+    Without Kubernetes, every listed instance counts, because a missed scrape is not a lost replica.
+    """
     unjudged = any(m.seen is not None and m.seen.ready is None for m in serving)
     return None if not service.instances_complete or (unjudged and service.metrics_problem) else len(serving)

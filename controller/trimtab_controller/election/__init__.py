@@ -1,1 +1,1 @@
-"""Who may act: the Lease, and the epoch that fences late writers out."""
+"""Leader election and sharding through a Kubernetes Lease, and the epoch that fences out late writers."""

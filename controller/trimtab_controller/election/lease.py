@@ -1,9 +1,9 @@
-"""Leader election by a coordination.k8s.io Lease, in a thread of its own.
+"""Leader election through a coordination.k8s.io Lease, in a thread of its own.
 
-The library's elector has no time limit on its calls and can go on acting long after its lease has expired. Here the question
-"do I lead?" reads the monotonic clock alone: an API server that hangs ends the right to act, it cannot extend it. Another
-replica takes over only once it has seen the Lease unchanged for its whole duration by its own clock, so that skewed wall
-clocks elect no second leader. What still gets through (a paused process) is refused by its epoch, in Redis.
+The Kubernetes library's elector has no timeouts, and can keep acting after its lease has expired. Here, leadership ends
+by the monotonic clock alone, so a hanging API server cannot extend it. Another replica takes over only after it has
+seen the Lease unchanged for its whole duration, so clock skew elects no second leader. Redis rejects the writes of a
+paused former leader by their epoch.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from trimtab_controller.model.fence import Fence
 API = "coordination.k8s.io/v1"
 NAME = "trimtab-controller"
 EPOCH_ZERO = 1_577_836_800
-"""2020-01-01. A new Lease counts its transitions from the seconds since then: a Lease that was deleted and made anew must
-not start below the epochs that Redis has seen, and an int32 holds them until 2088."""
+"""2020-01-01. A new Lease starts its epoch at the seconds since then, so a recreated one stays above the epochs that
+Redis has seen. An int32 holds that until 2088.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds. A holder that cannot renew stops acting after `renew`; others may take over after `lease`."""
+    """Lease timing in seconds. A holder that cannot renew stops after `renew`, and others take over after `lease`."""
 
     lease: float = 15.0
     renew: float = 10.0
@@ -37,7 +38,7 @@ class Timing:
 
 
 class LeaseLeader(Leader):
-    """A Leader by Lease `namespace/name`; `identity` must be this replica's alone."""
+    """A leader elected through the Lease `namespace/name`. `identity` must be unique to this replica."""
 
     def __init__(
         self,
@@ -65,23 +66,23 @@ class LeaseLeader(Leader):
         self._status = "has not competed yet"
 
     def start(self) -> None:
-        """Begin to compete, in the background."""
+        """Start competing for the Lease in a background thread."""
         self._started = True
         self._clock.start_thread(self._run, "trimtab-lease")
 
     def stop(self) -> None:
-        """Stop acting, then give the Lease back; takes no longer than one call."""
+        """Stop leading, and wait briefly for the Lease to be released."""
         self._wake.set()
         if self._started:
             self._finished.wait(self._timing.renew)
 
     def is_leader(self) -> bool:
-        """Whether this replica may act at this instant."""
+        """Return whether this replica holds an unexpired Lease."""
         held = self._held
         return held is not None and not self._wake.is_set() and self._clock.monotonic() < held[1]
 
     def fence(self) -> Fence | None:
-        """The right to act; None when another replica has it."""
+        """Return this replica's fencing token, or None if it does not lead."""
         held = self._held
         if held is None or not self.is_leader():
             return None
@@ -89,13 +90,14 @@ class LeaseLeader(Leader):
         return Fence(epoch, lambda: self.is_leader() and self._held is not None and self._held[0] == epoch)
 
     def status(self) -> str:
-        """One line for logs and `status`."""
+        """Describe this replica's leadership in one line, for logs and `trimtab status`."""
         if self._wake.is_set():
             return "stopped"
         held = self._held
         return f"leads as {self._identity}, epoch {held[0]}" if held and self.is_leader() else self._status
 
     def _run(self) -> None:
+        """Compete for the Lease at jittered intervals until stopped, then release it."""
         while not self._wake.is_set():
             try:
                 self._compete()
@@ -111,9 +113,9 @@ class LeaseLeader(Leader):
             self._finished.set()
 
     def _compete(self) -> None:
-        """One look at the Lease; renews it when it is ours, takes it when it is free or has expired."""
+        """Read the Lease once, and renew it if it is ours, or acquire it if it is free or has expired."""
         deadline = Deadline.after(self._timing.renew / 2.5, self._clock)
-        asked_at = self._clock.monotonic()  # the right to act counts from before the call, whenever its answer comes
+        asked_at = self._clock.monotonic()  # leadership counts from before the request
         try:
             lease = self._kube.get(self._path, deadline=deadline)
         except NotFound:
@@ -135,6 +137,7 @@ class LeaseLeader(Leader):
         self._hold(max(epoch + 1, 1), asked_at)
 
     def _create(self, asked_at: float, deadline: Deadline) -> None:
+        """Create the missing Lease with this replica as its holder, unless another replica is faster."""
         self._held = None
         epoch = first_epoch(self._clock)
         spec = self._spec(epoch)
@@ -148,7 +151,7 @@ class LeaseLeader(Leader):
         self._hold(epoch, asked_at)
 
     def _write(self, lease: dict[str, Any], epoch: int, deadline: Deadline, *, acquired: bool = False) -> None:
-        """PUT with the resourceVersion that was read: of two that try, the server takes one."""
+        """Write this replica into the Lease. The resourceVersion makes one of two concurrent writes fail."""
         spec = {**(lease.get("spec") or {}), **self._spec(epoch)}
         if acquired:
             spec["acquireTime"] = spec["renewTime"]
@@ -160,6 +163,7 @@ class LeaseLeader(Leader):
             raise
 
     def _spec(self, epoch: int) -> dict[str, Any]:
+        """Return the Lease spec that names this replica as the holder, renewed now."""
         return {
             "holderIdentity": self._identity,
             "leaseDurationSeconds": max(1, round(self._timing.lease)),
@@ -168,10 +172,12 @@ class LeaseLeader(Leader):
         }
 
     def _hold(self, epoch: int, asked_at: float) -> None:
+        """Record that this replica leads until the renewal deadline, counted from before the request."""
         self._seen = None
         self._held = (epoch, asked_at + self._timing.renew)
 
     def _expired(self, lease: dict[str, Any]) -> bool:
+        """Return whether another holder's Lease has been unchanged for its whole duration, by this replica's clock."""
         version = str((lease.get("metadata") or {}).get("resourceVersion", ""))
         if self._seen is None or self._seen[0] != version:
             self._seen = (version, self._clock.monotonic())
@@ -180,7 +186,7 @@ class LeaseLeader(Leader):
         return self._clock.monotonic() - self._seen[1] >= float(duration)
 
     def _release(self) -> None:
-        """Empty the holder, so that another replica takes over at once."""
+        """Clear the Lease's holder if it is ours, so that another replica takes over at once."""
         held, self._held = self._held, None
         if held is None:
             return
@@ -196,10 +202,10 @@ class LeaseLeader(Leader):
 
 
 def first_epoch(clock: Clock) -> int:
-    """Of a Lease that is made anew."""
+    """Return the epoch for a newly created Lease, which is higher than any earlier Lease's."""
     return int(clock.time()) - EPOCH_ZERO
 
 
 def micro_time(at: datetime) -> str:
-    """Kubernetes' MicroTime, which needs exactly six fractional digits."""
+    """Format a time as Kubernetes' MicroTime, which needs exactly six fractional digits."""
     return at.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -1,4 +1,4 @@
-"""What every way of leading offers."""
+"""The interface of all kinds of leader election."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from trimtab_controller.model.fence import Fence
 
 
 class Leader(Protocol):
-    """Who may act."""
+    """Decides whether this controller replica may write."""
 
     def start(self) -> None:
-        """Begin to compete, in the background."""
+        """Start competing for leadership in the background."""
 
     def stop(self) -> None:
-        """Give the lead back, so that another replica need not wait for it to expire."""
+        """Give up leadership, so that another replica need not wait for it to expire."""
 
     def fence(self) -> Fence | None:
-        """The right to act; None when another replica has it."""
+        """Return this replica's fencing token, or None if it does not lead."""
 
     def status(self) -> str:
-        """One line for logs and `status`."""
+        """Describe this replica's leadership in one line, for logs and `trimtab status`."""
 
     def share(self, policies: Iterable[str]) -> Mapping[str, str]:
-        """Which replica looks after each of these policies; empty for this one. Call it between two ticks: the answer changes only here."""
+        """Return which replica handles each policy; an empty name means this one. Call it only between ticks."""
         return dict.fromkeys(policies, "")

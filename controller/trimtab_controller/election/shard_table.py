@@ -1,7 +1,7 @@
-"""Which replica acts on which policy: a table in the Lease, which all replicas read and write. Pure.
+"""The shard table in the Lease, which assigns policies to controller replicas. Pure.
 
-A hash ranks the replicas for each policy, and the first one has it: who comes or goes moves only its own share. Who comes gets a policy
-once the one that has had it knows of the newcomer, which it says after the tick that it is in.
+Rendezvous hashing assigns each policy, so a replica that joins or leaves moves only its own shard. A new replica takes
+over a policy only once the previous owner has acknowledged it, after finishing its current tick.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Self
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """One replica.
+class ShardRow:
+    """One replica in the shard table.
 
     Args:
-        since: the epoch in which it came.
-        knows: the epoch that it goes by: it may act on a policy until it knows of those who came later.
-        beat: grows with each renewal.
+        since: the epoch in which it joined.
+        knows: the latest epoch that it has acknowledged.
+        beat: a counter that grows with each renewal.
     """
 
     since: int
@@ -29,42 +29,46 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Shares:
-    """The table. Its epoch grows whenever a replica comes or goes, so a policy that changes hands is written with a higher one."""
+class ShardTable:
+    """The replicas that share the policies. Its epoch grows whenever one joins or leaves, which fences former
+    owners.
+    """
 
     epoch: int
-    rows: Mapping[str, Row]
+    rows: Mapping[str, ShardRow]
 
     @classmethod
     def read(cls, epoch: int, text: str) -> Self | None:
-        """From the Lease; None for anything but a table that `__str__` has written."""
+        """Parse the table from the Lease's annotation; return None if it is malformed."""
         try:
-            rows = {name: Row(*map(int, row)) for name, row in json.loads(text).items()}
+            rows = {name: ShardRow(*map(int, row)) for name, row in json.loads(text).items()}
         except (ValueError, TypeError, AttributeError):
             return None
         return cls(epoch, rows) if rows and all(row.since <= row.knows <= epoch for row in rows.values()) else None
 
     def __str__(self) -> str:
-        """For the Lease."""
+        """Serialize the table for the Lease's annotation."""
         return json.dumps({name: (row.since, row.knows, row.beat) for name, row in self.rows.items()})
 
-    def renewed(self, replica: str, knows: int = 0, gone: Collection[str] = ()) -> Shares:
-        """With one more sign of life of this replica, which may be new, and without those that are gone."""
+    def renewed(self, replica: str, knows: int = 0, gone: Collection[str] = ()) -> ShardTable:
+        """Return the table with a new heartbeat for `replica`, adding it if necessary, and without the `gone`
+        replicas.
+        """
         rows = {name: row for name, row in self.rows.items() if name not in gone}
         epoch = self.epoch + (replica not in rows or len(rows) < len(self.rows))
-        row = rows.get(replica, Row(epoch, epoch, 0))
-        return Shares(epoch, rows | {replica: Row(row.since, max(row.knows, knows), row.beat + 1)})
+        row = rows.get(replica, ShardRow(epoch, epoch, 0))
+        return ShardTable(epoch, rows | {replica: ShardRow(row.since, max(row.knows, knows), row.beat + 1)})
 
-    def without(self, replica: str) -> Shares:
-        """After it has left."""
-        return Shares(self.epoch + 1, {name: row for name, row in self.rows.items() if name != replica})
+    def without(self, replica: str) -> ShardTable:
+        """Return the table after a replica has left."""
+        return ShardTable(self.epoch + 1, {name: row for name, row in self.rows.items() if name != replica})
 
     def owner(self, policy: str) -> str:
-        """The replica that should act on the policy."""
+        """Return the replica that the hash assigns a policy to."""
         return self._ranked(policy)[0]
 
     def leader(self, policy: str) -> str | None:
-        """The replica that may; None while another one may still act, as it does not know of the owner yet."""
+        """Return the policy's owner, or None while a previous owner has not acknowledged it and may still write."""
         ranked = self._ranked(policy)
         for name, row in self.rows.items():
             if name != ranked[0] and name == next(one for one in ranked if self.rows[one].since <= row.knows):
@@ -72,4 +76,5 @@ class Shares:
         return ranked[0]
 
     def _ranked(self, policy: str) -> list[str]:
+        """Return the replicas in the policy's rendezvous hash order."""
         return sorted(self.rows, key=lambda name: sha1(f"{name} {policy}".encode(), usedforsecurity=False).digest())

@@ -1,8 +1,7 @@
-"""Several replicas that act, each on its share of the policies. They hold the Lease `trimtab-controller` together.
+"""Sharding: several controller replicas hold the Lease together, and each handles a part of the policies.
 
-So they need no more rights than one leader, and never act beside one: a replica that knows no shares, of an earlier release or without the
-setting, sees a Lease that another one holds, or holds it itself while these wait. The first replica that notices a silent one takes it out
-of the table, and only the policies of that one move.
+They need no more RBAC than a single leader, and never write beside one: a replica without `--shares` either sees a
+Lease that is held, or holds it while these wait. The first replica to notice an expired one removes it from the table.
 """
 
 from __future__ import annotations
@@ -16,99 +15,104 @@ from typing import Any
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.election.lease import API, LeaseLeader, first_epoch
-from trimtab_controller.election.shard_table import Shares
+from trimtab_controller.election.shard_table import ShardTable
 from trimtab_controller.errors import Conflict, DependencyError, NotFound
 from trimtab_controller.model.fence import Fence
 
 ANNOTATION = "trimtab/shares"
 HOLDER = "shared by "
-"""What the holder of a shared Lease begins with."""
-OVERTAKEN_SECONDS = 0.1
+"""The prefix of a shared Lease's holderIdentity."""
+CONFLICT_BACKOFF_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class _Seat:
-    """What the elector's thread has last written: this replica came with the epoch `since`, and may act until then."""
+class _Membership:
+    """The table as last written by the election thread. This replica joined in epoch `since`, and may write `until`
+    then.
+    """
 
-    shares: Shares
+    shares: ShardTable
     since: int
     until: float
 
 
 @dataclass(frozen=True, slots=True)
-class _Taken:
-    """What the ticks go by."""
+class _Assignment:
+    """The assignment of policies that the ticks currently use."""
 
-    shares: Shares
+    shares: ShardTable
     since: int
     owner: Callable[[str], str]
     leads: Callable[[str], bool]
 
 
-class SharingLeader(LeaseLeader):
-    """A Leader of its share.
+class ShardingLeader(LeaseLeader):
+    """A leader for one shard of the policies.
 
     Args:
-        changed: called when `share` may give another answer.
+        changed: called when the assignment of policies may have changed.
     """
 
     def __init__(self, *args: Any, changed: Callable[[], None], **options: Any) -> None:
         super().__init__(*args, **options)
         self._changed = changed
         self._answered = self._clock.event()
-        self._seat: _Seat | None = None
-        self._taken: _Taken | None = None
+        self._seat: _Membership | None = None
+        self._taken: _Assignment | None = None
         self._beats: dict[str, tuple[tuple[int, int], float]] = {}
         """Replica -> its last sign of life, and since when we see it."""
 
     def start(self) -> None:
-        """Begin to compete, in the background. Waits for the first answer, so that no tick looks after the share of others."""
+        """Start competing in the background, and wait for the first result, so that no tick handles another's shard."""
         super().start()
         self._answered.wait(self._timing.renew / 2.5)
 
     def share(self, policies: Iterable[str]) -> Mapping[str, str]:
-        """Which replica looks after each of these policies; empty for this one. What is lost or won changes hands here, between two ticks."""
+        """Return which replica handles each policy; an empty name means this one. Shards change hands only in this
+        call.
+        """
         seat, taken = self._seat, self._taken
         if seat is None:
             self._taken = None
             return super().share(policies)
         if taken is None or (taken.shares, taken.since) != (seat.shares, seat.since):
             leads = cache(lambda policy: seat.shares.leader(policy) == self._identity)
-            taken = self._taken = _Taken(seat.shares, seat.since, cache(seat.shares.owner), leads)
+            taken = self._taken = _Assignment(seat.shares, seat.since, cache(seat.shares.owner), leads)
         owners = {policy: taken.owner(policy) for policy in policies}
         if self._identity not in owners.values():  # more replicas than policies: it stands by
             return super().share(owners)
-        return {policy: "" if owner == self._identity else _short(owner) for policy, owner in owners.items()}
+        return {policy: "" if owner == self._identity else _replica_name(owner) for policy, owner in owners.items()}
 
     def is_leader(self) -> bool:
-        """Whether this replica may act at this instant."""
+        """Return whether this replica currently holds a shard."""
         return self.fence() is not None
 
     def fence(self) -> Fence | None:
-        """The right to act on its share; None when it has none."""
+        """Return the fencing token for this replica's shard, or None if it has none."""
         taken = self._taken
         if taken is None or not self._holds(taken):
             return None
         return Fence(taken.shares.epoch, partial(self._holds, taken), taken.leads)
 
     def status(self) -> str:
-        """One line for logs and `status`."""
+        """Describe which replicas share the policies, in one line for logs and `trimtab status`."""
         seat = self._seat
         if self._wake.is_set() or seat is None or self._clock.monotonic() >= seat.until:
             return super().status()
-        others = ", ".join(_short(name) for name in seat.shares.rows if name != self._identity)
+        others = ", ".join(_replica_name(name) for name in seat.shares.rows if name != self._identity)
         return f"shares the policies with {others or 'nobody yet'}, epoch {seat.shares.epoch}"
 
-    def _holds(self, taken: _Taken) -> bool:
-        """Whether what was taken up is still this replica's: not if it has fallen silent, or has come anew since."""
+    def _holds(self, taken: _Assignment) -> bool:
+        """Return whether an assignment is still valid: this replica has renewed in time, and has not rejoined since."""
         seat, now = self._seat, self._taken
         if self._wake.is_set() or seat is None or now is None or now.shares.epoch != taken.shares.epoch:
             return False
         return seat.since == taken.since and self._clock.monotonic() < seat.until
 
     def _compete(self) -> None:
+        """Renew this replica's row in the shard table, and notify the ticks if the table has changed."""
         before = self._seat
-        self._seat = self._until_done(self._renew)
+        self._seat = self._retry_on_conflict(self._renew)
         self._answered.set()
         if self._seat is not None and (before is None or before.shares != self._seat.shares):
             self._changed()
@@ -117,10 +121,10 @@ class SharingLeader(LeaseLeader):
         """Leave the table, so that the others take over at once."""
         if self._seat is not None:
             with suppress(DependencyError):  # they see soon that it is silent
-                self._until_done(self._leave)
+                self._retry_on_conflict(self._leave)
 
-    def _until_done(self, write: Callable[[Deadline], _Seat | None]) -> _Seat | None:
-        """Replicas write one after the other: who was overtaken begins again."""
+    def _retry_on_conflict(self, write: Callable[[Deadline], _Membership | None]) -> _Membership | None:
+        """Call `write` until it succeeds without a conflict, or its deadline has passed."""
         deadline = Deadline.after(self._timing.renew / 2.5, self._clock)
         while True:
             try:
@@ -128,51 +132,54 @@ class SharingLeader(LeaseLeader):
             except Conflict:
                 if deadline.expired():
                     raise
-                self._wake.wait(random.uniform(0.0, OVERTAKEN_SECONDS))  # noqa: S311 - spreads replicas, no secret
+                self._wake.wait(random.uniform(0.0, CONFLICT_BACKOFF_SECONDS))  # noqa: S311 - spreads replicas, no secret
 
-    def _renew(self, deadline: Deadline) -> _Seat | None:
-        """Renew our row, and remove the rows of silent replicas. None while a replica without `--shares` leads."""
+    def _renew(self, deadline: Deadline) -> _Membership | None:
+        """Renew this replica's row, and remove expired ones. Return None while a replica without `--shares` leads."""
         asked_at, seat, taken = self._clock.monotonic(), self._seat, self._taken
         lease = self._read(deadline)
-        holder, shares = (lease.get("spec") or {}).get("holderIdentity") or "", _shares_of(lease)
+        holder, shares = (lease.get("spec") or {}).get("holderIdentity") or "", _read_shard_table(lease)
         if shares is None and holder and not self._expired(lease):
             self._status = f"waits, {holder} leads"
             return None
         if shares is None:  # a deleted Lease is created again, with the replicas that it had
             rows = seat.shares.rows if seat is not None and not lease else {}
-            shares = Shares(_epoch_of(lease) if lease else first_epoch(self._clock), rows)
+            shares = ShardTable(_lease_epoch(lease) if lease else first_epoch(self._clock), rows)
         own = shares.rows.get(self._identity)
         knows = taken.shares.epoch if own is not None and taken is not None and taken.since == own.since else 0
-        after = shares.renewed(self._identity, knows, self._silent(shares))
+        after = shares.renewed(self._identity, knows, self._find_expired_replicas(shares))
         self._put(lease, after, deadline)
         self._status = "has lost its share, as it could not renew the Lease in time"
-        return _Seat(after, after.rows[self._identity].since, asked_at + self._timing.renew)
+        return _Membership(after, after.rows[self._identity].since, asked_at + self._timing.renew)
 
     def _leave(self, deadline: Deadline) -> None:
+        """Remove this replica's row from the shard table in the Lease."""
         lease = self._read(deadline)
-        shares = _shares_of(lease)
+        shares = _read_shard_table(lease)
         if shares is not None and self._identity in shares.rows:
             self._put(lease, shares.without(self._identity), deadline)
 
-    def _silent(self, shares: Shares) -> set[str]:
-        """The replicas without a sign of life for a whole lease, by our own clock."""
+    def _find_expired_replicas(self, shares: ShardTable) -> set[str]:
+        """Return the replicas whose heartbeat has not changed for a whole lease duration, by this replica's clock."""
         now, beats = self._clock.monotonic(), {name: (row.since, row.beat) for name, row in shares.rows.items()}
         known = {name: seen for name, seen in self._beats.items() if seen[0] == beats.get(name)}
         self._beats = {name: known.get(name, (beat, now)) for name, beat in beats.items() if name != self._identity}
         return {name for name, (_, since) in self._beats.items() if now - since >= self._timing.lease}
 
     def _read(self, deadline: Deadline) -> dict[str, Any]:
-        """The Lease; empty when there is none."""
+        """Return the Lease, or an empty dict if it does not exist."""
         try:
             return self._kube.get(self._path, deadline=deadline)
         except NotFound:
             return {}
 
-    def _put(self, lease: dict[str, Any], shares: Shares, deadline: Deadline) -> None:
-        """Of two that try, the server takes one."""
+    def _put(self, lease: dict[str, Any], shares: ShardTable, deadline: Deadline) -> None:
+        """Write the shard table into the Lease, creating the Lease if necessary. A concurrent write raises
+        `Conflict`.
+        """
         spec = {**(lease.get("spec") or {}), **self._spec(shares.epoch)}
-        spec["holderIdentity"] = HOLDER + ", ".join(map(_short, shares.rows)) if shares.rows else ""
-        if shares.epoch != _epoch_of(lease):
+        spec["holderIdentity"] = HOLDER + ", ".join(map(_replica_name, shares.rows)) if shares.rows else ""
+        if shares.epoch != _lease_epoch(lease):
             spec["acquireTime"] = spec["renewTime"]
         metadata: dict[str, Any] = {**(lease.get("metadata") or self._metadata)}
         metadata["annotations"] = {**(metadata.get("annotations") or {}), ANNOTATION: str(shares)}
@@ -183,18 +190,19 @@ class SharingLeader(LeaseLeader):
             self._kube.create(self._collection, body, deadline=deadline)
 
 
-def _epoch_of(lease: Mapping[str, Any]) -> int:
+def _lease_epoch(lease: Mapping[str, Any]) -> int:
+    """Return a Lease's epoch, which is its `leaseTransitions`."""
     return int((lease.get("spec") or {}).get("leaseTransitions") or 0)
 
 
-def _shares_of(lease: Mapping[str, Any]) -> Shares | None:
-    """The table; None when the Lease is free, or held by a replica without `--shares`, beside an old table."""
+def _read_shard_table(lease: Mapping[str, Any]) -> ShardTable | None:
+    """Return the Lease's shard table, or None if the Lease is free or held by a single leader."""
     if not ((lease.get("spec") or {}).get("holderIdentity") or "").startswith(HOLDER):
         return None
     annotations = lease["metadata"].get("annotations") or {}
-    return Shares.read(_epoch_of(lease), annotations.get(ANNOTATION, ""))
+    return ShardTable.read(_lease_epoch(lease), annotations.get(ANNOTATION, ""))
 
 
-def _short(identity: str) -> str:
-    """The replica's name, without what tells it from an earlier process of that name."""
+def _replica_name(identity: str) -> str:
+    """Return the pod name in an identity, without the process id and start time."""
     return identity.rsplit("_", 2)[0]

@@ -10,23 +10,23 @@ from trimtab_controller.election.protocol import Leader
 from trimtab_controller.model.fence import ANY_EPOCH, Fence
 
 
-class Solo(Leader):
-    """It always leads, until it is stopped."""
+class SingleLeader(Leader):
+    """A leader without an election, which leads until it is stopped."""
 
     def __init__(self) -> None:
         self._stopped = False
 
     def start(self) -> None:
-        """Nothing to begin."""
+        """Do nothing, since there is no election."""
 
     def stop(self) -> None:
-        """Nothing is written from here on."""
+        """Give up leadership, so that nothing more is written."""
         self._stopped = True
 
     def fence(self) -> Fence | None:
-        """The right to act."""
+        """Return a fencing token without an epoch, or None once stopped."""
         return None if self._stopped else Fence(ANY_EPOCH, lambda: not self._stopped)
 
     def status(self) -> str:
-        """One line for logs and `status`."""
+        """Describe this replica's leadership in one line, for logs and `trimtab status`."""
         return "stopped" if self._stopped else "leads (no election)"

@@ -1,1 +1,1 @@
-"""Decision records: what was decided, from what, and what came of it."""
+"""The decision journal: what was decided, from which inputs, and with what outcome."""

@@ -1,4 +1,4 @@
-"""The journal on disk: one JSON object a line, files by day in parts of bounded size, the oldest parts dropped."""
+"""The journal's files: one JSON object per line, in daily parts of bounded size. The oldest parts are deleted."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from trimtab_controller.errors import ConfigError
 
 KEEP_DAYS = 14
 PART_BYTES = 8 * 2**20
-"""A file that has grown beyond this is followed by the next part of its day."""
+"""A part that has reached this size is followed by a new one."""
 KEEP_BYTES = 96 * 2**20
-"""All parts together, but for the one being written."""
+"""The total size of all parts, not counting the one being written."""
 
 
 class Journal:
@@ -36,7 +36,9 @@ class Journal:
         self._day = ""
 
     def write(self, at: float, record: dict[str, Any]) -> str | None:
-        """Append one record made at `at` (seconds since the epoch); a line of text when it could not be kept."""
+        """Append a record with the timestamp `at`. Return an error message if it could not be written, and otherwise
+        None.
+        """
         day = datetime.fromtimestamp(at, UTC).date().isoformat()
         line = json.dumps({"at": at, **record}, ensure_ascii=False, default=str).encode(errors="replace") + b"\n"
         try:
@@ -47,11 +49,12 @@ class Journal:
         return None
 
     def _append(self, day: str, line: bytes) -> None:
+        """Append a line to the day's current part, starting a new part when needed. A partial write is undone."""
         part, day_before = self._part, self._day
         if part is None or day != day_before:
             part = self._open(day)
         elif part.stat().st_size >= PART_BYTES:
-            part = self._folder / f"{day}.{_order(part)[1] + 1}.jsonl"
+            part = self._folder / f"{day}.{_part_sort_key(part)[1] + 1}.jsonl"
         with part.open("ab", buffering=0) as file:
             written = file.write(line)
             if written != len(line):
@@ -63,44 +66,44 @@ class Journal:
             self._drop_oldest()
 
     def _open(self, day: str) -> Path:
-        """Go on with the day's last part, on a line of its own."""
-        found = [part for part in parts(self._folder) if part.name.startswith(day)]
+        """Return the day's last part, ending any torn line in it, or the path of its first part."""
+        found = [part for part in list_parts(self._folder) if part.name.startswith(day)]
         part = found[-1] if found else self._folder / f"{day}.jsonl"
-        if found and not _ends_whole(part):
+        if found and not _ends_with_newline(part):
             with part.open("ab") as file:
                 file.write(b"\n")
         return part
 
     def _drop_oldest(self) -> None:
+        """Delete the oldest parts beyond the limits on days and total size, always keeping the newest."""
         days, size = set(), 0
-        for kept, part in enumerate(reversed(parts(self._folder))):
-            days.add(_order(part)[0])
+        for kept, part in enumerate(reversed(list_parts(self._folder))):
+            days.add(_part_sort_key(part)[0])
             size += part.stat().st_size
             if kept and (len(days) > KEEP_DAYS or size > KEEP_BYTES):
                 part.unlink(missing_ok=True)
 
 
-def parts(folder: Path) -> list[Path]:
-    """The journal's files, oldest first.
+def list_parts(folder: Path) -> list[Path]:
+    """Return the journal's files in a folder, oldest first.
 
     Raises:
         OSError: the folder cannot be read.
     """
-    return sorted((path for path in folder.iterdir() if _is_part(path.name)), key=_order)
+    return sorted((path for path in folder.iterdir() if _is_part(path.name)), key=_part_sort_key)
 
 
-def records(part: Path, saying: str = "") -> Iterator[dict[str, Any]]:
-    """The records of one file in the order in which they were written; torn lines are skipped.
+def read_records(part: Path, containing: str = "") -> Iterator[dict[str, Any]]:
+    """Yield the records of one journal file in order, skipping torn lines.
 
     Args:
-        part: the file.
-        saying: only of lines with this text in them, which spares parsing the others.
+        containing: only lines with this text are parsed.
 
     Raises:
         OSError: the file cannot be read.
     """
     with part.open("rb") as file:
-        needle = saying.encode()
+        needle = containing.encode()
         for line in file:
             if needle not in line:
                 continue
@@ -113,6 +116,7 @@ def records(part: Path, saying: str = "") -> Iterator[dict[str, Any]]:
 
 
 def _is_part(name: str) -> bool:
+    """Return whether a file name is that of a journal part: `DATE.jsonl` or `DATE.N.jsonl`."""
     day, _, rest = name.partition(".")
     number, _, end = rest.rpartition(".")
     try:
@@ -122,12 +126,14 @@ def _is_part(name: str) -> bool:
     return end == "jsonl" and (not number or number.isdigit())
 
 
-def _order(part: Path) -> tuple[str, int]:
+def _part_sort_key(part: Path) -> tuple[str, int]:
+    """Return a journal part's date and number, from its file name."""
     day, *number, _ = part.name.split(".")
     return day, int(number[0]) if number else 0
 
 
-def _ends_whole(part: Path) -> bool:
+def _ends_with_newline(part: Path) -> bool:
+    """Return whether a file is empty or ends with a line break."""
     with part.open("rb") as file:
         if not file.seek(0, os.SEEK_END):
             return True

@@ -1,4 +1,4 @@
-"""Finding records again."""
+"""Search the journal."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from trimtab_controller.errors import TrimtabError
-from trimtab_controller.journal.file import parts, records
+from trimtab_controller.journal.file import list_parts, read_records
 
 Record = dict[str, Any]
 
 
-def after(folder: Path, policy: str, at: float) -> list[Record]:
-    """The policy's records that were made after `at` (seconds since the epoch), oldest first.
+def records_after(folder: Path, policy: str, at: float) -> list[Record]:
+    """Return a policy's journal records after the timestamp `at`, oldest first.
 
     Raises:
         TrimtabError: the journal cannot be read.
@@ -22,8 +22,8 @@ def after(folder: Path, policy: str, at: float) -> list[Record]:
     return sorted((record for record in found if record["at"] > at), key=lambda record: float(record["at"]))
 
 
-def policies(folder: Path) -> set[str]:
-    """The policies that the journal speaks of.
+def recorded_policies(folder: Path) -> set[str]:
+    """Return the keys of all policies that have records in the journal.
 
     Raises:
         TrimtabError: the journal cannot be read.
@@ -31,8 +31,9 @@ def policies(folder: Path) -> set[str]:
     return {str(record.get("policy")) for record in _read(folder)}
 
 
-def _read(folder: Path, saying: str = "") -> list[Record]:
+def _read(folder: Path, containing: str = "") -> list[Record]:
+    """Return all records in the journal whose line contains the given text."""
     try:
-        return [record for part in parts(folder) for record in records(part, saying)]
+        return [record for part in list_parts(folder) for record in read_records(part, containing)]
     except OSError as error:
         raise TrimtabError(f"journal {folder}: {error.strerror}") from error

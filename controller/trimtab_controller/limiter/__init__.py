@@ -1,4 +1,4 @@
-"""The queue's limit between two ticks, each second: `redis` reads and writes, `decision` decides; `loop` runs both, and reports.
+"""The per-second limiter, which adjusts adaptive concurrency limits between ticks from the queue's own counters.
 
-The rule is that of the ticks, in `controller/trimtab_controller/decide/concurrency/algorithm.py`.
+It uses the same algorithm as the ticks, in `decide/concurrency/algorithm.py`.
 """

@@ -1,38 +1,48 @@
-"""The limit between two ticks, each second, from the queue's own counters: they are exact, and lack no instance. Pure."""
+"""Decide the concurrency limit every second from the queue's counters, which are exact and complete. Pure."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
 from trimtab.queue import Discontinuity, Inspection, Window, between
-from trimtab_controller.decide.concurrency.algorithm import LimitInputs, Period, default, follow, next_limit
+from trimtab_controller.decide.concurrency.algorithm import (
+    LimitInputs,
+    Period,
+    base_limit,
+    next_limit,
+    rescale_for_instances,
+)
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.state import ConcurrencyState
 from trimtab_controller.policy.base import Slo
 from trimtab_controller.policy.schema import LoadPolicy
 
-SHORTEST_SECONDS, SHORTEST_SLOS = 0.9, 2.0
-"""A period lasts so long, and so many times the SLO's response time: what is in flight must have followed the last move."""
-ENOUGH, LONGEST = 20, 5.0
-"""Completions that a quantile needs; with fewer, a period lasts up to so many times as long."""
+MIN_PERIOD_SECONDS = 0.9
+"""Just under one run of the limiter, so that jitter does not double a period."""
+MIN_PERIOD_SLO_FACTOR = 2.0
+"""A period also lasts this multiple of the SLO's latency, so that the last change has taken effect."""
+MIN_COMPLETIONS = 20
+"""The completions that a latency quantile needs."""
+MAX_PERIOD_FACTOR = 5.0
+"""With fewer completions, a period is extended up to this multiple of its minimum length."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitView:
-    """The limit that stands in Redis, None where there is none, and what its queue holds and has counted."""
+    """The limit in Redis, or None if there is none, and its queue's contents and counters."""
 
     limit: int | None
     queue: Inspection
 
     @property
     def counted(self) -> bool:
-        """Whether the queue has ever started anything."""
+        """Return whether the queue has ever started a request."""
         return self.queue.counters.at > 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class LimitMove:
-    """One move of a limit between two ticks; refused when another limit than `before` stands by then."""
+    """A change of a limit between ticks. It is refused if the limit is no longer `before` by then."""
 
     policy: str
     queue: str
@@ -43,22 +53,22 @@ class LimitMove:
 
 @dataclass(frozen=True, slots=True)
 class LimitState:
-    """What is remembered of a policy from second to second. `start`: the queue when the running period began."""
+    """A policy's state between runs of the limiter. `start` is the queue at the start of the current period."""
 
     rule: ConcurrencyState = field(default_factory=ConcurrencyState)
     start: Inspection | None = None
 
 
-def next_second(
+def next_limit_move(
     policy: LoadPolicy, view: LimitView, inputs: LimitInputs | None, state: LimitState, at: float
 ) -> tuple[LimitMove | None, LimitState]:
-    """The move to make now, None for none, and what to remember.
+    """Return the change of the concurrency limit to make now, if any, and the limiter's next state.
 
-    A tick sets the first limit and says how many instances there are; until then, and while the queue has counted nothing, nothing moves.
+    Nothing changes until a tick has set a first limit and the queue has counted a request.
 
     Args:
-        inputs: as the last tick saw them; None before the first.
-        at: seconds on any clock that only goes forward.
+        inputs: from the last tick; None before the first one.
+        at: seconds on any monotonic clock.
     """
     rules, limit, rule_state = policy.spec.concurrency, view.limit, state.rule
     if limit == 0:  # the queue stands until a tick sees a ready server: nothing is learned from that
@@ -66,16 +76,18 @@ def next_second(
     ready = (None if inputs is None else inputs.ready) or rule_state.ready
     if rules is None or limit is None or not view.counted or ready is None:
         return None, LimitState()
-    after = follow(rules, rule_state, limit, ready)
+    after = rescale_for_instances(rules, rule_state, limit, ready)
     why = Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
     if after == limit:
         window = None if state.start is None or rule_state.limit != limit else between(state.start, view.queue)
         if window is None or isinstance(window, Discontinuity) or rule_state.since is None:
             # A limit that a process before this one has raised is no longer far too low.
-            climbing = rule_state.climbing and (rule_state.limit is not None or limit <= default(rules, ready))
+            climbing = rule_state.climbing and (rule_state.limit is not None or limit <= base_limit(rules, ready))
             rule_state = replace(rule_state, limit=limit, ready=ready, since=at, climbing=climbing)
             return None, LimitState(rule_state, view.queue)
-        period = _period(window, at - rule_state.since, policy.spec.slo, "" if inputs is None else inputs.no_growth)
+        period = _completed_period(
+            window, at - rule_state.since, policy.spec.slo, "" if inputs is None else inputs.no_growth
+        )
         if period is None:
             return None, state
         after, why, rule_state = next_limit(rules, policy.spec.slo, rule_state, limit, ready=ready, period=period)
@@ -83,10 +95,10 @@ def next_second(
     return move, LimitState(replace(rule_state, limit=after, ready=ready, since=at), view.queue)
 
 
-def _period(window: Window, waited: float, slo: Slo, no_growth: str) -> Period | None:
-    """What the rule is told of it; None while that is too little to go by."""
-    shortest = max(SHORTEST_SECONDS, SHORTEST_SLOS * slo.latency)
-    if waited < shortest or (window.completions < ENOUGH and waited < LONGEST * shortest):
+def _completed_period(window: Window, waited: float, slo: Slo, no_growth: str) -> Period | None:
+    """Summarize the queue's counters since the last change, or return None while the period is too short to judge."""
+    shortest = max(MIN_PERIOD_SECONDS, MIN_PERIOD_SLO_FACTOR * slo.latency)
+    if waited < shortest or (window.completions < MIN_COMPLETIONS and waited < MAX_PERIOD_FACTOR * shortest):
         return None
     in_flight = window.mean_slots
     if window.mean_in_flight > 0.0:

@@ -1,7 +1,7 @@
-"""Moves adaptive limits between two ticks, each second, from the queues' own counters. Beside controller/trimtab_controller/loop.py.
+"""The loop that adjusts adaptive limits every second, beside the ticks.
 
-A limit has one owner at a time: this loop where our queue has counted something, else the tick. Without a move here a limit stays as it
-is, and each tick keeps it alive.
+A limit has one owner at a time: this loop once the queue has counters, and otherwise the tick. Each tick also renews
+the limit's expiry.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.decide.concurrency.algorithm import LimitInputs
 from trimtab_controller.decide.concurrency.controller import limit_inputs, may_be_set_each_second
-from trimtab_controller.decide.view import view_of
+from trimtab_controller.decide.view import build_view
 from trimtab_controller.errors import LostLease
-from trimtab_controller.limiter.decision import LimitMove, LimitState, LimitView, next_second
-from trimtab_controller.limiter.ready_watch import ReadyWatch, may_stand_still
+from trimtab_controller.limiter.decision import LimitMove, LimitState, LimitView, next_limit_move
+from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.model.fence import Fence
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.problem import Problem
@@ -31,23 +31,23 @@ from trimtab_controller.report.problem_log import ProblemLog
 
 LOOP = "limit, each second"
 
-MOST_IDLE = 200
-"""Of the queues without requests, so many are read each second, in turn: to read thousands would cost more than the ticks."""
+MAX_IDLE_READS = 200
+"""Idle queues are read in turn, this many per second, because reading thousands would cost more than the ticks."""
 
 
 @dataclass(slots=True)
 class LimitLoop:
-    """Holds each policy's state, and what the last tick knew of its fleet.
+    """The per-second limiter, with each policy's state and inputs from the last tick.
 
     Args:
-        read: limits and counters by policy key; an outage is a value, not an exception.
-        seen: what each queue had started when it was read last, and whether it had no requests since the time before.
+        read: returns limits and counters by policy key. An outage is a value, not an exception.
+        seen: each queue's start count at its last read, and whether it was idle then.
     """
 
     read: Callable[[Sequence[LoadPolicy]], Mapping[str, Reading[LimitView]]]
     write: Callable[[LimitMove, Fence], Outcome]
     fence: Callable[[], Fence | None]
-    explain: Callable[[SecondReport], None]
+    explain: Callable[[LimiterReport], None]
     clock: Clock
     watch: ReadyWatch | None = None
     states: dict[str, LimitState] = field(default_factory=dict)
@@ -55,36 +55,38 @@ class LimitLoop:
     seen: dict[str, tuple[int, bool]] = field(default_factory=dict)
     _policies: tuple[LoadPolicy, ...] = ()
     _limited: Mapping[str, LoadPolicy] = field(default_factory=dict)
-    """Those of them that set a limit, by key."""
+    """The policies that enforce a limit, by key."""
 
     def on_snapshot(self, policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
-        """Takes from each tick what the counters cannot tell; called in the tick's thread."""
+        """Take the ready instances and other limit inputs from a tick's snapshot. It runs in the tick's thread."""
         if self.watch is not None:
             self.watch.on_snapshot(policies, snapshot)
         for policy in policies:
             if may_be_set_each_second(policy):
-                with contextlib.suppress(Exception):  # the tick meets the same bug, and tells it; the others go on
+                with contextlib.suppress(Exception):  # the tick hits the same bug, and reports it
                     self.inputs[policy.key] = limit_inputs(
-                        view_of(policy, snapshot.services[policy.key], PolicyState())
+                        build_view(policy, snapshot.services[policy.key], PolicyState())
                     )
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self.inputs)
         if self.watch is not None:
             self.watch.forget(kept)
 
-    def turn(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> SecondReport:
-        """One turn: read, decide, write, explain; then see whether a tick is needed now."""
+    def turn(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> LimiterReport:
+        """Run the limiter once: read the queues, adjust their limits, report, and request a tick if readiness has
+        changed.
+        """
         fence = self.fence()
-        mine = self._to_read(policies, fence)
+        mine = self._policies_to_read(policies, fence)
         if not mine or fence is None:
-            return SecondReport()
+            return LimiterReport()
         moves: list[tuple[LimitMove, Outcome]] = []
         problems: dict[str, None] = {}
         bugs: list[Exception] = []
         views = self.read(mine)
-        self._look(views)
+        self._track_idle_queues(views)
         for policy in filter(may_be_set_each_second, mine):
             key, view = policy.key, views[policy.key]
             state = self.states.setdefault(key, LimitState())
@@ -92,7 +94,7 @@ class LimitLoop:
                 problems[view.reason if isinstance(view, Unknown) else "not asked"] = None
                 continue
             try:
-                move, self.states[key] = next_second(
+                move, self.states[key] = next_limit_move(
                     policy, view.value, self.inputs.get(key), state, self.clock.monotonic()
                 )
                 if move is not None and not deadline.expired():
@@ -103,25 +105,27 @@ class LimitLoop:
                     break
             except Exception as bug:  # noqa: BLE001 - a bug in one policy's decision must not stop the others
                 bugs.append(bug)
-        report = SecondReport(tuple(moves), tuple(problems), tuple(bugs))
+        report = LimiterReport(tuple(moves), tuple(problems), tuple(bugs))
         self.explain(report)
         if self.watch is not None:
             self.watch.turn(mine, views, deadline)
         return report
 
-    def _to_read(self, policies: Sequence[LoadPolicy], fence: Fence | None) -> list[LoadPolicy]:
-        """Whose queues have their turn now. What is remembered of policies that this replica does not lead is dropped."""
+    def _policies_to_read(self, policies: Sequence[LoadPolicy], fence: Fence | None) -> list[LoadPolicy]:
+        """Return the policies whose queues are read in this run, and drop the state of those that this replica does
+        not lead.
+        """
         if tuple(policies) != self._policies:
-            self._policies, self._limited = tuple(policies), {p.key: p for p in policies if may_stand_still(p)}
+            self._policies, self._limited = tuple(policies), {p.key: p for p in policies if enforces_limit(p)}
         led = {key: policy for key, policy in self._limited.items() if fence and fence.covers(key)}
         for remembered in (self.states, self.seen):
             for key in remembered.keys() - led.keys():
                 del remembered[key]
-        later = frozenset([key for key, (_, idle) in self.seen.items() if idle][MOST_IDLE:])
+        later = frozenset([key for key, (_, idle) in self.seen.items() if idle][MAX_IDLE_READS:])
         return [policy for key, policy in led.items() if key not in later]
 
-    def _look(self, views: Mapping[str, Reading[LimitView]]) -> None:
-        """Remember which queues are idle; those that were read last stand at the end."""
+    def _track_idle_queues(self, views: Mapping[str, Reading[LimitView]]) -> None:
+        """Record which queues are idle, moving those just read to the end of the rotation."""
         for key, view in views.items():
             started, _ = self.seen.pop(key, (-1, False))
             if isinstance(view, Known):
@@ -131,8 +135,8 @@ class LimitLoop:
 
 
 @dataclass(frozen=True, slots=True)
-class SecondReport:
-    """What one turn did: each move with what came of it, what could not be read, and bugs."""
+class LimiterReport:
+    """The result of one run of the limiter: each change with its outcome, read problems and bugs."""
 
     moves: tuple[tuple[LimitMove, Outcome], ...] = ()
     problems: tuple[str, ...] = ()
@@ -140,8 +144,8 @@ class SecondReport:
 
 
 @dataclass(slots=True)
-class LimitExplainer:
-    """Each move is a debug line and a count: the next tick's decision tells of them all."""
+class LimitReporter:
+    """Logs each change of a limit at debug level, and counts it. The next tick's decision summarizes them."""
 
     log: FilteringBoundLogger
     metrics: Metrics
@@ -151,8 +155,8 @@ class LimitExplainer:
     def __post_init__(self) -> None:
         self.problems = ProblemLog(self.log)
 
-    def __call__(self, report: SecondReport) -> None:
-        """Tell of one turn."""
+    def __call__(self, report: LimiterReport) -> None:
+        """Log and count one run of the limiter."""
         for move, outcome in report.moves:
             self.metrics.acted((outcome,))
             if outcome.result is Result.DONE:

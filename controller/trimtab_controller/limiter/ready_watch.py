@@ -1,8 +1,7 @@
-"""Between two ticks: starts a tick at once when no server of a service is ready any more, when one is ready again, or when requests wait for a
-service that sleeps.
+"""Trigger an immediate tick when a service loses its last ready server, regains one, or has callers waiting at zero.
 
-That tick publishes ranking and limit together, so that no request starts before its server is known. Kubernetes is asked only where it
-matters now.
+That tick publishes the ranking and the limit together, so that no request starts before its server is known. Kubernetes
+is queried only for the services where this matters.
 """
 
 from __future__ import annotations
@@ -18,24 +17,24 @@ from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 
 
-def may_stand_still(policy: LoadPolicy) -> bool:
-    """Whether the policy sets a limit, which is 0 while no server is ready."""
+def enforces_limit(policy: LoadPolicy) -> bool:
+    """Return whether the policy enforces a concurrency limit, which is 0 while no server is ready."""
     return policy.spec.concurrency is not None and policy.spec.mode is Mode.ENFORCE
 
 
 @dataclass(slots=True)
 class ReadyWatch:
-    """Remembers what the last tick was told, and what the queues had counted a second ago.
+    """Compares the queues and the ready servers with what the last tick saw.
 
     Args:
-        ready: how many servers are ready now, by policy; None where Kubernetes does not say.
-        hurry: makes a tick of these policies now.
-        waits: for which of these policies requests wait now; those that are not known are left out.
-        memories: what the ticks remember, by policy.
+        ready: returns the ready servers by policy; None where Kubernetes does not say.
+        run_now: triggers an immediate tick of these policies.
+        waits: returns which of these policies have waiting requests.
+        memories: the ticks' state by policy.
     """
 
     ready: Callable[[Sequence[LoadPolicy], Deadline], Mapping[str, int | None]]
-    hurry: Callable[[Collection[str]], None]
+    run_now: Callable[[Collection[str]], None]
     waits: Callable[[Sequence[LoadPolicy]], Collection[str]] = lambda _: ()
     memories: Mapping[str, PolicyState] = field(default_factory=dict)
     told: dict[str, tuple[bool, int | None]] = field(default_factory=dict)
@@ -43,21 +42,26 @@ class ReadyWatch:
     counts: dict[str, Counters] = field(default_factory=dict)
 
     def on_snapshot(self, policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
-        """Takes from each tick what it was told; called in the tick's thread."""
+        """Remember from a tick whether requests waited and how many servers were ready. It runs in the tick's
+        thread.
+        """
         for policy in policies:
             service = snapshot.services[policy.key]
-            self.told[policy.key] = _waited(service), service.ready_pods
+            self.told[policy.key] = _has_waiting_requests(service), service.ready_pods
 
     def forget(self, kept: Collection[str]) -> None:
-        """Drop what is remembered of other policies."""
+        """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self.told, self.counts)
 
     def turn(self, policies: Sequence[LoadPolicy], views: Mapping[str, Reading[LimitView]], deadline: Deadline) -> None:
-        """Where attempts fail and none succeeds, or requests wait at a queue that stands still: have the servers gone, or come back?"""
+        """Trigger a tick for each service whose last server has gone or whose first one is back.
+
+        Only services with failing attempts, or with requests at a stopped queue, are checked.
+        """
         stands: dict[str, bool] = {}
         for policy in policies:
             view = views[policy.key]
-            if isinstance(view, Known) and self._matters(policy, view.value):
+            if isinstance(view, Known) and self._needs_readiness_check(policy, view.value):
                 stands[policy.key] = view.value.limit == 0
         if not stands or deadline.expired():
             return
@@ -66,20 +70,23 @@ class ReadyWatch:
         news = {key for key, count in ready.items() if count and stands[key]}
         news |= {key for key, count in ready.items() if count == 0 and not stands[key]} - known_empty
         if news:
-            self.hurry(news)
+            self.run_now(news)
 
     def wake(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> None:
-        """Where a service sleeps: do requests wait for it, and is its first server ready?"""
-        closed = [policy for policy in policies if policy.spec.sleeps and self._closed(policy.key)]
+        """Trigger a tick for each sleeping service that now has a waiting caller, or whose first server has become
+        ready.
+        """
+        closed = [policy for policy in policies if policy.spec.sleeps and self._has_no_server(policy.key)]
         waits = self.waits(closed) if closed else ()
         news = {key for key in waits if not self.told[key][0]}
         coming = [policy for policy in closed if policy.key in waits and self.told[policy.key] == (True, 0)]
         if coming and not deadline.expired():
             news |= {key for key, count in self.ready(coming, deadline).items() if count}
         if news:
-            self.hurry(news)
+            self.run_now(news)
 
-    def _matters(self, policy: LoadPolicy, view: LimitView) -> bool:
+    def _needs_readiness_check(self, policy: LoadPolicy, view: LimitView) -> bool:
+        """Return whether requests wait at a stopped queue, or all attempts have failed since the last call."""
         now = view.queue.counters
         before, self.counts[policy.key] = self.counts.get(policy.key, now), now
         if view.limit == 0:  # what waits in a queue of others is not counted here
@@ -87,14 +94,15 @@ class ReadyWatch:
             return view.queue.waiting > 0 or others
         return now.failures > before.failures and now.completions == before.completions
 
-    def _closed(self, key: str) -> bool:
-        """Whether clients have no server: none is ready, or they have been told to wait."""
+    def _has_no_server(self, key: str) -> bool:
+        """Return whether a service's clients have no server: none is ready, or they were told to wait."""
         if key not in self.told:
             return False
         idle = self.memories[key].replicas.idle if key in self.memories else None
-        return self.told[key][1] == 0 or (idle is not None and idle.told > 0)
+        return self.told[key][1] == 0 or (idle is not None and idle.announced_ticks > 0)
 
 
-def _waited(service: ServiceSnapshot) -> bool:
+def _has_waiting_requests(service: ServiceSnapshot) -> bool:
+    """Return whether a caller waits for a server, or a request waits in the queue."""
     callers, queue = known(service.callers), known(service.queue)
     return (callers is not None and callers.wait) or (queue is not None and queue.depth > 0)

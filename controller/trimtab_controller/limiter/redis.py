@@ -1,4 +1,4 @@
-"""What the loop of each second reads in Redis, for all policies in one round trip, and the limit that it writes: fenced, and in one step."""
+"""The limiter's Redis access: it reads all queues in one round trip, and writes a limit atomically with fencing."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from trimtab_controller.observe.redis import TEXT_MAX_BYTES, parse_integer
 from trimtab_controller.policy.schema import LoadPolicy
 
 LIMIT = "limit"
-LONGEST_REASON = 200
+MAX_REASON_LENGTH = 200
 SCRIPT = files(__package__).joinpath("limit.lua").read_text(encoding="utf-8")
 POKE = files("trimtab.lua").joinpath("poke.lua").read_text(encoding="utf-8")
 
 
 def read_counters(client: redis.Redis, policies: Sequence[LoadPolicy]) -> dict[str, Reading[LimitView]]:
-    """The limits that stand, and what their queues hold and have counted, by policy key. Never raises for an outage."""
+    """Read each policy's current limit and queue counters from Redis. An outage gives `Unknown`, not an exception."""
     pipeline: Any = client.pipeline(transaction=False)
     for policy in policies:
         queue = policy.spec.concurrency.queue if policy.spec.concurrency else ""
@@ -37,10 +37,11 @@ def read_counters(client: redis.Redis, policies: Sequence[LoadPolicy]) -> dict[s
             replies = iter(pipeline.execute(raise_on_error=False))
     except DependencyError as error:
         return {policy.key: Unknown(str(error)) for policy in policies}
-    return {policy.key: _view(next(replies), next(replies)) for policy in policies}
+    return {policy.key: _parse_view(next(replies), next(replies)) for policy in policies}
 
 
-def _view(limit: Any, queue: Any) -> Reading[LimitView]:
+def _parse_view(limit: Any, queue: Any) -> Reading[LimitView]:
+    """Parse one policy's limit and queue replies, turning any error into `Unknown`."""
     for reply in (limit, queue):
         if isinstance(reply, Exception):
             return Unknown(str(translate_redis_error(reply)))
@@ -51,14 +52,15 @@ def _view(limit: Any, queue: Any) -> Reading[LimitView]:
 
 
 class LimitWriter:
-    """Holds the scripts of one client, which gives bytes."""
+    """Writes limits through a Redis client that returns bytes."""
 
     def __init__(self, client: redis.Redis) -> None:
         self._script = client.register_script(SCRIPT)
         self._poke = client.register_script(POKE)
 
     def write(self, move: LimitMove, fence: Fence) -> Outcome:
-        """Make one move; what came of it.
+        """Change one limit in Redis if it still has its old value, wake idle workers after a raise, and return the
+        outcome.
 
         Raises:
             LostLease: this replica may not act, or Redis has seen a newer epoch.
@@ -67,7 +69,7 @@ class LimitWriter:
             raise LostLease(f"{move.policy}: this replica does not lead")
         keys = Keys(move.policy)
         queue = keys.queue(move.queue)
-        arguments: list[Any] = [fence.epoch, move.before, move.after, move.why[:LONGEST_REASON]]
+        arguments: list[Any] = [fence.epoch, move.before, move.after, move.why[:MAX_REASON_LENGTH]]
         try:
             with redis_errors():
                 reply: Any = self._script(keys=[keys.limit, keys.fence], args=arguments)

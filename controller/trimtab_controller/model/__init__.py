@@ -1,1 +1,1 @@
-"""The values that flow between the rooms. Standard library only: no client, no clock, no I/O."""
+"""The plain values that the controller's packages exchange. No clients, clocks or I/O."""

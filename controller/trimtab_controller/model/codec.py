@@ -83,6 +83,7 @@ def _codec(hint: Any) -> _Codec:
 
 
 def _derive(hint: Any) -> _Codec:
+    """Build the JSON codec for a type hint by its kind, or raise `TypeError` if it has no JSON form."""
     origin = get_origin(hint)
     arguments = get_args(hint)
     if hint in (str, int, float, bool, Any):
@@ -101,15 +102,18 @@ def _derive(hint: Any) -> _Codec:
 
 
 def _identity(value: Any) -> Any:
+    """Return the value unchanged."""
     return value
 
 
 def _collection_codec(container: Any, item: _Codec) -> _Codec:
+    """Build a codec between a tuple or frozenset and a JSON list. A set is written in sorted order."""
     order = sorted if container is frozenset else list
     return _Codec(lambda items: order(map(item.encode, items)), lambda data: container(map(item.decode, data)))
 
 
 def _mapping_codec(key_type: Any, item: _Codec) -> _Codec:
+    """Build a codec between a mapping with text or enum keys and a JSON object. Unknown enum keys are skipped."""
     if key_type is not str and not (issubclass(key_type, Enum) and issubclass(key_type, str)):
         raise TypeError(f"JSON keys must be text, not {key_type}")
     key = _codec(key_type)
@@ -123,6 +127,7 @@ def _mapping_codec(key_type: Any, item: _Codec) -> _Codec:
 
 
 def _dataclass_codec(kind: Any) -> _Codec:
+    """Build a codec between a dataclass and a JSON object, omitting most fields that are at their default."""
     hints = get_type_hints(kind)
     columns = []
     for field in fields(kind):
@@ -145,10 +150,12 @@ def _dataclass_codec(kind: Any) -> _Codec:
 
 
 def _default(field: Field[Any]) -> Any:
+    """Return a dataclass field's default value, or `MISSING` if it has none."""
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
 def _union_codec(members: tuple[Any, ...]) -> _Codec:
+    """Build the codec for a union type: a reading, a sample, or an optional value."""
     if NotAsked in members:
         (known,) = (member for member in members if get_origin(member) is Known)
         return _reading_codec(_codec(get_args(known)[0]))
@@ -165,6 +172,7 @@ def _union_codec(members: tuple[Any, ...]) -> _Codec:
 
 
 def _tagged_codec(members: tuple[Any, ...]) -> _Codec:
+    """Build a codec for a union of dataclasses, which names the member in the JSON field `is`."""
     tags = {member: member.__name__.lower() for member in members}
     codecs = {tag: _codec(member) for member, tag in tags.items()}
 
@@ -176,6 +184,8 @@ def _tagged_codec(members: tuple[Any, ...]) -> _Codec:
 
 
 def _reading_codec(answer: _Codec) -> _Codec:
+    """Build a codec for a reading: its value, `absent`, `unknown` with a reason, or null if it was not requested."""
+
     def encode(reading: Any) -> Any:
         if isinstance(reading, Known):
             return {"absent": True} if reading.value is None else answer.encode(reading.value)
@@ -196,16 +206,19 @@ def _reading_codec(answer: _Codec) -> _Codec:
 
 
 def _flatten_hpa(data: Json) -> Json:
+    """Convert an encoded HPA to the journal's layout, with its spec at the top level and `target` as `Kind/name`."""
     spec = data.pop("spec")
     return {"target": f"{spec.pop('target_kind')}/{spec.pop('target_name')}", **spec, **data}
 
 
 def _nest_hpa(data: Json) -> Json:
+    """Convert an HPA from the journal's flat layout back to the one with a nested `spec`."""
     kind, _, name = data["target"].partition("/")
     return {**data, "spec": {**data, "target_kind": kind, "target_name": name}}
 
 
 def _complete_due_work(data: Json) -> Json:
+    """Add the defaults of the other deferred-work fields to an encoded queue that has one of them."""
     if not data.keys() & set(_DUE_WORK):
         return data
     return {

@@ -1,4 +1,4 @@
-"""What lets a replica act: a number that older leaders cannot have, and a question to ask before each write."""
+"""The fencing token that lets a controller replica write."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 ANY_EPOCH = 0
-"""The epoch of a replica without election: Redis goes on with the epoch that it has stored."""
+"""The epoch of a replica without leader election. Redis then keeps the epoch that it has stored."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fence:
-    """The right to act, as it was when asked for.
+    """A replica's permission to write.
 
     Args:
-        epoch: grows with each change of leader; Redis refuses an older one.
-        valid: whether this replica still leads, asked before each write; reads a clock, no network.
-        covers: whether the right holds for a policy: another replica may act on some.
+        epoch: grows with each change of leader. Redis rejects an older one.
+        valid: returns whether this replica still leads. It reads only a clock, and is called before each write.
+        covers: returns whether a policy is in this replica's shard.
     """
 
     epoch: int

@@ -1,4 +1,4 @@
-"""What a service's Prometheus remembers: one column of figures for each thing that was asked, one figure a minute."""
+"""A service's history from Prometheus: one column for each metric, with one value per minute."""
 
 from __future__ import annotations
 
@@ -11,38 +11,38 @@ MINUTE = 60
 
 
 class Column(StrEnum):
-    """Sums over the service's instances, unless it says otherwise. Base units."""
+    """The metrics of a history, in base units. They are sums over the instances unless stated otherwise."""
 
     ASKED = "asked"
-    """Replicas of the workload, with those that still start, as kube-state-metrics has them."""
+    """The workload's requested replicas, including those still starting, from kube-state-metrics."""
     RUNNING = "running"
     """Instances that were scraped, or that Prometheus tried to scrape."""
     SERVING = "serving"
-    """Those that answered."""
+    """Instances whose scrape succeeded."""
     LAST_ROUND = "lastRound"
-    """Instances of the last scrape interval alone: without one that has just gone, but also without one whose scrape was late."""
+    """Instances scraped within the last scrape interval. It drops a removed one at once, but also one scraped late."""
     RATE = "rate"
     """Requests finished per second."""
     FAILED = "failed"
-    """Those of them that failed."""
+    """Failed requests per second."""
     WAITING = "waiting"
     """Requests that waited inside the servers."""
     IN_FLIGHT = "inFlight"
     """Requests inside the servers."""
     PROMPT = "promptTokens"
-    """Tokens read per second."""
+    """Input tokens per second."""
     ANSWER = "answerTokens"
-    """Tokens written per second."""
+    """Output tokens per second."""
     TTFT = "ttft"
     """Time to the first token at the SLO's quantile, of all requests together."""
     ITL = "itl"
-    """Time between two tokens, at the quantile of all tokens: what a policy is steered by."""
+    """Inter-token latency at the SLO's quantile of all tokens, which is what a policy acts on."""
     PACE = "pace"
-    """Time between two tokens, of a request: at the quantile of the requests where the server tells it, else the mean."""
+    """Time per output token of a request, at the SLO's quantile if the server exports that, or else the mean."""
     ITL_MEAN = "itlMean"
     """Mean time between two tokens."""
     QUANTILE = "latencyQuantile"
-    """Response time, likewise."""
+    """Response time at the SLO's quantile."""
     MEAN = "latency"
     """Mean response time."""
     GPUS = "gpus"
@@ -50,7 +50,7 @@ class Column(StrEnum):
     CPU = "cpu"
     """Mean of the instances, as a ratio of the limit (else of the request)."""
     CPU_USED = "cpuUsed"
-    """Of all instances, as a ratio of what their pods request: what an HPA goes by."""
+    """CPU usage of all instances relative to their pods' requests, which is what an HPA acts on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,31 +68,31 @@ class MetricHistory:
 
     @property
     def minutes(self) -> int:
-        """How many there are."""
+        """Return the length of the history in minutes."""
         return max(map(len, self.columns.values()), default=0)
 
     @property
     def ends(self) -> int:
-        """The end of its last minute."""
+        """Return the end of the last minute, in seconds since the epoch."""
         return self.begins + MINUTE * (self.minutes - 1)
 
     def column(self, column: Column) -> Sequence[float]:
-        """The figures; all NaN when it was not asked for."""
+        """Return one column's values, or all NaN if it was not queried."""
         return self.columns.get(column) or [nan] * self.minutes
 
     def known(self, column: Column) -> bool:
-        """Whether it has any figure."""
+        """Return whether a column has at least one value that is not NaN."""
         return any(value == value for value in self.columns.get(column, ()))  # noqa: PLR0124 - NaN is not itself
 
     def between(self, since: float, until: float) -> MetricHistory:
-        """The part of it whose minutes end in this time."""
+        """Return the part of the history whose minutes end between `since` and `until`."""
         first = max(0, -int((self.begins - since) // MINUTE))
         last = max(first, int((until - self.begins) // MINUTE) + 1)
         columns = {column: values[first:last] for column, values in self.columns.items()}
         return MetricHistory(self.policy, self.begins + MINUTE * first, columns)
 
     def trimmed(self) -> MetricHistory:
-        """Without the time before the first request figure, and after the last."""
+        """Return the history without the leading and trailing minutes that have no request rate."""
         known = [n for n, value in enumerate(self.column(Column.RATE)) if value == value]  # noqa: PLR0124
         if not known:
             return MetricHistory(self.policy, self.begins)

@@ -1,4 +1,4 @@
-"""What came of one plan's effects."""
+"""The outcome of applying one part of a plan."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from enum import StrEnum
 
 
 class Result(StrEnum):
-    """How one effect ended."""
+    """How one write ended."""
 
     DONE = "done"
     UNCHANGED = "unchanged"
     REFUSED = "refused"
-    """We changed our mind, or it is not ours to write: no fault, and not an error line."""
+    """It was deliberately not made, which is not an error."""
     FAILED = "failed"
     REPLACED = "replaced"
-    """Besides DONE: what stood there was written by something that has no business there."""
+    """Accompanies DONE if the write replaced a value that something else had written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One effect of one policy: `actuator` is publish, output, hpa or event."""
+    """The result of one write for one policy. `actuator` is publish, output, hpa, restore or event."""
 
     policy: str
     actuator: str

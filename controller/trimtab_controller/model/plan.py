@@ -1,4 +1,4 @@
-"""What will change, from what, to what, and why. `plan`, `--dry-run`, the journal and Events print this object."""
+"""A plan: what will change, and why. `trimtab plan`, the journal and Events all print it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import field as field_
 from enum import StrEnum
 from typing import Any, Protocol
 
-from trimtab_controller.model.reason import Code, Reason, plain
+from trimtab_controller.model.reason import Code, Reason, to_json_types
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaSpec
 
@@ -16,14 +16,14 @@ _NO_REASON = Code.NotReady()
 
 
 class Actuator(StrEnum):
-    """What carries out a part of a plan, as in `Outcome.actuator`."""
+    """The component that applies a part of a plan."""
 
     PUBLISH = "publish"
     HPA = "hpa"
 
 
 class EndpointState(StrEnum):
-    """What clients are told of an endpoint."""
+    """An endpoint's state in the ranking."""
 
     SERVING = "serving"
     WARMING = "warming"
@@ -33,7 +33,7 @@ class EndpointState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RankedEndpoint:
-    """One row of the ranking. Seconds and ratios; None where nothing is known. Weights of one ranking sum to 1."""
+    """One row of the ranking, in seconds and ratios, with None for unknown values. A ranking's weights sum to 1."""
 
     endpoint: str
     instance: str
@@ -49,10 +49,10 @@ class RankedEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class Overload:
-    """Demand lasts and every actuator is at its end.
+    """Sustained demand that no actuator can relieve any further.
 
     Args:
-        retry_after_seconds: how long what waits now takes to be served; None when not known.
+        retry_after_seconds: how long the waiting requests will take to be served, if known.
     """
 
     reason: Reason
@@ -61,13 +61,14 @@ class Overload:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """One atomic publish to Redis: ranking, weights and limit change together or not at all.
+    """One atomic update of a policy's ranking, weights and limit in Redis.
 
-    `limit` None means that the policy has no `concurrency` section, or that nothing is known to set it from.
-    `endpoints` None means that the policy has no `routing` section, or that the last ranking must stand.
-    `limit_carried`: the limit that stands is told to readers of the ranking and lives on, and is not written. A 0 does not even live on.
-    `default_limit` is what the queue named `queue` goes back to when the limit has expired.
-    `overload` is told to producers; None when something can still be done.
+    Args:
+        endpoints: None if the policy has no `routing`, or the published ranking must stay.
+        limit: None if the policy has no `concurrency`, or the limit cannot be determined.
+        limit_carried: the current limit is only renewed, not written. A limit of 0 is left to expire.
+        default_limit: what the queue named `queue` falls back to when the limit expires.
+        overload: tells producers to back off.
     """
 
     endpoints: tuple[RankedEndpoint, ...] | None
@@ -79,10 +80,10 @@ class Publish:
     queue: str | None = None
     overload: Overload | None = None
     asleep: bool = False
-    """Whether clients are told that a server comes for who waits; the ranking is empty then."""
+    """Whether clients should wait for a server to start. The ranking is then empty."""
     wake_seconds: float | None = None
     utilisation: float | None = None
-    """How full the instances are on average; None when they do not tell."""
+    """The instances' mean utilisation, if they report it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +119,11 @@ class BoundsGuard:
 
 @dataclass(frozen=True, slots=True)
 class ScaleWrite:
-    """One write of a workload's replicas: to sleep, or to wake. The mark on its HPA goes with it.
+    """One write of a workload's replica count, to zero or back, together with the sleep annotations on its HPA.
 
     Args:
-        hpa: the name of the HPA that scales it.
-        before: what was seen; where it is the same as `after`, only the mark is out of date.
+        hpa: the name of the workload's HPA.
+        before: the observed count. If it equals `after`, only the annotations are corrected.
         record: the sleep that this write begins or ends; None to take it from the HPA.
         is_undone: whether someone reverted the sleep at once, which deserves a warning.
     """
@@ -138,38 +139,38 @@ class ScaleWrite:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One number that changes: `limit: 40 -> 28, p95 0.9 s is over the SLO 0.5 s`. Values are None when there is none."""
+    """One value that changes, with its reason. None stands for no value."""
 
     field: str
     before: float | str | None
     after: float | str | None
     reason: Reason
     asked: int | None = field_(default=None, compare=False)
-    """What the rules asked for, before bounds and rails; None for what is not a whole number."""
+    """The value that was proposed before the guards; None unless it is an integer."""
     actuator: Actuator = field_(default=Actuator.PUBLISH, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """One actuator that stays where it is though something asked it to move, and why."""
+    """A value that stays although a change was proposed, with the reason."""
 
     field: str
     reason: Reason
     asked: int | None = field_(default=None, compare=False)
-    """What was asked for; None for what is not a whole number."""
+    """The value that was proposed; None unless it is an integer."""
     actuator: Actuator = field_(default=Actuator.PUBLISH, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceLevel:
-    """The fleet's service level at one instant.
+    """The fleet's latency and errors against the SLO.
 
     Args:
-        latency: seconds at the SLO's quantile, weighted by rate over the instances with a fresh sample; None when idle.
-        errors: the error ratio, likewise.
-        slow: the response time breaks the SLO; None when it does not or is not known.
-        failing: likewise for errors.
-        missing: what is not known of the fleet now, in words: it forbids lowering a number. Empty when the view is whole and fresh.
+        latency: seconds at the SLO's quantile, weighted by request rate; None while idle.
+        errors: the error ratio, weighted in the same way.
+        slow: set if the latency violates the SLO.
+        failing: set if the error ratio violates the SLO.
+        missing: descriptions of missing data, which forbids lowering anything.
     """
 
     latency: float | None
@@ -180,7 +181,7 @@ class ServiceLevel:
 
 
 class Measured(Protocol):
-    """What the fresh samples of one instance say; None where there is none."""
+    """One instance's fresh metrics; None where it has no sample."""
 
     errors: float | None
     utilisation: float | None
@@ -189,17 +190,19 @@ class Measured(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Breakdown:
-    """The way from capacities to weights, by instance. Columns: a large fleet's tick makes no row that is not read.
+    """The steps from capacities to weights, each as a mapping by instance, so that no unread row is built.
 
     Args:
-        measured: what this tick's samples say.
-        capacity: requests/s after the penalty for errors.
-        slow_start: factor of those that have just begun to serve.
-        aims: capacity × memory factor × slow-start factor.
-        by_capacity: the same as shares of 1.
-        by_backlog: those shares with the backlogs spread; the target.
-        floor, most: the least and the largest weight that an instance may get.
-        before, weight: what stood, and what is published.
+        measured: this tick's metrics.
+        capacity: requests/s, after the penalty for errors.
+        slow_start: the factor of each instance in slow start.
+        aims: capacity times the memory and slow-start factors.
+        by_capacity: `aims`, normalized to sum to 1.
+        by_backlog: those shares after balancing the backlogs.
+        floor: the lowest allowed weight.
+        most: the highest allowed weight.
+        before: the previous weights.
+        weight: the new weights.
     """
 
     measured: Mapping[str, Measured]
@@ -214,7 +217,7 @@ class Breakdown:
     weight: Mapping[str, float]
 
     def of(self, name: str) -> dict[str, float | None]:
-        """One instance's row, in the order in which things happen. None where a step does not apply."""
+        """Return the steps that led to one instance's weight, in order, with None where a step does not apply."""
         if name not in self.capacity:
             return {"before": self.before.get(name), "weight": self.weight.get(name, 0.0)}
         m, capacity, ramp = self.measured.get(name), self.capacity[name], self.slow_start.get(name, 1.0)
@@ -240,13 +243,13 @@ class Breakdown:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What one tick wants to do for one policy.
+    """What one tick intends for one policy.
 
     Args:
-        changes: every number that changes, each with its reason, after the rails.
-        holds: every actuator that is held, with the reason.
-        overload: that nothing is left to do for the demand that lasts; None when something is.
-        hpa_seen: the mark of the HPA that stands, to be remembered; None when it is known already.
+        changes: every value that changes, after the guards.
+        holds: every blocked change, with its reason.
+        overload: set if sustained demand cannot be relieved.
+        hpa_seen: the HPA's fingerprint to store; None if it is stored already.
     """
 
     policy: str
@@ -256,35 +259,38 @@ class Plan:
     changes: tuple[Change, ...] = ()
     holds: tuple[Hold, ...] = ()
     breakdown: Breakdown | None = None
-    """What made each weight; None when none are decided."""
+    """How each weight was computed; None if no weights were."""
     overload: Overload | None = None
     hpa_seen: str | None = None
     hpa_name: str = ""
     """The HPA that the policy steers, or would create; empty without `scaling`."""
     desired_replicas: int | None = None
-    """What schedules and demand need now, inside the policy's range; None when demand is not known, or not whole."""
+    """The replicas that schedules and demand need now, within the policy's range; None if that is unknown."""
     level: ServiceLevel | None = None
-    """How well the service does."""
+    """The fleet's latency and errors against the SLO."""
     scale: ScaleWrite | None = None
     guard: BoundsGuard | None = None
     """What to protect until the next tick; None while Trimtab does not steer the HPA."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain JSON types, for `-o json` and golden tests; without the internal breakdown and guard."""
-        shown: dict[str, Any] = plain(replace(self, breakdown=None))
+        """Convert the plan to plain JSON types for `-o json`, without the internal breakdown and guard."""
+        shown: dict[str, Any] = to_json_types(replace(self, breakdown=None))
         del shown["breakdown"], shown["guard"]
         return shown
 
     def sentence(self, *, applied: bool = True) -> str:
-        """The plan in one line, for the log; `applied` False: nothing of it was written."""
+        """Summarize the plan in one line for the log. Without `applied`, changes read "would change"."""
         would = "" if applied else "would change "
-        parts = [f"{would}{c.field} {_show(c.before)} -> {_show(c.after)} ({c.reason})" for c in self.changes]
+        parts = [
+            f"{would}{c.field} {_format_value(c.before)} -> {_format_value(c.after)} ({c.reason})" for c in self.changes
+        ]
         parts += [f"held {h.field} ({h.reason})" for h in self.holds]
         parts += [] if self.overload is None else [f"overloaded ({self.overload.reason})"]
         return "; ".join(parts) or "no change"
 
 
-def _show(value: float | str | None) -> str:
+def _format_value(value: float | str | None) -> str:
+    """Format a changed value for the log, with three significant digits for a float."""
     if value is None:
         return "none"
     return f"{value:.3g}" if isinstance(value, float) else str(value)

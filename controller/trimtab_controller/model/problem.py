@@ -1,4 +1,4 @@
-"""One line about a system that is in trouble, and whose trouble it is."""
+"""A one-line description of a failing dependency."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Self
 
 
 class Problem(str):
-    """A line of text for people: `Redis: policy models/llm: the limit is no integer`.
+    """A message such as `Redis: policy models/llm: the limit is no integer`, which also keeps its parts.
 
     Attributes:
         system: the system, as in `trimtab_controller.model.snapshot.SYSTEMS`.
@@ -20,7 +20,7 @@ class Problem(str):
     partial: bool
 
     def __new__(cls, system: str, message: str, *, policy: str = "", partial: bool = False) -> Self:
-        """The line, made of its parts."""
+        """Build the message from the system's name, the affected policy if any, and the text."""
         line = super().__new__(cls, f"{system}: policy {policy}: {message}" if policy else f"{system}: {message}")
         line.system, line.policy, line.partial = system, policy, partial
         return line

@@ -1,4 +1,4 @@
-"""Why a number moves, or stays: a code with its numbers. Programs go by the code; the sentence is made when a person reads it."""
+"""Reasons for changes and holds. Programs match on the code, and the sentence is formatted only for people."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 @unique
 class Code(Enum):
-    """Each code with its sentence. A call makes a reason: `Code.Calm(seconds=300.0)`."""
+    """The reason codes with their message templates. Calling one creates a reason: `Code.Calm(seconds=300.0)`."""
 
     # What asks for a move.
     SloExceeded = "p{quantile:g} {latency:.3g} s is over the SLO {slo:g} s"
@@ -144,48 +144,48 @@ class Code(Enum):
     Bug = "a bug in Trimtab: {error}"
 
     def __call__(self, **values: float | str) -> Reason:
-        """This code with its numbers."""
+        """Create a reason with this code and the values for its template."""
         return Reason(self, values)
 
 
 WAITING = frozenset({Code.Cooldown, Code.RecentDemand, Code.ReplicasComing, Code.Unused, Code.Asleep})
-"""Only until the next step is due, a burst is minutes ago, or replicas that are on their way have come: no news."""
+"""Holds that end by themselves, such as a cooldown. They are not reported."""
 AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted})
-"""A person's decision, or another controller's: told, but no warning. The alert TrimtabHeld leaves out both sets."""
+"""Holds that a user or another controller intends. They are reported, but the alert TrimtabHeld ignores both sets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """A code, its numbers and names, and further reasons that it rests on or that limit it."""
+    """A reason code with its values, and any further reasons that support or limit it."""
 
     code: Code
     values: Mapping[str, float | str] = field(default_factory=dict)
     more: tuple[Reason, ...] = ()
 
     def __str__(self) -> str:
-        """The sentence."""
+        """Format the reason and its further reasons as a sentence."""
         text: str = self.code._value_.format_map(self.values)  # `value` takes as long as all the rest
         return "; ".join((text, *map(str, self.more))) if self.more else text
 
     def and_(self, *more: Reason | None) -> Reason:
-        """With further reasons; None is none."""
+        """Return the reason with further reasons appended, skipping any that are None."""
         return replace(self, more=(*self.more, *(reason for reason in more if reason is not None)))
 
 
-def plain(value: Any) -> Any:
-    """A value of the model as plain JSON types. A reason becomes its sentence, with `code` and `values` beside it."""
+def to_json_types(value: Any) -> Any:
+    """Convert a model value to plain JSON types. A reason becomes its sentence, with `code` and `values` beside it."""
     if isinstance(value, Reason):
         return str(value)
     if is_dataclass(value):
         shown: dict[str, Any] = {}
         for name in (f.name for f in fields(value)):
             part = getattr(value, name)
-            shown[name] = plain(part)
+            shown[name] = to_json_types(part)
             if isinstance(part, Reason):
                 shown |= {"code": part.code.name, "values": dict(part.values)}
         return shown
     if isinstance(value, Mapping):
-        return {key: plain(part) for key, part in value.items()}
+        return {key: to_json_types(part) for key, part in value.items()}
     if isinstance(value, tuple | list):
-        return [plain(part) for part in value]
+        return [to_json_types(part) for part in value]
     return value

@@ -21,7 +21,7 @@ _URL_FIELDS = frozenset({"serverAddress", "url", "endpoint"})
 
 MAX_TEXT_LENGTH = 2000
 MAX_ITEMS = 256
-"""Entries in one list or mapping. It leaves room for the weights of departed instances in a fleet that is recorded in full."""
+"""The entries kept in one list or mapping. It leaves room for the weights of departed instances."""
 MAX_TOTAL_SIZE = 256 * 1024
 """Approximate characters in the inputs of one record: about twice what 100 instances with all signals need."""
 _VALUE_OVERHEAD = 8
@@ -34,6 +34,7 @@ def redact(hpa: HpaView) -> HpaView:
 
 
 def _redact_metric(metric: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return an HPA metric or KEDA trigger with only the allowed metadata, and its URLs reduced to their origin."""
     redacted = _strip_urls(metric)
     if isinstance(metadata := metric.get("metadata"), Mapping):
         redacted["metadata"] = _strip_urls({key: metadata[key] for key in metadata if key in _KEPT_TRIGGER_METADATA})
@@ -46,6 +47,7 @@ def _strip_urls(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _origin(address: str) -> str:
+    """Return the scheme, host and port of an address, without credentials, path or query."""
     match = _URL.match(address.strip())
     return match[1] + match[2] if match else re.split("[/?#]", address.rpartition("@")[2])[0]
 

@@ -1,73 +1,76 @@
-"""What the replicas controller remembers. Losing it costs waiting time, never a replica."""
+"""The scaling controller's state. Losing it costs time, but never a replica. Times are in seconds since the epoch."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from trimtab_controller.model.stored_name import stored_as
 
 
 @dataclass(frozen=True, slots=True)
 class ArrivalsState:
-    """What has arrived so far.
+    """The requests that have arrived so far.
 
     Args:
-        at: the last tick with data, seconds since the epoch.
-        counted: by instance, how many requests had come to it; -1 while it shows nothing.
-        total: requests that have come to all of them.
-        totals: (instant, total) of the last minutes, oldest first.
-        minutes: (instant, requests/s) once a minute for an hour, oldest first.
-        full_at: from when on rates cover their whole window again, after a gap.
-        due_starts: how many requests that can wait had been started; they are no arrivals.
+        at: the last tick with data.
+        counters: each instance's arrivals counter; -1 while it has no data.
+        total: the arrivals of all instances.
+        totals: (time, total) over the last two minutes, oldest first.
+        rate_history: (time, requests/s) once a minute for the last hour, oldest first.
+        rates_valid_at: when rates cover their whole window again after a gap.
+        due_starts: the deferred jobs that had been started, which do not count as arrivals.
     """
 
     at: float
-    counted: dict[str, float] = field(default_factory=dict)
+    counters: Annotated[dict[str, float], stored_as("counted")] = field(default_factory=dict)
     total: float = 0.0
     totals: tuple[tuple[float, float], ...] = ()
-    minutes: tuple[tuple[float, float], ...] = ()
-    full_at: float = 0.0
+    rate_history: Annotated[tuple[tuple[float, float], ...], stored_as("minutes")] = ()
+    rates_valid_at: Annotated[float, stored_as("full_at")] = 0.0
     due_starts: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class CapacityState:
-    """What is known of one replica's work: tokens/s, or answers/s where a server does not tell tokens.
+    """What is known about one replica's throughput: output tokens/s, or requests/s without token metrics.
 
     Args:
-        at: when it last learned.
-        line: weighted sums for a straight line: the seconds of a token, over the answers that are written at once.
-        length: tokens of an answer; 1 where answers are counted.
-        held: the most work under which the SLO had room.
-        usual: its mean over hours.
-        cliff: the most that it may be given, as the SLO broke above; None where it never did.
-        recent: (instant, work) of the last minutes, the most first.
-        errors: the share of the requests that fail, a mean over hours: so many say nothing of the load.
-        broken_at: when the SLO was last seen broken.
+        at: the last update.
+        itl_regression: the sums for regressing inter-token latency on batch size.
+        tokens_per_request: the mean output length; 1 where requests are counted.
+        safe_throughput: the throughput that is believed to meet the SLO, raised by probing.
+        typical_throughput: the mean throughput over hours.
+        throughput_ceiling: the limit learned from SLO violations; None if there was none.
+        recent: the sliding-window maximum of the throughput, as (time, throughput) pairs.
+        errors: the mean error ratio over hours. Only errors above it indicate overload.
+        violated_at: when the SLO was last violated.
     """
 
     at: float
-    line: tuple[float, float, float, float, float] = (0.0, 0.0, 0.0, 0.0, 0.0)
-    length: float = 1.0
-    held: float = 0.0
-    usual: float = 0.0
-    cliff: float | None = None
+    itl_regression: Annotated[tuple[float, float, float, float, float], stored_as("line")] = (0.0, 0.0, 0.0, 0.0, 0.0)
+    tokens_per_request: Annotated[float, stored_as("length")] = 1.0
+    safe_throughput: Annotated[float, stored_as("held")] = 0.0
+    typical_throughput: Annotated[float, stored_as("usual")] = 0.0
+    throughput_ceiling: Annotated[float | None, stored_as("cliff")] = None
     recent: tuple[tuple[float, float], ...] = ()
     errors: float = 0.0
-    broken_at: float = 0.0
+    violated_at: Annotated[float, stored_as("broken_at")] = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class IdleState:
-    """That nobody uses the service.
+    """A period in which nobody has used the service.
 
     Args:
-        since: from when on, seconds since the epoch.
-        seen_at: when fresh data last said so.
-        told: in how many ticks in a row clients have been told to wait, so that it may go to sleep.
+        since: when it began.
+        seen_at: when fresh data last confirmed it.
+        announced_ticks: the consecutive ticks in which clients were told to wait, ahead of scaling to zero.
     """
 
     since: float
     seen_at: float
-    told: int = 0
+    announced_ticks: Annotated[int, stored_as("told")] = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,15 +97,15 @@ class SleepRecord:
 
 @dataclass(frozen=True, slots=True)
 class RecentDemandState:
-    """(instant, requests/s) that arrived in the last minutes, the most first, and how many replicas are kept for them."""
+    """The sliding-window maximum of the arrival rate, and the replicas that are kept for it."""
 
     recent: tuple[tuple[float, float], ...] = ()
-    kept: int = 0
+    stabilized_replicas: Annotated[int, stored_as("kept")] = 0
 
 
 @dataclass(frozen=True, slots=True)
 class PodStartup:
-    """One pod that came, and how long it took from its creation to ready."""
+    """One pod's time from creation until it was ready."""
 
     uid: str
     created_at: float
@@ -111,14 +114,15 @@ class PodStartup:
 
 @dataclass(frozen=True, slots=True)
 class CpuTargetState:
-    """What is known of the HPA's CPU target, percent of the request. Losing it costs a day of watching.
+    """The evidence about the HPA's CPU target. Losing it costs a day of observation.
 
     Args:
-        percent: the target when last seen, at the instant `at`.
+        percent: the target as last seen, at time `at`.
         since: when a target was first seen.
-        moved_at: when it last moved; `lowered_at` likewise.
-        room: seconds near the target with room below the SLO; each second without room takes many of them back.
-        broken: seconds near the target over the SLO; the seconds that kept it take a few of them back.
+        moved_at: when it last changed.
+        lowered_at: when it was last lowered.
+        headroom_seconds: time near the target with latency headroom, reduced sharply by time without.
+        violation_seconds: time near the target in violation of the SLO, reduced slowly by time within it.
     """
 
     percent: int | None = None
@@ -126,40 +130,39 @@ class CpuTargetState:
     since: float = 0.0
     moved_at: float | None = None
     lowered_at: float | None = None
-    room: float = 0.0
-    broken: float = 0.0
+    headroom_seconds: Annotated[float, stored_as("room")] = 0.0
+    violation_seconds: Annotated[float, stored_as("broken")] = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicasState:
-    """Instants are seconds since the epoch.
+    """The scaling controller's state for one policy.
 
     Args:
-        sampled: whether a fresh sample of the service was ever seen.
-        pressure_since: since when more replicas are wanted without a break.
-        calm_since: since when fresh data say that nothing is wrong, without a break that lasts.
-        whole_at: when no data were missing the last time.
-        hpa_seen_at: when the HPA was first seen: nothing is lowered before the lowering time has passed since.
-        hpa_min: minReplicas when last seen; likewise hpa_max.
-        min_changed_at: when minReplicas was last seen to move; likewise max_changed_at. Taken from what the API server holds, not
-            from what was planned, so that a failed write or a dry run costs no waiting time.
-        zero_since: since when the workload is at 0 replicas; None while it is not.
-        arrivals: None before there were any data.
-        target: what one replica may be given; None before anything was served.
-        needed: what was needed lately.
-        warm_ups: the newest pods that came, oldest first.
-        idle: None while somebody uses the service.
+        sampled: whether the service has ever had a fresh sample.
+        pressure_since: since when there has been pressure without interruption.
+        calm_since: since when fresh data has shown no violation and no pressure.
+        data_complete_at: the last tick without missing data.
+        hpa_seen_at: when the HPA was first seen. Nothing is lowered for one cooldown after that.
+        hpa_min: minReplicas as last seen; likewise `hpa_max`.
+        min_changed_at: when minReplicas was last seen to change; likewise `max_changed_at`. It comes from the API
+            server, so that a failed write or a dry run starts no cooldown.
+        zero_since: since when the workload has had 0 replicas.
+        arrivals: None before the first data.
+        capacity: None before the first request.
+        recent_demand: the stabilization window.
+        warm_ups: the newest pod startups, oldest first.
+        idle: None while the service is in use.
+        requests_target: the target on running requests as last seen, which changed at `requests_moved_at`.
+        pods_missing_since: since when the workload has had fewer pods than requested replicas.
         asleep: set from the tick that scales the workload to zero until it runs again.
-        cpu_target: what is known of the HPA's CPU target.
-        requests_target: the target of its metric on running requests when last seen, and when it was last seen to move.
-        pods_missing_since: since when the workload has had fewer pods than requested replicas; None while it has all.
-        own_min: minReplicas when it was last seen with Trimtab's own value; None before the adoption. Likewise own_max.
+        own_min: minReplicas when it last had Trimtab's own value; None before the adoption. Likewise `own_max`.
     """
 
     sampled: bool = False
     pressure_since: float | None = None
     calm_since: float | None = None
-    whole_at: float = 0.0
+    data_complete_at: Annotated[float, stored_as("whole_at")] = 0.0
     hpa_seen_at: float | None = None
     hpa_min: int | None = None
     hpa_max: int | None = None
@@ -167,8 +170,8 @@ class ReplicasState:
     max_changed_at: float | None = None
     zero_since: float | None = None
     arrivals: ArrivalsState | None = None
-    target: CapacityState | None = None
-    needed: RecentDemandState = field(default_factory=RecentDemandState)
+    capacity: Annotated[CapacityState | None, stored_as("target")] = None
+    recent_demand: Annotated[RecentDemandState, stored_as("needed")] = field(default_factory=RecentDemandState)
     warm_ups: tuple[PodStartup, ...] = ()
     idle: IdleState | None = None
     asleep: SleepRecord | None = None
@@ -181,9 +184,11 @@ class ReplicasState:
 
 
 def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasState:
-    """What was learned in the first minutes, with what the service's past tells (`controller/trimtab_controller/warm_start/seed.py`)."""
-    came = now.arrivals or past.arrivals
-    if came is not None and past.arrivals is not None:
-        first = min((at for at, _ in came.minutes), default=came.at)
-        came = replace(came, minutes=(*(m for m in past.arrivals.minutes if m[0] < first), *came.minutes))
-    return replace(now, target=past.target, arrivals=came)
+    """Return the current state with the capacity and the earlier arrival rates that a warm start has found."""
+    arrivals = now.arrivals or past.arrivals
+    if arrivals is not None and past.arrivals is not None:
+        first = min((at for at, _ in arrivals.rate_history), default=arrivals.at)
+        arrivals = replace(
+            arrivals, rate_history=(*(m for m in past.arrivals.rate_history if m[0] < first), *arrivals.rate_history)
+        )
+    return replace(now, capacity=past.capacity, arrivals=arrivals)

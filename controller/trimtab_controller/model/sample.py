@@ -1,4 +1,4 @@
-"""One number from the world, and how far to trust it. "No data" is a type here, never a zero."""
+"""A metric sample with its freshness. Missing data has its own types, and is never a zero."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import assert_never
 
 
 class Signal(StrEnum):
-    """What may be known about one instance. Base units: seconds, requests, requests/s, ratios."""
+    """The metrics of one instance, in base units: seconds, requests, requests/s and ratios."""
 
     LATENCY = "latency"
     """Mean response time over the window, seconds."""
@@ -31,26 +31,26 @@ class Signal(StrEnum):
     MEMORY = "memory"
     """Memory used, as a ratio of the limit."""
     UTILISATION = "utilisation"
-    """How full the server itself says it is, 0..1: KV cache, GPU, running ÷ slots."""
+    """The server's own utilisation, 0 to 1: KV cache, GPU, or running requests per slot."""
     IN_FLIGHT = "inFlight"
     """Requests inside the server: running and waiting."""
     QUEUE = "queue"
     """Requests waiting inside the server."""
     ARRIVED = "arrived"
-    """Requests that ever came: a counter of finished ones, and those inside."""
+    """A counter of all arrivals: the finished requests plus those in flight."""
     TOKENS = "tokens"
-    """Tokens written per second."""
+    """Output tokens per second."""
     ITL_MEAN = "itlMean"
     """Mean time between two tokens, seconds."""
     AWAKE = "awake"
     """0 while the server takes no requests although its pod is ready, as a sleeping vLLM does; otherwise 1."""
 
     value = property(attrgetter("_value_"))
-    """As every enumeration has it, and five times as quick: it is read for each signal that each instance knows."""
+    """The usual enum value, five times faster. It is read for every signal of every instance."""
 
 
-OF_DEMAND = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
-"""What only `scaling.demand` has a use for."""
+DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
+"""The signals that only `scaling.demand` uses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,14 +71,14 @@ class Stale:
 
 @dataclass(frozen=True, slots=True)
 class Absent:
-    """No series answered. `reason` says whose fault that looks like."""
+    """No series matched. `reason` gives the likely cause."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Invalid:
-    """An answer that measures nothing: NaN, ±Inf, 1e308, a negative rate."""
+    """A value that measures nothing, such as NaN, infinity or a negative rate."""
 
     reason: str
 
@@ -87,13 +87,13 @@ Sample = Fresh | Stale | Absent | Invalid
 
 
 class Samples(Mapping[Signal, Sample]):
-    """The samples of one instance, all good and of one age. A large fleet has hundreds of thousands: each is made when it is asked for.
+    """A compact mapping of one instance's valid samples of equal age. Sample objects are created on access.
 
     Args:
-        signals: what the policy defines.
+        signals: the signals that the policy defines.
         numbers: their values.
-        age: seconds.
-        fresh: whether that is young enough to act on in either direction.
+        age: in seconds.
+        fresh: whether that age is low enough to act on.
     """
 
     __slots__ = ("age", "fresh", "numbers", "signals")
@@ -116,8 +116,8 @@ class Samples(Mapping[Signal, Sample]):
         return len(self.signals)
 
 
-def fresh_of(samples: Mapping[Signal, Sample], signal: Signal) -> float | None:
-    """The value of one signal if it is fresh."""
+def fresh_signal_value(samples: Mapping[Signal, Sample], signal: Signal) -> float | None:
+    """Return one signal's value from an instance's samples, or None unless it is fresh."""
     if type(samples) is Samples:
         return samples.numbers[samples.signals.index(signal)] if samples.fresh and signal in samples.signals else None
     sample = samples.get(signal)
@@ -125,14 +125,14 @@ def fresh_of(samples: Mapping[Signal, Sample], signal: Signal) -> float | None:
 
 
 def any_fresh(samples: Mapping[Signal, Sample]) -> bool:
-    """Whether one of them is."""
+    """Return whether at least one of an instance's samples is fresh."""
     if type(samples) is Samples:
         return samples.fresh and bool(samples.signals)
     return any(isinstance(sample, Fresh) for sample in samples.values())
 
 
-def freshness(instances: Iterable[Mapping[Signal, Sample]]) -> Mapping[str, int]:
-    """How many of their samples are fresh, stale, absent and invalid."""
+def count_by_freshness(instances: Iterable[Mapping[Signal, Sample]]) -> Mapping[str, int]:
+    """Count the samples of all these instances by state: fresh, stale, absent and invalid."""
     counts, fresh = Counter[str](), 0
     for samples in instances:
         if type(samples) is Samples and samples.fresh:
@@ -144,7 +144,7 @@ def freshness(instances: Iterable[Mapping[Signal, Sample]]) -> Mapping[str, int]
 
 
 def fresh_values(samples: Mapping[Signal, Sample]) -> tuple[dict[Signal, float], float | None, bool]:
-    """The fresh ones, the age of the youngest that has one, and whether any is stale."""
+    """Return an instance's fresh values by signal, the age of its youngest sample, and whether any is stale."""
     if type(samples) is Samples:
         values = dict(zip(samples.signals, samples.numbers, strict=True)) if samples.fresh else {}
         return values, samples.age if samples.signals else None, bool(samples.signals) and not samples.fresh
@@ -153,35 +153,37 @@ def fresh_values(samples: Mapping[Signal, Sample]) -> tuple[dict[Signal, float],
     return values, min([sample.age_seconds for sample in aged], default=None), len(aged) > len(values)
 
 
-LARGEST = 1e12
-"""No signal in its base unit comes near; what exporters say when they mean "not set" is far above."""
-SMALLEST = 1e-12
-"""Less is zero, so that no quotient of two signals leaves the range of numbers."""
+MAX_SAMPLE_VALUE = 1e12
+"""Far above any real signal, and far below the values that exporters use for "not set"."""
+MIN_SAMPLE_VALUE = 1e-12
+"""Smaller values count as zero, so that no quotient of two signals overflows."""
 
 
-def sample_of(value: float, age_seconds: float, *, fresh_for_seconds: float) -> Sample:
-    """Judge one answered value by its size and age. A negative age (clock skew) counts as zero; one that is no number is none."""
-    if not 0.0 <= value <= LARGEST:
-        return Invalid(f"not a number from 0 to {LARGEST:g}: {value:g}")
+def classify_sample(value: float, age_seconds: float, *, fresh_for_seconds: float) -> Sample:
+    """Classify a value as fresh, stale or invalid by its range and age. A negative age, from clock skew, counts as
+    0.
+    """
+    if not 0.0 <= value <= MAX_SAMPLE_VALUE:
+        return Invalid(f"not a number from 0 to {MAX_SAMPLE_VALUE:g}: {value:g}")
     if not math.isfinite(age_seconds):
         return Invalid(f"its age is not a finite number: {age_seconds}")
     age_seconds = max(0.0, age_seconds)
-    value = value if value >= SMALLEST else 0.0
+    value = value if value >= MIN_SAMPLE_VALUE else 0.0
     return Fresh(value, age_seconds) if age_seconds <= fresh_for_seconds else Stale(value, age_seconds)
 
 
 def fresh_value(sample: Sample) -> float | None:
-    """The value if it may be acted on in either direction, else None."""
+    """Return the sample's value if it is fresh, and otherwise None."""
     return sample.value if isinstance(sample, Fresh) else None
 
 
 def last_value(sample: Sample) -> float | None:
-    """The value however old, else None: good enough to hold on to, never to lower anything."""
+    """Return the sample's value even if it is stale, or None if it has none. Never lower anything on it."""
     return sample.value if isinstance(sample, Fresh | Stale) else None
 
 
-def describe(sample: Sample, unit: str = "") -> str:
-    """A few words for logs and reasons: `0.52 s`, `0.52 s, 48 s old`, `no data (...)`."""
+def describe_sample(sample: Sample, unit: str = "") -> str:
+    """Format a sample for messages, such as `0.52 s`, `0.52 s, 48 s old` or `no data (...)`."""
     match sample:
         case Fresh(value=value):
             return f"{value:.3g}{unit}"

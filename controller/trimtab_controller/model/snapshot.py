@@ -1,4 +1,4 @@
-"""Everything that one tick may know about the world, as values."""
+"""Everything that one tick observes, as plain values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SYSTEMS = ("Prometheus", "Redis", "Kubernetes")
 
 @dataclass(frozen=True, slots=True)
 class Known(Generic[T]):
-    """What a system answered. `Known(None)` is an answer too: "there is none"."""
+    """A system's answer. `Known(None)` means that the object does not exist."""
 
     value: T
 
@@ -38,7 +38,7 @@ Reading = Known[T] | Unknown | NotAsked
 
 
 def known(reading: Reading[T]) -> T | None:
-    """What was answered; None too when nothing was."""
+    """Return a reading's value, or None if it is unknown or was not requested."""
     return reading.value if isinstance(reading, Known) else None
 
 
@@ -51,15 +51,14 @@ class Instance:
 
     Args:
         name: the value of the policy's `instances.key` label, usually the pod's name.
-        endpoint: how clients reach it; None when a part of the template is not known.
-        ready: what Kubernetes says; None when it was not asked or did not answer.
-        uid: changes when a pod of the same name is another pod; None outside Kubernetes.
-        terminating: its pod has been asked to stop.
-        created_at: when its pod was created, seconds since the epoch: the start of its warm-up, with the wait for a node.
-        ready_at: since when its pod is ready, seconds since the epoch, of a pod none of whose containers was ever started
-            again. That is the end of its warm-up, unless its readiness probe failed later and passed anew, which Kubernetes
-            does not tell apart: the first `ready_at` seen of a `uid` counts.
-        pod: the name of its pod; None when that is not known.
+        endpoint: its address for clients; None if a part of the template is unknown.
+        ready: its pod's readiness; None if Kubernetes was not asked or did not answer.
+        uid: its pod's uid; None outside Kubernetes.
+        terminating: whether its pod is being deleted.
+        created_at: when its pod was created, which starts its warm-up.
+        ready_at: when its pod became ready, unless a container has restarted. A flapping probe also resets it, so only
+            the first value seen for a `uid` counts.
+        pod: its pod's name, if known.
     """
 
     name: str
@@ -73,29 +72,29 @@ class Instance:
     pod: str | None = None
 
     def signal(self, signal: Signal) -> Sample:
-        """The sample of one signal; absent when the policy does not define it."""
+        """Return the instance's sample of one signal, or `Absent` if the policy does not define it."""
         return self.signals.get(signal, _UNDEFINED)
 
     @property
     def serving(self) -> bool:
-        """Whether it takes requests, as far as this tick knows. Silence takes no instance out."""
+        """Return whether it takes requests, as far as this tick knows. Missing data never excludes an instance."""
         return self.ready is not False and not self.terminating
 
 
 @dataclass(frozen=True, slots=True)
 class ScalerKind:
-    """A kind of object that bounds the replicas of a workload: an HPA, unless it says otherwise (`controller/trimtab_controller/scaler/kinds.py`).
+    """A kind of autoscaler and its field names. The defaults describe an HPA, and `scaler/kinds.py` has the others.
 
     Args:
-        by: whose controller acts on it.
-        word: what people call it; in lower case it is what kubectl takes.
-        min, max, metrics: what it calls the fields in its spec that Trimtab may write.
-        shares: whether another manager's hold on its `metrics` also stops Trimtab from moving the bounds.
-        least, most: the bounds where the object gives none.
-        current, desired: what it calls the numbers in its status that say what runs, and what it asks for.
-        makes: the name of the HPA that is made from one, where its status does not tell it.
-        part: the field that narrows it to a part of its workload. Such an object is left alone.
-        sleeps: whether its workload may be put to sleep, and wakes again.
+        by: the project whose controller acts on it.
+        word: its name in messages. In lower case, kubectl accepts it.
+        min: its name for minReplicas; likewise `max` and `metrics`.
+        shares: whether another manager's hold on its metrics also stops Trimtab from moving the bounds.
+        least: its default minimum; likewise `most`.
+        current: its name for the current replicas in its status; likewise `desired`.
+        makes: the name of its generated HPA, if its status does not give that.
+        part: the field that restricts it to a part of its workload. Such an object is left alone.
+        sleeps: whether it supports scale to zero with `idleAfter`.
     """
 
     by: str = "Kubernetes"
@@ -117,13 +116,15 @@ class ScalerKind:
 
     @property
     def names(self) -> Mapping[str, str]:
-        """By an HPA's name of a field, the name of it here."""
+        """Return this kind's name for each of the HPA fields minReplicas, maxReplicas and metrics."""
         return {"minReplicas": self.min, "maxReplicas": self.max, "metrics": self.metrics}
 
 
 @dataclass(frozen=True, slots=True)
 class ResourceTarget:
-    """The target of one metric of an HPA: cpu or memory, percent of the request; or `requests`, the number that one replica should have inside."""
+    """One metric target: percent of the request for `cpu` and `memory`, or running requests per replica for
+    `requests`.
+    """
 
     name: str
     percent: int
@@ -143,7 +144,7 @@ class HpaSpec:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One of an HPA's conditions: `ScalingActive` is `true` or not, for a `reason` in one word and a `message` in many."""
+    """One status condition of an HPA, such as `ScalingActive`."""
 
     type: str
     true: bool
@@ -153,7 +154,7 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class ManagedFieldsEntry:
-    """A manager as an entry of `managedFields` has it: which fields it set, by an HPA's names, and whether by server-side apply."""
+    """One entry of `managedFields`: a manager, whether it uses server-side apply, and its fields by HPA names."""
 
     manager: str
     applies: bool = False
@@ -163,12 +164,12 @@ class ManagedFieldsEntry:
 
 @dataclass(frozen=True, slots=True)
 class FieldOwner:
-    """A manager that holds a field of the HPA which Trimtab would move (`controller/trimtab_controller/scaler/parse.py`).
+    """A manager that holds a field which Trimtab would move.
 
     Args:
         manager: its name in `managedFields`, such as `kubectl-patch`.
-        since: when it last wrote, as the API server says it.
-        by_hand: whether it is a tool that a person runs, not a program that would put its values back.
+        since: when it last wrote.
+        by_hand: whether it is a tool that a person runs, rather than a controller that would revert changes.
     """
 
     manager: str
@@ -179,23 +180,21 @@ class FieldOwner:
 
 @dataclass(frozen=True, slots=True)
 class HpaView:
-    """An HPA as the server holds it; or an object from which one is made, such as a ScaledObject, with the status of that HPA.
+    """An HPA, or an object such as a ScaledObject together with the status of its generated HPA.
 
     Args:
-        foreign_owner: who controls it if that is not us and it must be left alone, in words; None when it may be adopted.
-        adopted: whether Trimtab has already applied it (a managedFields entry and the policy's annotation, which a person
-            takes away to hand the HPA over anew).
-        created: whether Trimtab made it.
-        metrics: `spec.metrics` as it stands, raw; of a ScaledObject its triggers. Likewise `behavior`.
-        paused: the value of the annotation `trimtab/paused`, or the annotation that pauses KEDA; None when absent.
-        conditions: what the HPA's controller says of it, the latest.
-        cpu_percent: mean CPU use of the pods, percent of the request, as the HPA last reckoned it; None when it cannot now.
-        holder: whose value of a bound or a target must stay, so that nothing may be written; None when nothing forbids it.
-        least: the least minReplicas, where its owner lets it scale to zero, or to KEDA's `idleReplicaCount`; None when not.
-        hands: the managers of its fields, in the order of `managedFields`.
+        foreign_owner: describes another controller that owns it, so that it must be left alone.
+        adopted: whether Trimtab has applied it, and the annotation `trimtab/policy` is still there.
+        created: whether Trimtab created it.
+        metrics: the raw `spec.metrics`, or a ScaledObject's triggers.
+        paused: the value of `trimtab/paused`, or the name of an active KEDA pause annotation.
+        cpu_percent: the pods' mean CPU usage in percent of the request, according to the HPA.
+        holder: another manager whose value must be respected, if there is one.
+        least: the lowest minReplicas if its owner allows scale to zero or sets `idleReplicaCount`; otherwise None.
+        hands: its `managedFields` entries, in order.
         deleted: whether it is being deleted.
-        made: the name of the HPA that is made from it; empty when there is none.
-        has_scaling_modifiers: whether a ScaledObject combines its triggers by a formula, so that KEDA ignores their thresholds.
+        made: the name of its generated HPA; empty if there is none.
+        has_scaling_modifiers: whether KEDA combines its triggers by a formula, ignoring their thresholds.
         moved: the fields that the policy moves, by an HPA's names. Trimtab owns no others.
     """
 
@@ -233,19 +232,19 @@ class HpaView:
 
 @dataclass(frozen=True, slots=True)
 class ScaleView:
-    """The scale subresource of an HPA's target: what is asked for and what exists."""
+    """A workload's scale subresource: its requested and its existing replicas."""
 
     spec_replicas: int
     status_replicas: int
     uid: str = ""
-    """Of the target itself."""
+    """The workload's uid."""
     creation_failure: str = ""
     """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """What this policy's keys in Redis hold now: Trimtab's own last word, or another replica's."""
+    """What a policy's keys in Redis currently hold, whichever controller replica wrote them."""
 
     seq: int
     epoch: int
@@ -256,12 +255,12 @@ class Published:
     limit_reason: str = ""
     """Why the limit was last moved between two publishes."""
     hpa: str = ""
-    """The mark of the HPA that was there when last seen (`controller/trimtab_controller/decide/replicas/preconditions.py`); empty when none was."""
+    """The fingerprint of the HPA as last seen; empty if none was."""
 
 
 @dataclass(frozen=True, slots=True)
 class DueWork:
-    """Requests that can wait until this instant, seconds since the epoch."""
+    """A number of deferred jobs that are due at time `at`."""
 
     at: float
     requests: int
@@ -269,13 +268,15 @@ class DueWork:
 
 @dataclass(frozen=True, slots=True)
 class QueueView:
-    """The request queue: waiting requests, live leases, and whether it has counters, as ours has once it was used.
+    """The request queue's size.
 
     Args:
-        depth: those that can wait are not counted.
-        due: those, the first to be due first.
-        due_starts: how many of them were started so far.
-        takes: how long one of them takes, on average, seconds; 0 when that is not known.
+        depth: the waiting requests, without deferred jobs.
+        in_flight: the live leases.
+        has_counters: whether workers have used it, so that it has counters.
+        due: the deferred jobs, earliest first.
+        due_starts: how many deferred jobs have been started so far.
+        takes: a deferred job's mean duration in seconds; 0 if unknown.
     """
 
     depth: int
@@ -288,7 +289,7 @@ class QueueView:
 
 @dataclass(frozen=True, slots=True)
 class Callers:
-    """What clients say of themselves in Redis: whether somebody waits for a server, and their requests in flight."""
+    """What clients report through Redis: whether any waits for a server, and their requests in flight."""
 
     wait: bool = False
     in_flight: float = 0.0
@@ -296,17 +297,16 @@ class Callers:
 
 @dataclass(frozen=True, slots=True)
 class ServiceSnapshot:
-    """One policy's view at one instant.
+    """Everything observed about one policy's service in one tick.
 
     Args:
-        at: the evaluation instant, seconds since the epoch; the same for all policies of a tick.
-        metrics_problem: why Prometheus' answer is missing or known to be partial, in words; None when it is whole.
-        instances_complete: whether every instance that exists is listed (Kubernetes answered, or was not asked and
-            the metrics are whole): only then may an instance that is not listed be taken for gone.
-        scraped_every: seconds between two scrapes of its instances; None when that is not known.
-        others: instances of other workloads behind the same Service, such as a canary's: no replicas of what the policy scales.
-        ready_pods: how many pods of the service Kubernetes calls ready; None when it does not say, or not which pods those are.
-        client_errors: by endpoint, the error ratio that gateways and clients report; only of those that clearly fail.
+        at: the evaluation time in seconds since the epoch, the same for all policies of a tick.
+        metrics_problem: why Prometheus' answer is missing or partial; None if it is complete.
+        instances_complete: whether every existing instance is listed. Only then does an unlisted one count as gone.
+        scraped_every: the scrape interval in seconds, if known.
+        others: instances of other workloads behind the same Service, such as a canary.
+        ready_pods: the service's ready pods according to Kubernetes, if known.
+        client_errors: by endpoint, the error ratio that gateways and clients report; only for those that clearly fail.
     """
 
     policy: str
@@ -327,13 +327,13 @@ class ServiceSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What one tick observed, by policy key (`namespace/name`), and what each system said of itself."""
+    """What one tick observed, by policy key (`namespace/name`)."""
 
     at: float
     services: Mapping[str, ServiceSnapshot]
     problems: tuple[Problem, ...] = ()
-    """One line per system that failed, for the log: each is said once, not once per policy."""
+    """One message for each failing system, so that it is logged once rather than once per policy."""
     asked: tuple[str, ...] = SYSTEMS
-    """The systems that these policies have a use for."""
+    """The systems that these policies need."""
     states: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
-    """By policy key, what the leader remembers, as it wrote it (`controller/trimtab_controller/clients/state_codec.py`)."""
+    """The leader's stored state documents, by policy key."""

@@ -1,4 +1,4 @@
-"""What decide() remembers between ticks for one policy. A lost memory is a slower controller, never an unsafe one."""
+"""The state that `decide()` keeps for one policy between ticks. Losing it slows the controller, but is never unsafe."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ V = TypeVar("V")
 
 
 def retain_only(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
-    """Drop what is remembered of other policies than these. A key is a policy's, or a tuple that has one in it."""
+    """Remove from each dict the entries of all policies that are not in `kept`. A key is a policy key, or a tuple
+    with one.
+    """
     for table in remembered:
         for key in tuple(table):
             if not any(part in kept for part in (key if isinstance(key, tuple) else (key,))):
@@ -24,20 +26,20 @@ def retain_only(kept: Collection[str], *remembered: dict[Any, Any]) -> None:
 
 
 def read_only(mapping: Mapping[K, V]) -> Mapping[K, V]:
-    """A read-only copy."""
+    """Return a read-only copy of a mapping."""
     return MappingProxyType(dict(mapping))
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceState:
-    """What is remembered of one instance; dropped when its pod becomes another pod (`uid`).
+    """One instance's remembered state. It is reset when the instance's pod gets another `uid`.
 
     Args:
-        capacity: requests/s it can serve, last estimate; None until one was made.
-        endpoint: how clients reach it, last known, so that an outage of Kubernetes takes no instance out of the ranking.
+        capacity: the latest estimate in requests/s; None before the first.
+        endpoint: its last known address, so that a Kubernetes outage removes no instance from the ranking.
         routable: whether its pod was ready and not terminating when last known.
-        serving_since: when it was first seen ready, for slow start; None when it served before this memory began.
-        known: the signals that it has ever told: one of them that goes missing is a gap, not a zero.
+        serving_since: when it was first seen ready, for slow start; None if that was before this state began.
+        known: every signal that it has reported, so that a missing one counts as a gap rather than as zero.
     """
 
     uid: str | None = None
@@ -49,7 +51,7 @@ class InstanceState:
 
 
 class InstanceFault(StrEnum):
-    """What is wrong with an instance, and not with the others."""
+    """How an outlier differs from the other instances."""
 
     FAILING = "failing"
     SLOW = "slow"
@@ -57,15 +59,15 @@ class InstanceFault(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OutlierRecord:
-    """An instance that is, or lately was, failing or slow for reasons of its own. Seconds since the epoch.
+    """An instance that is, or recently was, failing or slow. Times are in seconds since the epoch.
 
     Args:
-        uid: of its pod: another pod of the same name has no record.
-        fault: what is wrong now; None when nothing is.
-        value: its response time in seconds, or its error ratio, when last known to be wrong.
-        since: when that began.
-        until: when its last ejection ends; None when it was never ejected.
-        ejections: how many there were in a row.
+        uid: of its pod. A new pod with the same name starts without a record.
+        fault: its current fault, if any.
+        value: its latency or error ratio when the fault was last seen.
+        since: when the fault began.
+        until: when its latest ejection ends; None if it was never ejected.
+        ejections: the number of ejections in a row.
         by_clients: whether only gateways and clients have seen it fail, and its own metrics have not.
     """
 
@@ -80,11 +82,11 @@ class OutlierRecord:
 
 @dataclass(frozen=True, slots=True)
 class RoutingState:
-    """By instance name.
+    """The routing controller's state, by instance name.
 
     Args:
-        weights: as last published, for a tick on which Redis does not answer.
-        records: almost always empty.
+        weights: the last published weights, for ticks in which Redis does not answer.
+        records: the current and recent outliers.
     """
 
     weights: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
@@ -93,15 +95,15 @@ class RoutingState:
 
 @dataclass(frozen=True, slots=True)
 class ConcurrencyState:
-    """What is remembered of a policy's limit. Losing it costs one period.
+    """The concurrency controller's state. Losing it costs one period.
 
     Args:
-        limit: as last set, requests.
-        ready: instances that were ready then.
-        slow_periods: periods in a row in which requests were slower than the SLO.
-        climbing: whether no period has been slow yet, so that the limit may still be far too low.
-        since: when the running period began, seconds on the clock of the loop that decides.
-        start: always None; it stands in the documents of earlier versions.
+        limit: the last limit that was set.
+        ready: the ready instances at that time.
+        slow_periods: the consecutive periods that violated the SLO.
+        climbing: true until the first SLO violation, while the limit may still be far too low.
+        since: when the current period began, on the deciding loop's clock.
+        start: always None. Documents of earlier releases contain it.
     """
 
     limit: int | None = None
@@ -114,13 +116,13 @@ class ConcurrencyState:
 
 @dataclass(frozen=True, slots=True)
 class PolicyState:
-    """What is remembered of one policy.
+    """Everything remembered about one policy. Field names are stored in Redis: see `stored_as` before renaming one.
 
     Args:
-        at: the instant of the last tick.
-        instances: what the view remembers of each instance, by name.
-        routing: this and the next two: one state for each controller, by its name. No other controller reads it.
-        begun: whether all instances were told once; until then none can be new.
+        at: the time of the last tick.
+        instances: each instance's state, by name.
+        routing: like `concurrency` and `replicas`, the private state of one controller.
+        begun: whether a complete list of instances has been seen. Until then, none counts as new.
     """
 
     at: float | None = None

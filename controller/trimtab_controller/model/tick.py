@@ -1,4 +1,4 @@
-"""What one tick saw, wanted and did."""
+"""The record of one tick: what it observed, planned and wrote."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _ACTUATORS = frozenset(Actuator)
 
 @dataclass(frozen=True, slots=True)
 class PolicyTick:
-    """One policy's part of a tick. Log, journal, metrics, page and `trimtab status` all take what they tell from here.
+    """One policy's part of a tick. The log, journal, metrics and dashboard all report from it.
 
     Args:
-        applied: whether the plan was carried out: not in observe mode, in a dry run, nor on a standby.
+        applied: false in observe mode, in a dry run and on a standby replica.
     """
 
     plan: Plan
@@ -33,10 +33,10 @@ class TickReport:
     """One finished tick.
 
     Args:
-        plans: as they came true (`carried_out`).
-        bugs: exceptions that are bugs; each held one policy.
-        acted: the policies whose plans were carried out; not those in observe mode, nor any in a dry run.
-        used: the share of its time that it took; from 1 on, something may not have been done.
+        plans: the plans, with changes that were not written turned into holds.
+        bugs: unexpected exceptions, each of which held one policy.
+        acted: the keys of the policies whose plans were applied.
+        used: the share of its time that the tick took. From 1 on, some work may be undone.
     """
 
     at: float
@@ -49,13 +49,13 @@ class TickReport:
 
     @property
     def result(self) -> str:
-        """How the tick ended, in one word for the metric."""
+        """Return the tick's result for the metric: `failed`, `held` or `ok`."""
         if self.bugs or self.snapshot.problems or any(o.result is Result.FAILED for o in self.outcomes):
             return "failed"
         return "held" if any(plan.holds for plan in self.plans) else "ok"
 
     def parts(self) -> Iterator[PolicyTick]:
-        """Each policy's."""
+        """Yield each policy's plan, snapshot and outcomes."""
         outcomes: dict[str, list[Outcome]] = defaultdict(list)
         for outcome in self.outcomes:
             outcomes[outcome.policy].append(outcome)
@@ -64,8 +64,8 @@ class TickReport:
             yield PolicyTick(plan, self.snapshot.services[key], tuple(outcomes.get(key, ())), key in self.acted)
 
 
-def carried_out(plans: Iterable[Plan], outcomes: Iterable[Outcome]) -> tuple[Plan, ...]:
-    """The plans without the changes that were not written: what stopped them is a hold instead."""
+def apply_outcomes(plans: Iterable[Plan], outcomes: Iterable[Outcome]) -> tuple[Plan, ...]:
+    """Return the plans with each refused or failed write turned from a change into a hold."""
     stopped: dict[str, dict[Actuator, Hold]] = {}
     for outcome in outcomes:
         if outcome.result in {Result.REFUSED, Result.FAILED} and outcome.actuator in _ACTUATORS:
@@ -73,9 +73,12 @@ def carried_out(plans: Iterable[Plan], outcomes: Iterable[Outcome]) -> tuple[Pla
             why = Code.Refused(message=outcome.detail) if refused else Code.Failed(error=outcome.detail)
             hold = Hold(outcome.actuator, why, actuator=actuator)
             stopped.setdefault(outcome.policy, {})[actuator] = hold
-    return tuple(_without(plan, stopped[plan.policy]) if plan.policy in stopped else plan for plan in plans)
+    return tuple(
+        _replace_changes_with_holds(plan, stopped[plan.policy]) if plan.policy in stopped else plan for plan in plans
+    )
 
 
-def _without(plan: Plan, stopped: Mapping[Actuator, Hold]) -> Plan:
+def _replace_changes_with_holds(plan: Plan, stopped: Mapping[Actuator, Hold]) -> Plan:
+    """Remove a plan's changes for the stopped actuators, and add their holds instead."""
     changes = tuple(change for change in plan.changes if change.actuator not in stopped)
     return replace(plan, changes=changes, holds=(*plan.holds, *stopped.values()))

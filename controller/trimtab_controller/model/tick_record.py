@@ -1,4 +1,4 @@
-"""One tick of one policy as plain JSON types: all that log, journal, page and `trimtab status` tell of it is worded here."""
+"""Convert one policy's tick to plain JSON types, for the log, the journal, the dashboard and `trimtab status`."""
 
 from __future__ import annotations
 
@@ -8,43 +8,43 @@ from typing import Any
 
 from trimtab_controller.model.codec import encode_snapshot
 from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint
-from trimtab_controller.model.reason import AS_WANTED, WAITING, Code, plain
+from trimtab_controller.model.reason import AS_WANTED, WAITING, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
-from trimtab_controller.model.sample import Fresh, Signal, fresh_of
+from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
 from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known
 from trimtab_controller.model.tick import PolicyTick
 
-MOST_INSTANCES = 100
-"""A larger fleet's record holds those that moved the most or are in trouble, and says how many are left out."""
-MOST_NOTES = 8
+MAX_RECORDED_INSTANCES = 100
+"""A larger fleet's record keeps the instances that are in trouble or changed most, and counts the rest."""
+MAX_NOTES = 8
 _WHOLE_HPA = AS_WANTED | {Code.Refused, Code.Failed}
-"""Holds of the HPA that stand for its bounds too."""
+"""Holds on the whole HPA, which therefore also explain why its bounds stay."""
 
 
-def decision(tick: PolicyTick) -> dict[str, Any]:
-    """What the log says; the journal adds `detail`."""
+def decision_summary(tick: PolicyTick) -> dict[str, Any]:
+    """Return a tick's changes, holds and outcomes as JSON, for the log and the journal."""
     plan = tick.plan
     return {
         "policy": plan.policy,
         "sentence": plan.sentence(applied=tick.applied),
         "applied": tick.applied,
-        "changes": plain(plan.changes),
-        "holds": plain(plan.holds),
+        "changes": to_json_types(plan.changes),
+        "holds": to_json_types(plan.holds),
         "outcomes": [{"actuator": o.actuator, "result": o.result.value, "detail": o.detail} for o in tick.outcomes],
     }
 
 
-def detail(tick: PolicyTick) -> dict[str, Any]:
-    """What the decision saw, and how each number was made."""
+def decision_detail(tick: PolicyTick) -> dict[str, Any]:
+    """Return a tick's inputs and the derivation of each weight and bound as JSON, for the journal."""
     plan, service = tick.plan, tick.service
     rows = () if plan.publish is None else plan.publish.endpoints or ()
-    shown = _chosen(plan, rows)
+    shown = _rows_to_record(plan, rows)
     named = {row.instance for row in shown}
     instances_shown = service.instances
-    if len(instances_shown) > MOST_INSTANCES:
-        instances_shown = tuple(i for i in instances_shown if not shown or i.name in named)[:MOST_INSTANCES]
+    if len(instances_shown) > MAX_RECORDED_INSTANCES:
+        instances_shown = tuple(i for i in instances_shown if not shown or i.name in named)[:MAX_RECORDED_INSTANCES]
     return {
-        "inputs": _inputs(replace(service, instances=instances_shown)),
+        "inputs": _encode_inputs(replace(service, instances=instances_shown)),
         "endpoints": [
             {
                 "instance": row.instance,
@@ -57,11 +57,11 @@ def detail(tick: PolicyTick) -> dict[str, Any]:
         ],
         "left_out": max(len(rows) - len(shown), len(service.instances) - len(instances_shown)),
         "panic": plan.publish is not None and plan.publish.panic,
-        "proposals": _proposals(plan, service),
+        "proposals": _proposal_rows(plan, service),
     }
 
 
-def _inputs(service: ServiceSnapshot) -> dict[str, Any]:
+def _encode_inputs(service: ServiceSnapshot) -> dict[str, Any]:
     """Encode the snapshot for the journal, without secrets and within the size limits."""
     if (hpa := known(service.hpa)) is not None:
         service = replace(service, hpa=Known(redact(hpa)))
@@ -76,24 +76,25 @@ def _inputs(service: ServiceSnapshot) -> dict[str, Any]:
     return inputs
 
 
-def _chosen(plan: Plan, rows: tuple[RankedEndpoint, ...]) -> tuple[RankedEndpoint, ...]:
-    if len(rows) <= MOST_INSTANCES:
+def _rows_to_record(plan: Plan, rows: tuple[RankedEndpoint, ...]) -> tuple[RankedEndpoint, ...]:
+    """Return the ranking rows that fit into a journal record, preferring unhealthy ones and the largest changes."""
+    if len(rows) <= MAX_RECORDED_INSTANCES:
         return rows
     before = {} if plan.breakdown is None else plan.breakdown.before
     foremost = sorted(
         rows, key=lambda r: (r.state is EndpointState.SERVING, -abs(r.weight - before.get(r.instance, 0.0)))
     )
-    return tuple(sorted(foremost[:MOST_INSTANCES], key=lambda row: row.rank))
+    return tuple(sorted(foremost[:MAX_RECORDED_INSTANCES], key=lambda row: row.rank))
 
 
-def _proposals(plan: Plan, service: ServiceSnapshot) -> list[dict[str, Any]]:
-    """What stands, what was asked for and what is set, of the limit and the bounds, moved or not."""
-    stands: dict[str, int | None] = {}
+def _proposal_rows(plan: Plan, service: ServiceSnapshot) -> list[dict[str, Any]]:
+    """Return the current, proposed and decided value of the limit and of both bounds, with the reasons."""
+    current: dict[str, int | None] = {}
     if plan.publish is not None and plan.publish.limit is not None:
         published = known(service.published)
-        stands["limit"] = None if published is None else published.limit
+        current["limit"] = None if published is None else published.limit
     if (hpa := known(service.hpa)) is not None:
-        stands |= {"minReplicas": hpa.spec.min_replicas, "maxReplicas": hpa.spec.max_replicas}
+        current |= {"minReplicas": hpa.spec.min_replicas, "maxReplicas": hpa.spec.max_replicas}
     changes = {change.field: change for change in plan.changes}
     holds = {hold.field: hold for hold in plan.holds}
     hpa_hold = next((hold for hold in plan.holds if hold.field == "hpa" and hold.reason.code in _WHOLE_HPA), None)
@@ -101,22 +102,22 @@ def _proposals(plan: Plan, service: ServiceSnapshot) -> list[dict[str, Any]]:
     for name in ("limit", "minReplicas", "maxReplicas"):
         change, hold = changes.get(name), holds.get(name)
         hold = hpa_hold if hold is None and change is None and name != "limit" else hold
-        if name not in stands and change is None:
+        if name not in current and change is None:
             continue
-        before = stands.get(name)
+        before = current.get(name)
         decided = plan.publish.limit if name == "limit" and plan.publish else before
         after = decided if change is None else change.after
-        asked = next((told.asked for told in (change, hold) if told is not None and told.asked is not None), after)
-        why, held = (str(told.reason) if told is not None else "" for told in (change, hold))
+        asked = next((entry.asked for entry in (change, hold) if entry is not None and entry.asked is not None), after)
+        why, held = (str(entry.reason) if entry is not None else "" for entry in (change, hold))
         proposals.append({"field": name, "before": before, "asked": asked, "after": after, "reason": why, "held": held})
     return proposals
 
 
-def reading(said: Reading[Any], shown: Callable[[Any], dict[str, Any]] = asdict) -> dict[str, Any] | None:
-    """What a system answered, that there is none, or why it is not known; None when it was not asked."""
-    match said:
+def encode_reading(reading: Reading[Any], encode: Callable[[Any], dict[str, Any]] = asdict) -> dict[str, Any] | None:
+    """Convert a reading to JSON: its value, `absent`, or `unknown` with the reason; None if it was not requested."""
+    match reading:
         case Known(value=value):
-            return {"absent": True} if value is None else shown(value)
+            return {"absent": True} if value is None else encode(value)
         case Unknown(reason=reason):
             return {"unknown": reason}
         case _:
@@ -126,15 +127,20 @@ def reading(said: Reading[Any], shown: Callable[[Any], dict[str, Any]] = asdict)
 # The page
 
 
-def figures(tick: PolicyTick) -> dict[str, float | None]:
-    """The service in a few numbers; None where nothing is known."""
+def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
+    """Return a service's key figures for the dashboard, such as its limit, replicas and request rate; None if
+    unknown.
+    """
     plan, service = tick.plan, tick.service
     hpa, scale, queue = known(service.hpa), known(service.scale), known(service.queue)
-    stands = known(service.published)
-    limit = None if stands is None else stands.limit
+    current = known(service.published)
+    limit = None if current is None else current.limit
     rate, failed = [], []
     for instance in service.instances:
-        one, errors = fresh_of(instance.signals, Signal.RATE), fresh_of(instance.signals, Signal.ERRORS)
+        one, errors = (
+            fresh_signal_value(instance.signals, Signal.RATE),
+            fresh_signal_value(instance.signals, Signal.ERRORS),
+        )
         if one is not None:
             rate.append(one)
             if errors is not None:
@@ -152,18 +158,18 @@ def figures(tick: PolicyTick) -> dict[str, float | None]:
     }
 
 
-def weights(tick: PolicyTick) -> Mapping[str, float]:
-    """The share of each instance: what stands in Redis, and what this tick has decided."""
-    stands, publish = known(tick.service.published), tick.plan.publish
-    before = {} if stands is None else stands.weights
+def current_weights(tick: PolicyTick) -> Mapping[str, float]:
+    """Return each instance's weight: this tick's if it has decided one, or else the published one."""
+    current, publish = known(tick.service.published), tick.plan.publish
+    before = {} if current is None else current.weights
     if publish is None or publish.endpoints is None:
         return before
     return {**before, **{row.instance: row.weight for row in publish.endpoints}}
 
 
-def instances(tick: PolicyTick) -> list[dict[str, Any]]:
-    """A row for each instance: those in trouble first, then by share. What stands in Redis stays in sight."""
-    service, shares = tick.service, weights(tick)
+def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
+    """Return the dashboard's row for each instance, with unhealthy ones first and then by descending weight."""
+    service, shares = tick.service, current_weights(tick)
     ranked = {row.instance: row for row in (tick.plan.publish and tick.plan.publish.endpoints) or ()}
     rows = []
     for instance in service.instances:
@@ -191,8 +197,8 @@ def instances(tick: PolicyTick) -> list[dict[str, Any]]:
     )
 
 
-def standing(tick: PolicyTick) -> tuple[str, str]:
-    """How the service stands against its SLO, in one word and in a sentence."""
+def slo_status(tick: PolicyTick) -> tuple[str, str]:
+    """Return the service's SLO status (`asleep`, `unknown`, `over`, `idle` or `kept`) and an explanation."""
     scale, level, publish = known(tick.service.scale), tick.plan.level, tick.plan.publish
     if scale is not None and scale.spec_replicas == scale.status_replicas == 0:
         why = (str(hold.reason) for hold in tick.plan.holds if hold.reason.code is Code.Asleep)
@@ -207,8 +213,10 @@ def standing(tick: PolicyTick) -> tuple[str, str]:
     return ("idle", "no requests") if level.latency is None else ("kept", "")
 
 
-def notes(tick: PolicyTick) -> list[dict[str, str]]:
-    """What a person should know now, the worst first."""
+def dashboard_notes(tick: PolicyTick) -> list[dict[str, str]]:
+    """Return the dashboard's notices about a service, such as missing data, overload and holds, the most severe
+    first.
+    """
     plan, notes = tick.plan, list[tuple[str, str]]()
     if tick.service.metrics_problem is not None:
         notes.append(("no data", f"Prometheus: {tick.service.metrics_problem}"))
@@ -222,4 +230,4 @@ def notes(tick: PolicyTick) -> list[dict[str, str]]:
         hours = (queue.due[0].at - tick.service.at) / 3600.0
         when = f"the first are due in {hours:.1f} h" if hours > 0.0 else "the first are late"
         notes.append(("can wait", f"{sum(step.requests for step in queue.due)} requests; {when}"))
-    return [{"is": kind, "text": text} for kind, text in notes[:MOST_NOTES]]
+    return [{"is": kind, "text": text} for kind, text in notes[:MAX_NOTES]]

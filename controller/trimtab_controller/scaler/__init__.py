@@ -1,1 +1,1 @@
-"""What scales a service: an HPA or a ScaledObject is read once, whose it is, whether it may be written, and what to write. Pure."""
+"""Parse HPAs and ScaledObjects, determine who owns their fields, and build the patches for them. Pure."""

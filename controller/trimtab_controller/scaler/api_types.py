@@ -1,4 +1,4 @@
-"""Kubernetes objects as the API describes what Trimtab reads of them. What is otherwise is refused, before anything is concluded."""
+"""Strict models of the Kubernetes objects that Trimtab reads. A malformed object is rejected before it is used."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from trimtab_controller.scaler.kinds import HPA, KINDS
 SYSTEM = "Kubernetes"
 Replicas = Annotated[int, Field(ge=0, le=2**31 - 1)]
 Text = Annotated[str, Field(max_length=1 << 20)]
-"""A limit makes pydantic look at the characters too: half of one cannot be written anywhere."""
+"""Text with a length limit, which also makes pydantic reject lone surrogates."""
 Raw = Mapping[str, Any]
 M = TypeVar("M", bound=BaseModel)
 T = TypeVar("T")
@@ -53,8 +53,8 @@ class _Versioned(_Metadata):
     resourceVersion: Text
 
 
-class Said(_Part):
-    """One condition."""
+class RawCondition(_Part):
+    """One status condition."""
 
     type: Text
     status: Text
@@ -104,8 +104,8 @@ class _Target(_Part):
     name: Text
 
 
-def _called(name: str) -> AliasChoices:
-    """As each of the `KINDS` calls it."""
+def _aliases(name: str) -> AliasChoices:
+    """Return the names that the supported kinds of autoscaler use for one field."""
     return AliasChoices(*(getattr(scaler, name) for scaler in KINDS.values()))
 
 
@@ -119,23 +119,23 @@ class _Advanced(_Part):
 
 class _Spec(_Part):
     scaleTargetRef: _Target
-    minReplicas: Replicas | None = Field(None, validation_alias=_called("min"))
-    maxReplicas: Replicas | None = Field(None, validation_alias=_called("max"))
+    minReplicas: Replicas | None = Field(None, validation_alias=_aliases("min"))
+    maxReplicas: Replicas | None = Field(None, validation_alias=_aliases("max"))
     idleReplicaCount: Replicas | None = None
     advanced: _Advanced | None = None
-    metrics: list[Metric] | None = Field(None, validation_alias=_called("metrics"))
+    metrics: list[Metric] | None = Field(None, validation_alias=_aliases("metrics"))
 
 
 class _Status(_Part):
     hpaName: Text | None = None
-    currentReplicas: Replicas | None = Field(None, validation_alias=_called("current"))
-    desiredReplicas: Replicas | None = Field(None, validation_alias=_called("desired"))
-    conditions: list[Said] | None = None
+    currentReplicas: Replicas | None = Field(None, validation_alias=_aliases("current"))
+    desiredReplicas: Replicas | None = Field(None, validation_alias=_aliases("desired"))
+    conditions: list[RawCondition] | None = None
     currentMetrics: list[Metric] | None = None
 
 
-class Scaled(_Part):
-    """An HPA, or an object of another of the `KINDS`. The API server leaves out the kind in a list of HPAs."""
+class RawAutoscaler(_Part):
+    """An HPA, ScaledObject or PodAutoscaler. The API server omits `kind` from the items of an HPA list."""
 
     kind: Text = HPA.kind
     metadata: _Versioned
@@ -178,7 +178,7 @@ class _Container(_Part):
 class _PodStatus(_Part):
     phase: Text = ""
     podIP: Text | None = None
-    conditions: list[Said] | None = None
+    conditions: list[RawCondition] | None = None
     containerStatuses: list[_Container] | None = None
     initContainerStatuses: list[_Container] | None = None
 
@@ -190,8 +190,8 @@ class Pod(_Part):
     status: _PodStatus = _PodStatus()
 
 
-def parsed(kind: type[M], raw: object) -> M:
-    """The object, as one of that kind.
+def parse_object(kind: type[M], raw: object) -> M:
+    """Validate a raw API object against a model, and return the model.
 
     Raises:
         Rejected: it is none; the message names the first field that is wrong.
@@ -203,8 +203,8 @@ def parsed(kind: type[M], raw: object) -> M:
         raise Rejected(SYSTEM, f"the answer is no {kind.__name__} as the API describes it: {wrong}") from None
 
 
-def listed(raw: Raw, kind: str, read: Callable[[Raw], T]) -> list[T | None]:
-    """The items of a list of that kind, with None in place of each that cannot be read: it is its owner's trouble alone.
+def parse_list(raw: Raw, kind: str, read: Callable[[Raw], T]) -> list[T | None]:
+    """Parse each item of a Kubernetes list with `read`. A malformed item becomes None, and affects no other.
 
     Raises:
         Rejected: it is no such list.
@@ -214,6 +214,7 @@ def listed(raw: Raw, kind: str, read: Callable[[Raw], T]) -> list[T | None]:
         raise Rejected(SYSTEM, f"the answer is no {kind}List")
 
     def one(item: Raw) -> T | None:
+        """Parse one item, or return None if it is malformed."""
         try:
             return read(item)
         except Rejected:

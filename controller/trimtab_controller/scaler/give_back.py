@@ -18,17 +18,17 @@ from trimtab_controller.scaler.parse import (
     ORIGINAL,
     PAUSED,
     POLICY,
-    originals,
+    field_values,
+    original_values,
     owns,
-    values,
 )
-from trimtab_controller.scaler.patch import merged_metrics, running_replicas, show
+from trimtab_controller.scaler.patch import describe_spec, merged_metrics, running_replicas
 from trimtab_controller.scaler.sleep_marks import SLEEP_RECORD
 from trimtab_controller.scaler.write_checks import parse_pause
 
 
 def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
-    """Why an HPA whose policy is gone must not be touched `at` this time (seconds since the epoch); None when it may be."""
+    """Return why an HPA whose policy is gone must not be released at time `at`, or None if it may be."""
     pause = parse_pause(live.paused, at)
     if live.foreign_owner is not None:
         return f"it belongs to {live.foreign_owner} and is left alone"
@@ -40,36 +40,36 @@ def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
     return None if running_replicas(live) else "nothing runs, or it is not known what does"
 
 
-def original(live: HpaView) -> tuple[list[dict[str, Any]], str]:
+def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
     """Return the JSON Patch that restores the values the HPA was adopted with, and a description of it.
 
     The HPA applies a changed bound at once, without stabilisation. So maxReplicas is kept at the running replicas or above,
     and the description warns of the replicas that a lower minReplicas can stop.
     """
-    originally, now = originals(live), values(live.spec)
+    originally, now = original_values(live), field_values(live.spec)
     ours = [field for field in FIELDS if owns(live, field)]  # the rest has been taken back already
     if live.created or not originally or not ours:
-        return [], f"it stays as it is, {show(live.spec)}"
+        return [], f"it stays as it is, {describe_spec(live.spec)}"
     back = {field: (originally if field in ours else now)[field] for field in FIELDS}
     low, high = back["minReplicas"], back["maxReplicas"]
     if "maxReplicas" in ours:
         high = max(high, running_replicas(live) or 0, low)
     targets = tuple(ResourceTarget(*target) for target in back["metrics"].items())
     after = replace(live.spec, min_replicas=min(low, high), max_replicas=high, targets=targets)
-    put = {**values(after), "metrics": merged_metrics(HpaWrite("", "", live.spec, after, ""), live)}
+    put = {**field_values(after), "metrics": merged_metrics(HpaWrite("", "", live.spec, after, ""), live)}
     names = live.scaler.names
     operations = [{"op": "add", "path": f"/spec/{names[field]}", "value": put[field]} for field in ours]
-    words = f"back to {show(after)}"
+    words = f"back to {describe_spec(after)}"
     if "maxReplicas" in ours and high > originally["maxReplicas"]:
         words += (
             f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
         )
-    return [_version(live), *operations], words + _scale_down_warning(live, after.min_replicas)
+    return [_version_test(live), *operations], words + _scale_down_warning(live, after.min_replicas)
 
 
 def keeping_bounds(live: HpaView) -> HpaView:
     """Return the HPA as if it had been adopted with its current bounds, so that giving it back leaves them in place."""
-    if not originals(live):
+    if not original_values(live):
         return live
     recorded = json.loads(live.annotations[ORIGINAL])
     recorded |= {"minReplicas": live.spec.min_replicas, "maxReplicas": live.spec.max_replicas}
@@ -92,15 +92,15 @@ def _scale_down_warning(live: HpaView, minimum: int) -> str:
     )
 
 
-def release(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
-    """JSON Patch that lets go of the HPA as it is: no value changes, and no manager is left to hold what was ours.
+def release_patch(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
+    """Return the JSON Patch that removes Trimtab's annotations and field ownership without changing any value.
 
-    An apply that leaves fields out would reset them, so our entries are taken out of managedFields instead.
+    An apply without the fields would reset them, so Trimtab's managedFields entries are removed instead.
     """
     marks = (POLICY,) if renamed else (POLICY, ORIGINAL, INSTALLATION, PAUSED, ASLEEP, SLEEP_RECORD)
     gone = [f"annotations/{name.replace('/', '~1')}" for name in marks if name in live.annotations]
     if renamed:
-        return [_version(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]
+        return [_version_test(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]
     if live.created:
         gone.append(f"labels/{MANAGED_BY.replace('/', '~1')}")
     ours = [n for n, hand in enumerate(live.hands) if hand.manager == MANAGER]
@@ -109,8 +109,9 @@ def release(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
     operations: list[dict[str, Any]] = [{"op": "remove", "path": f"/metadata/{path}"} for path in gone]
     if len(ours) == len(live.hands):  # an empty list would leave it as it is
         operations.append({"op": "replace", "path": "/metadata/managedFields", "value": [{}]})
-    return [_version(live), *operations]
+    return [_version_test(live), *operations]
 
 
-def _version(live: HpaView) -> dict[str, Any]:
+def _version_test(live: HpaView) -> dict[str, Any]:
+    """Return the JSON Patch operation that fails if the object has changed since it was read."""
     return {"op": "test", "path": "/metadata/resourceVersion", "value": live.resource_version}

@@ -1,7 +1,7 @@
-"""The kinds of object that bound the replicas of a workload: a HorizontalPodAutoscaler, and others, from most of which one is made.
+"""The kinds of autoscaler that Trimtab can manage: HPA, KEDA's ScaledObject and AIBrix's PodAutoscaler.
 
-All kinds are read and written by the same functions. They name the fields as an HPA does, and look up here how an object calls them.
-A new kind is a `ScalerKind` in this table, and its rights in `manifests/` and the chart.
+One set of functions handles all of them, using an HPA's field names and translating them through this table. A new kind
+needs an entry here, and RBAC in `manifests/`.
 """
 
 from __future__ import annotations
@@ -42,4 +42,4 @@ POD_AUTOSCALER = ScalerKind(
 )
 """Makes an HPA, or sets the replicas itself, by its `scalingStrategy`."""
 KINDS = {scaler.kind: scaler for scaler in (HPA, SCALED_OBJECT, POD_AUTOSCALER)}
-"""An HPA first, as some kinds make one for each object."""
+"""By kind. The HPA comes first, because the other kinds generate one."""

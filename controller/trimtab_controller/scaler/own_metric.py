@@ -36,6 +36,7 @@ def installations_read(scaler: HpaView) -> set[str]:
 
 
 def _trigger_values(scaler: HpaView) -> Iterator[str]:
+    """Return the text of a ScaledObject's trigger settings, in which Trimtab's metric or address may appear."""
     if scaler.scaler != SCALED_OBJECT:
         return
     for trigger in scaler.metrics:

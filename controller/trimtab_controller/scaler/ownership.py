@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.kinds import BOUNDS, FIELDS
-from trimtab_controller.scaler.parse import MANAGER, holders, with_moved
+from trimtab_controller.scaler.parse import MANAGER, field_managers, with_moved
 
 
 def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:
@@ -21,7 +21,7 @@ def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:
 
 def taken_by(view: HpaView, field: str) -> str | None:
     """Return the manager that set a field in Trimtab's place, or None if the value is Trimtab's own."""
-    managers = holders(view, field)
+    managers = field_managers(view, field)
     if MANAGER in managers or not view.hands:
         return None
     return managers[0] if managers else "another tool"  # a removed field has no manager

@@ -1,4 +1,4 @@
-"""An object of the API server -> HpaView: what it says, and whose it is. Observing and acting both read by this, so they cannot disagree."""
+"""Parse an autoscaler from the API server into an `HpaView`, and work out who owns its fields."""
 
 from __future__ import annotations
 
@@ -18,49 +18,57 @@ from trimtab_controller.model.snapshot import (
     ScalerKind,
 )
 from trimtab_controller.model.state import read_only
-from trimtab_controller.scaler.api_types import SYSTEM, Metric, Raw, Said, Scaled, listed, parsed
+from trimtab_controller.scaler.api_types import (
+    SYSTEM,
+    Metric,
+    Raw,
+    RawAutoscaler,
+    RawCondition,
+    parse_list,
+    parse_object,
+)
 from trimtab_controller.scaler.kinds import BOUNDS, FIELDS, HPA, KINDS, SCALED_OBJECT
-from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES, target_of
+from trimtab_controller.scaler.triggers import REQUESTS, RESOURCES, movable_target
 
 MANAGER = "trimtab"
 POLICY = "trimtab/policy"
 ORIGINAL = "trimtab/original"
 INSTALLATION = "trimtab/installation"
-"""Which installation steers it: two of them may have policies of the same name, and neither knows the other's."""
+"""The annotation that names the managing installation, since two of them can have policies of the same name."""
 PAUSED = "trimtab/paused"
 KEDA_PAUSED = "autoscaling.keda.sh/paused"
-"""And `paused-replicas`, `paused-scale-in`, `paused-scale-out`: KEDA would not carry out each move of a bound."""
+"""The prefix of KEDA's pause annotations, each of which pauses Trimtab too."""
 ASLEEP = "trimtab/asleep"
-"""Since when the workload of an HPA is at 0 replicas because nobody used it; without this mark, a person has put it there."""
+"""The annotation with the time at which Trimtab scaled the workload to zero. Without it, a zero is someone else's."""
 ADOPT = "adopt"
-"""What a person writes into `trimtab/policy` to hand over an HPA whose fields another program holds."""
+"""The value of `trimtab/policy` with which a user hands over an HPA that another controller holds."""
 MANAGED_BY = "app.kubernetes.io/managed-by"
 STATUS = ("current_replicas", "desired_replicas", "limited_by_max", "conditions", "cpu_percent")
-"""What an HPA tells, and the object that it is made from may not."""
+"""The status fields that only an HPA has, and that a ScaledObject takes from its generated HPA."""
 
 _FOREIGN_KINDS = (*KINDS, "PodAutoscaler", "VariantAutoscaling")
-"""Kinds whose controllers write the HPAs that they own, whatever their owner reference says of `controller`."""
+"""Owner kinds that write their HPAs, whether or not the owner reference has `controller: true`."""
 _INSTEAD = {
     "InferenceService": " (set minReplicas and maxReplicas there; or annotate it with serving.kserve.io/autoscalerClass=external, "
     "and give its Deployment an HPA of another name: docs/hpa.md)"
 }
-"""What to do where another controller keeps the bounds."""
+"""Advice for owners that keep the bounds themselves."""
 _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first-apply")
-"""They apply a whole manifest, so a value that they set need not be one that a person has just chosen."""
+"""Managers that apply whole manifests, so a value that they set was not necessarily just chosen by a person."""
 _KEDA_MANAGERS = ("keda", "keda-operator")
 """KEDA adds its finalizer with a PUT that normalizes `triggers`, and so comes to own them. It never sets a value there."""
 TARGET_REF = "scaleTargetRef"
 
 
-def read(raw: Raw) -> HpaView:
-    """The view of one raw object, whichever policy steers it.
+def parse_autoscaler(raw: Raw) -> HpaView:
+    """Parse a raw HPA, ScaledObject or PodAutoscaler into a view, regardless of any policy.
 
     Raises:
         Rejected: it is not as the API describes it.
     """
-    live = parsed(Scaled, raw)
+    live = parse_object(RawAutoscaler, raw)
     scaler, metadata, spec = KINDS.get(live.kind, HPA), live.metadata, live.spec
-    marks, hands = metadata.annotations or {}, _hands(live, scaler)
+    annotations, hands = metadata.annotations or {}, _managed_fields(live, scaler)
     metrics = tuple(raw["spec"].get(scaler.metrics) or ())
     low = scaler.least if spec.minReplicas is None else spec.minReplicas
     high = scaler.most if spec.maxReplicas is None else spec.maxReplicas
@@ -68,7 +76,7 @@ def read(raw: Raw) -> HpaView:
         raise Rejected(
             SYSTEM, f"{live.kind} {metadata.name} has a minReplicas above its maxReplicas, or is no {scaler.word}"
         )
-    mark, status = marks.get(POLICY, ADOPT), live.status
+    mark, status = annotations.get(POLICY, ADOPT), live.status
     conditions = tuple(map(_condition, (status and status.conditions) or ()))
     modifiers = spec.advanced and spec.advanced.scalingModifiers
     view = HpaView(
@@ -77,7 +85,7 @@ def read(raw: Raw) -> HpaView:
             spec.scaleTargetRef.name,
             low,
             high,
-            _targets(metrics),
+            _movable_targets(metrics),
             spec.scaleTargetRef.apiVersion or "apps/v1",
         ),
         name=metadata.name,
@@ -88,8 +96,8 @@ def read(raw: Raw) -> HpaView:
         adopted=mark != ADOPT and any(hand.manager == MANAGER and hand.applies for hand in hands),
         created=(metadata.labels or {}).get(MANAGED_BY) == MANAGER,
         foreign_owner=_foreign_owner(live, raw["spec"].get(scaler.part)),
-        paused=_paused(marks),
-        annotations=read_only(marks),
+        paused=_pause_value(annotations),
+        annotations=read_only(annotations),
         uid=metadata.uid,
         resource_version=metadata.resourceVersion,
         conditions=conditions,
@@ -98,7 +106,7 @@ def read(raw: Raw) -> HpaView:
         has_scaling_modifiers=bool(modifiers and modifiers.formula),
     )
     least = None if spec.idleReplicaCount is None else spec.idleReplicaCount + 1  # or KEDA refuses
-    if originals(view).get("minReplicas", low) == 0:  # load may have raised it since
+    if original_values(view).get("minReplicas", low) == 0:  # load may have raised it since
         least = 0
     view = with_moved(replace(view, least=least), FIELDS if scaler.shares else BOUNDS)
     if status is None:
@@ -116,35 +124,40 @@ def read(raw: Raw) -> HpaView:
 
 
 def _behavior(spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """A ScaledObject gives it for the HPA that KEDA makes."""
+    """Return the HPA scaling behavior from the spec of an HPA or a ScaledObject, if it has one."""
     of_keda = (spec.get("advanced") or {}).get("horizontalPodAutoscalerConfig") or {}
     behavior: Mapping[str, Any] | None = spec.get("behavior") or of_keda.get("behavior")
     return behavior
 
 
-def read_all(raw: Raw, scaler: ScalerKind) -> list[HpaView | None]:
-    """All of a list, with None in place of what cannot be read.
+def parse_autoscaler_list(raw: Raw, scaler: ScalerKind) -> list[HpaView | None]:
+    """Parse a list of autoscalers of one kind. A malformed item becomes None.
 
     Raises:
         Rejected: it is no list of that kind.
     """
-    return listed(raw, scaler.kind, read)
+    return parse_list(raw, scaler.kind, parse_autoscaler)
 
 
 def with_moved(view: HpaView, moved: tuple[str, ...]) -> HpaView:
     """Return the view of a policy that moves only these fields. Who holds the other fields is then irrelevant."""
     blocking = moved if view.scaler.shares else tuple(field for field in moved if field in BOUNDS)
-    return replace(view, moved=moved, holder=holder_of(view, blocking))
+    return replace(view, moved=moved, holder=blocking_owner(view, blocking))
 
 
 def with_status(view: HpaView, made: HpaView | None) -> HpaView:
-    """An object with the status of the HPA that was made from it, which says what runs; without one, with its own numbers."""
+    """Return the view with the status of its generated HPA `made`, or with only its own replica counts if that is
+    None.
+    """
     made = made or HpaView(view.spec, current_replicas=view.current_replicas, desired_replicas=view.desired_replicas)
     return replace(view, **{name: getattr(made, name) for name in STATUS})
 
 
-def find(items: Sequence[HpaView], policy: str, target: tuple[str, str], name: str) -> HpaView | None:
-    """What scales the target of the policy of this key, by kind and name; else the one that has the `name` which a new one would get."""
+def find_autoscaler(items: Sequence[HpaView], policy: str, target: tuple[str, str], name: str) -> HpaView | None:
+    """Return the autoscaler of a policy's workload, or else one that occupies the `name` of a new HPA; otherwise None.
+
+    If a second one scales the same workload, it is reported as a foreign owner.
+    """
     scale = [item for item in items if reference_of(item) == target]
     # Of several, the one that this policy steers; the others are then named as what stands in its way.
     scaler = min(
@@ -155,43 +168,45 @@ def find(items: Sequence[HpaView], policy: str, target: tuple[str, str], name: s
     if scaler is None:
         return None
     other = next((item for item in scale if item is not scaler), None)
-    scaler = steered_by(scaler, policy)
+    scaler = seen_by_policy(scaler, policy)
     if other is None or scaler.foreign_owner is not None:
         return scaler
     owner = f" ({other.foreign_owner})" if other.foreign_owner else ""
     return replace(scaler, foreign_owner=f"HPA {other.name} on the same target{owner}")
 
 
-def steered_by(view: HpaView, policy: str) -> HpaView:
-    """The same in the eyes of the policy of this key, to which another policy of ours is a stranger too."""
+def seen_by_policy(view: HpaView, policy: str) -> HpaView:
+    """Return the view for one policy, to which an object managed by another Trimtab policy is foreign."""
     mark = view.annotations.get(POLICY, ADOPT)
     other = None if mark in {policy, ADOPT} else f"Trimtab policy {mark}"
     return replace(view, foreign_owner=view.foreign_owner or other)
 
 
-def handed_over(view: HpaView) -> bool:
-    """Whether a person has just said with `trimtab/policy` that Trimtab may have it; a replaced object has none of our marks."""
-    marks = view.annotations
-    return marks.get(POLICY) == ADOPT or (POLICY not in marks and (ORIGINAL in marks or INSTALLATION in marks))
+def is_handed_over(view: HpaView) -> bool:
+    """Return whether a user has just handed the object to Trimtab, by setting or removing `trimtab/policy`."""
+    annotations = view.annotations
+    return annotations.get(POLICY) == ADOPT or (
+        POLICY not in annotations and (ORIGINAL in annotations or INSTALLATION in annotations)
+    )
 
 
 def reference_of(view: HpaView) -> tuple[str, str]:
-    """The kind and name by which a policy's `scaleTargetRef` means this object: its own, or those of what an HPA scales."""
+    """Return the kind and name that a policy's `scaleTargetRef` uses for this object: an HPA's workload, or itself."""
     return (view.spec.target_kind, view.spec.target_name) if view.scaler == HPA else (view.scaler.kind, view.name)
 
 
-def holders(view: HpaView, field: str) -> tuple[str, ...]:
-    """The managers that own one of the `FIELDS`."""
+def field_managers(view: HpaView, field: str) -> tuple[str, ...]:
+    """Return the names of the field managers that own a field."""
     return tuple(dict.fromkeys(hand.manager for hand in view.hands if field in hand.fields))
 
 
 def owns(view: HpaView, field: str) -> bool:
-    """Whether our last apply still owns one of the `FIELDS`."""
+    """Return whether Trimtab's last server-side apply still owns a field."""
     return any(hand.manager == MANAGER and hand.applies and field in hand.fields for hand in view.hands)
 
 
-def originals(view: HpaView) -> Mapping[str, Any]:
-    """The value that `trimtab/original` gives each field; empty when it gives no sound bounds, as a person may have edited it."""
+def original_values(view: HpaView) -> Mapping[str, Any]:
+    """Return the bounds and targets at adoption, from the annotation `trimtab/original`; empty if it is invalid."""
     try:
         original = json.loads(view.annotations.get(ORIGINAL) or "{}")
         low, high = original.get("minReplicas"), original.get("maxReplicas")
@@ -205,35 +220,36 @@ def originals(view: HpaView) -> Mapping[str, Any]:
     return dict(zip(FIELDS, (low, high, targets), strict=True))
 
 
-def values(spec: HpaSpec) -> Mapping[str, Any]:
-    """What stands in each of the `FIELDS`."""
+def field_values(spec: HpaSpec) -> Mapping[str, Any]:
+    """Return a spec's minReplicas, maxReplicas and metric targets, by field name."""
     targets = {target.name: target.percent for target in spec.targets}
     return dict(zip(FIELDS, (spec.min_replicas, spec.max_replicas, targets), strict=True))
 
 
-def holder_of(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
-    """The manager whose value of one of these `FIELDS` must stay; None when Trimtab may move them all.
+def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
+    """Return the manager whose value of one of these fields Trimtab must respect, or None if it may move them all.
 
-    A person's tool gives way to the first adoption, and whenever it has only applied the manifest that the HPA was adopted with
-    once more. Any other program is taken to put its values back for ever, until a person says `trimtab/policy=adopt`.
+    kubectl and Helm yield to the first adoption, and when they only re-apply the original manifest. Any other manager
+    is assumed to keep reverting, until a user sets `trimtab/policy=adopt`.
     """
     if view.annotations.get(POLICY) == ADOPT:
         return None
-    stands, original = values(view.spec), originals(view)
+    current, original = field_values(view.spec), original_values(view)
     for field in fields:
         if owns(view, field):  # alone, or together with a manager that agrees
             continue
-        for manager in holders(view, field):
+        for manager in field_managers(view, field):
             by_hand = manager.startswith("kubectl") or manager in _MANIFEST_TOOLS
-            again = manager in _MANIFEST_TOOLS and stands[field] == original.get(field)
+            is_reapplied = manager in _MANIFEST_TOOLS and current[field] == original.get(field)
             is_rival = manager != MANAGER and not (view.scaler == SCALED_OBJECT and manager in _KEDA_MANAGERS)
-            if is_rival and not (by_hand and (again or not view.adopted)):
+            if is_rival and not (by_hand and (is_reapplied or not view.adopted)):
                 since = max(hand.since for hand in view.hands if hand.manager == manager) or "some time"
                 return FieldOwner(manager, view.scaler.names[field], since, by_hand=by_hand)
     return None
 
 
-def _hands(live: Scaled, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
+def _managed_fields(live: RawAutoscaler, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
+    """Return the object's managedFields entries, each reduced to the spec fields that Trimtab cares about."""
     names = {**scaler.names, TARGET_REF: TARGET_REF}
     hands = []
     for entry in live.metadata.managedFields or ():
@@ -243,61 +259,68 @@ def _hands(live: Scaled, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
     return tuple(hands)
 
 
-def _foreign_owner(live: Scaled, part: object) -> str | None:
-    """Who steers it instead of any policy of ours, in words; `part`: of its workload, where it is narrowed to one."""
+def _foreign_owner(live: RawAutoscaler, part: object) -> str | None:
+    """Describe the controller that owns the object, so that Trimtab must leave it alone; None if there is none.
+
+    `part` is set if the object scales only a part of its workload.
+    """
     labels, target = live.metadata.labels or {}, live.spec.scaleTargetRef
     for owner in live.metadata.ownerReferences or ():
         if owner.controller or owner.kind in _FOREIGN_KINDS:
             scaler = KINDS.get(owner.kind)
             if scaler is not None and owner.apiVersion in {"", scaler.api}:
-                return instead(scaler, owner.name)
-            return stranger(owner.kind, owner.name)
+                return describe_parent_scaler(scaler, owner.name)
+            return describe_foreign_owner(owner.kind, owner.name)
     if live.kind == HPA.kind and "scaledobject.keda.sh/name" in labels:
-        return instead(SCALED_OBJECT, labels["scaledobject.keda.sh/name"])
+        return describe_parent_scaler(SCALED_OBJECT, labels["scaledobject.keda.sh/name"])
     if part:
         return f"a part of {target.kind} {target.name}, and a policy steers whole workloads"
     return "KEDA" if labels.get(MANAGED_BY) == "keda-operator" else None
 
 
-def stranger(kind: str, name: str) -> str:
-    """Another controller's object that keeps the bounds, and what to do about it."""
+def describe_foreign_owner(kind: str, name: str) -> str:
+    """Name an owning object of another controller, with advice if there is any for its kind."""
     return f"{kind} {name}{_INSTEAD.get(kind, '')}"
 
 
-def instead(scaler: ScalerKind, name: str) -> str:
-    """The object whose bounds count, and what a policy has to name."""
+def describe_parent_scaler(scaler: ScalerKind, name: str) -> str:
+    """Name the ScaledObject or PodAutoscaler that generates an HPA, and say how a policy should refer to it."""
     return (
         f"{scaler.by} {scaler.word} {name} (to steer that, write scaleTargetRef: {{kind: {scaler.kind}, name: {name}}})"
     )
 
 
-def _paused(marks: Mapping[str, str]) -> str | None:
-    """The value of `trimtab/paused`, or the name of the annotation by which KEDA is paused; None when neither is there."""
+def _pause_value(annotations: Mapping[str, str]) -> str | None:
+    """Return the name of an active KEDA pause annotation, or else the value of `trimtab/paused`; None without
+    either.
+    """
     off = {"false", "f", "0"}  # as Go reads them; `paused-replicas` pauses with any value
     by_keda = (
-        n for n, v in marks.items() if n.startswith(KEDA_PAUSED) and (n.endswith("-replicas") or v.lower() not in off)
+        n
+        for n, v in annotations.items()
+        if n.startswith(KEDA_PAUSED) and (n.endswith("-replicas") or v.lower() not in off)
     )
-    return next(by_keda, marks.get(PAUSED))
+    return next(by_keda, annotations.get(PAUSED))
 
 
-def _targets(metrics: Sequence[Raw]) -> tuple[ResourceTarget, ...]:
-    """The first of each name."""
+def _movable_targets(metrics: Sequence[Raw]) -> tuple[ResourceTarget, ...]:
+    """Return the cpu, memory and requests targets among the metrics, taking the first of each name."""
     targets = dict[str, ResourceTarget]()
-    for target in map(target_of, metrics):
+    for target in map(movable_target, metrics):
         if target is not None:
             targets.setdefault(target.name, target)
     return tuple(targets.values())
 
 
 def _cpu_percent(metrics: Sequence[Metric], conditions: Sequence[Condition]) -> int | None:
-    """The HPA's own figure; what it keeps showing after its metrics have failed is none."""
+    """Return the CPU utilisation in the HPA's status, or None if it is absent or its metrics are failing."""
     if not any(c.type == "ScalingActive" and c.true for c in conditions):
         return None
     used = (m.resource.current for m in metrics if m.resource is not None and m.resource.name == "cpu")
     return next((current.averageUtilization for current in used if current is not None), None)
 
 
-def _condition(said: Said) -> Condition:
-    """A status that is neither True nor False is unknown, and nothing is concluded from it."""
-    known = said.status in {"True", "False"}
-    return Condition(said.type if known else "", said.status == "True", said.reason or "", said.message or "")
+def _condition(raw: RawCondition) -> Condition:
+    """Convert a raw status condition. One with the status Unknown gets an empty type, so that nothing matches it."""
+    known = raw.status in {"True", "False"}
+    return Condition(raw.type if known else "", raw.status == "True", raw.reason or "", raw.message or "")

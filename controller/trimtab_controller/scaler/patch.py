@@ -16,30 +16,30 @@ from trimtab_controller.scaler.parse import (
     ORIGINAL,
     POLICY,
     TARGET_REF,
-    holder_of,
-    holders,
-    originals,
+    blocking_owner,
+    field_managers,
+    field_values,
+    original_values,
     owns,
-    values,
 )
-from trimtab_controller.scaler.triggers import RESOURCES, target_of, with_target
-from trimtab_controller.scaler.write_checks import objection as may_write
+from trimtab_controller.scaler.triggers import RESOURCES, movable_target, with_target
+from trimtab_controller.scaler.write_checks import ownership_objection as may_write
 from trimtab_controller.scaler.write_checks import parse_pause
 
 
-def body(write: HpaWrite, policy: str, live: HpaView | None, installation: str = "") -> dict[str, Any]:
+def apply_body(write: HpaWrite, policy: str, live: HpaView | None, installation: str = "") -> dict[str, Any]:
     """Return the apply body with every field that Trimtab owns after this write."""
     after, scaler = write.after, HPA if live is None else live.scaler
     marks, metadata = {POLICY: policy}, dict[str, Any](name=write.name, namespace=write.namespace)
     if installation:
         marks[INSTALLATION] = installation
     if live is not None:
-        metadata["resourceVersion"] = live.resource_version  # the server refuses if it changed since
+        metadata["resourceVersion"] = live.resource_version  # makes a concurrent change fail the apply
     if live is None or live.created:
         metadata["labels"] = {MANAGED_BY: MANAGER}
     else:
-        marks[ORIGINAL] = _original(live)
-    wanted = {**values(after), "metrics": merged_metrics(write, live)}
+        marks[ORIGINAL] = _original_annotation(live)
+    wanted = {**field_values(after), "metrics": merged_metrics(write, live)}
     spec = {scaler.names[field]: wanted[field] for field in FIELDS if live is None or _is_applied(field, live, after)}
     if live is None or live.created or _is_sole_owner(live, TARGET_REF):
         spec[TARGET_REF] = {"apiVersion": after.target_api, "kind": after.target_kind, "name": after.target_name}
@@ -52,24 +52,24 @@ def _is_applied(field: str, live: HpaView, after: HpaSpec) -> bool:
 
     A moved field is included even if its value stays, so that one hand-over covers all of them.
     """
-    if values(after)[field] != values(live.spec)[field] or _is_sole_owner(live, field):
+    if field_values(after)[field] != field_values(live.spec)[field] or _is_sole_owner(live, field):
         return True
-    return field in live.moved and holder_of(live, (field,)) is None
+    return field in live.moved and blocking_owner(live, (field,)) is None
 
 
 def _is_sole_owner(live: HpaView, field: str) -> bool:
     """Return whether leaving the field out of an apply would delete it or reset it to its default."""
-    return holders(live, field) == (MANAGER,)
+    return field_managers(live, field) == (MANAGER,)
 
 
-def is_so(live: HpaView, wanted: dict[str, Any], after: HpaSpec) -> bool:
-    """Whether the live HPA already is as wanted, and ours."""
+def is_up_to_date(live: HpaView, wanted: dict[str, Any], after: HpaSpec) -> bool:
+    """Return whether the live object is already adopted, and has the wanted annotations and values."""
     marked = wanted["metadata"]["annotations"].items() <= live.annotations.items()
-    return live.adopted and marked and values(live.spec) == values(after)
+    return live.adopted and marked and field_values(live.spec) == field_values(after)
 
 
-def objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
-    """Why the plan, made `at` (seconds since the epoch), must not be carried out on what is there now; None when it may."""
+def write_objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
+    """Return why a write planned at time `at` must not be applied to the object as it is now, or None if it may."""
     before, after = write.before, write.after
     if live is None or before is None:
         gone = None if before is None else "it is gone since it was read"
@@ -80,8 +80,8 @@ def objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
     if why := may_write(live, at, name=write.name, namespace=write.namespace, target=target):
         return str(why)
     now, pause = live.spec, parse_pause(live.paused, at)
-    if values(now) != values(before):
-        return f"it changed since it was read: {show(before)} -> {show(now)}"
+    if field_values(now) != field_values(before):
+        return f"it changed since it was read: {describe_spec(before)} -> {describe_spec(now)}"
     lowers = after.min_replicas < now.min_replicas or after.max_replicas < now.max_replicas
     raises = after.min_replicas > now.min_replicas or after.max_replicas > now.max_replicas
     if (pause.lowering and lowers) or (pause.raising and raises):
@@ -93,25 +93,25 @@ def objection(live: HpaView | None, write: HpaWrite, at: float) -> str | None:
     return None
 
 
-def show(spec: HpaSpec) -> str:
-    """`min 2, max 10, cpu 70 %, memory 80 %`."""
+def describe_spec(spec: HpaSpec) -> str:
+    """Format a spec for messages, such as `min 2, max 10, cpu 70 %, memory 80 %`."""
     targets = "".join(f", {t.name} {t.percent}{' %' if t.name in RESOURCES else ''}" for t in spec.targets)
     return f"min {spec.min_replicas}, max {spec.max_replicas}{targets}"
 
 
 def running_replicas(live: HpaView) -> int | None:
-    """Replicas by the HPA's own account; None when it gives none."""
+    """Return the higher of the HPA's current and desired replicas, or None if it reports neither."""
     counts = (live.current_replicas, live.desired_replicas)
     return max((count for count in counts if count is not None), default=None)
 
 
 def merged_metrics(write: HpaWrite, live: HpaView | None) -> list[dict[str, Any]]:
-    """The live metrics with our targets put in; the list is atomic, so metrics of others must go back as they are."""
+    """Return the live metrics with the write's targets merged in. The list is atomic, so all other metrics are kept."""
     wanted = {target.name: target.percent for target in write.after.targets}
     dropped = {target.name for target in write.before.targets if target.name not in wanted} if write.before else set()
     metrics: list[dict[str, Any]] = []
     for metric in () if live is None else live.metrics:
-        target = target_of(metric)
+        target = movable_target(metric)
         if target is not None and target.name in wanted:
             aim = wanted.pop(target.name)
             metrics.append(
@@ -122,9 +122,11 @@ def merged_metrics(write: HpaWrite, live: HpaView | None) -> list[dict[str, Any]
     return metrics + [with_target(None, ResourceTarget(name, percent)) for name, percent in wanted.items()]
 
 
-def _original(live: HpaView) -> str:
-    """What to go back to: as first found. A field that another manager has set since has its owner's value: so an edited HPA is handed over anew."""
-    found, before = dict(values(live.spec)), originals(live)
-    found |= {f: value for f, value in before.items() if owns(live, f) or not holders(live, f)}
+def _original_annotation(live: HpaView) -> str:
+    """Return the JSON for `trimtab/original`: the values at adoption, updated with those that other managers set
+    since.
+    """
+    found, before = dict(field_values(live.spec)), original_values(live)
+    found |= {f: value for f, value in before.items() if owns(live, f) or not field_managers(live, f)}
     targets = found.pop("metrics")
     return json.dumps(found | targets, separators=(",", ":"))

@@ -1,4 +1,4 @@
-"""May this be written? One answer for who decides and for who writes, each of what it has just read."""
+"""Check whether an autoscaler may be written. Planning and writing share these checks, each on its own fresh read."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSED, POLICY
 
 AMBIGUOUS = "AmbiguousSelector"
-"""The reason for which `ScalingActive` is false where two HPAs have the same pods."""
-LONGEST_MESSAGE = 160
+"""The reason of the condition `ScalingActive=False` when two HPAs select the same pods."""
+MAX_MESSAGE_LENGTH = 160
 _NUMBER = re.compile(r"\d{1,12}(\.\d+)?", re.ASCII)
 
 
-def objection(hpa: HpaView, now: float, *, name: str, namespace: str, target: str) -> Reason | None:
-    """Why it must not be touched; None when it may be.
+def ownership_objection(hpa: HpaView, now: float, *, name: str, namespace: str, target: str) -> Reason | None:
+    """Return why an HPA must not be changed, such as a foreign owner, another manager or a pause; None if it may.
 
     Args:
         now: seconds since the epoch.
-        target: kind and name of the workload that it must scale.
+        target: the kind and name of the workload that it must scale.
     """
     scales, pause = f"{hpa.spec.target_kind} {hpa.spec.target_name}", parse_pause(hpa.paused, now)
     if hpa.deleted or hpa.foreign_owner is not None:
@@ -31,18 +31,18 @@ def objection(hpa: HpaView, now: float, *, name: str, namespace: str, target: st
         )
     for condition in hpa.conditions:
         if (condition.type, condition.reason, condition.true) == ("ScalingActive", AMBIGUOUS, False):
-            return Code.AmbiguousSelector(message=message(condition))
+            return Code.AmbiguousSelector(message=describe_condition(condition))
     if scales != target:
         return Code.OtherTarget(hpa=name, scales=scales, target=target)
     if hpa.holder is not None:
-        return Code.Refused(message=refusal(hpa.holder, hpa, name, namespace))
+        return Code.Refused(message=describe_holder(hpa.holder, hpa, name, namespace))
     if pause.lowering and pause.raising:
         command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace} {pause.by}-"
         return Code.Paused(why=f"{pause.why}; to resume: {command}")
     return None
 
 
-def refusal(holder: FieldOwner, hpa: HpaView, name: str, namespace: str) -> str:
+def describe_holder(holder: FieldOwner, hpa: HpaView, name: str, namespace: str) -> str:
     """Return which manager holds the object of this name, and the command that hands it over."""
     if holder.by_hand:
         command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace}"
@@ -56,34 +56,33 @@ def refusal(holder: FieldOwner, hpa: HpaView, name: str, namespace: str) -> str:
     )
 
 
-def message(condition: Condition) -> str:
-    """What an HPA's controller says in a condition, in one short line."""
+def describe_condition(condition: Condition) -> str:
+    """Format an HPA condition's reason and shortened message as one line."""
     text = " ".join(condition.message.split())
-    if len(text) > LONGEST_MESSAGE:
-        text = f"{text[:LONGEST_MESSAGE]}..."
+    if len(text) > MAX_MESSAGE_LENGTH:
+        text = f"{text[:MAX_MESSAGE_LENGTH]}..."
     return f"{condition.reason}{f' ({text})' if text else ''}"
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """What must not be done now by a person's word on the HPA or ScaledObject, and why, in words."""
+    """Which directions of scaling a user has paused, and the explanation for messages."""
 
     lowering: bool
     raising: bool
     why: str
     by: str = PAUSED
-    """The annotation."""
+    """The annotation that causes the pause."""
 
 
 NOT_PAUSED = Pause(lowering=False, raising=False, why="")
 
 
 def parse_pause(text: str | None, now: float) -> Pause:
-    """Read `trimtab/paused`, or the name of an annotation that pauses KEDA, which holds everything.
+    """Parse the value of `trimtab/paused`, or the name of a KEDA pause annotation, into the paused directions.
 
-    `true` or `all` holds everything, `in` holds lowering (no scaling in), `out` holds raising, `false` or empty nothing.
-    A time holds everything until then: RFC 3339 with an offset, or seconds since the epoch. Anything else holds
-    everything: a person wanted a pause and wrote it wrong.
+    `true` or `all` pauses everything, `in` only lowering, and `out` only raising. A time (RFC 3339 with an offset, or
+    epoch seconds) pauses everything until then. An invalid value pauses everything, since a pause was intended.
     """
     word = "" if text is None else text.strip().lower()
     if word.startswith(KEDA_PAUSED):
@@ -92,7 +91,7 @@ def parse_pause(text: str | None, now: float) -> Pause:
         return NOT_PAUSED
     if word in {"in", "out"}:
         return Pause(lowering=word == "in", raising=word == "out", why=f"paused by trimtab/paused: {word}")
-    until = _instant(word)
+    until = _parse_time(word)
     if until is not None:
         return Pause(lowering=True, raising=True, why=f"paused until {text}") if now < until else NOT_PAUSED
     if word in {"true", "all", "yes"}:
@@ -101,8 +100,8 @@ def parse_pause(text: str | None, now: float) -> Pause:
     return Pause(lowering=True, raising=True, why=why)
 
 
-def _instant(word: str) -> float | None:
-    """Seconds since the epoch; None for what is no time, or a time without an offset."""
+def _parse_time(word: str) -> float | None:
+    """Parse epoch seconds or an RFC 3339 time with an offset into seconds since the epoch; None if it is neither."""
     if _NUMBER.fullmatch(word):
         return float(word)
     try:

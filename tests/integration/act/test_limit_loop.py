@@ -262,7 +262,7 @@ def test_a_policy_that_is_not_adaptive_or_only_observed_is_left_alone(redis, bin
 
 
 def test_of_many_idle_queues_some_are_read_each_second_and_all_that_work(binary, policy, redis_port, monkeypatch):
-    monkeypatch.setattr("trimtab_controller.limiter.loop.MOST_IDLE", 2)
+    monkeypatch.setattr("trimtab_controller.limiter.loop.MAX_IDLE_READS", 2)
     names = [f"{policy.metadata.name}-{n}" for n in range(6)]
     named = [policy.metadata.model_copy(update={"name": name}) for name in names]
     policies = [policy.model_copy(update={"metadata": metadata}) for metadata in named]

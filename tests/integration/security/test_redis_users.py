@@ -88,7 +88,7 @@ class SteppedController:
         self.log = log
 
     def tick(self):
-        self.app.hurry([POLICY])
+        self.app.run_now([POLICY])
         self.app.tick()
         self.app.turn()
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from trimtab_controller.act.conflict_backoff import Fights
-from trimtab_controller.scaler.parse import read
+from trimtab_controller.act.conflict_backoff import ConflictBackoff
+from trimtab_controller.scaler.parse import parse_autoscaler
 
 
 def live(minimum, *owners, maximum=10, installation="here", policy="models/m"):
@@ -23,21 +23,21 @@ def live(minimum, *owners, maximum=10, installation="here", policy="models/m"):
             "metrics": [],
         },
     }
-    return read(raw)
+    return parse_autoscaler(raw)
 
 
 @pytest.fixture
 def fights(clock):
-    return Fights("here", clock)
+    return ConflictBackoff("here", clock)
 
 
 def undone(fights, clock, times, by=("kubectl-replace",), every=60.0):
     """So often: a write of ours, undone at once, looked at a little later; what was said each time."""
     said = []
     for _ in range(times):
-        fights.wrote(live(4, "trimtab"))
+        fights.record_write(live(4, "trimtab"))
         clock.advance(every)
-        said.append(fights.quiet(live(2, *by)))
+        said.append(fights.backoff_reason(live(2, *by)))
     return said
 
 
@@ -51,7 +51,7 @@ def test_it_is_looked_at_once_however_often_one_looks(fights, clock):
     undone(fights, clock, 1)
     for _ in range(50):
         clock.advance(15.0)
-        assert fights.quiet(live(2, "kubectl-replace")) is None
+        assert fights.backoff_reason(live(2, "kubectl-replace")) is None
 
 
 def test_the_quiet_time_is_long_and_grows(fights, clock):
@@ -60,7 +60,7 @@ def test_the_quiet_time_is_long_and_grows(fights, clock):
     for _ in range(4):
         undone(fights, clock, 1)
         start = clock.elapsed
-        while fights.quiet(live(2, "kubectl-replace")):
+        while fights.backoff_reason(live(2, "kubectl-replace")):
             clock.advance(10.0)
         waits.append(clock.elapsed - start)
     assert waits[:2] == [600.0, 1200.0]
@@ -76,17 +76,17 @@ def test_another_replica_of_our_own_is_no_enemy_and_another_installation_is_one(
     assert undone(fights, clock, 4, by=("trimtab",)) == [None] * 4
     other = live(2, "trimtab", installation="there")
     for _ in range(2):
-        fights.wrote(live(4, "trimtab"))
-        said = fights.quiet(other)
+        fights.record_write(live(4, "trimtab"))
+        said = fights.backoff_reason(other)
     assert "Trimtab in there changed minReplicas back" in said
 
 
 def test_what_was_never_written_or_still_stands_is_no_fight(fights):
-    assert fights.quiet(live(2, "kubectl")) is None
-    fights.wrote(live(4, "trimtab"))
-    assert fights.quiet(live(4, "trimtab")) is None
+    assert fights.backoff_reason(live(2, "kubectl")) is None
+    fights.record_write(live(4, "trimtab"))
+    assert fights.backoff_reason(live(4, "trimtab")) is None
 
 
 def test_a_hand_over_by_a_person_ends_it(fights, clock):
     undone(fights, clock, 2)
-    assert fights.quiet(live(2, "kubectl-replace", policy="")) is None
+    assert fights.backoff_reason(live(2, "kubectl-replace", policy="")) is None

@@ -118,7 +118,10 @@ def test_clients_of_earlier_releases_read_what_is_written_today(release):
         (json.dumps({**GOOD, "endpoints": None}), "endpoints is not a list"),
         (json.dumps({**GOOD, "endpoints": ["x"]}), "an endpoint is not an object"),
         (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "weight": -1}]}), "weight -1 is negative"),
-        (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "weight": float("nan")}]}), "weight is not a finite"),
+        (
+            json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "weight": float("nan")}]}),
+            "weight is not a finite",
+        ),
         (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "endpoint": None}]}), "endpoint is not a string"),
     ],
 )

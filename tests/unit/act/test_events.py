@@ -1,7 +1,7 @@
 """Which Events reach `kubectl describe hpa`."""
 
 from lab.clock import VirtualClock
-from trimtab_controller.act.events import ADOPTED, BURST, HELD, Recorder
+from trimtab_controller.act.events import ADOPTED, BURST, HELD, EventRecorder
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
 
@@ -16,12 +16,12 @@ class Kube:
 
 def posted(recorder, name, reason, about):
     live = HpaView(HpaSpec("Deployment", "web", 1, 2, ()), name, "models")
-    recorder.tell("models/web", live, reason, "note", Deadline.after(5, VirtualClock()), about=about)
+    recorder.record("models/web", live, reason, "note", Deadline.after(5, VirtualClock()), about=about)
 
 
 def test_each_adopted_hpa_has_its_event_in_a_fleet_of_any_size():
     kube = Kube()
-    recorder = Recorder(kube, "trimtab", clock=VirtualClock())
+    recorder = EventRecorder(kube, "trimtab", clock=VirtualClock())
     for number in range(40):
         posted(recorder, "noisy", HELD, f"reason {number}")
     for number in range(200):
@@ -33,5 +33,5 @@ def test_each_adopted_hpa_has_its_event_in_a_fleet_of_any_size():
 
 def test_a_long_name_is_cut_where_the_server_takes_it():
     kube = Kube()
-    posted(Recorder(kube, "trimtab"), "a" * 199 + "-b", ADOPTED, "adopted")
+    posted(EventRecorder(kube, "trimtab"), "a" * 199 + "-b", ADOPTED, "adopted")
     assert "-." not in kube.events[0]["metadata"]["name"]

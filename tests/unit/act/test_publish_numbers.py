@@ -5,13 +5,13 @@ import math
 
 import pytest
 
-from trimtab_controller.act.publish import _ranking
+from trimtab_controller.act.publish import _ranking_json
 from trimtab_controller.model.plan import EndpointState, Publish, RankedEndpoint
 
 
 def document(instance, latency):
     row = RankedEndpoint("http://10.0.0.1:8000", instance, 1, 1.0, EndpointState.SERVING, latency=latency)
-    return _ranking("models/llm", Publish((row,), None, False, 60.0), 1, 1000.0)
+    return _ranking_json("models/llm", Publish((row,), None, False, 60.0), 1, 1000.0)
 
 
 @pytest.mark.parametrize("latency", [math.nan, math.inf, -math.inf], ids=str)

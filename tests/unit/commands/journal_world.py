@@ -19,7 +19,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick
-from trimtab_controller.model.tick_record import decision, detail
+from trimtab_controller.model.tick_record import decision_detail, decision_summary
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
 
@@ -82,5 +82,5 @@ def fill(tmp_path):
         plan, memory = decide(policy, service, memory)
         said = Published(tick + 1, 1, plan.publish.limit, {e.instance: e.weight for e in plan.publish.endpoints})
         done = PolicyTick(plan, service, (Outcome(KEY, "publish", Result.DONE),), applied=True)
-        assert journal.write(service.at, {**decision(done), **detail(done)}) is None
+        assert journal.write(service.at, {**decision_summary(done), **decision_detail(done)}) is None
     return Settings(policies=str(tmp_path / "policies"), journal=str(tmp_path / "journal"), kubernetes="off")

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from trimtab_controller.decide.view import view_of
+from trimtab_controller.decide.view import build_view
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import (
@@ -113,7 +113,7 @@ def hold(plan, field):
 
 def view(instances, rules=None, at=1000.0, **fields):
     """What the controllers look at."""
-    return view_of(rules or policy(), snapshot(instances, at=at, **fields), PolicyState())
+    return build_view(rules or policy(), snapshot(instances, at=at, **fields), PolicyState())
 
 
 def remember(*, at=None, instances=None, weights=None, records=None, concurrency=None, **replicas):

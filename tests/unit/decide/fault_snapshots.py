@@ -165,6 +165,7 @@ def _instance(policy, name):
         Signal.ARRIVED: 1e4,
         Signal.TOKENS: 500.0,
         Signal.ITL_MEAN: 0.01,
+        Signal.AWAKE: 1.0,
     }
     signals = {signal: Fresh(well[signal], 1.0) for signal in _defined(policy)}
     return Instance(name, f"http://{name}:8000", read_only(signals), ready=True, uid=name)

@@ -3,7 +3,8 @@
 import pytest
 from decide_world import instance, policy, view
 
-from trimtab_controller.decide.replicas.arrival_rate import ahead, count, rate
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.forecast import forecast_rps
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent, Signal
 
@@ -17,7 +18,7 @@ def server(name, arrived, *, ready_at=0.0, rate=10.0):
 def counted(ticks, before=None, start=1000.0, apart=TICK, rules=None):
     """The state after these fleets, a tick apart."""
     for number, fleet in enumerate(ticks):
-        before = count(view(fleet, rules, at=start + apart * number), before)
+        before = count_arrivals(view(fleet, rules, at=start + apart * number), before)
     return before
 
 
@@ -56,7 +57,7 @@ def test_one_that_was_dark_beside_others_brings_no_burst():
     both = [
         [server("a", 150.0 * n), server("b", 150.0 * n if n not in range(5, 25) else Absent("down"))] for n in range(30)
     ]
-    rates = [rate(counted(both[:n])) for n in range(1, 31)]
+    rates = [arrival_rps(counted(both[:n])) for n in range(1, 31)]
     assert max(rates[1:]) <= 20.0 + 1e-9
 
 
@@ -70,18 +71,18 @@ def test_without_a_counter_the_rate_stands_for_what_finished_and_what_waits_coun
 def test_full_servers_hide_nothing():
     """They finish 10/s, and what waits inside grows by 5/s."""
     state = counted([[server("a", 15.0 * TICK * n)] for n in range(20)])
-    assert rate(state) == pytest.approx(15.0)
+    assert arrival_rps(state) == pytest.approx(15.0)
 
 
 def test_at_first_sight_what_finishes_arrives():
-    assert rate(counted([[server("a", 1e6), server("b", 2e6)]])) == 20.0
+    assert arrival_rps(counted([[server("a", 1e6), server("b", 2e6)]])) == 20.0
 
 
 def states(minutes, now=None):
     """An hour of requests/s, one a minute, and the last two minutes of it."""
     at, last = 60.0 * len(minutes), minutes[-1] if now is None else now
     totals = tuple((at - 15.0 * n, -15.0 * n * last) for n in range(9, -1, -1))
-    return ArrivalsState(at, totals=totals, minutes=tuple((60.0 * n, r) for n, r in enumerate(minutes, 1)))
+    return ArrivalsState(at, totals=totals, rate_history=tuple((60.0 * n, r) for n, r in enumerate(minutes, 1)))
 
 
 @pytest.mark.parametrize(
@@ -97,19 +98,19 @@ def states(minutes, now=None):
     ],
 )
 def test_what_usually_comes_on_top_is_expected(minutes, expected):
-    assert ahead(states(minutes), 180.0) == pytest.approx(expected)
+    assert forecast_rps(states(minutes), 180.0) == pytest.approx(expected)
 
 
 def test_a_rise_is_seen_ahead_by_half():
     """From what comes now: the rate of a minute is half a minute old."""
     state = counted([[server("a", 7.5 * n * n)] for n in range(40)])  # 1/s more each tick
-    assert ahead(state, 180.0) == pytest.approx(rate(state) + (30.0 + 0.5 * 180.0) / TICK, rel=0.02)
+    assert forecast_rps(state, 180.0) == pytest.approx(arrival_rps(state) + (30.0 + 0.5 * 180.0) / TICK, rel=0.02)
 
 
 def test_a_steep_rise_may_end_at_once():
     steep = counted([[server("a", 10.0 * TICK * n + 75.0 * max(n - 30, 0) ** 2)] for n in range(37)])
-    risen = rate(steep) - rate(steep, 60.0)
-    assert ahead(steep, 180.0) == pytest.approx(rate(steep) + risen / 2.0, rel=0.05), "what comes now"
+    risen = arrival_rps(steep) - arrival_rps(steep, 60.0)
+    assert forecast_rps(steep, 180.0) == pytest.approx(arrival_rps(steep) + risen / 2.0, rel=0.05), "what comes now"
 
 
 @pytest.mark.parametrize(
@@ -121,12 +122,12 @@ def test_a_steep_rise_may_end_at_once():
 )
 def test_what_waits(waiting, expected):
     usual = [10.0, 10.0, 10.0, 40.0, 40.0, 40.0] * 10 + [10.0]
-    assert ahead(states(usual), 180.0, waiting) == pytest.approx(expected)
+    assert forecast_rps(states(usual), 180.0, waiting) == pytest.approx(expected)
 
 
 def test_noise_is_no_rise():
     """It was as high two minutes ago."""
-    assert ahead(states([20.0] * 57 + [30.0, 20.0, 30.0], now=30.0), 180.0) == pytest.approx(30.0)
+    assert forecast_rps(states([20.0] * 57 + [30.0, 20.0, 30.0], now=30.0), 180.0) == pytest.approx(30.0)
 
 
 @pytest.mark.parametrize("apart", [15.0, 60.0, 120.0, 300.0])
@@ -134,4 +135,4 @@ def test_a_steady_load_is_no_rise_however_far_apart_the_ticks_are(apart):
     state = counted(
         [[server("a", 10.0 * apart * n)] for n in range(20)], apart=apart, rules=policy(interval=f"{apart}s")
     )
-    assert ahead(state, 180.0) == pytest.approx(10.0)
+    assert forecast_rps(state, 180.0) == pytest.approx(10.0)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.cpu_target import learn, propose
+from trimtab_controller.decide.replicas.cpu_target import propose_cpu_target, record_cpu_evidence
 from trimtab_controller.model.replicas_state import CpuTargetState
 from trimtab_controller.model.sample import Stale
 from trimtab_controller.model.snapshot import ResourceTarget
@@ -16,7 +16,7 @@ from trimtab_controller.policy.scaling import CpuTarget
 
 DAY = 86400.0
 CPU = CpuTarget(target=70, between=[50, 85])
-FULL = CpuTargetState(70, 2 * DAY, since=0.0, room=7200.0)
+FULL = CpuTargetState(70, 2 * DAY, since=0.0, headroom_seconds=7200.0)
 
 
 @pytest.mark.parametrize(
@@ -27,11 +27,11 @@ FULL = CpuTargetState(70, 2 * DAY, since=0.0, room=7200.0)
         pytest.param({}, CPU, 40, 50, id="below the range"),
         pytest.param({}, CPU, 90, 85, id="above it"),
         pytest.param({}, CPU, 85, 85, id="at its upper end"),
-        pytest.param({"room": 3000.0}, CPU, 70, 70, id="too little evidence"),
-        pytest.param({"broken": 290.0}, CPU, 70, 71, id="broken for a moment"),
-        pytest.param({"broken": 400.0}, CPU, 70, 65, id="broken: down"),
-        pytest.param({"broken": 400.0}, CPU, 52, 50, id="down, and not out of the range"),
-        pytest.param({"broken": 400.0}, CPU, 50, 50, id="at its lower end"),
+        pytest.param({"headroom_seconds": 3000.0}, CPU, 70, 70, id="too little evidence"),
+        pytest.param({"violation_seconds": 290.0}, CPU, 70, 71, id="broken for a moment"),
+        pytest.param({"violation_seconds": 400.0}, CPU, 70, 65, id="broken: down"),
+        pytest.param({"violation_seconds": 400.0}, CPU, 52, 50, id="down, and not out of the range"),
+        pytest.param({"violation_seconds": 400.0}, CPU, 50, 50, id="at its lower end"),
         pytest.param({"since": 1.5 * DAY}, CPU, 70, 70, id="the first day is for watching"),
         pytest.param({"moved_at": 1.9 * DAY}, CPU, 70, 70, id="a point in 4.8 hours"),
         pytest.param(
@@ -42,7 +42,7 @@ FULL = CpuTargetState(70, 2 * DAY, since=0.0, room=7200.0)
     ],
 )
 def test_where_the_target_goes(fields, rules, percent, expected):
-    assert propose(rules, replace(FULL, **fields), percent, 2 * DAY).after == expected
+    assert propose_cpu_target(rules, replace(FULL, **fields), percent, 2 * DAY).after == expected
 
 
 def seen(latency, *, at=DAY, target=70, cpu=70, **fields):
@@ -50,7 +50,7 @@ def seen(latency, *, at=DAY, target=70, cpu=70, **fields):
     return view([instance(n, latency=latency) for n in "ab"], at=at, hpa=found, scale=scale(2), **fields)
 
 
-STANDS = CpuTargetState(70, DAY - 15.0, since=0.0, room=1000.0, broken=100.0)
+STANDS = CpuTargetState(70, DAY - 15.0, since=0.0, headroom_seconds=1000.0, violation_seconds=100.0)
 
 
 @pytest.mark.parametrize(
@@ -71,8 +71,8 @@ STANDS = CpuTargetState(70, DAY - 15.0, since=0.0, room=1000.0, broken=100.0)
     ],
 )
 def test_what_counts_as_evidence(service, fields, expected):
-    found = learn(service, replace(STANDS, **fields), 300.0)
-    assert (found.room, found.broken) == expected
+    found = record_cpu_evidence(service, replace(STANDS, **fields), 300.0)
+    assert (found.headroom_seconds, found.violation_seconds) == expected
 
 
 class Service:
@@ -80,16 +80,18 @@ class Service:
 
     def __init__(self, latency):
         self.latency, self.percent = latency, 70
-        self.state, self.minute, self.moves, self.broken = CpuTargetState(), 0, [], 0
+        self.state, self.minute, self.moves, self.violation_seconds = CpuTargetState(), 0, [], 0
 
     def run(self, days):
         for _ in range(int(days * 1440)):
             at = 60.0 * self.minute
             cpu = self.percent * (1.0 + 0.09 * ((self.minute * 7919 % 1000) / 500.0 - 1.0))
             latency = self.latency(cpu / 100.0)
-            self.broken += latency > 0.5
-            self.state = learn(seen(latency, at=at, target=self.percent, cpu=round(cpu)), self.state, 300.0)
-            wanted = propose(CPU, self.state, self.percent, at).after
+            self.violation_seconds += latency > 0.5
+            self.state = record_cpu_evidence(
+                seen(latency, at=at, target=self.percent, cpu=round(cpu)), self.state, 300.0
+            )
+            wanted = propose_cpu_target(CPU, self.state, self.percent, at).after
             self.moves += [wanted - self.percent] if wanted != self.percent else []
             self.percent = wanted
             self.minute += 1
@@ -104,13 +106,13 @@ def test_it_climbs_to_where_the_response_time_gets_tight_and_stays():
     """0.075 s ÷ (1 − use) breaks 0.5 s at 85 %; 10 % above the target must stay off it."""
     service = Service(queueing(0.075)).run(4)
     assert 74 <= service.percent <= 78
-    assert service.broken < 0.001 * service.minute
+    assert service.violation_seconds < 0.001 * service.minute
     assert set(service.moves) == {1}, "no to and fro"
 
 
 def test_a_knee_without_a_warning_is_found_once_a_week_at_the_most():
     service = Service(lambda full: 0.1 if full < 0.80 else 2.0).run(9)
-    assert service.broken < 0.02 * service.minute
+    assert service.violation_seconds < 0.02 * service.minute
     assert sum(move < 0 for move in service.moves) <= 2
 
 
@@ -118,10 +120,10 @@ def test_a_service_that_gets_slower_takes_its_target_down():
     service = Service(queueing(0.075)).run(3)
     was, service.latency = service.percent, queueing(0.115)
     service.run(1)
-    settled = service.broken
+    settled = service.violation_seconds
     assert service.percent < was
     service.run(1)
-    assert service.broken - settled < 60
+    assert service.violation_seconds - settled < 60
 
 
 states = st.builds(
@@ -133,12 +135,12 @@ states = st.builds(
 @given(states, st.integers(1, 99))
 def test_inside_the_range_it_rises_by_a_point_at_most(state, percent):
     rules = CpuTarget(target=70, between=[50, 85])
-    wanted = propose(rules, state, percent, 2 * DAY).after
+    wanted = propose_cpu_target(rules, state, percent, 2 * DAY).after
     assert 50 <= wanted <= 85
     if 50 <= percent <= 85:
         assert wanted <= percent + 1
     if wanted > max(percent, 50):
-        assert state.room >= 3600.0
+        assert state.headroom_seconds >= 3600.0
 
 
 RULES = {"scaleTargetRef": {"name": "m"}, "cpu": {"target": 70, "between": [50, 85]}, "memory": None}
@@ -174,4 +176,4 @@ def test_moves_are_seen_on_the_server_not_taken_from_plans():
         service = snapshot([instance(n, cpu=0.6) for n in "abcd"], at=2 * DAY + 15.0 * tick, hpa=found, scale=scale(4))
         plan, memory = decide(policy(scaling=RULES), service, memory)
         assert (plan.hpa is not None) == (tick < 2), "a write that failed is tried again"
-    assert memory.replicas.cpu_target.room == 0.0
+    assert memory.replicas.cpu_target.headroom_seconds == 0.0

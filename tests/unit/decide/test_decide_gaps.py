@@ -21,7 +21,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import OF_DEMAND, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.sample import DEMAND_SIGNALS, Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.state import InstanceState
 
 ROUTED = policy(routing={})
@@ -166,7 +166,8 @@ def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
         Signal.LATENCY_QUANTILE: 0.2,
         Signal.TTFT: 0.1,
         Signal.ITL: 0.01,
-        **({signal: 5.0} if signal in OF_DEMAND else {}),
+        Signal.AWAKE: 1.0,
+        **({signal: 5.0} if signal in DEMAND_SIGNALS else {}),
     }
     seen = [instance(n, cpu=0.1, extra=extra) for n in "abcd"]
     dark = [without(seen[0], signal, gap), *seen[1:]]

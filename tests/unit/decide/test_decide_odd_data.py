@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Signal, sample_of
+from trimtab_controller.model.sample import Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 
@@ -28,7 +28,7 @@ def service(at, rows):
         Instance(
             name,
             f"http://{name}",
-            {signal: sample_of(value, age, fresh_for_seconds=30.0) for signal, (value, age) in row.items()},
+            {signal: classify_sample(value, age, fresh_for_seconds=30.0) for signal, (value, age) in row.items()},
             ready=True,
             uid=name,
         )

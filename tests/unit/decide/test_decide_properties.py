@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.view import view_of
-from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.decide.view import build_view
+from trimtab_controller.model.sample import MAX_SAMPLE_VALUE, Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -29,7 +29,7 @@ from trimtab_controller.model.state import ConcurrencyState, InstanceFault, Inst
 
 NAMES = "abcdefg"
 NOW = 1000.0
-finite = st.floats(0.0, 1e9) | st.sampled_from([0.0, 1e-300, 1e300, 0.5, 2.0])
+finite = st.floats(0.0, 1e9) | st.sampled_from([0.0, 1e-300, MAX_SAMPLE_VALUE, 0.5, 2.0])  # larger samples are Invalid
 usual = st.floats(0.01, 2.0)
 ages = st.floats(0.0, 600.0)
 samples = (
@@ -242,7 +242,7 @@ def test_nothing_is_lowered_on_doubtful_data(world, fault):
     if isinstance(service.published, Known) and service.published.value and service.published.value.limit is not None:
         before = service.published.value.limit
     if before is not None and plan.publish.limit is not None:
-        limits, ready = rules.spec.concurrency, view_of(rules, service, PolicyState()).ready
+        limits, ready = rules.spec.concurrency, build_view(rules, service, PolicyState()).ready
         # What the policy grants so many instances is a person's word, whatever stood before.
         granted = before if ready is None else max(limits.perInstance * ready, limits.min)
         assert plan.publish.limit >= min(before, limits.max, granted)

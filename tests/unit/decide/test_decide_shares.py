@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.routing.controller import fill, project
+from trimtab_controller.decide.routing.controller import project_onto_bounds, water_fill
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from trimtab_controller.decide.routing.controller import fill, project
     ],
 )
 def test_project(targets, low, high, expected):
-    shares = project(*(dict(zip("ab", row, strict=True)) for row in (targets, low, high)))
+    shares = project_onto_bounds(*(dict(zip("ab", row, strict=True)) for row in (targets, low, high)))
     assert tuple(shares[n] for n in "ab") == pytest.approx(expected)
 
 
@@ -30,7 +30,7 @@ def test_bounds_that_can_be_kept_are_kept(rows):
     names = range(len(rows))
     low = {n: min(a, b) / len(rows) for n, (_, a, b) in zip(names, rows, strict=True)}
     high = {n: 1.0 / len(rows) + max(a, b) for n, (_, a, b) in zip(names, rows, strict=True)}
-    shares = project({n: t for n, (t, _, _) in zip(names, rows, strict=True)}, low, high)
+    shares = project_onto_bounds({n: t for n, (t, _, _) in zip(names, rows, strict=True)}, low, high)
     assert fsum(shares.values()) == pytest.approx(1.0, abs=1e-12)
     assert all(low[n] - 1e-9 <= shares[n] <= high[n] + 1e-9 for n in names)
 
@@ -45,12 +45,12 @@ def test_bounds_that_can_be_kept_are_kept(rows):
     ],
 )
 def test_fill(capacities, backlogs, amount, expected):
-    poured = fill(dict(zip("ab", capacities, strict=True)), dict(zip("ab", backlogs, strict=True)), amount)
+    poured = water_fill(dict(zip("ab", capacities, strict=True)), dict(zip("ab", backlogs, strict=True)), amount)
     assert tuple(poured.values()) == pytest.approx(expected, rel=1e-6)
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 100.0), st.floats(0.0, 1000.0)), min_size=1, max_size=8), st.floats(0.1, 1e4))
 def test_all_is_poured_and_nothing_is_taken_away(rows, amount):
-    poured = fill({n: c for n, (c, _) in enumerate(rows)}, {n: b for n, (_, b) in enumerate(rows)}, amount)
+    poured = water_fill({n: c for n, (c, _) in enumerate(rows)}, {n: b for n, (_, b) in enumerate(rows)}, amount)
     assert fsum(poured.values()) == pytest.approx(amount, rel=1e-6)
     assert min(poured.values()) >= 0.0

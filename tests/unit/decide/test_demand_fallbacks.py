@@ -48,7 +48,7 @@ class Fleet:
 def test_a_server_without_output_tokens_is_scaled_by_its_requests(signals):
     fleet = Fleet(4, signals)
     fleet.run(12.0, ticks=20)
-    assert fleet.memory.replicas.target.length == 1.0
+    assert fleet.memory.replicas.capacity.tokens_per_request == 1.0
     fleet.run(32.0, ticks=20)
     assert fleet.replicas >= 32.0 / CAPACITY_RPS
     assert {change.reason.code for plan in fleet.plans[20:] for change in plan.changes} == {Code.Demand}
@@ -57,11 +57,11 @@ def test_a_server_without_output_tokens_is_scaled_by_its_requests(signals):
 def test_a_gap_in_the_token_metrics_leaves_what_was_learned_in_tokens():
     fleet = Fleet(4, TOKENS)
     fleet.run(12.0, ticks=20)
-    learned = fleet.memory.replicas.target
-    assert learned.length == 100.0
+    learned = fleet.memory.replicas.capacity
+    assert learned.tokens_per_request == 100.0
     fleet.signals = NO_TOKEN_SERIES
     fleet.run(12.0, ticks=5)
-    assert fleet.memory.replicas.target == learned
+    assert fleet.memory.replicas.capacity == learned
 
 
 def test_a_missed_slo_raises_the_minimum_while_demand_is_unknown_and_a_hold_says_why():

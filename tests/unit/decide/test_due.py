@@ -8,8 +8,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.arrival_rate import count, rate
-from trimtab_controller.decide.replicas.due_jobs import floor
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.due_jobs import due_jobs_floor
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, QueueView
 from trimtab_controller.model.state import PolicyState
 
@@ -24,7 +24,7 @@ def line(*steps, at=1000.0, starts=0, takes=10.0, in_flight=0):
 
 
 def wanted(*steps, used=0.0, takes=10.0, warm_up=60.0):
-    asked = floor(view([], RULES, queue=line(*steps, takes=takes)), used, warm_up)
+    asked = due_jobs_floor(view([], RULES, queue=line(*steps, takes=takes)), used, warm_up)
     return 0 if asked is None else asked.replicas
 
 
@@ -61,7 +61,7 @@ def test_it_is_done_in_time_and_for_hardly_more_than_it_takes(requests, hours, t
     answers = 10.0 / takes
     while left > 0.0 and now < 2 * hours * HOUR:
         queue = line((hours * HOUR - now, int(left) or 1), takes=takes).value
-        asked = floor(replace(seen, queue=queue), 0.0, warm_up)
+        asked = due_jobs_floor(replace(seen, queue=queue), 0.0, warm_up)
         replicas = max(replicas, 0 if asked is None else asked.replicas)
         ready_at += [now + warm_up] * (replicas - len(ready_at))
         left -= answers * TICK * sum(at <= now for at in ready_at)
@@ -77,8 +77,8 @@ def test_what_is_started_of_it_is_no_demand():
     for tick in range(40):
         at = 1000.0 + TICK * tick
         served = [instance("a", rate=10.0, cpu=0.5)]  # 4 of the 10 can wait
-        came = count(view(served, at=at, queue=line((HOUR, 1000), at=at, starts=int(4 * TICK * tick))), came)
-    assert rate(came) == pytest.approx(6.0, rel=0.02)
+        came = count_arrivals(view(served, at=at, queue=line((HOUR, 1000), at=at, starts=int(4 * TICK * tick))), came)
+    assert arrival_rps(came) == pytest.approx(6.0, rel=0.02)
 
 
 def test_the_hpa_gets_them_and_what_will_be_late_is_told():

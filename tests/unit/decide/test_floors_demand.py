@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.arrival_rate import count
-from trimtab_controller.decide.replicas.demand import demand
+from trimtab_controller.decide.replicas.arrival_rate import count_arrivals
+from trimtab_controller.decide.replicas.demand import estimate_demand
 from trimtab_controller.model.replicas_state import RecentDemandState
 from trimtab_controller.model.sample import Signal, Stale
 from trimtab_controller.model.snapshot import Unknown
@@ -27,9 +27,9 @@ def run(ticks, *, before=None, start=1000.0, answers=16.0):
     found, came, needed = [], *(before or (None, RecentDemandState()))
     for number, (instances, fields) in enumerate(ticks):
         seen = view(instances, at=start + TICK * number, **fields)
-        came = count(seen, came)
-        found.append(demand(seen, came, needed, answers, 180.0))
-        needed = found[-1].needed
+        came = count_arrivals(seen, came)
+        found.append(estimate_demand(seen, came, needed, answers, 180.0))
+        needed = found[-1].state
     return found, (came, needed)
 
 
@@ -78,7 +78,9 @@ def test_what_waits_in_our_queue_counts_whole_as_no_server_has_seen_it():
 def test_what_a_burst_needed_is_kept_for_five_minutes():
     found, _ = run([(fleet(rate, size=30), {}) for rate in [40.0] * 240 + [400.0] * 12 + [40.0] * 60])
     assert found[251].floor.replicas >= 25
-    assert [(asked.floor.replicas <= 5, asked.needed.kept >= 25) for asked in (found[262], found[-20])] == [
+    assert [
+        (asked.floor.replicas <= 5, asked.state.stabilized_replicas >= 25) for asked in (found[262], found[-20])
+    ] == [
         (True, True),
         (True, False),
     ]
@@ -89,7 +91,7 @@ def test_what_is_kept_follows_what_a_replica_is_seen_to_answer():
     busy = fleet(40.0, latency=0.4)
     before, known = run([(busy, {})] * 10, answers=4.0)
     (after,), _ = run([(busy, {})], before=known, start=1150.0, answers=16.0)
-    assert (before[-1].needed.kept, after.needed.kept) == (10, 3)
+    assert (before[-1].state.stabilized_replicas, after.state.stabilized_replicas) == (10, 3)
 
 
 def test_rates_that_come_back_after_a_gap_are_no_trend():
@@ -117,7 +119,7 @@ def test_without_traffic_it_is_gone():
 )
 def test_what_is_not_wholly_known_keeps_what_was_needed_and_is_said(instances, fields, missing):
     found, _ = run([(FLEET, {})] * 10 + [(instances, fields)] * 40)
-    assert (found[-1].needed.kept, found[-1].missing) == (found[9].needed.kept, missing)
+    assert (found[-1].state.stabilized_replicas, found[-1].missing) == (found[9].state.stabilized_replicas, missing)
 
 
 def test_until_it_is_known_what_a_replica_serves_a_fleet_within_its_slo_is_right():
@@ -140,7 +142,7 @@ def test_it_keeps_no_less_than_what_arrives_needs_and_no_more_than_was_needed_la
     highest = []
     for found in run([(fleet(rate), {}) for rate in rates])[0]:
         highest.append(found.floor.replicas)
-        assert found.fits <= found.needed.kept <= max(highest)
+        assert found.min_replicas_for_load <= found.state.stabilized_replicas <= max(highest)
 
 
 def rules():

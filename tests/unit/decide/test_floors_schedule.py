@@ -7,7 +7,7 @@ import pytest
 from decide_world import change, hpa, instance, policy, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.schedule import floor
+from trimtab_controller.decide.replicas.schedule import schedule_floor
 from trimtab_controller.model.state import PolicyState
 
 BERLIN = {"name": "office", "days": ["mon", "tue", "wed", "thu", "fri"], "from": "08:00", "to": "20:00",
@@ -34,7 +34,7 @@ def ruled(*schedules, **fields):
 
 def at_least(schedules, at, **fields):
     scaling = ruled(*schedules, **fields).spec.scaling
-    found = floor(scaling, utc(at), 15.0, 180.0 if scaling.warmUp is None else scaling.warmUp)
+    found = schedule_floor(scaling, utc(at), 15.0, 180.0 if scaling.warmUp is None else scaling.warmUp)
     return None if found is None else (found.replicas, f"schedule {found.reason.values['name']}")
 
 
@@ -75,7 +75,7 @@ def test_a_long_warm_up_begins_earlier():
 
 
 def test_the_reason_tells_the_schedule_and_the_time_left():
-    opening = floor(ruled(BERLIN).spec.scaling, utc("2026-05-05T05:58"), 15.0, 142.0)
+    opening = schedule_floor(ruled(BERLIN).spec.scaling, utc("2026-05-05T05:58"), 15.0, 142.0)
     assert (
         str(opening.reason)
         == "schedule office, 08:00 to 20:00 Europe/Berlin: at least 8; opens in 120 s; warm-up 142 s"
@@ -132,7 +132,7 @@ def test_a_large_window_is_reached_in_time_by_the_steps_that_the_policy_allows(s
     opens, bound, begun = utc("2026-05-05T08:00"), 1, None
     for tick in range(int(3 * 3600 / every), -1, -1):
         at = opens - every * tick
-        found = floor(rules, at, every, 180.0)
+        found = schedule_floor(rules, at, every, 180.0)
         if found is not None and found.replicas > bound:
             begun = begun or at
             bound = min(found.replicas, bound + rules.steps.of(bound))

@@ -9,7 +9,7 @@ from support.counted import counted
 
 from trimtab.queue import Counters
 from trimtab_controller.decide.concurrency.algorithm import LimitInputs
-from trimtab_controller.limiter.decision import LimitState, LimitView, next_second
+from trimtab_controller.limiter.decision import LimitState, LimitView, next_limit_move
 
 POLICY = policy(concurrency={"adaptive": True, "min": 2, "max": 400}, slo={"latency": "1s"})
 
@@ -38,7 +38,7 @@ class Queue:
             in_flight=round(in_flight),
         )
         seen = replace(seen, counters=change(seen.counters))
-        move, self.state = next_second(POLICY, LimitView(self.limit, seen), self.fleet, self.state, self.now)
+        move, self.state = next_limit_move(POLICY, LimitView(self.limit, seen), self.fleet, self.state, self.now)
         if move is not None:
             assert move.before == self.limit
             self.limit, self.why = move.after, move.why

@@ -6,7 +6,7 @@ from support.counted import counted
 
 from trimtab_controller.decide.concurrency.algorithm import LimitInputs
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.limiter.decision import LimitState, LimitView, next_second
+from trimtab_controller.limiter.decision import LimitState, LimitView, next_limit_move
 from trimtab_controller.model.snapshot import Unknown
 from trimtab_controller.model.state import ConcurrencyState
 
@@ -85,7 +85,7 @@ def test_it_says_why_and_tells_producers_that_nobody_knows_how_long():
 def test_each_second_nothing_is_learned_from_a_queue_that_stands():
     def second(limit, at, state):
         seen = counted(at=at, completions=100, slots_seconds=4000.0)
-        return next_second(ADAPTIVE, LimitView(limit, seen), LimitInputs(4), state, at)
+        return next_limit_move(ADAPTIVE, LimitView(limit, seen), LimitInputs(4), state, at)
 
     before, state = second(40, 1.0, LimitState(ConcurrencyState(40, 4, climbing=False, slow_periods=1)))[1], None
     state = before

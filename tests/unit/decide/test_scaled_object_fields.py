@@ -8,7 +8,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Known
 from trimtab_controller.model.state import PolicyState
-from trimtab_controller.scaler.parse import read
+from trimtab_controller.scaler.parse import parse_autoscaler
 
 SCHEDULES = {"schedules": [{"name": "office", "from": "08:00", "to": "20:00", "timezone": "UTC", "minReplicas": 4}]}
 REQUESTS = {"requests": {"between": [12, 64]}}
@@ -29,7 +29,7 @@ MODIFIERS = {"advanced": {"scalingModifiers": {"formula": "running", "target": "
 def test_a_hold_names_the_field_that_overrides_the_policy(scaling, spec, expected):
     manifest = scaled_object("m", "m", minReplicaCount=2, maxReplicaCount=8, **spec)
     manifest["metadata"]["resourceVersion"] = "1"
-    live = read(manifest)
+    live = parse_autoscaler(manifest)
     rules = policy(scaling={"scaleTargetRef": {"kind": "ScaledObject", "name": "m"}, "minReplicas": 2, **scaling})
     plan, _ = decide(rules, snapshot([instance("a"), instance("b")], hpa=Known(live), scale=scale(2)), PolicyState())
     assert {hold.reason.code for hold in plan.holds} & {Code.IdleReplicaCount, Code.ScalingModifiers} == expected

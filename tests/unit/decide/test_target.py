@@ -5,7 +5,7 @@ from decide_world import instance, policy, view
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.replicas.replica_capacity import answers, learn
+from trimtab_controller.decide.replicas.replica_capacity import learn_capacity, target_rps_per_replica
 from trimtab_controller.model.sample import Signal
 
 RULES = policy(signals={"preset": "vllm"}, slo={"ttft": "2s", "itl": "100ms"})
@@ -33,8 +33,8 @@ def learned(fleets, before=None, start=1000.0, rules=RULES, *, helps=True):
     """(state, requests/s of one replica at its target) after these fleets, 15 s apart."""
     for number, fleet in enumerate(fleets):
         seen = view(fleet, rules, at=start + 15.0 * number)
-        before = learn(seen, before, 0.0, helps=helps)
-    return before, answers(before, seen)
+        before = learn_capacity(seen, before, 0.0, replicas_would_help=helps)
+    return before, target_rps_per_replica(before, seen)
 
 
 def test_the_target_is_where_a_token_takes_half_as_long_again():
@@ -96,10 +96,10 @@ def test_where_the_slo_broke_is_remembered():
 
 def test_what_a_replica_did_to_clear_a_backlog_is_not_tried_again():
     state, _ = learned([llm(6.0)] * 40)
-    before = state.held
+    before = state.safe_throughput
     state, _ = learned([llm(30.0, ttft=9.0)] * 8, state, 1600.0, helps=False)
     state, _ = learned([llm(6.0)] * 40, state, 1720.0)
-    assert before <= state.held <= 1.15 * 6.0 / 0.023
+    assert before <= state.safe_throughput <= 1.15 * 6.0 / 0.023
 
 
 def test_slow_for_another_reason_it_is_no_cliff():
@@ -112,7 +112,7 @@ def test_a_fleet_that_is_slow_with_ever_less_load_does_not_run_away():
     """Each new, empty replica would lower what one is seen to serve."""
     state, _ = learned([llm(12.0)] * 40)
     state, _ = learned([llm(12.0 / n, ttft=9.0) for n in range(1, 60)], state, 1600.0)
-    assert state.cliff >= 0.4 * 12.0 / 0.026
+    assert state.throughput_ceiling >= 0.4 * 12.0 / 0.026
 
 
 def test_web_servers_are_filled_by_what_their_cpu_says():
@@ -134,7 +134,7 @@ def test_a_replica_whose_windows_are_not_full_yet_teaches_nothing():
 def test_whatever_is_seen_it_is_a_number_or_not_known(seen):
     state, found = learned([llm(company, ttft=ttft, alone=alone) for company, ttft, alone in seen])
     assert found is None or 0.0 < found < 1e9
-    assert state is None or state.cliff is None or state.cliff > 0.0
+    assert state is None or state.throughput_ceiling is None or state.throughput_ceiling > 0.0
 
 
 def test_what_was_learned_without_tokens_holds_with_them():
@@ -167,8 +167,8 @@ def test_requests_that_fail_are_no_work(then, expected):
 def test_errors_far_below_what_a_replica_has_served_are_no_limit():
     day = [failing(3.0, 0.0)] * 200 + [failing(10.0, 0.0)] * 100 + [failing(4.0, 0.0)] * 20
     state, _ = learned(day + [failing(4.0, 0.2)] * 8, rules=policy())
-    assert state.usual < 4.0
-    assert (state.cliff, state.held) == (None, pytest.approx(11.5, rel=0.01))
+    assert state.typical_throughput < 4.0
+    assert (state.throughput_ceiling, state.safe_throughput) == (None, pytest.approx(11.5, rel=0.01))
 
 
 def test_while_more_requests_fail_than_may_no_more_is_tried():
@@ -177,7 +177,7 @@ def test_while_more_requests_fail_than_may_no_more_is_tried():
 
 def test_errors_that_are_always_there_say_nothing_of_the_load():
     state, _ = learned([failing(10.0, 0.08)] * 240 * 24, rules=policy())
-    assert answers(state, view(failing(10.0, 0.08), policy())) >= 10.0
+    assert target_rps_per_replica(state, view(failing(10.0, 0.08), policy())) >= 10.0
 
 
 def waiting(company, *ttft):
@@ -196,24 +196,28 @@ def waiting(company, *ttft):
 )
 def test_where_requests_begin_to_wait_no_more_is_tried(ttft, times):
     state, _ = learned([waiting(6.0, *[0.2] * len(ttft))] * 200 + [waiting(6.02, *ttft)] * 4)
-    assert min(state.held, state.cliff or state.held) == pytest.approx(times * 6.0 / 0.020, rel=0.01)
+    assert min(state.safe_throughput, state.throughput_ceiling or state.safe_throughput) == pytest.approx(
+        times * 6.0 / 0.020, rel=0.01
+    )
 
 
 def test_one_replica_at_which_requests_always_wait_does_not_take_the_target_down():
     state, _ = learned([waiting(6.0, 0.2, 0.2, 0.2, 0.2)] * 200)
     for hour in range(1, 25):
-        company = 0.9 * min(state.held, state.cliff or state.held) * 0.020
+        company = 0.9 * min(state.safe_throughput, state.throughput_ceiling or state.safe_throughput) * 0.020
         state, _ = learned([waiting(company, 0.2, 0.2, 0.2, 1.5)] * 240, state, start=1000.0 + 3600.0 * hour)
     assert company > 0.85 * 6.0
 
 
 def test_what_broke_the_slo_far_below_the_usual_work_is_soon_tried_again():
     state, _ = learned([llm(20.0)] * 200 + [llm(8.0, ttft=9.0)] * 40)
-    assert state.cliff < 0.6 * state.usual
+    assert state.throughput_ceiling < 0.6 * state.typical_throughput
     for minute in range(60, 120):
-        company = 0.020 * state.cliff / (1.0 - 0.0005 * state.cliff)  # as much as the target allows
+        company = (
+            0.020 * state.throughput_ceiling / (1.0 - 0.0005 * state.throughput_ceiling)
+        )  # as much as the target allows
         state, _ = learned([llm(company)] * 4, state, start=1000.0 + 60.0 * minute)
-    assert state.cliff > 0.95 * state.usual
+    assert state.throughput_ceiling > 0.95 * state.typical_throughput
 
 
 def test_a_fleet_that_was_never_within_its_slo_gets_a_target_as_soon_as_more_replicas_would_help():

@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from trimtab_controller.decide.tick_budget import TickLoad
+from trimtab_controller.decide.tick_budget import TickBudget
 from trimtab_controller.model.plan import Plan, ServiceLevel
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.snapshot import Snapshot
@@ -39,7 +39,7 @@ def play(load, ticks, *, carries, policies=POLICIES, slow=(), busy=0.9):
 
 
 def test_it_is_said_at_once_and_nobody_is_forgotten():
-    load = TickLoad()
+    load = TickBudget()
     assert str(load) == ""
     play(load, 1, carries=40)
     assert "the most urgent go first" in str(load)
@@ -52,18 +52,18 @@ def test_it_is_said_at_once_and_nobody_is_forgotten():
 
 def test_who_is_over_its_slo_goes_first():
     slow = {one.key for one in POLICIES[90:]}
-    turns = play(TickLoad(), 40, carries=40, slow=slow)
+    turns = play(TickBudget(), 40, carries=40, slow=slow)
     assert min(len(turns[key]) for key in slow) > max(len(of) for key, of in turns.items() if key not in slow)
 
 
 def test_all_are_carried_again_once_there_is_time():
-    load = TickLoad()
+    load = TickBudget()
     play(load, 5, carries=40)
     play(load, 10, carries=400)
     assert (load.most, load.late) == (None, 0)
 
 
 def test_a_tick_that_waited_for_others_was_not_too_large():
-    load = TickLoad()
+    load = TickBudget()
     play(load, 3, carries=40, busy=0.01)
     assert load.most is None

@@ -3,7 +3,7 @@
 import pytest
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Invalid, Signal, sample_of
+from trimtab_controller.model.sample import Absent, Invalid, Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance, Known, Published, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
@@ -28,7 +28,7 @@ NAMES = ("a", "b", "c")
 def instance(name, at, died_at, gone, ready):
     age = max(0.0, at - died_at) if name == "b" else 0.0
     values = {Signal.RATE: 20.0, Signal.LATENCY: 0.05, Signal.ERRORS: 0.0, Signal.UTILISATION: 0.5}
-    signals = {signal: sample_of(value, age, fresh_for_seconds=60.0) for signal, value in values.items()}
+    signals = {signal: classify_sample(value, age, fresh_for_seconds=60.0) for signal, value in values.items()}
     if age > WINDOW_SECONDS:  # by then the rate's window is empty
         signals = dict.fromkeys(values, gone)
     return Instance(name, f"http://{name}", signals, ready=ready)

@@ -6,7 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.decide.replicas.warmup import KEPT, Coming, coming, learn, warm_up_seconds
+from trimtab_controller.decide.replicas.warmup import (
+    MAX_STARTUP_SAMPLES,
+    PendingReplicas,
+    pending_replicas,
+    record_pod_startups,
+    warm_up_seconds,
+)
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import PodStartup
 
@@ -21,7 +27,7 @@ def seen(*ticks):
     """What is known after these ticks, each the pods that there were."""
     known = ()
     for number, pods in enumerate(ticks):
-        known = learn(view(pods, at=1000.0 + 15.0 * number), known)
+        known = record_pod_startups(view(pods, at=1000.0 + 15.0 * number), known)
     return known
 
 
@@ -49,8 +55,8 @@ def test_what_a_pod_teaches(ticks, expected):
 
 
 def test_only_the_newest_pods_are_kept_and_none_comes_back():
-    old = [pod(f"o{n:02}", 10.0 * n, 10.0 * n + 50.0) for n in range(KEPT)]
-    new = [pod(f"n{n:02}", 1000.0 + n, 1090.0 + n) for n in range(KEPT)]
+    old = [pod(f"o{n:02}", 10.0 * n, 10.0 * n + 50.0) for n in range(MAX_STARTUP_SAMPLES)]
+    new = [pod(f"n{n:02}", 1000.0 + n, 1090.0 + n) for n in range(MAX_STARTUP_SAMPLES)]
     assert {p.uid for p in seen(old, [*old, *new], [*old, *new])} == {p.uid for p in new}
 
 
@@ -81,22 +87,24 @@ def stuck(pods, first="x"):
 @pytest.mark.parametrize(
     ("pods", "fields", "expected"),
     [
-        pytest.param([], {}, Coming(2), id="no pods yet: expected"),
-        pytest.param([pod("x", 950.0), pod("y", 900.0)], {}, Coming(2), id="young"),
-        pytest.param([pod("x", 950.0), pod("y", 850.0)], {}, Coming(2), id="late"),
-        pytest.param([pod("x", 950.0), pod("y", 700.0)], {}, Coming(1, stuck(1, "y")), id="one is stuck"),
-        pytest.param([pod("x", 0.0), pod("y", 0.0)], {}, Coming(0, stuck(2)), id="both are"),
-        pytest.param([pod("x", 0.0), pod("y", None)], {}, Coming(1, stuck(1)), id="unknown age: expected"),
-        pytest.param([pod("x", 0.0, terminating=True)], {}, Coming(2), id="one on its way out"),
-        pytest.param([pod("x", 5000.0)], {}, Coming(1, stuck(1)), id="from before the clock went back: not waited for"),
-        pytest.param([], {"instances_complete": False}, Coming(), id="not known which serve"),
-        pytest.param([], {"scale": scale(1)}, Coming(0), id="more serve than are asked for"),
-        pytest.param([], {"scale": scale(2, 4)}, Coming(2), id="they exist, though not asked for"),
+        pytest.param([], {}, PendingReplicas(2), id="no pods yet: expected"),
+        pytest.param([pod("x", 950.0), pod("y", 900.0)], {}, PendingReplicas(2), id="young"),
+        pytest.param([pod("x", 950.0), pod("y", 850.0)], {}, PendingReplicas(2), id="late"),
+        pytest.param([pod("x", 950.0), pod("y", 700.0)], {}, PendingReplicas(1, stuck(1, "y")), id="one is stuck"),
+        pytest.param([pod("x", 0.0), pod("y", 0.0)], {}, PendingReplicas(0, stuck(2)), id="both are"),
+        pytest.param([pod("x", 0.0), pod("y", None)], {}, PendingReplicas(1, stuck(1)), id="unknown age: expected"),
+        pytest.param([pod("x", 0.0, terminating=True)], {}, PendingReplicas(2), id="one on its way out"),
+        pytest.param(
+            [pod("x", 5000.0)], {}, PendingReplicas(1, stuck(1)), id="from before the clock went back: not waited for"
+        ),
+        pytest.param([], {"instances_complete": False}, PendingReplicas(), id="not known which serve"),
+        pytest.param([], {"scale": scale(1)}, PendingReplicas(0), id="more serve than are asked for"),
+        pytest.param([], {"scale": scale(2, 4)}, PendingReplicas(2), id="they exist, though not asked for"),
     ],
 )
 def test_which_are_coming(pods, fields, expected):
     serving = [instance("a"), instance("b")]
-    assert coming(view([*serving, *pods], **{"scale": scale(4), **fields}), 100.0) == expected
+    assert pending_replicas(view([*serving, *pods], **{"scale": scale(4), **fields}), 100.0) == expected
 
 
 SCALING = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 6}, "maxReplicas": {"from": 10, "to": 14}}
@@ -141,5 +149,5 @@ def test_a_learned_warm_up_leads_a_schedule():
 )
 def test_whatever_pods_say_a_warm_up_stays_a_sane_time(rows):
     known = seen(*([pod(name, created, ready) for name, created, ready in row] for row in rows))
-    assert len(known) <= KEPT
+    assert len(known) <= MAX_STARTUP_SAMPLES
     assert 0.0 <= warm_up_seconds(None, known) <= 6 * 3600.0

@@ -5,7 +5,7 @@ import pytest
 
 from trimtab_controller.errors import ConfigError
 from trimtab_controller.journal import file as file_module
-from trimtab_controller.journal.file import KEEP_DAYS, Journal, parts, records
+from trimtab_controller.journal.file import KEEP_DAYS, Journal, list_parts, read_records
 
 DAY = 86400.0
 
@@ -45,19 +45,19 @@ def test_a_day_is_kept_in_parts_and_the_oldest_go(tmp_path, monkeypatch):
     journal = Journal(tmp_path)
     for number in range(200):
         assert journal.write(DAY + number, {"number": number, "text": "x" * 80}) is None
-    sizes = [part.stat().st_size for part in parts(tmp_path)]
+    sizes = [part.stat().st_size for part in list_parts(tmp_path)]
     assert all(size <= 1200 for size in sizes)
     assert sum(sizes) <= 5000 + 1200
-    kept = [record["number"] for part in parts(tmp_path) for record in records(part)]
+    kept = [record["number"] for part in list_parts(tmp_path) for record in read_records(part)]
     assert kept == list(range(kept[0], 200))
     assert Journal(tmp_path).write(DAY + 200, {"number": 200}) is None
-    assert list(records(parts(tmp_path)[-1]))[-1]["number"] == 200
+    assert list(read_records(list_parts(tmp_path)[-1]))[-1]["number"] == 200
 
 
 def test_parts_are_ordered_by_number_not_by_name(tmp_path):
     for name in ("1970-01-02.10.jsonl", "1970-01-02.9.jsonl", "1970-01-02.jsonl", "1970-01-01.jsonl", "notes.jsonl"):
         (tmp_path / name).write_text("")
-    assert [part.name for part in parts(tmp_path)] == [
+    assert [part.name for part in list_parts(tmp_path)] == [
         "1970-01-01.jsonl",
         "1970-01-02.jsonl",
         "1970-01-02.9.jsonl",
@@ -68,11 +68,11 @@ def test_parts_are_ordered_by_number_not_by_name(tmp_path):
 @pytest.mark.parametrize("torn", [b'{"at": 1.0, "poli', b"\x00\xff\xfe", b"[]\n", b'{"at": "now"}\n'])
 def test_a_torn_line_is_skipped_and_nothing_is_glued_to_it(tmp_path, torn):
     Journal(tmp_path).write(DAY, {"n": 1})
-    (part,) = parts(tmp_path)
+    (part,) = list_parts(tmp_path)
     with part.open("ab") as file:
         file.write(torn)
     Journal(tmp_path).write(DAY + 1.0, {"n": 2})
-    assert [record["n"] for record in records(part)] == [1, 2]
+    assert [record["n"] for record in read_records(part)] == [1, 2]
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")

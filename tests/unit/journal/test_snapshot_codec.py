@@ -28,7 +28,7 @@ from trimtab_controller.model.snapshot import (
 )
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import PolicyTick
-from trimtab_controller.model.tick_record import decision, detail
+from trimtab_controller.model.tick_record import decision_detail, decision_summary
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.journal_replay import has_inputs, replay, snapshot_of
 
@@ -112,7 +112,7 @@ def vllm_snapshot(tick=0, *, min_replicas=2, published=None, pods=2, **hpa_field
 
 def record_of(snapshot, plan=None):
     tick = PolicyTick(plan or decide(POLICY, snapshot, PolicyState())[0], snapshot, (), applied=True)
-    return json.loads(json.dumps({"at": snapshot.at, **decision(tick), **detail(tick)}))
+    return json.loads(json.dumps({"at": snapshot.at, **decision_summary(tick), **decision_detail(tick)}))
 
 
 def test_an_unchanged_vllm_policy_replays_without_differences():

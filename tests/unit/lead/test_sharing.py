@@ -9,8 +9,8 @@ import pytest
 from lab.clock import VirtualClock
 from trimtab_controller.election import sharding
 from trimtab_controller.election.lease import LeaseLeader, Timing
-from trimtab_controller.election.shard_table import Row, Shares
-from trimtab_controller.election.sharding import SharingLeader
+from trimtab_controller.election.shard_table import ShardRow, ShardTable
+from trimtab_controller.election.sharding import ShardingLeader
 from trimtab_controller.errors import Conflict, DependencyError, NotFound
 
 MOST = 4
@@ -52,9 +52,9 @@ class Fleet:
         self.api, self.replicas, self.fences, self.made = Api(), {}, [], 0
         self.clock = VirtualClock()
 
-    def add(self, kind=SharingLeader):
+    def add(self, kind=ShardingLeader):
         self.made += 1
-        options = {"changed": lambda: None} if kind is SharingLeader else {}
+        options = {"changed": lambda: None} if kind is ShardingLeader else {}
         name = f"trimtab-{self.made}_1_{self.made:x}"
         options |= {"namespace": "models", "identity": name, "timing": Timing(), "clock": self.clock}
         self.replicas[name] = kind(self.api, **options)
@@ -94,7 +94,7 @@ class Fleet:
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch):
-    monkeypatch.setattr(sharding, "OVERTAKEN_SECONDS", 0.0)
+    monkeypatch.setattr(sharding, "CONFLICT_BACKOFF_SECONDS", 0.0)
 
 
 STEPS = (*["beat"] * 6, *["tick"] * 3, "overtake", "wait", "wait", "add", "kill", "stop", "round")
@@ -106,7 +106,7 @@ def turn(fleet, chance):
     if step == "wait":
         fleet.clock.advance(chance.choice([0.5, 0.5, 1.0, 1.0, 2.0, 5.0, 16.0]))
     elif step == "add" and len(names) < MOST:
-        fleet.add(chance.choice([SharingLeader, SharingLeader, SharingLeader, LeaseLeader]))
+        fleet.add(chance.choice([ShardingLeader, ShardingLeader, ShardingLeader, LeaseLeader]))
     elif step == "round":
         fleet.settle(1)
     elif names:
@@ -189,12 +189,12 @@ def test_a_lease_that_somebody_deletes_comes_back_with_all_who_share_it(three):
     "text", ["", "{", "[]", "{}", '{"a": 1}', '{"a": [1, 2]}', '{"a": [5, 4, 1]}', '{"a": [1, 9, 1]}']
 )
 def test_a_table_that_nobody_has_written_so_is_none(text):
-    assert Shares.read(7, text) is None
+    assert ShardTable.read(7, text) is None
 
 
 def test_a_table_is_read_as_it_was_written():
-    shares = Shares(7, {"a": Row(1, 7, 3), "b": Row(6, 6, 1)})
-    assert Shares.read(7, str(shares)) == shares
+    shares = ShardTable(7, {"a": ShardRow(1, 7, 3), "b": ShardRow(6, 6, 1)})
+    assert ShardTable.read(7, str(shares)) == shares
 
 
 def test_more_replicas_than_policies_stand_by_and_know_who_leads():

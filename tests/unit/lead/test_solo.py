@@ -1,10 +1,10 @@
 from trimtab_controller.election.protocol import Leader
-from trimtab_controller.election.single import Solo
+from trimtab_controller.election.single import SingleLeader
 from trimtab_controller.model.fence import ANY_EPOCH
 
 
 def test_a_lone_replica_leads_until_it_stops():
-    leader: Leader = Solo()
+    leader: Leader = SingleLeader()
     leader.start()
     fence = leader.fence()
     assert fence is not None

@@ -6,7 +6,7 @@ from support.counted import counted
 from lab.clock import VirtualClock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.limiter.decision import LimitView
-from trimtab_controller.limiter.ready_watch import ReadyWatch, may_stand_still
+from trimtab_controller.limiter.ready_watch import ReadyWatch, enforces_limit
 from trimtab_controller.model.replicas_state import IdleState, ReplicasState
 from trimtab_controller.model.snapshot import Callers, Known, ServiceSnapshot, Snapshot, Unknown
 from trimtab_controller.model.state import PolicyState
@@ -96,5 +96,5 @@ def test_who_wakes_a_service_that_sleeps(last, told_to_wait, waits, ready, hurri
 
 
 def test_a_policy_that_only_observes_stops_no_queue():
-    assert may_stand_still(make())
-    assert not may_stand_still(make(mode="observe"))
+    assert enforces_limit(make())
+    assert not enforces_limit(make(mode="observe"))

@@ -12,13 +12,13 @@ from trimtab_controller.model.sample import (
     Signal,
     Stale,
     any_fresh,
-    describe,
-    fresh_of,
+    classify_sample,
+    count_by_freshness,
+    describe_sample,
+    fresh_signal_value,
     fresh_value,
     fresh_values,
-    freshness,
     last_value,
-    sample_of,
 )
 
 
@@ -38,13 +38,13 @@ from trimtab_controller.model.sample import (
     ],
 )
 def test_a_value_is_judged_by_its_finiteness_and_age(value, age, kind):
-    assert isinstance(sample_of(value, age, fresh_for_seconds=60.0), kind)
+    assert isinstance(classify_sample(value, age, fresh_for_seconds=60.0), kind)
 
 
 @pytest.mark.parametrize("value", [5e-324, -0.0, 1e-13])
 def test_less_than_anything_measurable_is_zero(value):
-    assert math.copysign(1.0, sample_of(value, 0.0, fresh_for_seconds=60.0).value) == 1.0
-    assert sample_of(value, 0.0, fresh_for_seconds=60.0).value == 0.0
+    assert math.copysign(1.0, classify_sample(value, 0.0, fresh_for_seconds=60.0).value) == 1.0
+    assert classify_sample(value, 0.0, fresh_for_seconds=60.0).value == 0.0
 
 
 @pytest.mark.parametrize("fresh", [True, False])
@@ -57,8 +57,8 @@ def test_samples_of_one_age_are_as_if_made_one_by_one(signals, fresh):
     for read in (
         fresh_values,
         any_fresh,
-        lambda told: freshness([told]),
-        lambda told: [fresh_of(told, s) for s in Signal],
+        lambda told: count_by_freshness([told]),
+        lambda told: [fresh_signal_value(told, s) for s in Signal],
     ):
         assert read(samples) == read(one_by_one)
     with pytest.raises(KeyError):
@@ -67,7 +67,7 @@ def test_samples_of_one_age_are_as_if_made_one_by_one(signals, fresh):
 
 @given(st.floats(), st.floats(allow_nan=False))
 def test_what_may_be_acted_on_is_always_finite(value, age):
-    sample = sample_of(value, age, fresh_for_seconds=60.0)
+    sample = classify_sample(value, age, fresh_for_seconds=60.0)
     for number in (fresh_value(sample), last_value(sample)):
         assert number is None or math.isfinite(number)
 
@@ -82,4 +82,4 @@ def test_what_may_be_acted_on_is_always_finite(value, age):
     ],
 )
 def test_each_kind_says_what_it_is(sample, words):
-    assert describe(sample, " s") == words
+    assert describe_sample(sample, " s") == words

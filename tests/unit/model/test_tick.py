@@ -5,7 +5,7 @@ import pytest
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Actuator, Change, Plan
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.tick import carried_out
+from trimtab_controller.model.tick import apply_outcomes
 
 LIMIT = Change("limit", 10, 12, Code.LimitReached())
 BOUND = Change("minReplicas", 2, 4, Code.Calm(seconds=9.0), actuator=Actuator.HPA)
@@ -23,6 +23,6 @@ PLAN = Plan("models/web", 1.0, changes=(LIMIT, BOUND))
 )
 def test_what_came_true(actuator, result, changes, codes):
     other = Outcome("models/other", "hpa", Result.REFUSED, "not this policy's")
-    (plan,) = carried_out([PLAN], [other, Outcome("models/web", actuator, result, "why")])
+    (plan,) = apply_outcomes([PLAN], [other, Outcome("models/web", actuator, result, "why")])
     assert {change.field for change in plan.changes} == changes
     assert [(hold.reason.code, str(hold.reason)) for hold in plan.holds] == [(code, "why") for code in codes]

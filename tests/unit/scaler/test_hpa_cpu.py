@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_controller.scaler.parse import read
+from trimtab_controller.scaler.parse import parse_autoscaler
 
 ACTIVE = {"type": "ScalingActive", "status": "True", "reason": "ValidMetricFound"}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 63, "averageValue": "630m"}}}
@@ -35,4 +35,4 @@ def test_the_cpu_percent(status, expected):
         "spec": {"scaleTargetRef": {"kind": "Deployment", "name": "m"}, "maxReplicas": 10},
         "status": status,
     }
-    assert read(raw).cpu_percent == expected
+    assert parse_autoscaler(raw).cpu_percent == expected

@@ -6,7 +6,7 @@ import pytest
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.model.snapshot import HpaSpec, ResourceTarget
 from trimtab_controller.scaler import give_back, patch
-from trimtab_controller.scaler.parse import owns, read, steered_by
+from trimtab_controller.scaler.parse import owns, parse_autoscaler, seen_by_policy
 
 POLICY = "models/svc"
 NOW = 1_790_000_000.0
@@ -41,7 +41,7 @@ def make_live(**changes):
     for path, value in changes.items():
         part, _, name = path.partition("__")
         live[part][name] = value
-    return steered_by(read(live), POLICY)
+    return seen_by_policy(parse_autoscaler(live), POLICY)
 
 
 def make_write(minimum=2, maximum=10, before=BEFORE, targets=TARGETS):
@@ -50,18 +50,18 @@ def make_write(minimum=2, maximum=10, before=BEFORE, targets=TARGETS):
 
 def test_metrics_of_others_go_back_as_they_are_and_in_their_place():
     live = make_live()
-    body = patch.body(make_write(targets=(ResourceTarget("cpu", 60), ResourceTarget("memory", 80))), POLICY, live)
+    body = patch.apply_body(make_write(targets=(ResourceTarget("cpu", 60), ResourceTarget("memory", 80))), POLICY, live)
     assert body["spec"]["metrics"] == [resource("cpu", 60), QUEUE_METRIC, resource("memory", 80)]
 
 
 def test_a_target_that_the_plan_drops_is_dropped_and_a_new_one_is_added():
     only_cpu = (ResourceTarget("cpu", 70),)
-    assert patch.body(make_write(targets=only_cpu), POLICY, make_live())["spec"]["metrics"] == [
+    assert patch.apply_body(make_write(targets=only_cpu), POLICY, make_live())["spec"]["metrics"] == [
         resource("cpu", 70),
         QUEUE_METRIC,
     ]
     live = make_live(spec__metrics=[QUEUE_METRIC])
-    assert patch.body(make_write(), POLICY, live)["spec"]["metrics"] == [
+    assert patch.apply_body(make_write(), POLICY, live)["spec"]["metrics"] == [
         QUEUE_METRIC,
         resource("cpu", 70),
         resource("memory", 80),
@@ -69,7 +69,7 @@ def test_a_target_that_the_plan_drops_is_dropped_and_a_new_one_is_added():
 
 
 def test_a_new_hpa_is_labelled_as_ours_and_has_no_original():
-    body = patch.body(make_write(before=None), POLICY, None)
+    body = patch.apply_body(make_write(before=None), POLICY, None)
     assert body["metadata"] == {
         "name": "hpa",
         "namespace": "models",
@@ -81,18 +81,21 @@ def test_a_new_hpa_is_labelled_as_ours_and_has_no_original():
 
 def test_an_adopted_hpa_keeps_the_bounds_that_it_was_found_with():
     live = make_live()
-    body = patch.body(make_write(minimum=4), POLICY, live)
+    body = patch.apply_body(make_write(minimum=4), POLICY, live)
     original = body["metadata"]["annotations"]["trimtab/original"]
     assert json.loads(original) == {"minReplicas": 2, "maxReplicas": 10, "cpu": 70, "memory": 80}
     assert "labels" not in body["metadata"]
     assert body["metadata"]["resourceVersion"] == "41"
     later = make_live(spec__minReplicas=4, metadata__annotations={"trimtab/original": original})
-    assert patch.body(make_write(minimum=6), POLICY, later)["metadata"]["annotations"]["trimtab/original"] == original
+    assert (
+        patch.apply_body(make_write(minimum=6), POLICY, later)["metadata"]["annotations"]["trimtab/original"]
+        == original
+    )
 
 
 def test_what_we_created_stays_labelled_and_gets_no_original():
     live = make_live(metadata__labels={"app.kubernetes.io/managed-by": "trimtab"})
-    metadata = patch.body(make_write(minimum=3), POLICY, live)["metadata"]
+    metadata = patch.apply_body(make_write(minimum=3), POLICY, live)["metadata"]
     assert metadata["labels"] == {"app.kubernetes.io/managed-by": "trimtab"}
     assert set(metadata["annotations"]) == {"trimtab/policy"}
 
@@ -175,7 +178,7 @@ def test_what_we_created_stays_labelled_and_gets_no_original():
     ],
 )
 def test_objections(live, write, words):
-    assert re.search(words, patch.objection(live, write, NOW) or "")
+    assert re.search(words, patch.write_objection(live, write, NOW) or "")
 
 
 @pytest.mark.parametrize(
@@ -197,13 +200,13 @@ def test_objections(live, write, words):
     ],
 )
 def test_no_objection(live, write):
-    assert patch.objection(live, write, NOW) is None
+    assert patch.write_objection(live, write, NOW) is None
 
 
 def test_an_unknown_number_of_replicas_freezes_max():
     live = make_live(status__currentReplicas=None, status__desiredReplicas=None)
-    assert "is not known" in patch.objection(live, make_write(maximum=9), NOW)
-    assert patch.objection(live, make_write(maximum=12), NOW) is None
+    assert "is not known" in patch.write_objection(live, make_write(maximum=9), NOW)
+    assert patch.write_objection(live, make_write(maximum=12), NOW) is None
 
 
 OWNED = {"f:spec": {"f:minReplicas": {}, "f:metrics": {}}, "f:metadata": {"f:annotations": {"f:trimtab/policy": {}}}}
@@ -252,7 +255,7 @@ def removed(operations):
 )
 def test_letting_go_takes_our_marks_and_our_entry_and_nothing_else(managers, last):
     live = make_live(metadata__annotations=MARKS, metadata__managedFields=managers)
-    operations = give_back.release(live, renamed=False)
+    operations = give_back.release_patch(live, renamed=False)
     assert operations[0] == {"op": "test", "path": "/metadata/resourceVersion", "value": "41"}
     assert removed(operations) - {"0"} == set(MARKS) - {"example.com/team"}
     assert operations[-1] == last
@@ -262,20 +265,20 @@ def test_letting_go_takes_our_marks_and_our_entry_and_nothing_else(managers, las
 def test_what_we_created_loses_its_label_too():
     label = {"app.kubernetes.io/managed-by": "trimtab"}
     live = make_live(metadata__annotations=MARKS, metadata__labels=label, metadata__managedFields=[OURS])
-    assert "app.kubernetes.io/managed-by" in removed(give_back.release(live, renamed=False))
+    assert "app.kubernetes.io/managed-by" in removed(give_back.release_patch(live, renamed=False))
 
 
 def test_under_a_renamed_policy_it_keeps_what_it_was_found_with():
     live = make_live(metadata__annotations=MARKS, metadata__managedFields=[OURS])
-    operations = give_back.release(live, renamed=True)
+    operations = give_back.release_patch(live, renamed=True)
     assert removed(operations) == {"trimtab/policy"}
     assert len(operations) == 2
 
 
 def test_the_installation_is_written_when_it_is_known():
-    annotations = patch.body(make_write(), POLICY, make_live(), "trimtab-system")["metadata"]["annotations"]
+    annotations = patch.apply_body(make_write(), POLICY, make_live(), "trimtab-system")["metadata"]["annotations"]
     assert annotations["trimtab/installation"] == "trimtab-system"
-    assert "trimtab/installation" not in patch.body(make_write(), POLICY, make_live())["metadata"]["annotations"]
+    assert "trimtab/installation" not in patch.apply_body(make_write(), POLICY, make_live())["metadata"]["annotations"]
 
 
 def left_over(*ours, least=6, most=14, running=4, **original):
@@ -310,7 +313,7 @@ BOTH = ("minReplicas", "maxReplicas")
     ],
 )
 def test_the_bounds_that_go_back_start_and_stop_nothing_beyond_the_owners_own(live, bounds):
-    operations, words = give_back.original(live)
+    operations, words = give_back.restore_patch(live)
     sent = {o["path"].removeprefix("/spec/"): o["value"] for o in operations if o["op"] == "add"}
     assert sent == bounds
     assert ("stays as it is" in words) == (not bounds)

@@ -8,7 +8,7 @@ import pytest
 from trimtab_controller.model.plan import HpaWrite
 from trimtab_controller.scaler import patch
 from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import holder_of, read
+from trimtab_controller.scaler.parse import blocking_owner, parse_autoscaler
 
 ORIGINAL = {"minReplicas": 2, "maxReplicas": 10, "cpu": 70}
 CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}
@@ -75,16 +75,16 @@ REST = ALL[1:]
     ],
 )
 def test_the_manager_that_holds_the_hpa(raw, holder):
-    found = read(raw).holder
+    found = parse_autoscaler(raw).holder
     assert (None if found is None else (found.manager, found.field, found.by_hand)) == holder
     assert found is None or found.since == "2026-12-17T06:30:00Z"
 
 
 def applied_fields(raw, *named):
     """Return the spec fields in the apply of a policy that names these fields, when it raises the minimum."""
-    view = restricted_to(read(raw), named)
+    view = restricted_to(parse_autoscaler(raw), named)
     write = HpaWrite("models", "web", view.spec, replace(view.spec, min_replicas=4), "load")
-    return set(patch.body(write, "models/web", view)["spec"])
+    return set(patch.apply_body(write, "models/web", view)["spec"])
 
 
 ARGO = entry("argocd-controller", *ALL, "scaleTargetRef")
@@ -110,7 +110,7 @@ def test_fields_that_trimtab_applies(raw, named, fields):
 
 
 def test_a_program_may_hold_the_fields_that_the_policy_does_not_move():
-    view = read(live(ours("minReplicas"), entry("argocd-controller", *REST)))
+    view = parse_autoscaler(live(ours("minReplicas"), entry("argocd-controller", *REST)))
     assert restricted_to(view, ["minReplicas"]).holder is None
     assert restricted_to(view, ["minReplicas", "maxReplicas"]).holder.field == "maxReplicas"
 
@@ -121,4 +121,4 @@ def test_a_program_may_hold_the_fields_that_the_policy_does_not_move():
 def test_keda_is_no_rival_for_the_triggers_of_its_own_object(manager, is_rival):
     raw = live(ours("minReplicaCount"), entry(manager, "triggers"))
     raw |= {"kind": "ScaledObject", "spec": {"scaleTargetRef": {"name": "web"}, "triggers": []}}
-    assert (holder_of(read(raw), ("metrics",)) is not None) is is_rival
+    assert (blocking_owner(parse_autoscaler(raw), ("metrics",)) is not None) is is_rival

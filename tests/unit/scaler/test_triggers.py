@@ -3,7 +3,7 @@
 import pytest
 
 from trimtab_controller.model.snapshot import ResourceTarget
-from trimtab_controller.scaler.triggers import target_of, with_target
+from trimtab_controller.scaler.triggers import movable_target, with_target
 
 SERVER = {"serverAddress": "http://prometheus:9090"}
 
@@ -39,11 +39,11 @@ def external(name, kind="External", **target):
     ],
 )  # fmt: skip
 def test_a_target_of_requests(metric, count):
-    found = target_of(metric)
+    found = movable_target(metric)
     assert found == (None if count is None else ResourceTarget("requests", count))
     if found is not None:
         after = with_target(metric, ResourceTarget("requests", 30))
-        assert target_of(after) == ResourceTarget("requests", 30)
+        assert movable_target(after) == ResourceTarget("requests", 30)
         assert str(after).replace("30", "?") == str(metric).replace("'20'", "'?'").replace("12.5", "?").replace(
             "12500m", "?"
         )

@@ -4,7 +4,7 @@ import random
 import pytest
 
 from trimtab_controller.election.lease import LeaseLeader
-from trimtab_controller.election.sharding import SharingLeader
+from trimtab_controller.election.sharding import ShardingLeader
 from trimtab_controller.errors import Conflict, NotFound, TimedOut, Unreachable
 
 POLICIES = [f"models/{name}" for name in "abcdefghijkl"]
@@ -67,7 +67,7 @@ class Replica:
         self.api = api
         self.share_change_times = []
         options = {}
-        if kind is SharingLeader:
+        if kind is ShardingLeader:
             options["changed"] = lambda: self.share_change_times.append(clock.elapsed)
         self.leader = kind(api, namespace="models", identity=name, clock=clock, **options)
 
@@ -127,6 +127,6 @@ def election(clock, monkeypatch):
         replica.leader.stop()
 
 
-@pytest.fixture(params=[LeaseLeader, SharingLeader], ids=lambda kind: kind.__name__)
+@pytest.fixture(params=[LeaseLeader, ShardingLeader], ids=lambda kind: kind.__name__)
 def kind(request):
     return request.param

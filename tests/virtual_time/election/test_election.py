@@ -7,7 +7,7 @@ import pytest
 
 from lab.clock import START
 from trimtab_controller.election.lease import EPOCH_ZERO, LeaseLeader, micro_time
-from trimtab_controller.election.sharding import SharingLeader
+from trimtab_controller.election.sharding import ShardingLeader
 
 INSTANT = 2**-10
 """A step that is exact in floating point, and shorter than anything that an elector measures."""
@@ -196,9 +196,9 @@ def test_a_lease_that_is_created_again_starts_above_the_epoch_of_the_deleted_one
 
 
 def test_a_new_shard_acts_only_after_the_previous_owner_has_acknowledged_it(election):
-    first = election.start(SharingLeader, "a")
+    first = election.start(ShardingLeader, "a")
     election.run_until(1)
-    second = election.start(SharingLeader, "b")
+    second = election.start(ShardingLeader, "b")
     # The first replica sees the second at 2 s and acknowledges it at 4 s, which the second reads at 5 s.
     election.run_until(2 - INSTANT)
     assert first.policies() == election.all_policies
@@ -211,15 +211,15 @@ def test_a_new_shard_acts_only_after_the_previous_owner_has_acknowledged_it(elec
 
 
 def test_a_shard_waits_four_seconds_at_start_for_an_api_that_does_not_answer(election, clock):
-    replica = election.start(SharingLeader, "a", fault="freeze")
+    replica = election.start(ShardingLeader, "a", fault="freeze")
     assert (clock.elapsed, replica.tick()) == (4, None)
 
 
 def test_a_shard_that_loses_a_write_conflict_retries_without_waiting_for_the_next_renewal(election):
-    first = election.start(SharingLeader, "a")
+    first = election.start(ShardingLeader, "a")
     first.api.latency_seconds = 0.5
     election.run_until(2.75)
-    election.start(SharingLeader, "b")  # between the first replica's read and its write
+    election.start(ShardingLeader, "b")  # between the first replica's read and its write
     election.run_until(4.25)
     assert first.api.write_times == pytest.approx([0, 4.05])
 
@@ -229,7 +229,7 @@ def test_a_shard_that_loses_a_write_conflict_retries_without_waiting_for_the_nex
 def test_two_replicas_never_act_on_one_policy_under_random_faults(election, clock, kinds, seed):
     rng = random.Random(seed)
     for name, letter in zip("abc", kinds, strict=True):
-        election.start(LeaseLeader if letter == "L" else SharingLeader, name)
+        election.start(LeaseLeader if letter == "L" else ShardingLeader, name)
     for _ in range(25):
         api = rng.choice(election.replicas).api
         api.fault = rng.choice([None, None, "refuse", "hang", "freeze", "lose_reply"])

@@ -4,7 +4,7 @@ import pytest
 from support.virtual_scheduler import run_apscheduler_on
 
 from lab.clock import START
-from trimtab_controller.scheduler import Clockwork
+from trimtab_controller.scheduler import TickScheduler
 
 TICK_SKIPPED = "a tick did not start: the one before it was still running"
 TURN_SKIPPED = "a turn did not start: the one before it was still running"
@@ -31,7 +31,7 @@ class Job:
 
 
 class Scheduler:
-    """A `Clockwork` as the controller runs it: a tick every 15 s, and a limiter job every second once it is woken."""
+    """A `TickScheduler` as the controller runs it: a tick every 15 s, and a limiter job every second once it is woken."""
 
     def __init__(self, clock):
         self._clock = clock
@@ -40,8 +40,8 @@ class Scheduler:
         self.limiter = Job(clock)
         self.due_times = []
         self.stopped_at = None
-        self.clockwork = Clockwork(self._tick, 15.0, self.tick.on_missed, clock)
-        self.clockwork.beside(self.limiter, 1.0, self.limiter.on_missed)
+        self.clockwork = TickScheduler(self._tick, 15.0, self.tick.on_missed, clock)
+        self.clockwork.add_limiter_job(self.limiter, 1.0, self.limiter.on_missed)
 
     def start(self):
         self._clock.start_thread(self._run, "main")
@@ -117,32 +117,32 @@ def test_a_tick_less_than_half_a_second_late_counts_from_when_it_was_due(schedul
     assert scheduler.due_times == [due_time]
 
 
-def test_hurry_runs_an_extra_tick_at_once_and_moves_no_other(scheduler, clock):
+def test_run_now_runs_an_extra_tick_at_once_and_moves_no_other(scheduler, clock):
     scheduler.start()
     for seconds in (4, 2):
         clock.advance(seconds)
-        scheduler.clockwork.hurry()
+        scheduler.clockwork.run_now()
     clock.advance(24)
     assert scheduler.tick.starts == [0, 4, 6, 15, 30]
 
 
-def test_hurrying_repeatedly_during_a_tick_runs_one_extra_tick_after_it(scheduler, clock):
+def test_run_now_repeatedly_during_a_tick_runs_one_extra_tick_after_it(scheduler, clock):
     scheduler.tick.script = {0: lambda: clock.sleep(5)}
     scheduler.start()
     for _ in range(3):
         clock.advance(1)
-        scheduler.clockwork.hurry()
+        scheduler.clockwork.run_now()
     clock.advance(12)
     assert scheduler.tick.starts == [0, 5, 15]
     assert scheduler.tick.missed == []
 
 
-def test_hurrying_during_an_extra_tick_runs_another_one_after_it(scheduler, clock):
+def test_run_now_during_an_extra_tick_runs_another_one_after_it(scheduler, clock):
     scheduler.tick.script = {1: lambda: clock.sleep(3)}
     scheduler.start()
     for _ in range(2):
         clock.advance(2)
-        scheduler.clockwork.hurry()
+        scheduler.clockwork.run_now()
     clock.advance(11)
     assert scheduler.tick.starts == [0, 2, 5, 15]
     assert scheduler.tick.missed == []
@@ -152,7 +152,7 @@ def test_a_regular_tick_waits_for_an_extra_tick_to_end(scheduler, clock):
     scheduler.tick.script = {1: lambda: clock.sleep(3)}
     scheduler.start()
     clock.advance(14)
-    scheduler.clockwork.hurry()
+    scheduler.clockwork.run_now()
     clock.advance(16)
     assert scheduler.tick.starts == [0, 14, 17, 30]
     assert scheduler.tick.missed == []
@@ -199,7 +199,7 @@ def test_a_small_wall_clock_correction_causes_no_extra_tick(scheduler, clock):
 def test_the_limiter_job_keeps_running_after_the_wall_clock_is_set_back(scheduler, clock):
     scheduler.start()
     clock.advance(0.5)
-    scheduler.clockwork.wake(on=True)
+    scheduler.clockwork.set_limiter_running(on=True)
     clock.advance(1.25)
     clock.step_wall_clock(-3600)
     clock.advance(2.25)
@@ -210,14 +210,14 @@ def test_the_limiter_job_runs_only_while_it_is_switched_on(scheduler, clock):
     scheduler.start()
     for on in (True, True, False, False, True):
         clock.advance(2.25)
-        scheduler.clockwork.wake(on=on)
+        scheduler.clockwork.set_limiter_running(on=on)
     clock.advance(1)
     assert scheduler.limiter.starts == [2.25, 3.25, 4.25, 5.25, 6.25, 11.25, 12.25]
 
 
 def test_a_hanging_tick_does_not_delay_the_limiter_job(scheduler, clock):
     scheduler.tick.script = {0: lambda: clock.sleep(10)}
-    scheduler.clockwork.wake(on=True)
+    scheduler.clockwork.set_limiter_running(on=True)
     scheduler.start()
     clock.advance(10)
     assert scheduler.limiter.starts == list(range(11))
@@ -225,7 +225,7 @@ def test_a_hanging_tick_does_not_delay_the_limiter_job(scheduler, clock):
 
 def test_limiter_errors_and_overruns_are_reported_separately_and_delay_no_tick(scheduler, clock):
     scheduler.limiter.script = {1: fail, 14: lambda: clock.sleep(2.5)}
-    scheduler.clockwork.wake(on=True)
+    scheduler.clockwork.set_limiter_running(on=True)
     scheduler.start()
     clock.advance(17)
     assert scheduler.limiter.missed == [
@@ -240,8 +240,8 @@ def test_stop_returns_at_once_between_ticks_and_nothing_runs_afterwards(schedule
     scheduler.start()
     clock.advance(3.5)
     scheduler.stop()
-    scheduler.clockwork.hurry()
-    scheduler.clockwork.wake(on=True)
+    scheduler.clockwork.run_now()
+    scheduler.clockwork.set_limiter_running(on=True)
     clock.advance(60)
     assert (scheduler.stopped_at, scheduler.tick.starts, scheduler.limiter.starts) == (3.5, [0], [])
 
@@ -259,8 +259,8 @@ def test_a_tick_that_changes_the_schedule_during_stop_does_not_deadlock(schedule
     def change_schedule():
         clock.sleep(10)
         scheduler.clockwork.set_interval(30.0)
-        scheduler.clockwork.wake(on=True)
-        scheduler.clockwork.hurry()
+        scheduler.clockwork.set_limiter_running(on=True)
+        scheduler.clockwork.run_now()
 
     scheduler.tick.script = {0: change_schedule}
     scheduler.start()

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from support.scripted_api import Answer, fake_client, refusal
 
-from trimtab_controller.act.write_batch import HPA, Lane
+from trimtab_controller.act.write_batch import HPA, WriteBatch
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.errors import TimedOut
@@ -70,7 +70,7 @@ def test_an_api_server_that_fails_every_call_is_not_asked_for_every_policy(api, 
 )
 def test_writes_continue_only_after_a_5xx_from_the_api_server_itself(api, kube, clock, failure, calls):
     api.script.extend([failure, failure, failure, Answer(200, {})])
-    lane = Lane("Kubernetes", Fence(1, lambda: True), Deadline.after(60, clock))
+    lane = WriteBatch("Kubernetes", Fence(1, lambda: True), Deadline.after(60, clock))
     for name in "abcd":
         lane.run(name, HPA, lambda: kube.merge("/apis/example.com/v1/x", {}, deadline=lane.deadline))
     assert len(api.requests) == calls

@@ -1,4 +1,4 @@
-"""How many requests may be in flight, fleet-wide: the queue's limit.
+"""The concurrency limit of the request queue.
 
-`rule` is the one rule. `controller` asks it at the policy's interval; `controller/trimtab_controller/limiter/` each second, from the queue's own counters.
+`algorithm` is the rule. `controller` applies it on each tick, and the `limiter` package applies it every second.
 """

@@ -1,11 +1,18 @@
-"""The limit at the policy's interval, from what Prometheus, Kubernetes and Redis say."""
+"""Decide the concurrency limit on each tick, from Prometheus, Kubernetes and Redis."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from math import fsum
 
-from trimtab_controller.decide.concurrency.algorithm import LimitInputs, Period, default, follow, half, next_limit
+from trimtab_controller.decide.concurrency.algorithm import (
+    LimitInputs,
+    Period,
+    base_limit,
+    lowest_adaptive_limit,
+    next_limit,
+    rescale_for_instances,
+)
 from trimtab_controller.decide.proposal import Move, with_moves
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload, Plan
@@ -16,51 +23,53 @@ from trimtab_controller.policy.schema import Concurrency, LoadPolicy, Mode
 
 LIMIT = "limit"
 MEMORY_FULL = 0.9
-"""Memory of the fullest instance, ratio of its limit, from which on more requests might end it."""
-MOST_OVERCOMMITTED = 4
-"""Instances' worth of requests that one instance may be given while nothing sets the limit."""
+"""The limit stops growing once an instance uses this share of its memory limit."""
+MAX_OVERCOMMIT_FACTOR = 4
+"""While no controller sets the limit, each instance may get at most this multiple of `perInstance`."""
 
 
 def decide(view: ServiceView, state: ConcurrencyState, plan: Plan) -> tuple[Plan, ConcurrencyState]:
-    """The plan with the limit; without one when there is nothing to set it from."""
+    """Add the queue's concurrency limit to the plan, if it can be determined, and return the new state."""
     rules = view.policy.spec.concurrency
     if rules is None or plan.publish is None:
         return plan, state
-    move, state = _move(view, rules, state)
+    move, state = _propose_limit(view, rules, state)
     limit, carried = plan.publish.limit, plan.publish.limit_carried
     if move is not None and move.after is not None:
         if move.after:
             allowed = min(max(move.after, rules.min), rules.max)
             move = move.to(allowed, Code.OutOfRange(floor=rules.min, ceiling=rules.max))
         carried = move.before == move.after == 0 and not view.none_ready
-        carried = carried or bool(move.before and move.after and set_each_second(view))
+        carried = carried or bool(move.before and move.after and is_set_each_second(view))
         limit = move.after
     default_limit = _default_limit(view, rules, state.ready or 0)
     publish = replace(plan.publish, queue=rules.queue, default_limit=default_limit, limit=limit, limit_carried=carried)
     return with_moves(replace(plan, publish=publish), () if move is None else (move,)), state
 
 
-def _move(view: ServiceView, rules: Concurrency, state: ConcurrencyState) -> tuple[Move | None, ConcurrencyState]:
-    """What stands is read from Redis, so that a restart goes on without a jump. Where Redis has lost it, it begins anew."""
+def _propose_limit(
+    view: ServiceView, rules: Concurrency, state: ConcurrencyState
+) -> tuple[Move | None, ConcurrencyState]:
+    """Propose the next concurrency limit, starting from the one in Redis, so that a restart causes no jump."""
     published, ready = view.published, view.ready or state.ready
     limit = state.limit if published is None else published.limit
     if limit == 0 or view.none_ready:
-        return _standing(view, rules, state, limit)
+        return _propose_while_stopped(view, rules, state, limit)
     if ready is None and limit is None:
         return None, state
     if ready is None:
         return Move(LIMIT, limit, limit), state
     instances = Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
-    slow = view.level.slow if limit is not None and limit <= half(rules, ready) else None
+    slow = view.level.slow if limit is not None and limit <= lowest_adaptive_limit(rules, ready) else None
     held = None if slow is None else Code.NotBelowHalf(per_instance=rules.perInstance, ready=ready).and_(slow)
     if limit is None:
-        after = default(rules, ready)
+        after = base_limit(rules, ready)
         return Move(LIMIT, None, after, instances), replace(state, limit=after, ready=ready)
-    if set_each_second(view):
+    if is_set_each_second(view):
         before = limit if state.limit is None else state.limit
         reason = Code.SetEachSecond(reason="" if published is None else published.limit_reason)
         return Move(LIMIT, before, limit, reason, held), replace(state, limit=limit, ready=ready)
-    after, why = follow(rules, state, limit, ready), instances
+    after, why = rescale_for_instances(rules, state, limit, ready), instances
     # Until a whole window has passed, the response time is still that of the limit before.
     settled = state.limit != limit or state.since is None or view.now - state.since >= view.policy.spec.signals.window
     if after == limit and settled:
@@ -72,12 +81,12 @@ def _move(view: ServiceView, rules: Concurrency, state: ConcurrencyState) -> tup
     return Move(LIMIT, limit, after, why, held), replace(state, limit=after, ready=ready, since=since)
 
 
-def _standing(
+def _propose_while_stopped(
     view: ServiceView, rules: Concurrency, state: ConcurrencyState, limit: int | None
 ) -> tuple[Move, ConcurrencyState]:
-    """No limit at all while no server is ready, and then at once the one of before, for those that are.
+    """Propose a limit of 0 while no server is ready, and restore the previous limit as soon as one is.
 
-    The state stays as it was before. A 0 that Kubernetes no longer confirms expires: nobody would end it.
+    A 0 that Kubernetes can no longer confirm is left to expire.
     """
     scale = view.service.scale
     if view.none_ready:
@@ -87,13 +96,13 @@ def _standing(
     if not ready:
         why = scale.reason if isinstance(scale, Unknown) else "Kubernetes does not say it"
         return Move(LIMIT, 0, 0, held=Code.NotKnown(what="whether a server is ready again", why=why)), state
-    after = default(rules, ready) if state.limit is None else follow(rules, state, state.limit, ready)
+    after = base_limit(rules, ready) if state.limit is None else rescale_for_instances(rules, state, state.limit, ready)
     why_now = Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
     return Move(LIMIT, 0, after, why_now), replace(state, limit=after, ready=ready, since=view.now, slow_periods=0)
 
 
-def overload(view: ServiceView, plan: Plan) -> Plan:
-    """Producers are told that nobody knows when what waits will be served, while no server is ready."""
+def report_stopped_queue(view: ServiceView, plan: Plan) -> Plan:
+    """Mark the plan as overloaded, without a retry time, while requests are queued and no server is ready."""
     stands = plan.publish is not None and plan.publish.limit == 0 and not plan.publish.asleep and plan.overload is None
     if not stands or view.queue is None or view.queue.depth <= 0:
         return plan
@@ -103,16 +112,16 @@ def overload(view: ServiceView, plan: Plan) -> Plan:
 
 
 def limit_inputs(view: ServiceView) -> LimitInputs:
-    """What the decision of each second takes from the tick before it."""
+    """Return what the per-second limiter needs from a tick: the ready instances, and any reason not to grow."""
     memory = max((m.facts.memory or 0.0 for m in view.serving), default=0.0)
     full: Reason | None = Code.MemoryFull(memory=memory) if memory >= MEMORY_FULL else None
     return LimitInputs(view.ready, str(view.level.failing or full or ""))
 
 
-def set_each_second(view: ServiceView) -> bool:
-    """Whether the limit that stands is moved each second, from the queue's counters: then a tick only passes it on.
+def is_set_each_second(view: ServiceView) -> bool:
+    """Return whether the per-second limiter owns the limit, so that a tick must only pass it on.
 
-    While Redis does not say whether there are counters, there may be, and what was last read is too old to be written back.
+    That is also assumed while Redis does not say whether the queue has counters.
     """
     queue = view.service.queue
     counted = queue.value.has_counters if isinstance(queue, Known) else isinstance(queue, Unknown)
@@ -120,7 +129,7 @@ def set_each_second(view: ServiceView) -> bool:
 
 
 def may_be_set_each_second(policy: LoadPolicy) -> bool:
-    """Whether it is where the queue has counters: not for a queue of another system, which has none, nor by tokens, which none counts."""
+    """Return whether the policy qualifies for the per-second limiter: adaptive, enforced, own queue, no token SLO."""
     rules = policy.spec.concurrency
     if rules is None or policy.spec.slo.tokens:
         return False
@@ -128,18 +137,18 @@ def may_be_set_each_second(policy: LoadPolicy) -> bool:
 
 
 def _default_limit(view: ServiceView, rules: Concurrency, ready: int) -> int | None:
-    """What the queue goes back to when nothing sets the limit any more; None when no instance is ready.
+    """Return the limit that the queue falls back to without a controller, or None if no instance is ready.
 
-    It leaves room for the instances that the HPA may still add: under a limit for those of now their CPU would never ask for more.
+    It leaves room for the replicas that the HPA may add, or their CPU usage would never ask for more.
     """
     if ready <= 0:
         return None
     most = ready if view.hpa is None else view.hpa.spec.max_replicas
-    return default(rules, max(ready, min(most, MOST_OVERCOMMITTED * ready)))
+    return base_limit(rules, max(ready, min(most, MAX_OVERCOMMIT_FACTOR * ready)))
 
 
 def _in_flight(view: ServiceView) -> float | None:
-    """The queue's own count, which is exact; without a queue, what the servers say."""
+    """Return the requests in flight: the queue's exact count, or else the servers' sum if all report one."""
     if view.queue is not None:
         return float(max(view.queue.in_flight, 0))
     counts = [m.facts.in_flight for m in view.serving]

@@ -1,5 +1,17 @@
-"""How much room the HPA has: its minReplicas, maxReplicas and targets, never how many replicas there are.
+"""The scaling rule. It sets an HPA's minReplicas, maxReplicas and metric targets; the HPA or KEDA scales within them.
 
-`controller` reads from top to bottom: what asks for replicas (`pressure`, `demand`, `schedule`), the bounds that follow (`bounds`), and
-what may hold them or make a move smaller (`guards`). Whether the HPA may be touched at all is said by `may_touch`.
+Each tick runs these steps, in `controller.decide`:
+
+1. Learn (`learning`): the arrival rate (`arrival_rate`), the throughput that one replica sustains within the SLO
+   (`replica_capacity`), and how long a pod takes to start (`warmup`).
+2. Compute a floor. `demand` divides the forecast arrival rate (`forecast`) by the capacity of one replica.
+   `schedule` and `due_jobs` give floors of their own, and the highest one counts.
+3. Check that the HPA may be changed at all (`preconditions`).
+4. Propose bounds (`bounds`). minReplicas rises to the floor, or by one step under SLO pressure (`saturation`) when
+   demand is unknown. It falls one step at a time after a calm period, and never below the recent peak demand.
+5. Limit the proposals (`guards`): cooldowns, step sizes, pauses, and no lowering while data is missing.
+   A bound that another tool has lowered is restored without these limits (`protection`).
+
+`scale_to_zero` wraps all of this, and overrides the plan for an idle service. `desired` computes the same floor as a
+metric for KEDA.
 """

@@ -1,105 +1,115 @@
-"""What arrives now, and what will have by the time a new replica serves.
+"""Measure the rate at which requests arrive at a service.
 
-Arrivals are what finished, and what the work in flight grew by. So they are right while servers are full, and while a backlog is cleared; a replica
-that is new has had nothing before, and one that is gone keeps what it had.
+Arrivals are the completed requests plus the growth of the requests in flight. Unlike the completion rate, that stays
+correct while the servers are saturated or clear a backlog.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil, fsum
+from math import fsum
 
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.decide.replicas.due_jobs import apart
+from trimtab_controller.decide.replicas.due_jobs import exclude_due_jobs
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Signal, fresh_value
 
-RATE_SECONDS, HOUR_SECONDS = 60.0, 3600.0
-"""What arrives is a mean over a minute, as each replica is scraped once in it."""
-DARK = -1.0
-"""What is remembered of one that others outlast without data: what came to it meanwhile did not come in one tick."""
-CALM_SECONDS = 180.0
-"""Only what is above all of these seconds is a rise; the rest is noise, and comes back."""
-STILL_SECONDS = 420.0
-"""The usual rise is at most what the load has moved in this time: a flat load expects no wave."""
-MOST = 1.2
-"""Times what comes now that is expected, where no more came within the last hour: a rise may end before a new replica serves."""
-TREND_PART, USUAL = 0.5, 0.8
-"""Of the trend, as a rise that lasts as long as a new replica takes is the exception. Of an hour without more on top: waves are usual, a burst is not."""
+RATE_WINDOW_SECONDS = 60.0
+"""The arrival rate is a mean over this time, which covers at least one scrape of every replica."""
+HISTORY_SECONDS = 3600.0
+"""How long per-minute arrival rates are kept for the forecast."""
+NO_DATA = -1.0
+"""The stored counter of an instance without data. When it reports again, its growth is not counted as one burst."""
 
 
-def count(view: ServiceView, before: ArrivalsState | None) -> ArrivalsState:
-    """With what came since the last tick."""
-    at, window = view.now, view.policy.spec.signals.window
-    before = apart(view, before or ArrivalsState(at, full_at=at + window))
+def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsState:
+    """Return the arrivals state, updated with the requests that have arrived since the last tick."""
+    now = view.now
+    window_seconds = view.policy.spec.signals.window
+    before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
     if not view.trusted:
         return before
-    elapsed, total = at - before.at, before.total
-    counted = {} if view.service.instances_complete else dict(before.counted)
-    for m in view.fleet:
-        came = _came(m, before, elapsed)
-        if came is not None:
-            total, counted[m.name] = total + came[0], came[1]
-        elif m.name in before.counted:
-            counted[m.name] = DARK
-    if counted and all(had == DARK for had in counted.values()):
-        return before  # the next sight of them tells what came meanwhile
-    full_at = at + window if elapsed > max(window, 2.0 * view.policy.spec.interval) else before.full_at
-    totals, minutes = before.totals, before.minutes
-    counts = any(Signal.ARRIVED in m.facts.fresh for m in view.serving)
-    if not totals or (at < full_at and not counts):  # what finishes stands for what arrives
-        totals = ((at - RATE_SECONDS, total - RATE_SECONDS * fsum(m.facts.rate or 0.0 for m in view.serving)),)
-    until = max((t for t, _ in totals if t <= at - RATE_SECONDS), default=at)
-    while len(totals) > 1 and totals[1][0] <= until - RATE_SECONDS:
-        totals = totals[1:]
-    state = replace(before, at=at, counted=counted, total=total, totals=(*totals, (at, total)), full_at=full_at)
-    if at < full_at or (minutes and at - minutes[-1][0] < RATE_SECONDS):
-        return state
-    return replace(state, minutes=(*(m for m in minutes if m[0] > at - HOUR_SECONDS), (at, rate(state))))
+    total, counters = _add_instances(view, before)
+    if counters and all(counter == NO_DATA for counter in counters.values()):
+        return before  # keep the counters, so that the next samples reveal what arrived meanwhile
+    had_gap = now - before.at > max(window_seconds, 2.0 * view.policy.spec.interval)
+    rates_valid_at = now + window_seconds if had_gap else before.rates_valid_at
+    totals = before.totals
+    has_counters = any(Signal.ARRIVED in member.facts.fresh for member in view.serving)
+    if not totals or (now < rates_valid_at and not has_counters):
+        # Without a history, assume that requests have been arriving at the current completion rate.
+        completed_rps = fsum(member.facts.rate or 0.0 for member in view.serving)
+        totals = ((now - RATE_WINDOW_SECONDS, total - RATE_WINDOW_SECONDS * completed_rps),)
+    totals = (*_last_two_windows(totals, now), (now, total))
+    state = replace(before, at=now, counters=counters, total=total, totals=totals, rates_valid_at=rates_valid_at)
+    return _record_rate(state)
 
 
-def rate(state: ArrivalsState, ago: float = 0.0) -> float:
-    """Requests/s over the last minute, or over the one that ended so many seconds ago."""
+def arrival_rps(state: ArrivalsState, seconds_ago: float = 0.0) -> float:
+    """Return the mean arrival rate over the minute that ended `seconds_ago`."""
     if not state.totals:
         return 0.0
-    until = [point for point in state.totals if point[0] <= state.at - ago] or [state.totals[0]]
-    start = next((point for point in reversed(until) if point[0] <= until[-1][0] - RATE_SECONDS), until[0])
-    (then, had), (now, has) = start, until[-1]
-    return max(has - had, 0.0) / (now - then) if now > then else 0.0
+    points = [point for point in state.totals if point[0] <= state.at - seconds_ago] or [state.totals[0]]
+    end_at, end_total = points[-1]
+    earlier = (point for point in reversed(points) if point[0] <= end_at - RATE_WINDOW_SECONDS)
+    start_at, start_total = next(earlier, points[0])
+    if end_at <= start_at:
+        return 0.0
+    return max(end_total - start_total, 0.0) / (end_at - start_at)
 
 
-def ahead(state: ArrivalsState, seconds: float, waiting: float = 0.0) -> float:
-    """Requests/s to be ready for: what comes now, and the most of the trend, what usually comes on top in that time, and what waits."""
-    now, rates = rate(state), [value for _, value in state.minutes]
-    if state.at < state.full_at + 2.0 * RATE_SECONDS:
-        return now + waiting
-    lately = [value for at, value in state.minutes if state.at - CALM_SECONDS < at <= state.at - RATE_SECONDS]
-    trend = max(now - max(rate(state, RATE_SECONDS), *lately, 0.0), 0.0) / RATE_SECONDS
-    every = (state.minutes[-1][0] - state.minutes[0][0]) / (len(rates) - 1) if len(rates) > 1 else RATE_SECONDS
-    apart = max(ceil(seconds / max(every, 1.0)), 1)  # a document in Redis may hold any instants
-    grown = sorted(after - before for before, after in zip(rates, rates[apart:], strict=False))
-    usual = min(grown[int(USUAL * (len(grown) - 1))], max(rates) - now) if grown else 0.0
-    moved = [now, *(value for at, value in state.minutes if at > state.at - STILL_SECONDS)]
-    usual, most = min(usual, max(moved) - min(moved)), max([MOST * now, *rates])
-    now += trend * RATE_SECONDS / 2.0  # as a mean, it is half a minute old
-    return min(now + max(TREND_PART * trend * seconds, usual, waiting), max(most, now))
+def _add_instances(view: ServiceView, before: ArrivalsState) -> tuple[float, dict[str, float]]:
+    """Return the fleet's new total of arrivals, and the counter to remember for each instance."""
+    elapsed_seconds = view.now - before.at
+    total = before.total
+    counters = {} if view.service.instances_complete else dict(before.counters)
+    for member in view.fleet:
+        update = _instance_arrivals(member, before.counters.get(member.name), elapsed_seconds)
+        if update is not None:
+            arrivals, counters[member.name] = update
+            total += arrivals
+        elif member.name in before.counters:
+            counters[member.name] = NO_DATA
+    return total, counters
 
 
-def _came(m: Member, before: ArrivalsState, elapsed: float) -> tuple[float, float] | None:
-    """What came to an instance since the last tick, and what to remember of it; None without data."""
-    if m.seen is None:
+def _instance_arrivals(member: Member, previous: float | None, elapsed_seconds: float) -> tuple[float, float] | None:
+    """Return one instance's arrivals since the last tick and its counter to remember, or None without data."""
+    if member.seen is None:
         return None
-    had, has = before.counted.get(m.name), fresh_value(m.seen.signal(Signal.ARRIVED))
-    dark = had == DARK
-    if has is None:
-        if Signal.ARRIVED in m.seen.signals or m.facts.rate is None:
-            return None
-        inside = fresh_value(m.seen.signal(Signal.QUEUE)) or 0.0  # no counter: the rate stands for what finished
-        if had is None or dark:
-            return m.facts.rate * elapsed, inside
-        inside = had + (inside - had) * min(1.0, elapsed / RATE_SECONDS)  # the rate lags as much
-        return m.facts.rate * elapsed + inside - had, inside
-    if had is None or dark:  # what a new one has had so far, the others' last scrapes still lack as much
-        return 0.0, has
-    return has - (had if has > had / 2.0 else 0.0), has  # a counter that begins anew
+    if previous == NO_DATA:
+        previous = None
+    counter = fresh_value(member.seen.signal(Signal.ARRIVED))
+    if counter is not None:
+        if previous is None:  # its requests so far are also missing from the other instances' last scrapes
+            return 0.0, counter
+        was_reset = counter <= previous / 2.0
+        return (counter if was_reset else counter - previous), counter
+    if Signal.ARRIVED in member.seen.signals or member.facts.rate is None:
+        return None
+    # The server has no arrivals counter, so use its completions plus the growth of its queue.
+    completed = member.facts.rate * elapsed_seconds
+    queued = fresh_value(member.seen.signal(Signal.QUEUE)) or 0.0
+    if previous is None:
+        return completed, queued
+    # Smooth the queue length, so that it lags as much as the completion rate does.
+    queued = previous + (queued - previous) * min(1.0, elapsed_seconds / RATE_WINDOW_SECONDS)
+    return completed + queued - previous, queued
+
+
+def _last_two_windows(totals: tuple[tuple[float, float], ...], now: float) -> tuple[tuple[float, float], ...]:
+    """Drop the totals that neither the current nor the previous minute's rate needs."""
+    previous_window_end = max((at for at, _ in totals if at <= now - RATE_WINDOW_SECONDS), default=now)
+    while len(totals) > 1 and totals[1][0] <= previous_window_end - RATE_WINDOW_SECONDS:
+        totals = totals[1:]
+    return totals
+
+
+def _record_rate(state: ArrivalsState) -> ArrivalsState:
+    """Append the current arrival rate to the history, once a minute."""
+    history = state.rate_history
+    if state.at < state.rates_valid_at or (history and state.at - history[-1][0] < RATE_WINDOW_SECONDS):
+        return state
+    recent = (point for point in history if point[0] > state.at - HISTORY_SECONDS)
+    return replace(state, rate_history=(*recent, (state.at, arrival_rps(state))))

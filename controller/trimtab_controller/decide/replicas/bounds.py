@@ -1,120 +1,146 @@
-"""Where minReplicas and maxReplicas should go, before the guards."""
+"""Propose minReplicas and maxReplicas. The guards limit these proposals afterwards."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from trimtab_controller.decide.proposal import Move
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.guards import MAX, MIN
-from trimtab_controller.decide.replicas.warmup import Coming
+from trimtab_controller.decide.replicas.warmup import PendingReplicas
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.policy.schema import Bound, Scaling
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
-    """What asks for replicas.
+class ScalingSignals:
+    """Everything that argues for more or for fewer replicas in one tick.
 
     Args:
-        pressure: why more are wanted, once that has lasted; None when they are not.
-        unhelpful: why more would not help; None when they may.
-        coming: those that exist or are asked for and do not serve yet.
-        floor: the least that schedules and demand ask for now.
-        kept: as many are not lowered: demand needed them lately.
-        by_demand: whether that floor holds all of the demand: then pressure raises nothing more.
-        missing: what is not known of demand; empty when it is whole.
-        recent: why they are kept; None when hardly more than the floor are.
-        calm_seconds: for how long fresh data say that nothing is wrong.
-        fits: the fewest replicas that can carry the load; None when that is not known.
+        pressure: why more replicas are wanted, once that has lasted for two ticks.
+        unhelpful: why more replicas would not fix the SLO violation, if they would not.
+        pending: the replicas that are requested but do not serve yet.
+        floor: the replicas that schedules and demand need now.
+        stabilized_replicas: the replicas that the recent peak needed. The minimum is not lowered below them.
+        floor_covers_demand: whether the floor rests on complete data, so that pressure adds nothing to it.
+        missing: which demand data is missing; empty if none is.
+        stabilization_reason: why clearly more replicas than the floor are kept, if they are.
+        calm_seconds: how long fresh data has shown neither violations nor pressure.
+        min_replicas_for_load: the fewest replicas that can carry the current load; None if that is unknown.
     """
 
     pressure: Reason | None
     unhelpful: Reason | None
-    coming: Coming
+    pending: PendingReplicas
     floor: Floor | None
-    kept: int
-    by_demand: bool
+    stabilized_replicas: int
+    floor_covers_demand: bool
     missing: str
-    recent: Reason | None
+    stabilization_reason: Reason | None
     calm_seconds: float
-    fits: int | None
+    min_replicas_for_load: int | None
+
+    @property
+    def floor_replicas(self) -> int:
+        """Return the floor's replica count, or 0 if there is no floor."""
+        return 0 if self.floor is None else self.floor.replicas
 
 
-def minimum(rules: Scaling, before: int, needs: Needs) -> Move:
-    """MinReplicas: up to the floor, up under pressure, else down after calm."""
-    strayed = _into_range(MIN, before, rules.min)
-    if strayed is not None:
-        return strayed
-    step = rules.steps.of(before)
-    raised = [] if needs.pressure is None or needs.by_demand else [_pressed(MIN, before, rules.min, step, needs)]
-    if needs.floor is not None and needs.floor.replicas > max(before, 1):  # at 0, whatever scales it keeps 1 under load
-        raised.insert(0, _raised(MIN, before, rules.min, needs.floor.replicas, needs.floor.reason))
-    if raised:
-        return max(raised, key=lambda move: move.after or 0)
-    least = max(rules.min.floor, needs.kept, 0 if needs.floor is None else needs.floor.replicas)
-    if needs.unhelpful is not None or least >= before:
-        return Move(MIN, before, before, held=needs.unhelpful or needs.recent)
-    if needs.calm_seconds < rules.steps.lowerEvery:
-        return Move(MIN, before, before, held=Code.Cooldown(seconds=rules.steps.lowerEvery - needs.calm_seconds))
-    return _lowered(MIN, before, max(least, before - step), needs)
+def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) -> Move:
+    """Propose minReplicas: up to the floor, one step up under pressure, or one step down after a calm period."""
+    if correction := _move_into_range(MIN, current, rules.min):
+        return correction
+    step = rules.steps.of(current)
+    raises = []
+    # A minimum of 0 is not raised to 1, because the autoscaler itself keeps one replica under load.
+    if signals.floor is not None and signals.floor.replicas > max(current, 1):
+        raises.append(_raise_to(MIN, current, rules.min, signals.floor.replicas, signals.floor.reason))
+    if signals.pressure is not None and not signals.floor_covers_demand:
+        raises.append(_step_up_for_pressure(MIN, current, rules.min, step, signals))
+    if raises:
+        return highest_move(raises)
+    lowest = max(rules.min.floor, signals.stabilized_replicas, signals.floor_replicas)
+    if signals.unhelpful is not None or lowest >= current:
+        return Move(MIN, current, current, held=signals.unhelpful or signals.stabilization_reason)
+    if signals.calm_seconds < rules.steps.lowerEvery:
+        return Move(MIN, current, current, held=Code.Cooldown(seconds=rules.steps.lowerEvery - signals.calm_seconds))
+    return _step_down(MIN, current, max(lowest, current - step), signals)
 
 
-def maximum(
-    rules: Scaling, before: int, needs: Needs, *, running: int, limited: bool, wish: Reason | None = None
+def propose_max_replicas(
+    rules: Scaling,
+    current: int,
+    signals: ScalingSignals,
+    *,
+    running: int,
+    is_limiting: bool,
+    hpa_wants_more: Reason | None = None,
 ) -> Move:
-    """MaxReplicas: up where it keeps the HPA or the floor from more, else down after calm.
+    """Propose maxReplicas: up while it blocks the floor or the HPA, or one step down after a calm period.
 
     Args:
-        limited: the HPA is at it.
-        wish: that the HPA's own metrics, which its owner has chosen, ask for more; None when they do not.
+        running: the replicas that run now.
+        is_limiting: whether the HPA reports that it is limited by its maximum.
+        hpa_wants_more: set if metrics that the user chose for the HPA ask for more than the maximum.
     """
-    strayed = _into_range(MAX, before, rules.max)
-    if strayed is not None:
-        return strayed
-    limited, step = limited or running >= before, rules.steps.of(before)
-    floor = 0 if needs.floor is None else min(needs.floor.replicas, rules.min.ceiling)
-    raised = [_pressed(MAX, before, rules.max, step, needs)] if limited and needs.pressure is not None else []
-    if needs.floor is not None and floor > before:
-        raised.insert(0, _raised(MAX, before, rules.max, floor, needs.floor.reason))
-    if wish is not None and running >= before < rules.max.ceiling:
-        raised.append(_pressed(MAX, before, rules.max, step, replace(needs, pressure=wish, unhelpful=None)))
-    if raised:
-        return max(raised, key=lambda move: move.after or 0)
-    # What a floor would soon have to raise again stays.
-    least = max(rules.max.floor, running, floor, min(needs.kept, rules.min.ceiling))
-    if least >= before or limited or needs.calm_seconds < rules.steps.lowerEvery:
-        return Move(MAX, before, before)
-    return _lowered(MAX, before, max(least, before - step), needs)
+    if correction := _move_into_range(MAX, current, rules.max):
+        return correction
+    is_limiting = is_limiting or running >= current
+    step = rules.steps.of(current)
+    floor = min(signals.floor_replicas, rules.min.ceiling)
+    raises = []
+    if signals.floor is not None and floor > current:
+        raises.append(_raise_to(MAX, current, rules.max, floor, signals.floor.reason))
+    if is_limiting and signals.pressure is not None:
+        raises.append(_step_up_for_pressure(MAX, current, rules.max, step, signals))
+    if hpa_wants_more is not None and running >= current and current < rules.max.ceiling:
+        hpa_signals = replace(signals, pressure=hpa_wants_more, unhelpful=None)
+        raises.append(_step_up_for_pressure(MAX, current, rules.max, step, hpa_signals))
+    if raises:
+        return highest_move(raises)
+    # Keep room for the recent peak, or the floor would soon have to raise the maximum again.
+    lowest = max(rules.max.floor, running, floor, min(signals.stabilized_replicas, rules.min.ceiling))
+    if lowest >= current or is_limiting or signals.calm_seconds < rules.steps.lowerEvery:
+        return Move(MAX, current, current)
+    return _step_down(MAX, current, max(lowest, current - step), signals)
 
 
-def _into_range(field: str, before: int, bound: Bound) -> Move | None:
-    if before < bound.floor:
-        return Move(field, before, bound.floor, Code.BelowRange(floor=bound.floor))
-    if before > bound.ceiling:
-        return Move(field, before, bound.ceiling, Code.AboveRange(ceiling=bound.ceiling))
+def highest_move(moves: Iterable[Move]) -> Move:
+    """Return the move with the highest result; the first one among equals."""
+    return max(moves, key=lambda move: move.after or 0)
+
+
+def _move_into_range(field: str, current: int, allowed: Bound) -> Move | None:
+    """Return the move that brings a bound back into the policy's range, or None if it is within it."""
+    if current < allowed.floor:
+        return Move(field, current, allowed.floor, Code.BelowRange(floor=allowed.floor))
+    if current > allowed.ceiling:
+        return Move(field, current, allowed.ceiling, Code.AboveRange(ceiling=allowed.ceiling))
     return None
 
 
-def _raised(field: str, before: int, bound: Bound, after: int, why: Reason) -> Move:
-    if before >= bound.ceiling:
-        return Move(field, before, before, why, Code.AtMaxReplicas(ceiling=bound.ceiling).and_(why))
-    return Move(field, before, min(after, bound.ceiling), why)
+def _raise_to(field: str, current: int, allowed: Bound, target: int, reason: Reason) -> Move:
+    """Return the move that raises a bound towards `target`, as far as the policy's ceiling allows."""
+    if current >= allowed.ceiling:
+        return Move(field, current, current, reason, held=Code.AtMaxReplicas(ceiling=allowed.ceiling).and_(reason))
+    return Move(field, current, min(target, allowed.ceiling), reason)
 
 
-def _pressed(field: str, before: int, bound: Bound, step: int, needs: Needs) -> Move:
-    """One step up. It waits while as much is on its way, not for pods that have had their time; and while more would not help."""
-    assert needs.pressure is not None  # noqa: S101  else nothing presses
-    move = _raised(field, before, bound, before + step, needs.pressure.and_(needs.coming.stuck))
-    if needs.unhelpful is not None:
-        return move.keep(needs.unhelpful)
-    expected = needs.coming.expected
-    return move.keep(Code.ReplicasComing(replicas=expected)) if expected >= step else move
+def _step_up_for_pressure(field: str, current: int, allowed: Bound, step: int, signals: ScalingSignals) -> Move:
+    """Raise a bound by one step, unless more replicas would not help or a step's worth is already starting."""
+    assert signals.pressure is not None  # noqa: S101 - callers check this
+    move = _raise_to(field, current, allowed, current + step, signals.pressure.and_(signals.pending.stuck))
+    if signals.unhelpful is not None:
+        return move.keep(signals.unhelpful)
+    starting = signals.pending.expected
+    return move.keep(Code.ReplicasComing(replicas=starting)) if starting >= step else move
 
 
-def _lowered(field: str, before: int, after: int, needs: Needs) -> Move:
-    """One step down, no lower than the load fits: were the fleet as small as the bound allows, the rest would have to carry it all."""
-    move = Move(field, before, after, Code.Calm(seconds=needs.calm_seconds))
-    if needs.fits is None:
-        return move.keep(Code.MissingData(what=needs.missing))
-    return move.to(max(after, min(before, needs.fits)), Code.LoadNeeds(replicas=needs.fits))
+def _step_down(field: str, current: int, target: int, signals: ScalingSignals) -> Move:
+    """Lower a bound towards `target`, but never below the replicas that the current load needs."""
+    move = Move(field, current, target, Code.Calm(seconds=signals.calm_seconds))
+    for_load = signals.min_replicas_for_load
+    if for_load is None:
+        return move.keep(Code.MissingData(what=signals.missing))
+    return move.to(max(target, min(current, for_load)), Code.LoadNeeds(replicas=for_load))

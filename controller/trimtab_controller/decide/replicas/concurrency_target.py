@@ -1,6 +1,6 @@
-"""The target of an HPA's metric or KEDA's trigger on running requests, moved inside `requests.between` to what was learned.
+"""Tune the target of an HPA metric or KEDA trigger on running requests, within `requests.between`.
 
-One replica should have inside what it answers a second at its target, times as long as a request stays. Each step is a fifth at the most.
+By Little's law, the right target is one replica's capacity in requests/s times the mean response time.
 """
 
 from __future__ import annotations
@@ -12,59 +12,74 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.policy.schema import Scaling
-from trimtab_controller.scaler.parse import holder_of
+from trimtab_controller.scaler.parse import blocking_owner
 from trimtab_controller.scaler.triggers import REQUESTS
-from trimtab_controller.scaler.write_checks import refusal
+from trimtab_controller.scaler.write_checks import describe_holder
 
 FIELD = "requests target"
-STEP, STILL, NEAR = 0.2, 0.05, 0.9
+MAX_STEP_SHARE = 0.2
+"""The largest change of the target in one move. Larger converges sooner, but overshoots on a wrong estimate."""
+DEAD_BAND_SHARE = 0.05
+"""A smaller difference between the estimate and the target is ignored as noise."""
+NEAR_TARGET_SHARE = 0.9
+"""The target is lowered only while replicas have at least this share of it in flight."""
 
 
-def standing(view: ServiceView) -> int | None:
-    """The target that stands; None when nothing counts requests."""
+def current_requests_target(view: ServiceView) -> int | None:
+    """Return the current target of running requests per replica, or None if no metric counts them."""
     targets = () if view.hpa is None else view.hpa.spec.targets
     return next((target.percent for target in targets if target.name == REQUESTS), None)
 
 
-def propose(rules: Scaling, view: ServiceView, state: ReplicasState, inside: float | None, warm_up: float) -> Move:
-    """The target to have: the one that stands, unless the policy lets it move.
+def propose_requests_target(
+    rules: Scaling, view: ServiceView, state: ReplicasState, in_flight_target: float | None, warm_up_seconds: float
+) -> Move:
+    """Propose the next target of running requests per replica. It stays unless the policy has `scaling.requests`.
 
     Args:
-        inside: how many requests one replica should have inside; None when that is not known.
-        warm_up: seconds until the replicas that the last move has started serve.
+        in_flight_target: how many requests one replica should have in flight, if that is known.
+        warm_up_seconds: how long the replicas that the last move started take to become ready.
     """
-    hpa, now = view.hpa, standing(view)
+    hpa, current = view.hpa, current_requests_target(view)
     if hpa is None or rules.requests is None:
-        return TargetMove(FIELD, now, now)
+        return TargetMove(FIELD, current, current)
     low, high = rules.requests.between
     if hpa.has_scaling_modifiers:
-        return TargetMove(FIELD, now, now, held=Code.ScalingModifiers())
-    if now is None:
+        return TargetMove(FIELD, current, current, held=Code.ScalingModifiers())
+    if current is None:
         return TargetMove(FIELD, None, None, held=Code.NotCounted(what=rules.scaler.word), asked=low)
-    if not low <= now <= high:
-        move = TargetMove(FIELD, now, min(max(now, low), high), Code.OutOfRange(floor=low, ceiling=high))
+    if not low <= current <= high:
+        move = TargetMove(FIELD, current, min(max(current, low), high), Code.OutOfRange(floor=low, ceiling=high))
     else:
-        after = min(max(_learned(view, now, inside), low), high)
-        move = TargetMove(FIELD, now, after, None if inside is None else Code.Inside(requests=inside))
-    if move.after == now:
+        after = min(max(_step_towards(view, current, in_flight_target), low), high)
+        move = TargetMove(
+            FIELD, current, after, None if in_flight_target is None else Code.Inside(requests=in_flight_target)
+        )
+    if move.after == current:
         return move
-    holder = None if hpa.scaler.shares else holder_of(hpa, ("metrics",))
+    holder = None if hpa.scaler.shares else blocking_owner(hpa, ("metrics",))
     if holder is not None:
-        why = refusal(holder, hpa, hpa.name, view.policy.metadata.namespace)
-        return move.keep(Code.Refused(message=why))
-    wait = rules.steps.lowerEvery if move.fewer else max(rules.steps.every, warm_up + view.policy.spec.signals.window)
-    left = wait - (view.now - (view.now if state.requests_moved_at is None else state.requests_moved_at))
-    return move.keep(Code.Cooldown(seconds=left)) if left > 0.0 else move
+        message = describe_holder(holder, hpa, hpa.name, view.policy.metadata.namespace)
+        return move.keep(Code.Refused(message=message))
+    cooldown_seconds = (
+        rules.steps.lowerEvery
+        if move.fewer
+        else max(rules.steps.every, warm_up_seconds + view.policy.spec.signals.window)
+    )
+    seconds_left = cooldown_seconds - (
+        view.now - (view.now if state.requests_moved_at is None else state.requests_moved_at)
+    )
+    return move.keep(Code.Cooldown(seconds=seconds_left)) if seconds_left > 0.0 else move
 
 
-def _learned(view: ServiceView, now: int, inside: float | None) -> int:
-    """A step from the target that stands, towards what is right; the same while nothing is known that would move it."""
-    if inside is None or abs(inside - now) < STILL * now:
-        return now
-    step = max(1, int(STEP * now))
-    if inside > now:
-        return now if view.level.slow is not None else min(ceil(inside), now + step)
-    # With less inside than the target, requests are quicker, and that says nothing of it.
+def _step_towards(view: ServiceView, current: int, in_flight_target: float | None) -> int:
+    """Return the target one step closer to `in_flight_target`, or unchanged if the evidence does not justify a move."""
+    if in_flight_target is None or abs(in_flight_target - current) < DEAD_BAND_SHARE * current:
+        return current
+    step = max(1, int(MAX_STEP_SHARE * current))
+    if in_flight_target > current:
+        return current if view.level.slow is not None else min(ceil(in_flight_target), current + step)
+    # Well below the target, requests are faster, so the estimate says nothing about the target.
     counts = [m.facts.in_flight for m in view.serving if m.facts.in_flight is not None]
-    full = counts and fsum(counts) >= NEAR * now * len(counts)
-    return max(int(inside), now - step, 1) if full else now
+    is_near_target = counts and fsum(counts) >= NEAR_TARGET_SHARE * current * len(counts)
+    return max(int(in_flight_target), current - step, 1) if is_near_target else current

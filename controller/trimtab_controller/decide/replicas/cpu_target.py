@@ -1,12 +1,13 @@
-"""The HPA's CPU target, moved inside `cpu.between` towards the highest use at which the response time keeps the SLO.
+"""Tune the HPA's CPU target within `cpu.between`, towards the highest utilisation that still meets the SLO.
 
-Only time near the target counts, where the HPA holds still. An hour with room below the SLO raises it by a point, a few times a day. Some
-minutes over the SLO lower it by a day's points, and bar the way up for a week.
+Only time spent near the target counts as evidence. An hour with latency headroom raises the target by one point, a few
+times a day. Five minutes of SLO violations lower it by a day's worth of points, and block raises for a week.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from trimtab_controller.decide.proposal import TargetMove
 from trimtab_controller.decide.view import ServiceView
@@ -17,58 +18,80 @@ from trimtab_controller.policy.scaling import CpuTarget
 
 FIELD = "cpu target"
 DAY_SECONDS = 86400.0
-NEAR = 0.1
-"""The HPA's tolerance: inside it, as a share of the target, nothing scales."""
-TIGHT = 0.9
-"""Share of the SLO from which a response time has no room below it."""
-TOLERATED = 0.05
-"""Share of the time that may be without room before a raise, or over the SLO before a lowering."""
-ROOM_SECONDS, BROKEN_SECONDS = 3600.0, 300.0
-GAP_SECONDS = 60.0
-"""One tick stands for no longer than this."""
+HPA_TOLERANCE = 0.1
+"""The HPA does not scale while utilisation is within this share of its target."""
+HEADROOM_SLO_SHARE = 0.9
+"""A latency up to this share of the SLO counts as headroom."""
+TOLERATED_TIME_SHARE = 0.05
+"""The share of the time that may lack headroom before a raise, or violate the SLO without causing a lowering."""
+RAISE_AFTER_SECONDS = 3600.0
+"""The headroom that a raise needs. It is long, because a raise removes replicas."""
+LOWER_AFTER_SECONDS = 300.0
+"""The violations that a lowering needs. It is short, because a lowering adds replicas."""
+RAISE_BLOCKED_SECONDS = 7 * DAY_SECONDS
+"""How long after a lowering the target is not raised, so that it does not oscillate."""
+MAX_TICK_SECONDS = 60.0
+"""One tick counts as evidence for at most this long, so that a gap proves nothing."""
 
 
-def standing(view: HpaView | None) -> int | None:
-    """The CPU target in the HPA, percent of the request; None when it has none."""
-    return None if view is None else next((t.percent for t in view.spec.targets if t.name == "cpu"), None)
+def current_cpu_target(view: HpaView | None) -> int | None:
+    """Return the HPA's CPU target in percent of the request, or None if it has none."""
+    targets = () if view is None else view.spec.targets
+    return next((target.percent for target in targets if target.name == "cpu"), None)
 
 
-def learn(view: ServiceView, before: CpuTargetState, settle_seconds: float) -> CpuTargetState:
-    """With this tick's evidence in it. `settle_seconds` after a move nothing counts, because pods are still coming."""
-    percent, at, latency, slo = standing(view.hpa), view.now, view.level.latency, view.policy.spec.slo.latency
+def record_cpu_evidence(view: ServiceView, before: CpuTargetState, settle_seconds: float) -> CpuTargetState:
+    """Add this tick to the time with latency headroom or with SLO violations near the current CPU target.
+
+    Nothing counts for `settle_seconds` after the target has changed, because pods are still starting.
+    """
+    percent = current_cpu_target(view.hpa)
+    now = view.now
     if view.hpa is None or percent is None:
         return before
     if before.percent is None:
-        return CpuTargetState(percent, at, since=at)
-    elapsed, now = min(at - before.at, GAP_SECONDS), replace(before, at=at)
-    if percent != before.percent:  # whatever moved it: the evidence was about the old one
-        lowered_at = at if percent < before.percent else before.lowered_at
-        return CpuTargetState(percent, at, before.since, at, lowered_at)
-    settling = now.moved_at is not None and at - now.moved_at < settle_seconds
-    full = view.hpa.cpu_percent
-    if settling or full is None or latency is None or view.level.missing or abs(full - percent) > NEAR * percent:
-        return now
-    room = now.room + (elapsed if latency <= TIGHT * slo else -elapsed / TOLERATED)
-    broken = now.broken + (elapsed if latency > slo else -elapsed * TOLERATED)
-    return replace(now, room=max(room, 0.0), broken=max(broken, 0.0))
+        return CpuTargetState(percent, now, since=now)
+    if percent != before.percent:  # whoever changed it, the evidence was about the old target
+        lowered_at = now if percent < before.percent else before.lowered_at
+        return CpuTargetState(percent, now, since=before.since, moved_at=now, lowered_at=lowered_at)
+    state = replace(before, at=now)
+    latency = view.level.latency
+    utilisation = view.hpa.cpu_percent
+    is_settling = state.moved_at is not None and now - state.moved_at < settle_seconds
+    if is_settling or utilisation is None or latency is None or view.level.missing:
+        return state
+    if abs(utilisation - percent) > HPA_TOLERANCE * percent:
+        return state
+    elapsed = min(now - before.at, MAX_TICK_SECONDS)
+    slo_seconds = view.policy.spec.slo.latency
+    headroom_change = elapsed if latency <= HEADROOM_SLO_SHARE * slo_seconds else -elapsed / TOLERATED_TIME_SHARE
+    violation_change = elapsed if latency > slo_seconds else -elapsed * TOLERATED_TIME_SHARE
+    return replace(
+        state,
+        headroom_seconds=max(state.headroom_seconds + headroom_change, 0.0),
+        violation_seconds=max(state.violation_seconds + violation_change, 0.0),
+    )
 
 
-def propose(rules: CpuTarget, state: CpuTargetState, percent: int, at: float) -> TargetMove:
-    """The target to have: the policy's own without `between`, else the one that stands, moved by what is known of it."""
+def propose_cpu_target(rules: CpuTarget, state: CpuTargetState, percent: int, at: float) -> TargetMove:
+    """Propose the next CPU target: the policy's fixed one, or the current `percent` adjusted by the evidence."""
     if rules.between is None:
         return TargetMove(FIELD, percent, rules.target)
     low, high = rules.between
     if not low <= percent <= high:
         return TargetMove(FIELD, percent, min(max(percent, low), high), Code.OutOfRange(floor=low, ceiling=high))
-    # Once a day: where it does not help, something else is slow.
-    if state.broken >= BROKEN_SECONDS and (state.lowered_at is None or at - state.lowered_at >= DAY_SECONDS):
-        why = Code.TargetBroke(seconds=state.broken, percent=percent)
-        return TargetMove(FIELD, percent, max(percent - rules.pointsPerDay, low), why)
-    rested = (
+    since_lowered = inf if state.lowered_at is None else at - state.lowered_at
+    since_moved = inf if state.moved_at is None else at - state.moved_at
+    # At most once a day: if a lowering did not help, something else is slow.
+    if state.violation_seconds >= LOWER_AFTER_SECONDS and since_lowered >= DAY_SECONDS:
+        reason = Code.TargetBroke(seconds=state.violation_seconds, percent=percent)
+        return TargetMove(FIELD, percent, max(percent - rules.pointsPerDay, low), reason)
+    may_raise = (
         at - state.since >= DAY_SECONDS
-        and (state.moved_at is None or at - state.moved_at >= DAY_SECONDS / rules.pointsPerDay)
-        and (state.lowered_at is None or at - state.lowered_at >= 7 * DAY_SECONDS)
+        and since_moved >= DAY_SECONDS / rules.pointsPerDay
+        and since_lowered >= RAISE_BLOCKED_SECONDS
     )
-    if percent < high and rested and state.room >= ROOM_SECONDS:
-        return TargetMove(FIELD, percent, percent + 1, Code.TargetHeld(hours=state.room / 3600.0, percent=percent))
+    if percent < high and may_raise and state.headroom_seconds >= RAISE_AFTER_SECONDS:
+        reason = Code.TargetHeld(hours=state.headroom_seconds / 3600.0, percent=percent)
+        return TargetMove(FIELD, percent, percent + 1, reason)
     return TargetMove(FIELD, percent, percent)

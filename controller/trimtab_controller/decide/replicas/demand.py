@@ -1,8 +1,8 @@
-"""The floor from demand: as many replicas as the requests need that will come by the time a replica that is asked for now serves.
+"""Compute how many replicas the load will need by the time a replica that is requested now is ready.
 
-    replicas = (arrivals + the most of what they grow by until a new replica serves, and of what waits) / what one replica answers at its target
+    replicas = forecast arrival rate / requests per second that one replica sustains within the SLO
 
-`arrivals` counts and looks ahead, `target` learns. What arrivals needed in the last five minutes is kept, as in an HPA's stabilisation window.
+The peak of the last five minutes is remembered, as in an HPA's stabilization window, and limits scaling down.
 """
 
 from __future__ import annotations
@@ -10,128 +10,184 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import ceil, fsum, inf
 
-from trimtab_controller.decide.replicas import arrival_rate, due_jobs
+from trimtab_controller.decide.instances import Member
+from trimtab_controller.decide.replicas import due_jobs
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.slo import named
-from trimtab_controller.decide.stats import highest_of_late
+from trimtab_controller.decide.replicas.forecast import forecast_rps
+from trimtab_controller.decide.slo import list_instances
+from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState
 from trimtab_controller.model.sample import Signal, fresh_value
 from trimtab_controller.model.snapshot import Unknown
 
-STABILISATION_SECONDS = 300.0
-"""What arrivals needed is kept as long, and there is as much time to answer what waits."""
-TOLERANCE = 0.1
-"""What is kept stays where less than this share of it would go, as an HPA does."""
-EXACT = 1.0 - 1e-9
-"""13.000000000000002 replicas are 13."""
-MOST = 1_000_000
-"""Replicas are cut here; the policy's ceiling is far below."""
+STABILIZATION_SECONDS = 300.0
+"""How long a peak keeps its replicas, and the least time allowed for clearing a backlog. It is the HPA's default."""
+SCALE_DOWN_TOLERANCE = 0.1
+"""The stabilized count falls only by at least this share, as in an HPA, so that noise does not move it."""
+ROUNDING_MARGIN = 1.0 - 1e-9
+"""Keeps 13.000000000000002 replicas from being rounded up to 14."""
+MAX_REPLICAS = 1_000_000
+"""Keeps the result finite. The policy's ceiling is far lower."""
 
 
 @dataclass(frozen=True, slots=True)
-class Demanded:
-    """What demand asks for.
+class DemandEstimate:
+    """The replicas that the load needs.
 
     Args:
-        floor: the replicas that are needed now; None when that is not known.
-        missing: why it may be too low, so that nothing should be lowered on it; empty when it is whole.
-        needed: what to remember; `fits`: the fewest replicas that can answer what arrives now.
-        recent: why more than the floor are kept; None when hardly more are.
-        inside: how many requests one replica should have inside; None when that is not known.
-        can_wait: what work that can wait asks for, with the others.
+        floor: the replicas for the forecast load; None if the capacity of a replica is unknown.
+        missing: which data is missing, so that the floor may be too low; empty if none is.
+        state: the recent peak, for the next tick.
+        min_replicas_for_load: the fewest replicas that can serve the current arrival rate.
+        stabilization_reason: why clearly more replicas than the floor are kept, if they are.
+        in_flight_target: how many requests one replica should have in flight, if that is known.
+        due_jobs_floor: the replicas that deferred jobs need, including those for the other requests.
     """
 
     floor: Floor | None
     missing: str
-    needed: RecentDemandState
-    fits: int = 0
-    recent: Reason | None = None
-    inside: float | None = None
-    can_wait: Floor | None = None
+    state: RecentDemandState
+    min_replicas_for_load: int = 0
+    stabilization_reason: Reason | None = None
+    in_flight_target: float | None = None
+    due_jobs_floor: Floor | None = None
 
     @property
     def is_complete(self) -> bool:
-        """Whether the floor is known, and rests on data from every replica."""
+        """Return whether the floor is known, and rests on data from every replica."""
         return self.floor is not None and not self.missing
 
 
-def demand(
-    view: ServiceView, came: ArrivalsState, before: RecentDemandState, answers: float | None, warm_up: float
-) -> Demanded:
-    """The floor now.
+def estimate_demand(
+    view: ServiceView,
+    arrivals: ArrivalsState,
+    before: RecentDemandState,
+    rps_per_replica: float | None,
+    warm_up_seconds: float,
+) -> DemandEstimate:
+    """Estimate the replicas that the forecast load needs, and update the stabilization window.
 
     Args:
-        answers: requests/s that one replica answers at its target; None when that is not known.
-        warm_up: how long a new replica takes to serve, seconds.
+        rps_per_replica: what one replica sustains within the SLO; None if that is not known yet.
+        warm_up_seconds: how long a new replica takes to become ready.
     """
-    missing = _missing(view, came)
-    if isinstance(view.service.queue, Unknown):
-        missing = missing or f"queue: {view.service.queue.reason}"
-    now, slo, latency = arrival_rate.rate(came), view.policy.spec.slo.latency, view.level.latency or 0.0
-    told = [(m.facts.in_flight, m.facts.served) for m in view.serving if m.facts.rate is not None]
-    inside, served = fsum(count or 0.0 for count, _ in told), fsum(rate for _, rate in told)
-    # Little's law; where a count is missing, the response time at the quantile is no shorter.
-    seconds = inside / served if served and all(count is not None for count, _ in told) else latency or inf
-    queued, soon = max(view.queue.depth if view.queue else 0, 0), max(warm_up, STABILISATION_SECONDS)
-    waiting = queued + _waiting(view, inside)
-    ahead = arrival_rate.ahead(came, warm_up, waiting / soon)
-    expected = max(ahead, now + queued / soon)  # what is in our queue has not arrived at any server
-    lately = highest_of_late(before.recent, now, view.now, STABILISATION_SECONDS)
-    if not answers and latency and not view.level.slow:  # what runs keeps the SLO: it is right, until more is known
-        answers = max(ahead - queued / soon, lately[0][1]) / len(view.serving)
-    if expected > 0.0 and not answers:
-        return Demanded(None, missing or "what one replica answers within the SLO", before)
-    # More replicas than requests in flight would stand idle.
-    needed, fits, least = (
-        ceil(min(rate / answers * EXACT, rate * seconds, MOST)) if answers and rate > 0.0 else 0
-        for rate in (expected, now, lately[0][1])
+    missing = _missing_data(view, arrivals)
+    current_rps = arrival_rps(arrivals)
+    in_flight, response_seconds = _in_flight_and_response_time(view)
+    queued = max(view.queue.depth if view.queue else 0, 0)
+    waiting = queued + _waiting_in_servers(view, in_flight)
+    drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
+    queue_rps = queued / drain_seconds
+    predicted_rps = forecast_rps(arrivals, warm_up_seconds, waiting / drain_seconds)
+    # The forecast is capped by what servers have seen, and requests in the Redis queue have not reached any.
+    expected_rps = max(predicted_rps, current_rps + queue_rps)
+    recent_rates = sliding_window_max(before.recent, current_rps, view.now, STABILIZATION_SECONDS)
+    peak_rps = recent_rates[0][1]
+
+    if not rps_per_replica and view.level.latency and not view.level.slow:
+        # The running replicas meet the SLO, so assume that their number is right until more is known.
+        rps_per_replica = max(predicted_rps - queue_rps, peak_rps) / len(view.serving)
+    if expected_rps > 0.0 and not rps_per_replica:
+        return DemandEstimate(None, missing or "what one replica answers within the SLO", before)
+
+    busy_replicas = expected_rps / rps_per_replica if rps_per_replica else 0.0
+    due_floor = due_jobs.due_jobs_floor(view, busy_replicas, warm_up_seconds)
+    due_replicas = 0 if due_floor is None else due_floor.replicas
+    needed = max(_replicas_for(expected_rps, rps_per_replica, response_seconds), due_replicas)
+    needed_at_peak = max(_replicas_for(peak_rps, rps_per_replica, response_seconds), due_replicas)
+    stabilized = _stabilize(before.stabilized_replicas, needed_at_peak, may_fall=not missing)
+
+    reason = Code.Demand(
+        rate=current_rps, expected=expected_rps, waiting=waiting, serves=rps_per_replica or 0.0, needed=needed
     )
-    can_wait = due_jobs.floor(view, expected / answers if answers else 0.0, warm_up)
-    needed = max(needed, 0 if can_wait is None else can_wait.replicas)
-    least = max(least, 0 if can_wait is None else can_wait.replicas)
-    moves = least > before.kept or (not missing and _falls(before.kept, least))
-    after = RecentDemandState(lately, least if moves else before.kept)
-    why = Code.Demand(rate=now, expected=expected, waiting=waiting, serves=answers or 0.0, needed=needed)
-    why = why if can_wait is None else why.and_(can_wait.reason)
-    recent = Code.RecentDemand(replicas=after.kept, minutes=STABILISATION_SECONDS / 60.0)
-    return Demanded(
-        Floor(needed, why.and_(Code.WarmUp(seconds=warm_up))),
-        missing,
-        after,
-        fits,
-        recent if _falls(after.kept, needed) else None,
-        answers * seconds * min(1.0, slo / latency) if answers and latency and seconds < inf else None,
-        can_wait,
+    reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))
+    stabilization_reason = None
+    if _is_clearly_fewer(needed, than=stabilized):
+        stabilization_reason = Code.RecentDemand(replicas=stabilized, minutes=STABILIZATION_SECONDS / 60.0)
+    return DemandEstimate(
+        floor=Floor(needed, reason),
+        missing=missing,
+        state=RecentDemandState(recent_rates, stabilized),
+        min_replicas_for_load=_replicas_for(current_rps, rps_per_replica, response_seconds),
+        stabilization_reason=stabilization_reason,
+        in_flight_target=_in_flight_target(view, rps_per_replica, response_seconds),
+        due_jobs_floor=due_floor,
     )
 
 
-def _missing(view: ServiceView, came: ArrivalsState) -> str:
-    """Why it is not known what arrives; empty when it is. A new replica is new, not missing."""
+def _replicas_for(rps: float, rps_per_replica: float | None, response_seconds: float) -> int:
+    """Return the replicas that an arrival rate needs: at most one per concurrent request, as more would be idle."""
+    if not rps_per_replica or not rps > 0.0:
+        return 0
+    concurrent_requests = rps * response_seconds
+    return ceil(min(rps / rps_per_replica * ROUNDING_MARGIN, concurrent_requests, MAX_REPLICAS))
+
+
+def _stabilize(stabilized: int, needed_at_peak: int, *, may_fall: bool) -> int:
+    """Return the new stabilized replica count, which rises at once, and falls only by a clear margin."""
+    if needed_at_peak > stabilized or (may_fall and _is_clearly_fewer(needed_at_peak, than=stabilized)):
+        return needed_at_peak
+    return stabilized
+
+
+def _is_clearly_fewer(replicas: int, *, than: int) -> bool:
+    """Return whether a replica count is lower than another by more than the scale-down tolerance."""
+    return than - replicas >= max(1.0, SCALE_DOWN_TOLERANCE * than)
+
+
+def _in_flight_and_response_time(view: ServiceView) -> tuple[float, float]:
+    """Return the fleet's requests in flight, and its mean response time in seconds; infinite if that is unknown."""
+    reporting = [member.facts for member in view.serving if member.facts.rate is not None]
+    in_flight = fsum(metrics.in_flight or 0.0 for metrics in reporting)
+    served_rps = fsum(metrics.served for metrics in reporting)
+    if served_rps and all(metrics.in_flight is not None for metrics in reporting):
+        return in_flight, in_flight / served_rps  # Little's law
+    return in_flight, view.level.latency or inf  # the SLO's quantile is a safe upper bound for the mean
+
+
+def _in_flight_target(view: ServiceView, rps_per_replica: float | None, response_seconds: float) -> float | None:
+    """Return the requests in flight on one replica at its capacity, reduced while the SLO is violated."""
+    latency = view.level.latency
+    if not (rps_per_replica and latency and response_seconds < inf):
+        return None
+    return rps_per_replica * response_seconds * min(1.0, view.policy.spec.slo.latency / latency)
+
+
+def _waiting_in_servers(view: ServiceView, in_flight: float) -> float:
+    """Return how many requests are queued in the servers. Without that metric, infer it from the excess latency."""
+    queue_lengths = [
+        fresh_value(member.seen.signal(Signal.QUEUE))
+        for member in view.serving
+        if member.seen and Signal.QUEUE in member.seen.signals
+    ]
+    if queue_lengths:
+        return fsum(length or 0.0 for length in queue_lengths)
+    latency = view.level.latency or 0.0
+    slo_seconds = view.policy.spec.slo.latency
+    return in_flight * (1.0 - slo_seconds / latency) if latency > slo_seconds else 0.0
+
+
+def _missing_data(view: ServiceView, arrivals: ArrivalsState) -> str:
+    """Describe the missing data that makes the demand uncertain; empty if there is none."""
     if not view.trusted or not view.service.instances_complete or not view.serving:
         return view.level.missing[0]
-    if came.minutes and view.now < came.full_at:  # after a gap
+    if arrivals.rate_history and view.now < arrivals.rates_valid_at:  # after a gap
         return "rates cover their whole window again soon"
-    window = view.policy.spec.signals.window
-    new = {m.name for m in view.serving if m.seen and m.seen.ready_at and view.now - m.seen.ready_at < 2.0 * window}
-    dark = [m.name for m in view.serving if m.facts.rate is None and m.name not in new]
-    if dark:
-        return f"no fresh request rate from {named(dark)}"
-    # Long answers, or servers that hang: what they need is not known before one has ended.
-    hangs = not any(m.facts.rate for m in view.serving) and any(m.facts.in_flight for m in view.serving)
-    return "how long requests take: none has finished lately" if hangs else ""
+    unreported = [member.name for member in view.serving if member.facts.rate is None and not _is_new(member, view)]
+    if unreported:
+        return f"no fresh request rate from {list_instances(unreported)}"
+    has_completions = any(member.facts.rate for member in view.serving)
+    if not has_completions and any(member.facts.in_flight for member in view.serving):
+        return "how long requests take: none has finished lately"  # the answers are very long, or the servers hang
+    if isinstance(view.service.queue, Unknown):
+        return f"queue: {view.service.queue.reason}"
+    return ""
 
 
-def _falls(kept: int, needed: int) -> bool:
-    """Whether clearly fewer are needed."""
-    return kept - needed >= max(1.0, TOLERANCE * kept)
-
-
-def _waiting(view: ServiceView, inside: float) -> float:
-    """Requests that wait in the servers. Where they do not tell: they would hold fewer if they answered within the SLO."""
-    told = [fresh_value(m.seen.signal(Signal.QUEUE)) for m in view.serving if m.seen and Signal.QUEUE in m.seen.signals]
-    latency, slo = view.level.latency or 0.0, view.policy.spec.slo.latency
-    if told:
-        return fsum(count or 0.0 for count in told)
-    return inside * (1.0 - slo / latency) if latency > slo else 0.0
+def _is_new(member: Member, view: ServiceView) -> bool:
+    """Return whether a replica became ready too recently to have a request rate."""
+    ready_at = member.seen.ready_at if member.seen else None
+    return bool(ready_at and view.now - ready_at < 2.0 * view.policy.spec.signals.window)

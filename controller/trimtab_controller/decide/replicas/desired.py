@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimtab_controller.decide.replicas.demand import Demanded
+from trimtab_controller.decide.replicas.demand import DemandEstimate
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.policy.schema import Scaling
@@ -10,12 +10,12 @@ from trimtab_controller.scaler.kinds import HPA
 
 
 def desired_replicas(
-    view: ServiceView, rules: Scaling, demand: Demanded, scheduled: Floor | None, *, under_pressure: bool
+    view: ServiceView, rules: Scaling, demand: DemandEstimate, scheduled: Floor | None, *, under_pressure: bool
 ) -> int | None:
-    """Return the replicas that the service needs now; None if neither demand nor the replica count is known.
+    """Return the replicas that the service needs now, or None if neither demand nor the replica count is known.
 
-    KEDA treats a missing series as an error or as zero, so missing data must not remove the value. It then stays at
-    the current replica count or above.
+    KEDA treats a missing series as an error or as zero, so missing data must not remove the value. It then stays at the
+    current replica count or above.
 
     Args:
         under_pressure: whether the SLO is being missed in a way that more replicas would fix.
@@ -45,6 +45,7 @@ def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int)
 
 
 def _clamp(replicas: int, view: ServiceView, rules: Scaling) -> int:
+    """Limit a replica count to the policy's range."""
     return min(max(replicas, rules.min.floor, _policy_minimum(view)), rules.max.ceiling)
 
 

@@ -1,16 +1,15 @@
-"""Replicas for work that can wait: none before its last safe moment, as until then it fills what runs anyway.
+"""Compute the replicas for deferred jobs, which have a due time. They use spare capacity for as long as that suffices.
 
-    replicas = what other requests need + work left x seconds of each / (places of a replica x time left), rounded down while there is time
+    replicas = replicas for other requests + jobs left / (jobs per second and replica * time left)
 
-The time left is without a new replica's warm-up and one request's own time. Rounded down, the next replica is asked for just when it has
-enough to do until the end.
+The time left excludes a replica's warm-up and one job's duration. The result is rounded down while there is time, so
+another replica is requested only when it will be busy until the deadline.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil
-from math import floor as whole
+from math import ceil, floor
 
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.view import ServiceView
@@ -18,63 +17,74 @@ from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.snapshot import DueWork
 
-MARGIN = 1.25
-"""All takes so much longer than is known of it. It costs little: what is done sooner ends sooner."""
-LEAST_SECONDS = 60.0
-"""What is late is wanted within this time."""
-TICKS = 2.0
-"""Until a decision is made, and acted upon."""
-MOST = 1_000_000
+SAFETY_FACTOR = 1.25
+"""Durations are assumed to be this much longer than measured. That costs little, as work done early ends early."""
+MIN_SECONDS_LEFT = 60.0
+"""Overdue jobs are planned to finish within this time."""
+REACTION_TICKS = 2.0
+"""The ticks that pass until a decision is made and applied."""
+MAX_REPLICAS = 1_000_000
+"""Keeps the result finite."""
 
 
-def apart(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
-    """Without what was started of such work since the last tick: servers count it as any other request."""
+def exclude_due_jobs(view: ServiceView, before: ArrivalsState) -> ArrivalsState:
+    """Subtract the deferred jobs started since the last tick from the arrivals; servers count them as requests."""
     if view.queue is None:
         return before
     started = view.queue.due_starts
-    new = 0 if before.due_starts is None else max(started - before.due_starts, 0)
-    return replace(before, total=before.total - new, due_starts=started)
+    newly_started = 0 if before.due_starts is None else max(started - before.due_starts, 0)
+    return replace(before, total=before.total - newly_started, due_starts=started)
 
 
-def floor(view: ServiceView, used: float, warm_up: float) -> Floor | None:
-    """The replicas that are wanted now, with those that other requests need; None while it needs none of its own.
+def due_jobs_floor(view: ServiceView, busy_replicas: float, warm_up_seconds: float) -> Floor | None:
+    """Return the total replicas needed to finish deferred jobs in time, or None while spare capacity suffices.
 
     Args:
-        used: replicas that other requests keep busy, as a fraction.
-        warm_up: how long a new replica takes to serve, seconds.
+        busy_replicas: the fractional number of replicas that other requests keep busy.
+        warm_up_seconds: how long a new replica takes to become ready.
     """
-    work = () if view.queue is None else view.queue.due
-    if view.queue is None or not work:
+    if view.queue is None or not view.queue.due:
         return None
-    if not view.queue.takes:  # one replica shows it
-        return _floor(max(ceil(used), 1), work[0].requests, work[0], view)
-    answers = _places(view) / view.queue.takes
-    gone = MARGIN * (warm_up + view.queue.takes) + TICKS * view.policy.spec.interval
-    floors, requests = [], 0
-    for step in work:
-        requests += step.requests
-        left = step.at - view.now - gone
-        more = MARGIN * requests / (answers * max(left, LEAST_SECONDS)) - (ceil(used) - used)
-        wanted = (ceil if left <= LEAST_SECONDS else whole)(min(more, MOST))
-        floors.append(_floor(ceil(used) + wanted, requests, step, view) if wanted > 0 else None)
+    batches = view.queue.due
+    job_seconds = view.queue.takes
+    base_replicas = ceil(busy_replicas)
+    if not job_seconds:  # one replica is enough to measure it
+        return _floor_for(max(base_replicas, 1), batches[0].requests, batches[0], view)
+    jobs_per_second = _slots_per_replica(view) / job_seconds
+    lead_seconds = SAFETY_FACTOR * (warm_up_seconds + job_seconds) + REACTION_TICKS * view.policy.spec.interval
+    spare_replicas = base_replicas - busy_replicas
+    floors = []
+    jobs = 0
+    for batch in batches:
+        jobs += batch.requests
+        seconds_left = batch.at - view.now - lead_seconds
+        needed = SAFETY_FACTOR * jobs / (jobs_per_second * max(seconds_left, MIN_SECONDS_LEFT))
+        shortfall = min(needed - spare_replicas, MAX_REPLICAS)
+        extra_replicas = ceil(shortfall) if seconds_left <= MIN_SECONDS_LEFT else floor(shortfall)
+        if extra_replicas > 0:
+            floors.append(_floor_for(base_replicas + extra_replicas, jobs, batch, view))
     return highest_floor(floors)
 
 
-def _places(view: ServiceView) -> float:
-    """Requests that one replica has inside at a time."""
-    rules, limit = view.policy.spec.concurrency, view.published.limit if view.published else None
-    if rules is None or not (rules.adaptive and limit and view.serving):
-        return 1.0 if rules is None else rules.perInstance
-    return limit / len(view.serving)
-
-
-def late(wanted: Floor | None, ceiling: int) -> Reason | None:
-    """Why some of it will be late; None when it will not."""
+def deadline_miss_reason(wanted: Floor | None, ceiling: int) -> Reason | None:
+    """Return why deferred jobs will be late if they need more replicas than `ceiling`; otherwise None."""
     if wanted is None or wanted.replicas <= ceiling:
         return None
     return wanted.reason.and_(Code.AtMaxReplicas(ceiling=ceiling))
 
 
-def _floor(replicas: int, requests: int, last: DueWork, view: ServiceView) -> Floor:
-    why = Code.WorkDue(requests=requests, hours=max(last.at - view.now, 0.0) / 3600.0, replicas=replicas)
-    return Floor(replicas, why)
+def _slots_per_replica(view: ServiceView) -> float:
+    """Return how many requests the queue's concurrency limit lets one replica have in flight."""
+    concurrency = view.policy.spec.concurrency
+    if concurrency is None:
+        return 1.0
+    limit = view.published.limit if view.published else None
+    if concurrency.adaptive and limit and view.serving:
+        return limit / len(view.serving)
+    return concurrency.perInstance
+
+
+def _floor_for(replicas: int, jobs: int, last_batch: DueWork, view: ServiceView) -> Floor:
+    """Return a floor whose reason says how many jobs are due, and by when."""
+    hours_left = max(last_batch.at - view.now, 0.0) / 3600.0
+    return Floor(replicas, Code.WorkDue(requests=jobs, hours=hours_left, replicas=replicas))

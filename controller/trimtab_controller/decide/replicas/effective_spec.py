@@ -1,7 +1,7 @@
-"""The rules in force: the policy's, and what stays as the HPA was found.
+"""Combine the policy's scaling rules with the HPA that exists.
 
-The policy's defaults (2 to 10 replicas, CPU 70 %, memory 80 %) are for an HPA that Trimtab creates. An HPA that it finds keeps each
-bound and each target that the policy does not name, and never gets a metric that it did not have.
+The policy's defaults (2 to 10 replicas, CPU 70 %, memory 80 %) apply only to an HPA that Trimtab creates. An adopted
+HPA keeps every bound and target that the policy does not name, and gains no metric.
 """
 
 from __future__ import annotations
@@ -15,16 +15,18 @@ from trimtab_controller.policy.schema import Demand, Scaling
 
 
 def effective_scaling(view: ServiceView) -> Scaling | None:
-    """The rules of this tick; None where the policy scales nothing."""
+    """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section."""
     spec = view.policy.spec
     return None if spec.scaling is None else resolve_scaling(spec.scaling, view.hpa, spins=spec.spins)
 
 
 def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scaling:
-    """The policy's rules for the HPA that was found; None for one to create.
+    """Return the policy's scaling rules, completed with the bounds of the existing HPA and the defaults for LLM
+    servers.
 
     Args:
-        spins: the CPU of these servers says nothing about their load, so it scales them only where the policy says so.
+        hpa: the existing HPA; None if one is to be created.
+        spins: whether the servers busy-wait, so that their CPU usage says nothing about their load.
     """
     named, created = rules.model_fields_set, hpa is None or hpa.created
     overrides: dict[str, Any] = {}
@@ -39,11 +41,11 @@ def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scal
         }
     overrides = {field: rule for field, rule in overrides.items() if field not in named}
     if hpa is not None and hpa.least is not None and "minReplicas" not in overrides:
-        least = hpa.least and max(hpa.least, rules.min.floor)  # 0 lets it scale to zero whatever the policy names
+        least = hpa.least and max(hpa.least, rules.min.floor)  # 0 keeps scale to zero possible
         overrides["minReplicas"] = ReplicaRange.model_construct(from_=least, to=max(least, rules.min.ceiling))
     return rules.model_copy(update=overrides)
 
 
 def _fixed_range(replicas: int) -> ReplicaRange:
-    """Not checked as a policy: the HPA may have a minReplicas of 0."""
+    """Return a range that holds a bound at one value. It skips validation, because an HPA's minimum may be 0."""
     return ReplicaRange.model_construct(from_=replicas, to=replicas)

@@ -1,4 +1,4 @@
-"""One reason for a least number of replicas."""
+"""A lower bound on the replica count, with its reason."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from trimtab_controller.model.reason import Reason
 
 @dataclass(frozen=True, slots=True)
 class Floor:
-    """At least so many replicas, and why."""
+    """A minimum number of replicas, and why they are needed."""
 
     replicas: int
     reason: Reason
 
 
 def highest_floor(floors: Iterable[Floor | None]) -> Floor | None:
-    """The largest of them, the first among equals; None when there is none."""
+    """Return the floor with the most replicas, the first among equals, or None if there is none."""
     return max((f for f in floors if f is not None), key=lambda f: f.replicas, default=None)

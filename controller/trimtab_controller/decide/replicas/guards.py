@@ -1,8 +1,8 @@
-"""What may stop a move of the HPA's bounds and targets, or make it smaller. A new guard is a function here and a name in the list.
+"""Guards, which block or shrink a proposed change of the HPA's bounds and targets.
 
-The HPA's controller compares `spec.replicas` with the bounds before it asks any metric, and puts right at once what lies outside, past
-its tolerance, stabilisation and rate (`reconcileAutoscaler` in Kubernetes' horizontal.go). So a bound is an order, not a permission,
-wherever it crosses what runs.
+The HPA controller enforces its bounds before it looks at any metric, bypassing its tolerance, stabilization window and
+rate limits (`reconcileAutoscaler` in Kubernetes' horizontal.go). A bound that crosses the running replica count
+therefore starts or stops pods at once.
 """
 
 from __future__ import annotations
@@ -16,98 +16,112 @@ from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.policy.schema import Bound, Scaling
 from trimtab_controller.scaler.write_checks import NOT_PAUSED, Pause
 
-MIN, MAX = "minReplicas", "maxReplicas"
+MIN = "minReplicas"
+MAX = "maxReplicas"
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
-    """What the guards go by.
+class GuardContext:
+    """The facts that the guards check a proposal against.
 
     Args:
-        asked: replicas that the workload is asked to have, from which the HPA starts.
-        running: the most by any account: of the workload, and of the HPA.
-        missing: why nothing may be lowered now: data are missing, or the HPA would not bring replicas back.
+        requested_replicas: the workload's `spec.replicas`.
+        running_replicas: the highest replica count that the workload or the HPA reports.
+        why_not_lower: set if data is missing, or if the HPA could not scale up again.
     """
 
     rules: Scaling
     now: float
     state: ReplicasState
-    asked: int
-    running: int
-    missing: Reason | None = None
+    requested_replicas: int
+    running_replicas: int
+    why_not_lower: Reason | None = None
     pause: Pause = NOT_PAUSED
 
 
-def cooldown(move: Move, limits: Limits) -> Move:
-    """A time between two moves; a lowering also waits from when the HPA was first seen."""
-    state, steps = limits.state, limits.rules.steps
+def enforce_cooldown(move: Move, context: GuardContext) -> Move:
+    """Block a move until the policy's interval since the last change has passed.
+
+    A lowering also waits for that interval after the HPA was first seen.
+    """
+    state, steps = context.state, context.rules.steps
     changed_at = state.min_changed_at if move.field == MIN else state.max_changed_at
     if move.fewer:
-        seen_at = limits.now if state.hpa_seen_at is None else state.hpa_seen_at
-        wait = max(seen_at, changed_at or seen_at) + steps.lowerEvery - limits.now
+        seen_at = context.now if state.hpa_seen_at is None else state.hpa_seen_at
+        wait_seconds = max(seen_at, changed_at or seen_at) + steps.lowerEvery - context.now
     else:
-        wait = 0.0 if changed_at is None else changed_at + steps.every - limits.now
-    return move.keep(Code.Cooldown(seconds=wait)) if wait > 0.0 else move
+        wait_seconds = 0.0 if changed_at is None else changed_at + steps.every - context.now
+    return move.keep(Code.Cooldown(seconds=wait_seconds)) if wait_seconds > 0.0 else move
 
 
-def policy_range(move: Move, limits: Limits) -> Move:
-    """Inside the policy's range, or nearer to it."""
-    bound, before, after = _bound(move, limits), move.before or 0, move.after or 0
-    inside = min(max(after, min(before, bound.floor)), max(before, bound.ceiling))
-    return move.to(inside, Code.OutOfRange(floor=bound.floor, ceiling=bound.ceiling))
+def enforce_policy_range(move: Move, context: GuardContext) -> Move:
+    """Limit a move so that the bound stays within the policy's range, or at least comes closer to it."""
+    bound, before, after = _policy_range(move, context), move.before or 0, move.after or 0
+    clamped = min(max(after, min(before, bound.floor)), max(before, bound.ceiling))
+    return move.to(clamped, Code.OutOfRange(floor=bound.floor, ceiling=bound.ceiling))
 
 
-def step_size(move: Move, limits: Limits) -> Move:
-    """One step at a time. Raising min to what runs anyway is none: it starts no pod."""
+def enforce_step_size(move: Move, context: GuardContext) -> Move:
+    """Limit a move to one step. The minimum may jump to the current replica count, since that starts no pod."""
     before, after = move.before or 0, move.after or 0
-    step = limits.rules.steps.of(before)
-    most = max(before + step, limits.asked if move.field == MIN else 0)
-    return move.to(min(max(after, before - step), most), Code.StepSize(step=step))
+    step = context.rules.steps.of(before)
+    highest = max(before + step, context.requested_replicas if move.field == MIN else 0)
+    return move.to(min(max(after, before - step), highest), Code.StepSize(step=step))
 
 
-def missing_data(move: Move, limits: Limits) -> Move:
-    """Nothing goes down on missing data, nor while the HPA could not bring it back."""
-    return move.keep(limits.missing) if limits.missing is not None and move.fewer else move
+def block_lowering_without_data(move: Move, context: GuardContext) -> Move:
+    """Block a move towards fewer replicas while data is missing or the HPA could not scale up again."""
+    return move.keep(context.why_not_lower) if context.why_not_lower is not None and move.fewer else move
 
 
-def paused(move: Move, limits: Limits) -> Move:
-    """A person's word."""
-    forbidden = limits.pause.lowering if move.fewer else limits.pause.raising
-    return move.keep(Code.Paused(why=limits.pause.why)) if forbidden else move
+def enforce_pause(move: Move, context: GuardContext) -> Move:
+    """Block a move in a direction that the user has paused."""
+    forbidden = context.pause.lowering if move.fewer else context.pause.raising
+    return move.keep(Code.Paused(why=context.pause.why)) if forbidden else move
 
 
-def running_replicas(move: Move, limits: Limits) -> Move:
-    """A higher min starts a step of pods at the most, and a lower max stops none."""
+def respect_running_replicas(move: Move, context: GuardContext) -> Move:
+    """Limit a move so that a higher minimum starts at most one step of pods, and a lower maximum stops none."""
     before, after = move.before or 0, move.after or 0
     if move.field == MIN:
-        most = max(limits.asked + limits.rules.steps.of(before), before)
-        return move.to(min(after, most), Code.ReplicasRunning(replicas=limits.asked))
-    return move.to(max(after, min(before, limits.running)), Code.ReplicasRunning(replicas=limits.running))
+        highest = max(context.requested_replicas + context.rules.steps.of(before), before)
+        return move.to(min(after, highest), Code.ReplicasRunning(replicas=context.requested_replicas))
+    return move.to(
+        max(after, min(before, context.running_replicas)), Code.ReplicasRunning(replicas=context.running_replicas)
+    )
 
 
-Guard = Callable[[Move, Limits], Move]
-OF_BOUNDS: Sequence[Guard] = (cooldown, policy_range, step_size, missing_data, paused, running_replicas)
-OF_TARGETS: Sequence[Guard] = (missing_data, paused)
+Guard = Callable[[Move, GuardContext], Move]
+BOUND_GUARDS: Sequence[Guard] = (
+    enforce_cooldown,
+    enforce_policy_range,
+    enforce_step_size,
+    block_lowering_without_data,
+    enforce_pause,
+    respect_running_replicas,
+)
+TARGET_GUARDS: Sequence[Guard] = (block_lowering_without_data, enforce_pause)
 
 
-def guarded(move: Move, limits: Limits, guards: Sequence[Guard]) -> Move:
-    """The move as all guards let it pass."""
+def apply_guards(move: Move, context: GuardContext, guards: Sequence[Guard]) -> Move:
+    """Pass a move through each guard in turn, and return what is left of it."""
     for guard in guards:
-        move = guard(move, limits)
+        move = guard(move, context)
     return move
 
 
-def guarded_bounds(low: Move, high: Move, limits: Limits) -> tuple[Move, Move]:
-    """MinReplicas and maxReplicas through their guards. The one that breaks their order gives way towards what stands."""
-    low, high = guarded(low, limits, OF_BOUNDS), guarded(high, limits, OF_BOUNDS)
-    high = high.to(max(high.after or 0, low.before or 1), Code.NotBelowMin())
-    return low.to(min(low.after or 0, high.after or 0), Code.NotAboveMax()), high
+def guard_bounds(minimum: Move, maximum: Move, context: GuardContext) -> tuple[Move, Move]:
+    """Apply the guards to the proposed minimum and maximum, and keep the minimum at or below the maximum."""
+    minimum, maximum = apply_guards(minimum, context, BOUND_GUARDS), apply_guards(maximum, context, BOUND_GUARDS)
+    maximum = maximum.to(max(maximum.after or 0, minimum.before or 1), Code.NotBelowMin())
+    return minimum.to(min(minimum.after or 0, maximum.after or 0), Code.NotAboveMax()), maximum
 
 
-def at_once(low: int, high: int, asked: int) -> int:
-    """The replicas that the bounds bring about by themselves. A target at 0 is switched off and stays so."""
-    return 0 if asked == 0 else min(max(asked, low), high)
+def replicas_forced_by_bounds(low: int, high: int, replicas: int) -> int:
+    """Return the replica count after the HPA has enforced its bounds. A workload at 0 stays at 0."""
+    return 0 if replicas == 0 else min(max(replicas, low), high)
 
 
-def _bound(move: Move, limits: Limits) -> Bound:
-    return limits.rules.min if move.field == MIN else limits.rules.max
+def _policy_range(move: Move, context: GuardContext) -> Bound:
+    """Return the range that the policy allows for the bound that this move changes."""
+    return context.rules.min if move.field == MIN else context.rules.max

@@ -1,4 +1,4 @@
-"""What keeps an HPA from being touched at all."""
+"""The conditions under which an HPA must not be changed or created, and what its status conditions imply."""
 
 from __future__ import annotations
 
@@ -12,35 +12,41 @@ from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, Unknown
 from trimtab_controller.policy.schema import Scaling
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.kinds import HPA
-from trimtab_controller.scaler.parse import ADOPT, MANAGER, ORIGINAL, POLICY, originals, values
-from trimtab_controller.scaler.patch import show
-from trimtab_controller.scaler.write_checks import AMBIGUOUS, message, objection
+from trimtab_controller.scaler.parse import ADOPT, MANAGER, ORIGINAL, POLICY, field_values, original_values
+from trimtab_controller.scaler.patch import describe_spec
+from trimtab_controller.scaler.write_checks import AMBIGUOUS, describe_condition, ownership_objection
 
-OF_PODS = frozenset({Signal.CPU, Signal.MEMORY})
-"""May come from the kubelet, which knows every pod: they prove nothing of the policy's selector."""
-OFF = "ScalingDisabled"
-"""The reason for which `ScalingActive` is false while a workload is at 0 replicas."""
+KUBELET_SIGNALS = frozenset({Signal.CPU, Signal.MEMORY})
+"""Signals that the kubelet may report for any pod, so they do not prove that the policy's selector is right."""
+SCALING_DISABLED = "ScalingDisabled"
+"""The reason of the condition `ScalingActive=False` while a workload is at 0 replicas."""
 
 
-def sampled(view: ServiceView) -> bool:
-    """Whether the policy's selector has found fresh samples."""
+def has_fresh_samples(view: ServiceView) -> bool:
+    """Return whether the policy's selector matches at least one instance with fresh metrics."""
     defined = {signal for i in view.service.instances for signal in i.signals}
-    telling = defined - OF_PODS or defined
-    return any(m.seen is not None and not telling.isdisjoint(m.facts.fresh) for m in view.fleet)
+    conclusive = defined - KUBELET_SIGNALS or defined
+    return any(m.seen is not None and not conclusive.isdisjoint(m.facts.fresh) for m in view.fleet)
 
 
-def to_remember(view: ServiceView) -> str | None:
-    """The mark of the HPA that stands; None when there is nothing new to remember, or Redis does not answer."""
+def hpa_fingerprint_to_store(view: ServiceView) -> str | None:
+    """Return the HPA's fingerprint to store in Redis, which later reveals a deleted or recreated HPA.
+
+    Returns None if it is already stored, or if Redis does not answer.
+    """
     if view.scale is None or view.hpa is None or not isinstance(view.service.published, Known):
         return None
-    mark = f"{view.hpa.name} {view.scale.uid}"  # another workload gets another HPA
+    fingerprint = f"{view.hpa.name} {view.scale.uid}"  # another workload gets another HPA
     if view.hpa.adopted:
-        mark += f" {view.hpa.uid} {view.hpa.annotations.get(ORIGINAL, '').replace(' ', '')}"
-    return None if _remembered(view) == mark or _made_anew(view) else mark
+        fingerprint += f" {view.hpa.uid} {view.hpa.annotations.get(ORIGINAL, '').replace(' ', '')}"
+    return None if _stored_fingerprint(view) == fingerprint or _was_recreated_by_user(view) else fingerprint
 
 
-def obstacle(rules: Scaling, view: ServiceView, *, sampled: bool) -> Reason | None:
-    """The first thing that forbids touching the HPA. `sampled`: whether a fresh sample of the service was ever seen."""
+def first_obstacle(rules: Scaling, view: ServiceView, *, sampled: bool) -> Reason | None:
+    """Return the first reason why the HPA must not be changed or created, or None if there is none.
+
+    `sampled` says whether the service has ever had a fresh sample.
+    """
     return next(_obstacles(rules, view, sampled=sampled), None)
 
 
@@ -52,12 +58,12 @@ def is_only_held_by_manager(rules: Scaling, view: ServiceView, *, sampled: bool)
     return all(why.code is Code.Refused for why in _obstacles(rules, unheld, sampled=sampled))
 
 
-def cannot_scale(hpa: HpaView | None) -> Reason | None:
-    """Why the HPA would not bring replicas back if they were needed, so that nothing may be lowered; None when it would."""
+def why_hpa_cannot_scale(hpa: HpaView | None) -> Reason | None:
+    """Return why the HPA could not scale up again, according to its conditions; None if it could."""
     for c in () if hpa is None else hpa.conditions:
-        if not c.true and c.type in {"ScalingActive", "AbleToScale"} and c.reason not in {OFF, AMBIGUOUS}:
+        if not c.true and c.type in {"ScalingActive", "AbleToScale"} and c.reason not in {SCALING_DISABLED, AMBIGUOUS}:
             what = "cannot read its metrics" if c.type == "ScalingActive" else "cannot scale"
-            return Code.HpaNotScaling(what=what, message=message(c))
+            return Code.HpaNotScaling(what=what, message=describe_condition(c))
     return None
 
 
@@ -67,26 +73,27 @@ def schedule_override(rules: Scaling, hpa: HpaView | None) -> Reason | None:
     return Code.IdleReplicaCount() if rules.schedules and has_idle_replica_count else None
 
 
-def at_its_max(hpa: HpaView, namespace: str) -> Reason | None:
-    """That the HPA's own metrics ask for more than its maxReplicas; None when they do not."""
+def why_hpa_is_capped(hpa: HpaView, namespace: str) -> Reason | None:
+    """Return a reason if the HPA's own metrics ask for more than its maxReplicas; otherwise None."""
     limited = any((c.type, c.reason, c.true) == ("ScalingLimited", "TooManyReplicas", True) for c in hpa.conditions)
     return Code.TooManyReplicas(replicas=hpa.spec.max_replicas, namespace=namespace) if limited else None
 
 
 def _obstacles(rules: Scaling, view: ServiceView, *, sampled: bool) -> Iterator[Reason]:
+    """Yield every reason why the HPA must not be changed or created, the most fundamental first."""
     hpa, scale, service = view.hpa, view.scale, view.service
-    target = _target(rules, hpa)
+    target = _workload_name(rules, hpa)
     for what, reading in ((rules.scaler.word, service.hpa), (target, service.scale)):
         if isinstance(reading, Unknown | NotAsked):
             yield Code.NotKnown(what=what, why=reading.reason if isinstance(reading, Unknown) else "it was not read")
     if hpa is not None:
         namespace = service.policy.partition("/")[0]
-        why = objection(hpa, view.now, name=hpa.name, namespace=namespace, target=target)
+        why = ownership_objection(hpa, view.now, name=hpa.name, namespace=namespace, target=target)
         if why is not None:
             yield why
-        if _made_anew(view):
+        if _was_recreated_by_user(view):
             command = annotate_command(rules.scaler, hpa.name, namespace, f"{POLICY}={ADOPT}")
-            word = f"it was deleted and made anew with {show(hpa.spec)}, and that stays"
+            word = f"it was deleted and made anew with {describe_spec(hpa.spec)}, and that stays"
             yield Code.Refused(message=f"not steered: {word}. To hand it over: {command}")
     if scale is None:
         yield Code.NoTarget(target=target)
@@ -95,22 +102,23 @@ def _obstacles(rules: Scaling, view: ServiceView, *, sampled: bool) -> Iterator[
         slept = f"at 0, and the {rules.scaler.word}'s own metric wakes it" if wakes else "switched off (0 replicas)"
         yield Code.AtZero(target=target, why=slept)
     elif hpa is None:
-        yield from _of_creation(rules, view, scale.spec_replicas)
+        yield from _creation_obstacles(rules, view, scale.spec_replicas)
     if not sampled:
-        yield Code.NeverSampled(why=_unsampled(view))
+        yield Code.NeverSampled(why=_why_no_samples(view))
 
 
-def _target(rules: Scaling, hpa: HpaView | None) -> str:
-    """The workload, which a ScaledObject names itself."""
+def _workload_name(rules: Scaling, hpa: HpaView | None) -> str:
+    """Return the kind and name of the scaled workload, taken from the ScaledObject if the policy names one."""
     if rules.scaler == HPA or hpa is None:
         return f"{rules.scaleTargetRef.kind} {rules.scaleTargetRef.name}"
     return f"{hpa.spec.target_kind} {hpa.spec.target_name}"
 
 
-def _of_creation(rules: Scaling, view: ServiceView, replicas: int) -> Iterator[Reason]:
+def _creation_obstacles(rules: Scaling, view: ServiceView, replicas: int) -> Iterator[Reason]:
+    """Yield the reasons not to create a missing HPA: a user deleted it, or it would have no metric."""
     if isinstance(view.service.published, Unknown):
         yield Code.NotKnown(what=f"whether {rules.scaleTargetRef.name} was deleted", why=view.service.published.reason)
-    name, _, rest = _remembered(view).partition(" ")
+    name, _, rest = _stored_fingerprint(view).partition(" ")
     if name and view.scale is not None and rest.partition(" ")[0] == view.scale.uid:
         command = (
             f"kubectl autoscale {rules.scaleTargetRef.kind.lower()} {rules.scaleTargetRef.name} -n {view.service.policy.partition('/')[0]} "
@@ -121,23 +129,28 @@ def _of_creation(rules: Scaling, view: ServiceView, replicas: int) -> Iterator[R
         yield Code.NotCreated(hpa=rules.scaleTargetRef.name)
 
 
-def _remembered(view: ServiceView) -> str:
+def _stored_fingerprint(view: ServiceView) -> str:
+    """Return the HPA fingerprint that is stored in Redis; empty if there is none."""
     return "" if view.published is None else view.published.hpa
 
 
-def _made_anew(view: ServiceView) -> bool:
-    """Whether a person has deleted the HPA that was steered, and made one with other values than the first had.
+def _was_recreated_by_user(view: ServiceView) -> bool:
+    """Return whether someone has deleted the managed HPA and created another with different values.
 
-    One that has our mark, as from a backup, or was made by the command that `_of_creation` tells, is ours to steer.
+    One that carries Trimtab's annotations, as from a backup, or was created with Trimtab's field manager does not
+    count.
     """
-    hpa, (workload, uid, found) = view.hpa, (*_remembered(view).split(" ")[1:], "", "", "")[:3]
+    hpa, (workload, uid, found) = view.hpa, (*_stored_fingerprint(view).split(" ")[1:], "", "", "")[:3]
     if not uid or hpa is None or hpa.uid in {"", uid} or view.scale is None or view.scale.uid != workload:
         return False
     ours = hpa.adopted or POLICY in hpa.annotations or any(hand.manager == MANAGER for hand in hpa.hands)
-    return not ours and values(hpa.spec) != originals(replace(hpa, annotations={ORIGINAL: found}))
+    return not ours and field_values(hpa.spec) != original_values(replace(hpa, annotations={ORIGINAL: found}))
 
 
-def _unsampled(view: ServiceView) -> str:
+def _why_no_samples(view: ServiceView) -> str:
+    """Explain why the service has no fresh sample."""
     samples = [item for i in view.service.instances for item in i.signals.items()]
-    absent = (sample.reason for signal, sample in samples if isinstance(sample, Absent) and signal not in OF_PODS)
+    absent = (
+        sample.reason for signal, sample in samples if isinstance(sample, Absent) and signal not in KUBELET_SIGNALS
+    )
     return view.service.metrics_problem or next(absent, "its samples are old, or no numbers")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from trimtab_controller.decide.proposal import Move
-from trimtab_controller.decide.replicas.bounds import Needs
-from trimtab_controller.decide.replicas.guards import MAX, MIN, Limits
+from trimtab_controller.decide.replicas.bounds import ScalingSignals
+from trimtab_controller.decide.replicas.guards import MAX, MIN, GuardContext
 from trimtab_controller.model.plan import BoundsGuard
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.model.snapshot import HpaView
@@ -26,28 +26,28 @@ def remember_own_bounds(state: ReplicasState, hpa: HpaView) -> ReplicasState:
     return state
 
 
-def guard_for(minimum: int, maximum: int, needs: Needs, limits: Limits) -> BoundsGuard:
+def guard_for(minimum: int, maximum: int, signals: ScalingSignals, context: GuardContext) -> BoundsGuard:
     """Return the guard for Trimtab's own bounds, within the policy's current range."""
-    rules = limits.rules
+    rules = context.rules
     minimum = min(minimum, rules.min.ceiling)
     maximum = min(maximum, rules.max.ceiling)
-    required_min = _required_minimum(rules, minimum, needs)
-    return BoundsGuard(minimum, required_min, maximum, max(required_min, limits.running))
+    required_min = _required_minimum(rules, minimum, signals)
+    return BoundsGuard(minimum, required_min, maximum, max(required_min, context.running_replicas))
 
 
-def restoring_moves(hpa: HpaView, needs: Needs, limits: Limits) -> tuple[Move | None, Move | None]:
+def restoring_moves(hpa: HpaView, signals: ScalingSignals, context: GuardContext) -> tuple[Move | None, Move | None]:
     """Return the moves that restore minReplicas and maxReplicas; None for a bound that needs no restoring.
 
     They skip steps and cooldowns, because they only return to what Trimtab had already written or what already runs.
     """
-    state = limits.state
+    state = context.state
     if state.own_min is None or state.own_max is None:
         return None, None
-    guard = guard_for(state.own_min, state.own_max, needs, limits)
+    guard = guard_for(state.own_min, state.own_max, signals, context)
     # The state lags one write behind, so the replicas that run may be closer to Trimtab's last value.
-    needed_and_running = min(guard.required_min, limits.asked)
+    needed_and_running = min(guard.required_min, context.requested_replicas)
     guard = replace(guard, min_replicas=max(guard.min_replicas, needed_and_running))
-    restored = restored_spec(guard, hpa, limits.now)
+    restored = restored_spec(guard, hpa, context.now)
     return (
         _restoring_move(hpa, MIN, hpa.spec.min_replicas, restored.min_replicas),
         _restoring_move(hpa, MAX, hpa.spec.max_replicas, restored.max_replicas),
@@ -55,12 +55,14 @@ def restoring_moves(hpa: HpaView, needs: Needs, limits: Limits) -> tuple[Move | 
 
 
 def _restoring_move(hpa: HpaView, field: str, before: int, after: int) -> Move | None:
+    """Return the move that restores a bound from `before` to `after`, or None if they are equal."""
     return None if after == before else Move(field, before, after, restore_reason(hpa, field))
 
 
-def _required_minimum(rules: Scaling, own_minimum: int, needs: Needs) -> int:
+def _required_minimum(rules: Scaling, own_minimum: int, signals: ScalingSignals) -> int:
     """Return the lowest minReplicas that another manager may set."""
-    is_calm = needs.calm_seconds >= rules.steps.lowerEvery
-    for_load = min(own_minimum, needs.fits) if is_calm and needs.fits is not None else own_minimum
-    floor = 0 if needs.floor is None else needs.floor.replicas
-    return min(max(rules.min.floor, needs.kept, floor, for_load), rules.min.ceiling)
+    is_calm = signals.calm_seconds >= rules.steps.lowerEvery
+    for_load = own_minimum
+    if is_calm and signals.min_replicas_for_load is not None:
+        for_load = min(own_minimum, signals.min_replicas_for_load)
+    return min(max(rules.min.floor, signals.stabilized_replicas, signals.floor_replicas, for_load), rules.min.ceiling)

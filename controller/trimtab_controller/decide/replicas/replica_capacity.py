@@ -15,7 +15,7 @@ from math import fsum, inf
 from statistics import median_low
 from typing import NamedTuple
 
-from trimtab_controller.decide.outliers import SLOW_TIMES_USUAL
+from trimtab_controller.decide.outliers import SLOW_MEDIAN_FACTOR
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.decide.stats import add_regression_point, fit_rising_line, sliding_window_max
 from trimtab_controller.decide.view import ServiceView
@@ -243,7 +243,7 @@ def _requests_begin_to_queue(view: ServiceView) -> bool:
     slo_seconds = view.policy.spec.slo.ttft
     if slo_seconds is None or not ttft_seconds:
         return False
-    threshold_seconds = max(INFORMATIVE_SLO_SHARE * slo_seconds, SLOW_TIMES_USUAL * median_low(ttft_seconds))
+    threshold_seconds = max(INFORMATIVE_SLO_SHARE * slo_seconds, SLOW_MEDIAN_FACTOR * median_low(ttft_seconds))
     queueing_replicas = sum(value > threshold_seconds for value in ttft_seconds)
     return queueing_replicas >= QUEUEING_REPLICA_SHARE * len(ttft_seconds)
 

@@ -1,7 +1,8 @@
-"""Sleep: a service that nobody uses goes to 0 replicas, and comes back for who waits. Decided last, over what the bounds' controller wants.
+"""Scale an idle service to zero ("sleep"), and wake it when a caller waits. This overrides the plan for the bounds.
 
-Before servers are stopped, clients are told to wait: what comes in between is kept by them, seen here, and keeps the service awake. So no
-request meets a server that ends. Only fresh data say that nobody uses a service; what was at 0 before is somebody's own decision.
+Clients are told to wait one tick before the servers stop. A request that arrives in between is held by its client and
+keeps the service awake, so no request reaches a stopping server. Only fresh data can prove that a service is idle, and
+a workload that someone else scaled to zero stays there.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from datetime import UTC, datetime
 from math import fsum
 
 from trimtab_controller.decide.replicas import controller, due_jobs, preconditions, schedule
-from trimtab_controller.decide.replicas.effective_spec import rules_of
+from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
 from trimtab_controller.decide.replicas.guards import MIN
-from trimtab_controller.decide.replicas.warmup import ENOUGH, warm_up_seconds
-from trimtab_controller.decide.slo import named
+from trimtab_controller.decide.replicas.warmup import MIN_STARTUP_SAMPLES, warm_up_seconds
+from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Actuator, Change, Hold, HpaWrite, Plan, ScaleWrite
 from trimtab_controller.model.reason import Code, Reason
@@ -29,11 +30,11 @@ from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import parse_pause
 
 REPLICAS = "replicas"
-MOST_TRIES = 4
-"""Ticks in a row in which its replicas may be written to 0."""
+MAX_ATTEMPTS = 4
+"""The consecutive ticks in which stopping or waking a workload is attempted before giving up."""
 UNKNOWN_CALLERS = "whether somebody waits for a server"
-LEAST_IN_FLIGHT = 0.5
-"""Clients add and take away parts; less than half a request is none."""
+MIN_IN_FLIGHT = 0.5
+"""Clients' counts are fractional, so less than half a request counts as none."""
 UNDONE_SECONDS = 60.0
 """A sleep that ends within this time and two intervals counts as reverted. Longer would also warn about deliberate starts."""
 
@@ -49,15 +50,15 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     if scale is not None and scale.spec_replicas > 0:
         state = replace(state, asleep=None)
     # Where others serve beside the workload, such as a canary, requests go to them.
-    rules = None if view.service.others else rules_of(view)
+    rules = None if view.service.others else effective_scaling(view)
     if rules is None or scale is None or not isinstance(view.service.hpa, Known):
         return plan, replace(state, idle=None)
     warm_up = warm_up_seconds(rules.warmUp, state.warm_ups)
-    scheduled = schedule.floor(rules, view.now, view.policy.spec.interval, warm_up)
+    scheduled = schedule.schedule_floor(rules, view.now, view.policy.spec.interval, warm_up)
     if scale.spec_replicas == 0:
         record = _current_record(view, rules, previous)
         if hpa is not None or record is not None:
-            plan = _at_zero(plan, view, rules, state, scheduled, record=record)
+            plan = _plan_at_zero(plan, view, rules, state, scheduled, record=record)
         return plan, replace(state, idle=None, asleep=_record_to_keep(plan, view, record, previous))
     if hpa is None:
         return plan, replace(state, idle=None)
@@ -66,9 +67,9 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     if is_marked or lost_mark:
         plan = _started_by_others(plan, view, scale.spec_replicas, previous)
         state = replace(state, idle=None)
-    if view.none_ready and rules.idleAfter is not None:  # it comes: waiting is worth it
-        plan = _told(plan, view, rules, state, desired=max(plan.desired_replicas or 0, 1))
-    return _awake(plan, view, rules, state, scheduled)
+    if view.none_ready and rules.idleAfter is not None:  # a server is starting, so clients should wait
+        plan = _announce_asleep(plan, view, rules, state, desired=max(plan.desired_replicas or 0, 1))
+    return _plan_while_running(plan, view, rules, state, scheduled)
 
 
 def _keep_awake_under_keda(plan: Plan, view: ServiceView) -> Plan:
@@ -79,7 +80,7 @@ def _keep_awake_under_keda(plan: Plan, view: ServiceView) -> Plan:
         return plan  # its callers use the request queue, which wakes it
     if view.scale.spec_replicas == 0:
         return replace(plan, desired_replicas=plan.desired_replicas or 1)
-    return _in_use(plan)
+    return _keep_one_replica(plan)
 
 
 def _started_by_others(plan: Plan, view: ServiceView, replicas: int, record: SleepRecord | None) -> Plan:
@@ -89,11 +90,12 @@ def _started_by_others(plan: Plan, view: ServiceView, replicas: int, record: Sle
         with suppress(ValueError):  # the annotation can be edited
             asleep_seconds = view.now - datetime.fromisoformat(record.since).timestamp()
             is_undone = asleep_seconds <= UNDONE_SECONDS + 2.0 * view.policy.spec.interval
-    why = Code.SleepUndone() if is_undone else Code.Started()
-    return _scaled(plan, view, replicas, why)
+    reason = Code.SleepUndone() if is_undone else Code.Started()
+    return _with_scale_write(plan, view, replicas, reason)
 
 
 def _new_record(view: ServiceView, rules: Scaling) -> SleepRecord:
+    """Return a sleep record for the policy's workload, starting now."""
     target = rules.scaleTargetRef
     return SleepRecord(
         policy=view.policy.key,
@@ -115,7 +117,7 @@ def _current_record(view: ServiceView, rules: Scaling, previous: SleepRecord | N
         previous = None
     if hpa is None:
         # Without an HPA, a wake that is refused leaves no annotation that would end the attempts.
-        return previous if previous is not None and previous.wake_attempts < MOST_TRIES else None
+        return previous if previous is not None and previous.wake_attempts < MAX_ATTEMPTS else None
     if not sleep_marks.has_marks(hpa):
         return previous if hpa.foreign_owner is None else None
     marked = sleep_marks.record_of(hpa)
@@ -137,43 +139,50 @@ def _record_to_keep(
     return replace(record, wake_attempts=record.wake_attempts + 1 if is_waking else 0)
 
 
-def _awake(
+def _plan_while_running(
     plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, scheduled: Floor | None
 ) -> tuple[Plan, ReplicasState]:
-    """To sleep once it was idle for long enough: first the clients hear of it, then its replicas go."""
-    used, missing = _used(view), _missing(view)
-    idle = None if used is not None or scheduled is not None else _idle(view, state.idle, missing)
-    if missing and used is None and rules.idleAfter is not None and not view.none_ready:
-        plan = _held(plan, Code.MissingData(what=missing))
+    """Track how long a running service has been idle. After `idleAfter`, tell clients to wait, then scale it to
+    zero.
+    """
+    use_evidence, missing = _evidence_of_use(view), _missing_usage_data(view)
+    idle = None if use_evidence is not None or scheduled is not None else _track_idle_time(view, state.idle, missing)
+    if missing and use_evidence is None and rules.idleAfter is not None and not view.none_ready:
+        plan = _with_hold(plan, Code.MissingData(what=missing))
     if idle is None or rules.idleAfter is None or view.hpa is None or view.scale is None:
-        return _in_use(plan), replace(state, idle=None)
-    seconds = view.now - idle.since
-    unused = Code.Unused(seconds=seconds)
-    if missing or seconds < rules.idleAfter:
-        plan = _held(_in_use(plan), unused.and_(Code.SleepsAfter(seconds=rules.idleAfter)))
-        return plan, replace(state, idle=replace(idle, told=0))
+        return _keep_one_replica(plan), replace(state, idle=None)
+    idle_seconds = view.now - idle.since
+    unused = Code.Unused(seconds=idle_seconds)
+    if missing or idle_seconds < rules.idleAfter:
+        plan = _with_hold(_keep_one_replica(plan), unused.and_(Code.SleepsAfter(seconds=rules.idleAfter)))
+        return plan, replace(state, idle=replace(idle, announced_ticks=0))
     pause = parse_pause(view.hpa.paused, view.now)
-    why = preconditions.obstacle(rules, view, sampled=state.sampled) or (
+    reason = preconditions.first_obstacle(rules, view, sampled=state.sampled) or (
         Code.Paused(why=pause.why) if pause.lowering else None
     )
     if rules.scaler != HPA:
-        if why is None and view.hpa.adopted:
+        if reason is None and view.hpa.adopted:
             plan = _lower_keda_minimum(plan, view, view.hpa, rules, unused)
-        return replace(_held(plan, unused), desired_replicas=0), replace(state, idle=idle)
-    if why is not None or not view.hpa.adopted:
-        return _held(_in_use(plan), unused.and_(why)), replace(state, idle=replace(idle, told=0))
-    plan = _told(replace(plan, changes=_of_hpa(plan), breakdown=None), view, rules, state, desired=0)
-    if idle.told:
+        return replace(_with_hold(plan, unused), desired_replicas=0), replace(state, idle=idle)
+    if reason is not None or not view.hpa.adopted:
+        return _with_hold(_keep_one_replica(plan), unused.and_(reason)), replace(
+            state, idle=replace(idle, announced_ticks=0)
+        )
+    plan = _announce_asleep(replace(plan, changes=_hpa_changes(plan), breakdown=None), view, rules, state, desired=0)
+    if idle.announced_ticks:
         record = _new_record(view, rules)
-        plan = _scaled(plan, view, 0, unused, record)
+        plan = _with_scale_write(plan, view, 0, unused, record)
         state = replace(state, asleep=record if view.policy.spec.mode is Mode.ENFORCE else None)
     else:
-        plan = _held(plan, unused.and_(Code.FallsAsleep()))
-    # What cannot be stopped must not stay closed: it is tried again after another `idleAfter`.
-    return plan, replace(state, idle=None if idle.told >= MOST_TRIES else replace(idle, told=idle.told + 1))
+        plan = _with_hold(plan, unused.and_(Code.FallsAsleep()))
+    # A workload that cannot be stopped must serve again. The next attempt follows after another `idleAfter`.
+    return plan, replace(
+        state,
+        idle=None if idle.announced_ticks >= MAX_ATTEMPTS else replace(idle, announced_ticks=idle.announced_ticks + 1),
+    )
 
 
-def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, rules: Scaling, why: Reason) -> Plan:
+def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, rules: Scaling, reason: Reason) -> Plan:
     """Take back a raised minReplicaCount in one write, and keep it there: KEDA scales to zero only from a minimum of 0."""
     before = scaled_object.spec
     minimum = min(before.min_replicas, rules.min.floor)
@@ -182,12 +191,12 @@ def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, r
     if minimum == before.min_replicas:
         return replace(plan, hpa=None, changes=changes, holds=holds)
     after = replace(before, min_replicas=minimum)
-    write = HpaWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, str(why))
-    change = Change(MIN, before.min_replicas, minimum, why, minimum, Actuator.HPA)
+    write = HpaWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, str(reason))
+    change = Change(MIN, before.min_replicas, minimum, reason, minimum, Actuator.HPA)
     return replace(plan, hpa=write, changes=(*changes, change), holds=holds)
 
 
-def _at_zero(
+def _plan_at_zero(
     plan: Plan,
     view: ServiceView,
     rules: Scaling,
@@ -199,27 +208,27 @@ def _at_zero(
     """Wake the workload when it is needed, if Trimtab put it to sleep. Under KEDA, only publish the number."""
     hpa = view.hpa
     pause = parse_pause(None if hpa is None else hpa.paused, view.now)
-    can_wait = due_jobs.floor(view, 0.0, warm_up_seconds(rules.warmUp, state.warm_ups))
-    scheduled = highest_floor((scheduled, can_wait))
-    why = _used(view) or (None if scheduled is None else scheduled.reason)
-    why = why or (Code.SleepsNoMore() if rules.idleAfter is None else None)
+    due_floor = due_jobs.due_jobs_floor(view, 0.0, warm_up_seconds(rules.warmUp, state.warm_ups))
+    scheduled = highest_floor((scheduled, due_floor))
+    reason = _evidence_of_use(view) or (None if scheduled is None else scheduled.reason)
+    reason = reason or (Code.SleepsNoMore() if rules.idleAfter is None else None)
     minimum = 1 if hpa is None else max(1, hpa.spec.min_replicas)
     maximum = rules.max.ceiling if hpa is None else hpa.spec.max_replicas
-    wanted = 0 if why is None else max(minimum, 0 if scheduled is None else scheduled.replicas)
+    desired = 0 if reason is None else max(minimum, 0 if scheduled is None else scheduled.replicas)
     if record is None and rules.scaler == HPA:
-        return replace(plan, desired_replicas=wanted)
+        return replace(plan, desired_replicas=desired)
     plan = replace(plan, holds=tuple(hold for hold in plan.holds if hold.reason.code is not Code.AtZero))
     if pause.raising:
-        return _held(replace(plan, desired_replicas=wanted), Code.Paused(why=f"asleep, and {pause.why}"))
-    plan = _told(plan, view, rules, state, desired=wanted)
-    if why is not None and rules.scaler == HPA:
-        return _scaled(plan, view, min(wanted, maximum), why, record)
+        return _with_hold(replace(plan, desired_replicas=desired), Code.Paused(why=f"asleep, and {pause.why}"))
+    plan = _announce_asleep(plan, view, rules, state, desired=desired)
+    if reason is not None and rules.scaler == HPA:
+        return _with_scale_write(plan, view, min(desired, maximum), reason, record)
     if record is not None and _was_replaced(view, record):
-        plan = _scaled(plan, view, 0, Code.StillAsleep(), record)
+        plan = _with_scale_write(plan, view, 0, Code.StillAsleep(), record)
     if not isinstance(view.service.callers, Known):
-        plan = _held(plan, Code.MissingData(what=UNKNOWN_CALLERS))
+        plan = _with_hold(plan, Code.MissingData(what=UNKNOWN_CALLERS))
     seconds = wake_seconds(rules, state)
-    return _held(
+    return _with_hold(
         plan,
         Code.Asleep(since="KEDA scaled it to 0" if record is None else record.since).and_(
             None if seconds is None else Code.WakesIn(seconds=seconds)
@@ -235,56 +244,60 @@ def _was_replaced(view: ServiceView, record: SleepRecord) -> bool:
 
 
 def wake_seconds(rules: Scaling, state: ReplicasState) -> float | None:
-    """How long a wake takes, by the newest pods; None while none was seen."""
-    if rules.warmUp is None and len(state.warm_ups) < ENOUGH:
+    """Return how long a cold start takes, or None if no pod startup has been seen."""
+    if rules.warmUp is None and len(state.warm_ups) < MIN_STARTUP_SAMPLES:
         return max((pod.seconds for pod in state.warm_ups), default=None)
     return warm_up_seconds(rules.warmUp, state.warm_ups)
 
 
-def _used(view: ServiceView) -> Reason | None:
-    """What shows that somebody uses the service, or waits for it; None when nothing does."""
+def _evidence_of_use(view: ServiceView) -> Reason | None:
+    """Return what shows that the service is in use or that a caller waits for it; None if nothing does."""
     callers, queue = view.service.callers, view.queue
     if isinstance(callers, Known) and callers.value.wait:
         return Code.SomebodyWaits()
     if queue is not None and (queue.depth > 0 or queue.in_flight > 0):
         return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
     by_clients = callers.value.in_flight if isinstance(callers, Known) else 0.0
-    inside = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in view.serving))
-    if inside >= LEAST_IN_FLIGHT or any(m.facts.rate for m in view.serving):
-        return Code.RequestsWaiting(waiting=0, in_flight=round(inside))
+    in_flight = max(by_clients, fsum(m.facts.in_flight or 0.0 for m in view.serving))
+    if in_flight >= MIN_IN_FLIGHT or any(m.facts.rate for m in view.serving):
+        return Code.RequestsWaiting(waiting=0, in_flight=round(in_flight))
     return None
 
 
-def _missing(view: ServiceView) -> str:
-    """What is not known of the service's use, in words; empty when all is."""
+def _missing_usage_data(view: ServiceView) -> str:
+    """Describe the missing data that prevents concluding that the service is idle; empty if there is none."""
     if not isinstance(view.service.callers, Known):
         return UNKNOWN_CALLERS
-    dark = [m.name for m in view.serving if m.facts.rate is None]
-    return "; ".join(view.level.missing) or (f"no fresh request rate from {named(dark)}" if dark else "")
+    without_rate = [m.name for m in view.serving if m.facts.rate is None]
+    return "; ".join(view.level.missing) or (
+        f"no fresh request rate from {list_instances(without_rate)}" if without_rate else ""
+    )
 
 
-def _idle(view: ServiceView, before: IdleState | None, missing: str) -> IdleState | None:
-    """With this tick: rates reach back over their window, so a shorter gap in the data hides nothing."""
-    covered = max(view.policy.spec.signals.window, 2.0 * view.policy.spec.interval)
-    if before is not None and view.now - before.seen_at > covered:
+def _track_idle_time(view: ServiceView, before: IdleState | None, missing: str) -> IdleState | None:
+    """Extend the idle period by this tick. A gap in the data restarts it only if the gap is longer than the rate
+    window.
+    """
+    max_gap_seconds = max(view.policy.spec.signals.window, 2.0 * view.policy.spec.interval)
+    if before is not None and view.now - before.seen_at > max_gap_seconds:
         before = None
     if missing:
         return before
     return IdleState(view.now, view.now) if before is None else replace(before, seen_at=view.now)
 
 
-def _in_use(plan: Plan) -> Plan:
-    """KEDA must not stop it yet."""
+def _keep_one_replica(plan: Plan) -> Plan:
+    """Return the plan with at least one desired replica, so that KEDA does not scale the service to zero yet."""
     return plan if plan.desired_replicas is None else replace(plan, desired_replicas=max(plan.desired_replicas, 1))
 
 
-def _told(plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, *, desired: int) -> Plan:
-    """Clients are told that a server comes for who waits, and the queue to start nothing."""
+def _announce_asleep(plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, *, desired: int) -> Plan:
+    """Publish an empty ranking marked as asleep and a limit of 0, so that clients and the queue hold their requests."""
     publish = plan.publish
     if publish is not None:
         publish = replace(
             publish,
-            endpoints=None if view.policy.spec.routing is None else (),  # whatever stands, none takes a request
+            endpoints=None if view.policy.spec.routing is None else (),  # no server takes requests
             limit=None if publish.limit is None else 0,
             limit_carried=False,
             overload=None,
@@ -294,22 +307,26 @@ def _told(plan: Plan, view: ServiceView, rules: Scaling, state: ReplicasState, *
     return replace(plan, publish=publish, overload=None, desired_replicas=desired)
 
 
-def _scaled(plan: Plan, view: ServiceView, after: int, why: Reason, record: SleepRecord | None = None) -> Plan:
-    """The plan with a write of the workload's replicas; that of its HPA waits for the next tick."""
+def _with_scale_write(
+    plan: Plan, view: ServiceView, after: int, reason: Reason, record: SleepRecord | None = None
+) -> Plan:
+    """Add a write of the workload's replica count to the plan. Any HPA write is postponed to the next tick."""
     before = 0 if view.scale is None else view.scale.spec_replicas
-    is_undone = why.code is Code.SleepUndone
-    write = ScaleWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, str(why), record, is_undone)
+    is_undone = reason.code is Code.SleepUndone
+    write = ScaleWrite(view.policy.metadata.namespace, plan.hpa_name, before, after, str(reason), record, is_undone)
     others = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)
-    change = Change(REPLICAS, before, after, why, after, Actuator.HPA)
+    change = Change(REPLICAS, before, after, reason, after, Actuator.HPA)
     if before == after:
         marked_before, marked_after = ("yes", "no") if after else (None, "yes")
-        change = Change("asleep", marked_before, marked_after, why, actuator=Actuator.HPA)
+        change = Change("asleep", marked_before, marked_after, reason, actuator=Actuator.HPA)
     return replace(plan, hpa=None, scale=write, changes=(*others, change))
 
 
-def _of_hpa(plan: Plan) -> tuple[Change, ...]:
+def _hpa_changes(plan: Plan) -> tuple[Change, ...]:
+    """Return the plan's changes that concern the HPA."""
     return tuple(change for change in plan.changes if change.actuator is Actuator.HPA)
 
 
-def _held(plan: Plan, why: Reason) -> Plan:
-    return replace(plan, holds=(*plan.holds, Hold(REPLICAS, why, actuator=Actuator.HPA)))
+def _with_hold(plan: Plan, reason: Reason) -> Plan:
+    """Return the plan with a hold on the replica count for this reason."""
+    return replace(plan, holds=(*plan.holds, Hold(REPLICAS, reason, actuator=Actuator.HPA)))

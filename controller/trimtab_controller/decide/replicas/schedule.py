@@ -1,8 +1,8 @@
-"""The floor from the policy's schedules: what the open window asks for, and the way up to the next one.
+"""Compute the replica floor from the policy's schedules.
 
-A window's replicas should serve when it opens. So its floor begins the warm-up time before it, and is reached in the
-steps that the policy allows, the last of them that long before. Where windows overlap the largest counts. After a
-window nothing is asked for any more, and minReplicas goes down as it does after any demand: calm, and by steps.
+A window's replicas should be ready when it opens. Its floor therefore ramps up in the policy's steps, and reaches the
+full count one warm-up time before the window. Of overlapping windows, the highest counts. After a window, minReplicas
+falls as it does after any peak.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from trimtab_controller.policy.scaling import Steps
 from trimtab_controller.policy.schema import Scaling, Schedule
 
 MAX_RAMP_SECONDS = 86400.0
-"""No ramp begins earlier than this before its window, however many steps it would take."""
+"""No ramp begins earlier than this before its window, however many steps it needs."""
 
 
 def schedule_floor(rules: Scaling, at: float, interval_seconds: float, warm_up_seconds: float) -> Floor | None:
-    """The largest floor of all schedules at that instant; None when none is open or near."""
+    """Return the highest floor of all schedules at time `at`, or None if no window is open or ramping up."""
     return highest_floor(
         f
         for schedule in rules.schedules
@@ -31,6 +31,7 @@ def schedule_floor(rules: Scaling, at: float, interval_seconds: float, warm_up_s
 def _window_floors(
     rules: Scaling, schedule: Schedule, at: float, interval_seconds: float, warm_up_seconds: float
 ) -> Iterator[Floor]:
+    """Yield a floor for each window of one schedule that is open, or whose ramp has begun."""
     # Steps land on ticks, and the first tick of the ramp may come one interval late.
     step_seconds = max(1, ceil(rules.steps.every / interval_seconds)) * interval_seconds
     lead_seconds = warm_up_seconds + interval_seconds
@@ -59,17 +60,17 @@ def _window_floors(
 
 
 def _ramp_replicas(steps: Steps, target_replicas: int, steps_before: int) -> int:
-    """Where a ramp stands so many steps before its top; 0 where it has not begun."""
+    """Return the replica count of a ramp `steps_before` steps before it reaches its target; 0 before it begins."""
     for steps_left in range(steps_before, 0, -1):
         below = steps.one_step_below(target_replicas)
-        if target_replicas - below <= steps.replicas:  # and so it is all the way down
+        if target_replicas - below <= steps.replicas:  # from here down, every step has the fixed size
             return max(0, target_replicas - steps_left * steps.replicas)
         target_replicas = below
     return target_replicas
 
 
 def _count_ramp_steps(steps: Steps, target_replicas: int) -> int:
-    """How many steps there are from nothing to the top."""
+    """Return how many steps a ramp takes from zero to `target_replicas`."""
     count = 0
     while target_replicas - (below := steps.one_step_below(target_replicas)) > steps.replicas:
         target_replicas, count = below, count + 1

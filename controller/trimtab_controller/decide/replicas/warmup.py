@@ -1,7 +1,7 @@
-"""How long a new pod takes to serve, from its creation to ready: learned from the newest pods, unless the policy gives it.
+"""Learn the warm-up time, from a pod's creation until it is ready, and track the replicas that are still starting.
 
-Both instants are Kubernetes', so a restart of the controller forgets nothing that still runs. The first `ready_at` of a pod counts, as its
-readiness may come and go.
+Both timestamps come from Kubernetes, so a controller restart relearns them from the running pods. Only a pod's first
+ready time counts, because readiness can flap.
 """
 
 from __future__ import annotations
@@ -14,53 +14,65 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import PodStartup
 
-DEFAULT_SECONDS = 180.0
-"""Until enough pods were seen."""
-ENOUGH, KEPT = 3, 20
-"""So many pods are enough, and so many of the newest count."""
-QUANTILE = 0.9
-LONGEST_SECONDS = 6 * 3600.0
-FAR = 3.0
-"""One that took more than so many medians was ready before: its probe failed and passed anew."""
-STUCK = 2.0
-"""A pod older than so many warm-ups is not coming any more, as far as can be told."""
-SKEW_SECONDS = 30.0
-"""A pod that is younger than this below zero is from before a clock went back."""
+DEFAULT_WARM_UP_SECONDS = 180.0
+"""A typical time to load a model, used until the real one is known."""
+MAX_STARTUP_SAMPLES = 20
+"""Only this many of the newest pods count, so that the estimate follows a new image or model."""
+MIN_STARTUP_SAMPLES = 3
+"""The default applies until this many pod startups were seen."""
+STARTUP_QUANTILE = 0.9
+"""A high quantile, because a late replica costs more than an early one."""
+MAX_STARTUP_SECONDS = 6 * 3600.0
+"""A longer time from creation to ready is not a startup, and is ignored."""
+OUTLIER_MEDIAN_FACTOR = 3.0
+"""A pod that took more than this multiple of the median was probably ready earlier, and then failed a probe."""
+STUCK_WARM_UP_FACTOR = 2.0
+"""A pod that is not ready after this many warm-up times counts as stuck, and is no longer waited for."""
+MAX_CLOCK_SKEW_SECONDS = 30.0
+"""A pod created further than this in the future dates from before a clock step, and counts as stuck."""
 
 
 @dataclass(frozen=True, slots=True)
-class Coming:
-    """Replicas that are asked for and do not serve yet.
+class PendingReplicas:
+    """The replicas that are requested but do not serve yet.
 
     Args:
-        expected: those still within their time.
-        stuck: why the others should not be waited for; None when there are none.
+        expected: how many are still within their warm-up time.
+        stuck: why the others should not be waited for; None if there are none.
     """
 
     expected: int = 0
     stuck: Reason | None = None
 
 
-def warm_up_seconds(given: float | None, pods: tuple[PodStartup, ...]) -> float:
-    """The policy's time, else the 90 % quantile of the pods seen, else the default."""
-    if given is not None:
-        return given
-    usual = median(pod.seconds for pod in pods) if pods else 0.0
-    times = sorted(pod.seconds for pod in pods if pod.seconds <= FAR * usual)
-    return times[ceil(QUANTILE * len(times)) - 1] if len(times) >= ENOUGH else DEFAULT_SECONDS
+def warm_up_seconds(configured_seconds: float | None, pods: tuple[PodStartup, ...]) -> float:
+    """Return the configured warm-up time, or else the 90th percentile of recent pod startups, or else the default."""
+    if configured_seconds is not None:
+        return configured_seconds
+    median_seconds = median(pod.seconds for pod in pods) if pods else 0.0
+    times = sorted(pod.seconds for pod in pods if pod.seconds <= OUTLIER_MEDIAN_FACTOR * median_seconds)
+    return (
+        times[ceil(STARTUP_QUANTILE * len(times)) - 1] if len(times) >= MIN_STARTUP_SAMPLES else DEFAULT_WARM_UP_SECONDS
+    )
 
 
-def learn(view: ServiceView, before: tuple[PodStartup, ...]) -> tuple[PodStartup, ...]:
-    """The newest pods that came, oldest first."""
-    found = {pod.uid: pod for pod in before}
-    for m in view.serving:
-        i = m.seen
-        if i is None or not i.uid or i.uid in found or i.created_at is None or i.ready_at is None:
+def record_pod_startups(view: ServiceView, before: tuple[PodStartup, ...]) -> tuple[PodStartup, ...]:
+    """Add newly ready pods to the startup samples, and return the newest samples, oldest first."""
+    by_uid = {pod.uid: pod for pod in before}
+    for member in view.serving:
+        instance = member.seen
+        if (
+            instance is None
+            or not instance.uid
+            or instance.uid in by_uid
+            or instance.created_at is None
+            or instance.ready_at is None
+        ):
             continue
-        seconds = i.ready_at - i.created_at
-        if 0.0 <= seconds <= LONGEST_SECONDS:  # both are whole seconds, so a quick pod seems to take none
-            found[i.uid] = PodStartup(i.uid, i.created_at, max(seconds, 1.0))
-    return tuple(sorted(found.values(), key=lambda pod: (pod.created_at, pod.uid))[-KEPT:])
+        seconds = instance.ready_at - instance.created_at
+        if 0.0 <= seconds <= MAX_STARTUP_SECONDS:  # timestamps have whole seconds, so 0 is valid
+            by_uid[instance.uid] = PodStartup(instance.uid, instance.created_at, max(seconds, 1.0))
+    return tuple(sorted(by_uid.values(), key=lambda pod: (pod.created_at, pod.uid))[-MAX_STARTUP_SAMPLES:])
 
 
 def replicas_without_pod(view: ServiceView) -> int:
@@ -68,28 +80,28 @@ def replicas_without_pod(view: ServiceView) -> int:
     return 0 if view.scale is None else max(view.scale.spec_replicas - view.scale.status_replicas, 0)
 
 
-def coming(view: ServiceView, warm_up: float, pods_missing_since: float | None = None) -> Coming:
-    """The replicas on their way; none when it is not known how many serve or are asked for."""
+def pending_replicas(view: ServiceView, warm_up: float, pods_missing_since: float | None = None) -> PendingReplicas:
+    """Return how many requested replicas are still starting, and which are stuck; none if the counts are unknown."""
     if view.ready is None or view.scale is None:
-        return Coming()
-    missing = max(view.scale.spec_replicas, view.scale.status_replicas, view.ready) - view.ready
+        return PendingReplicas()
+    not_serving = max(view.scale.spec_replicas, view.scale.status_replicas, view.ready) - view.ready
     seen = [m.seen for m in view.fleet if m.seen is not None]
     ages = {
         i.name: view.now - i.created_at
         for i in seen
         if i.ready is False and not i.terminating and i.created_at is not None
     }
-    patience_seconds = STUCK * warm_up
-    stuck = [name for name, age in ages.items() if not -SKEW_SECONDS <= age <= patience_seconds]
-    is_creation_overdue = pods_missing_since is not None and view.now - pods_missing_since > patience_seconds
+    deadline_seconds = STUCK_WARM_UP_FACTOR * warm_up
+    stuck = [name for name, age in ages.items() if not -MAX_CLOCK_SKEW_SECONDS <= age <= deadline_seconds]
+    is_creation_overdue = pods_missing_since is not None and view.now - pods_missing_since > deadline_seconds
     not_created = replicas_without_pod(view) if is_creation_overdue else 0
     namespace = view.policy.metadata.namespace
     why = None
     if stuck:
-        why = Code.PodsStuck(pods=len(stuck), seconds=patience_seconds, pod=stuck[0], namespace=namespace)
+        why = Code.PodsStuck(pods=len(stuck), seconds=deadline_seconds, pod=stuck[0], namespace=namespace)
     if not_created:
         failure = view.scale.creation_failure
         cause = f": {failure}" if failure else ", as when a ResourceQuota is full"
-        no_pods = Code.PodsNotCreated(replicas=not_created, seconds=patience_seconds, cause=cause, namespace=namespace)
+        no_pods = Code.PodsNotCreated(replicas=not_created, seconds=deadline_seconds, cause=cause, namespace=namespace)
         why = no_pods.and_(why)
-    return Coming(max(missing - len(stuck) - not_created, 0), why)
+    return PendingReplicas(max(not_serving - len(stuck) - not_created, 0), why)

@@ -1,4 +1,4 @@
-"""Which instances get no requests for a while, as Envoy ejects outliers: they fail, or are slow, and the others do not."""
+"""Eject instances that fail or are slow while the others are not, like Envoy's outlier detection."""
 
 from __future__ import annotations
 
@@ -8,33 +8,41 @@ from math import fsum
 
 from trimtab.contract import FAILURE_REPORT_SECONDS
 from trimtab_controller.decide.instances import Member
-from trimtab_controller.decide.outliers import FULL, by_tokens, failing_from, response_time, slow_from
+from trimtab_controller.decide.outliers import (
+    SATURATED_UTILISATION,
+    failing_error_ratio,
+    is_judged_by_tokens,
+    judged_latency,
+    slow_latency_seconds,
+)
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.state import InstanceFault, OutlierRecord
 from trimtab_controller.policy.schema import Spec
 
-MOSTLY_FAILING = 0.5
-"""An instance with more errors than this is ejected even if the others are full. One with fewer may refuse requests only because it is
-full, and without it the others would refuse more."""
-SLOW_MOST = 0.1
-"""Share of the instances, at the least one, that may be ejected for slowness; of the failing it is half. Envoy's default."""
-LONGEST = 10
-"""The second ejection in a row lasts twice as long as the first, the third three times, up to this. After as long without a fault, the
-count begins anew."""
-CLIENT_LONGEST = 2
+BROKEN_ERROR_RATIO = 0.5
+"""Above this error ratio, an instance is ejected even if the others are saturated. Below it, it may be refusing
+requests only because it is full, and ejecting it would overload the rest.
+"""
+MAX_SLOW_EJECTED_SHARE = 0.1
+"""The share of instances, but at least one, that may be ejected for slowness (Envoy's default). For failures it is
+half.
+"""
+MAX_EJECTION_MULTIPLE = 10
+"""The nth ejection in a row lasts n times as long, up to this. After as long without a fault, the count restarts."""
+MAX_CLIENT_EJECTION_MULTIPLE = 2
 """The same limit for failures that clients report. They avoid the instance themselves, so an early return costs little."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ejections:
-    """Which instances are ejected now.
+    """The ejections in force.
 
     Args:
-        ejected: by name, why.
-        back_at: by name, when its ejection ended, of those that are back: they start slowly, as new ones do.
-        panic: more than half fail: those that look well would be overloaded, so none is ejected.
-        records: what to remember.
+        ejected: the reason for each ejected instance, by name.
+        back_at: when each past ejection ended. Those instances get a slow start.
+        panic: more than half of the instances fail, so none is ejected, as the rest would be overloaded.
+        records: the state for the next tick.
     """
 
     ejected: Mapping[str, Reason]
@@ -43,32 +51,35 @@ class Ejections:
     records: Mapping[str, OutlierRecord]
 
 
-def eject(view: ServiceView, before: Mapping[str, OutlierRecord]) -> Ejections:
-    """One tick. Without trusted metrics nothing changes."""
+def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> Ejections:
+    """Eject the instances whose fault has lasted, and return all current ejections.
+
+    Without complete metrics, only clients' failure reports can start an ejection.
+    """
     spec, now, fleet = view.policy.spec, view.now, [m for m in view.fleet if m.routable]
     suspects = [m for m in fleet if m.name in view.faults or m.name in before]
-    records = {m.name: record for m in suspects if (record := _record(m, view, before.get(m.name))) is not None}
+    records = {m.name: record for m in suspects if (record := _update_record(m, view, before.get(m.name))) is not None}
     failing = {name for name, r in records.items() if r.fault is InstanceFault.FAILING}
     slow = {name for name, r in records.items() if r.fault is InstanceFault.SLOW}
     panic = 2 * len(failing) > len(fleet)
     if records and view.trusted and not panic:
         facts = {m.name: m.facts for m in fleet}
-        out = {name for name, r in records.items() if _is_out(r, now)}
-        for name in sorted((failing | slow) - out, key=lambda name: (name in slow, name)):
-            record, seen = records[name], facts[name]
-            most = max(1, int(SLOW_MOST * len(fleet))) if name in slow else len(fleet) // 2
-            lasting = now - record.since >= (_first_seconds(spec) if name in slow else 0.5 * spec.interval)
-            measured = (response_time(seen, spec) if name in slow else seen.errors) is not None
-            broken = name in failing and (seen.errors or 0.0) > MOSTLY_FAILING
-            room = broken or _spare(fleet, len(out) + 1, unknown=name in failing)
-            if lasting and measured and len(out) < most and room:
-                times = min(record.ejections + 1, LONGEST)
+        ejected_names = {name for name, r in records.items() if _is_ejected(r, now)}
+        for name in sorted((failing | slow) - ejected_names, key=lambda name: (name in slow, name)):
+            record, metrics = records[name], facts[name]
+            max_ejected = max(1, int(MAX_SLOW_EJECTED_SHARE * len(fleet))) if name in slow else len(fleet) // 2
+            has_lasted = now - record.since >= (_eject_after_seconds(spec) if name in slow else 0.5 * spec.interval)
+            is_measured = (judged_latency(metrics, spec) if name in slow else metrics.errors) is not None
+            is_broken = name in failing and (metrics.errors or 0.0) > BROKEN_ERROR_RATIO
+            can_eject = is_broken or _has_spare_capacity(fleet, len(ejected_names) + 1, unknown=name in failing)
+            if has_lasted and is_measured and len(ejected_names) < max_ejected and can_eject:
+                times = min(record.ejections + 1, MAX_EJECTION_MULTIPLE)
                 records[name] = replace(record, until=now + times * _ejection_seconds(spec), ejections=times)
-                out.add(name)
+                ejected_names.add(name)
     if not panic:
         records |= _ejected_by_clients(view, fleet, records)
     return Ejections(
-        ejected={} if panic else {n: _why(r, spec, now) for n, r in records.items() if _is_out(r, now)},
+        ejected={} if panic else {n: _ejection_reason(r, spec, now) for n, r in records.items() if _is_ejected(r, now)},
         back_at={n: r.until for n, r in records.items() if r.until is not None and now >= r.until},
         panic=panic,
         records=records,
@@ -82,19 +93,23 @@ def _ejected_by_clients(
     reported = view.service.client_errors
     if not reported:
         return {}
-    out = {name for name, record in records.items() if _is_out(record, view.now)}
+    ejected_names = {name for name, record in records.items() if _is_ejected(record, view.now)}
     ratios = {m.name: reported.get(m.memory.endpoint or "", 0.0) for m in fleet}
-    failing = [m for m in fleet if m.name not in out and ratios[m.name] > failing_from(view.policy.spec)]
-    if len(out) + len(failing) > len(fleet) // 2:
+    failing = [
+        m for m in fleet if m.name not in ejected_names and ratios[m.name] > failing_error_ratio(view.policy.spec)
+    ]
+    if len(ejected_names) + len(failing) > len(fleet) // 2:
         return {}
     ejected = {}
     for m in failing:
         if m.name in view.faults:
             continue  # its own metrics show the fault, so the rules for those apply
         ratio = ratios[m.name]
-        if ratio <= MOSTLY_FAILING and not _spare(fleet, len(out) + len(failing), unknown=True):
+        if ratio <= BROKEN_ERROR_RATIO and not _has_spare_capacity(
+            fleet, len(ejected_names) + len(failing), unknown=True
+        ):
             continue
-        times = min(records[m.name].ejections + 1, CLIENT_LONGEST) if m.name in records else 1
+        times = min(records[m.name].ejections + 1, MAX_CLIENT_EJECTION_MULTIPLE) if m.name in records else 1
         until = view.now + times * FAILURE_REPORT_SECONDS  # by then, the reports that caused it have expired
         ejected[m.name] = OutlierRecord(
             m.memory.uid, InstanceFault.FAILING, ratio, view.now, until, times, by_clients=True
@@ -102,22 +117,27 @@ def _ejected_by_clients(
     return ejected
 
 
-def _first_seconds(spec: Spec) -> float:
+def _eject_after_seconds(spec: Spec) -> float:
+    """Return how long an instance must be slow before it is ejected."""
     return 0.0 if spec.routing is None else spec.routing.ejectAfter
 
 
 def _ejection_seconds(spec: Spec) -> float:
-    """How long the first one lasts: shorter, its rates would still show why it was ejected."""
-    return max(_first_seconds(spec), spec.signals.window + spec.interval)
+    """Return the length of a first ejection. It outlasts the rate window, so that the old errors have left the
+    metrics.
+    """
+    return max(_eject_after_seconds(spec), spec.signals.window + spec.interval)
 
 
-def _is_out(record: OutlierRecord, now: float) -> bool:
+def _is_ejected(record: OutlierRecord, now: float) -> bool:
+    """Return whether the record's ejection is still in force."""
     return record.until is not None and now < record.until
 
 
-def _record(m: Member, view: ServiceView, before: OutlierRecord | None) -> OutlierRecord | None:
-    spec, f, now = view.policy.spec, m.facts, view.now
-    if before is not None and before.uid != m.memory.uid:
+def _update_record(member: Member, view: ServiceView, before: OutlierRecord | None) -> OutlierRecord | None:
+    """Return an instance's outlier record after this tick, or None once there is nothing left to remember."""
+    spec, metrics, now = view.policy.spec, member.facts, view.now
+    if before is not None and before.uid != member.memory.uid:
         before = None
     if before is not None and before.until is not None and now < before.until:
         # Without metrics no ejection ends.
@@ -130,35 +150,38 @@ def _record(m: Member, view: ServiceView, before: OutlierRecord | None) -> Outli
         before = replace(before, fault=None, by_clients=False)  # its ejection is over, and new reports decide
     if not view.trusted:
         return before
-    fault, seconds = view.faults.get(m.name), response_time(f, spec)
+    fault, seconds = view.faults.get(member.name), judged_latency(metrics, spec)
     if (
         before is not None
-        and f.rate != 0.0
-        and (f.errors if before.fault is InstanceFault.FAILING else seconds) is None
+        and metrics.rate != 0.0
+        and (metrics.errors if before.fault is InstanceFault.FAILING else seconds) is None
     ):
-        fault = fault or before.fault  # what is not known while requests flow is as it was
-    value = f.errors if fault is InstanceFault.FAILING else seconds
+        fault = fault or before.fault  # a missing signal does not clear a fault
+    value = metrics.errors if fault is InstanceFault.FAILING else seconds
     if before is None:
-        return None if fault is None else OutlierRecord(m.memory.uid, fault, value or 0.0, now)
-    if fault is None and (before.until is None or now - before.until > LONGEST * _ejection_seconds(spec)):
+        return None if fault is None else OutlierRecord(member.memory.uid, fault, value or 0.0, now)
+    if fault is None and (before.until is None or now - before.until > MAX_EJECTION_MULTIPLE * _ejection_seconds(spec)):
         return None
-    # An ejection is over: what is wrong now begins now.
-    anew = fault is not before.fault or (before.until is not None and before.since < before.until)
-    return replace(before, fault=fault, value=value or before.value, since=now if anew else before.since)
+    # After an ejection has ended, a fault counts from now.
+    is_new_fault = fault is not before.fault or (before.until is not None and before.since < before.until)
+    return replace(before, fault=fault, value=value or before.value, since=now if is_new_fault else before.since)
 
 
-def _spare(fleet: list[Member], out: int, *, unknown: bool) -> bool:
-    """Whether the others have room for its requests; `unknown` where the instances do not say how full they are."""
+def _has_spare_capacity(fleet: list[Member], ejected_count: int, *, unknown: bool) -> bool:
+    """Return whether the fleet could carry its load with this many instances ejected; `unknown` if loads are
+    missing.
+    """
     loads = [load for m in fleet if (load := m.facts.load) is not None]
-    return unknown if len(loads) < len(fleet) else fsum(loads) <= FULL * (len(fleet) - out)
+    return unknown if len(loads) < len(fleet) else fsum(loads) <= SATURATED_UTILISATION * (len(fleet) - ejected_count)
 
 
-def _why(record: OutlierRecord, spec: Spec, now: float) -> Reason:
+def _ejection_reason(record: OutlierRecord, spec: Spec, now: float) -> Reason:
+    """Return the reason that the ranking shows for an ejected instance."""
     seconds = (record.until or now) - now
     if record.by_clients:
         return Code.ClientFailures(errors=record.value, seconds=seconds)
     if record.fault is InstanceFault.FAILING:
-        return Code.Failing(errors=record.value, threshold=failing_from(spec), seconds=seconds)
-    if by_tokens(spec):
+        return Code.Failing(errors=record.value, threshold=failing_error_ratio(spec), seconds=seconds)
+    if is_judged_by_tokens(spec):
         return Code.SlowTokens(ratio=record.value / spec.slo.latency, seconds=seconds)
-    return Code.Slow(latency=record.value, threshold=slow_from(spec), seconds=seconds)
+    return Code.Slow(latency=record.value, threshold=slow_latency_seconds(spec), seconds=seconds)

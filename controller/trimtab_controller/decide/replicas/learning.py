@@ -1,0 +1,99 @@
+"""Update the scaling state from one tick's observations."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from trimtab_controller.decide.outliers import failing_error_ratio
+from trimtab_controller.decide.replicas import preconditions, protection, warmup
+from trimtab_controller.decide.replicas.arrival_rate import count_arrivals
+from trimtab_controller.decide.replicas.concurrency_target import current_requests_target
+from trimtab_controller.decide.replicas.cpu_target import record_cpu_evidence
+from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
+from trimtab_controller.decide.replicas.saturation import (
+    why_replicas_would_not_help,
+)
+from trimtab_controller.decide.view import GAP_INTERVALS, ServiceView
+from trimtab_controller.model.reason import Reason
+from trimtab_controller.model.replicas_state import ReplicasState
+from trimtab_controller.model.snapshot import Known
+from trimtab_controller.policy.schema import Scaling
+
+
+def update_state(
+    view: ServiceView, rules: Scaling | None, state: ReplicasState, pressure: Reason | None
+) -> ReplicasState:
+    """Return the scaling state with this tick's observations added. Without scaling rules, only the timers run."""
+    state = _update_timers(view, state, pressure)
+    if rules is None:
+        return state
+    state = _update_models(view, rules, state, pressure)
+    return _track_hpa(view, state)
+
+
+def _update_timers(view: ServiceView, state: ReplicasState, pressure: Reason | None) -> ReplicasState:
+    """Track since when the service has been calm, under pressure, at zero replicas, or short of pods."""
+    now = view.now
+    level = view.level
+    # A few errors can last for days, and keep no replicas. Many errors mean that the observed load is too low.
+    is_failing = level.errors is not None and level.errors > failing_error_ratio(view.policy.spec)
+    data_complete_at = state.data_complete_at if level.missing else now
+    # Like a skipped tick, a single tick with missing data does not end a calm period.
+    has_recent_data = data_complete_at >= now - GAP_INTERVALS * view.policy.spec.interval
+    is_calm = has_recent_data and not (level.slow or is_failing or pressure)
+    calm_since = state.calm_since if view.watched else None
+    pods_missing_since = state.pods_missing_since
+    if view.scale is not None:  # an unreadable workload does not restart this timer
+        pods_missing_since = _true_since(pods_missing_since, now, is_true=warmup.replicas_without_pod(view) > 0)
+    is_at_zero = view.scale is not None and view.scale.spec_replicas == 0
+    return replace(
+        state,
+        sampled=state.sampled or preconditions.has_fresh_samples(view),
+        zero_since=_true_since(state.zero_since, now, is_true=is_at_zero),
+        pressure_since=_true_since(state.pressure_since, now, is_true=pressure is not None),
+        pods_missing_since=pods_missing_since,
+        data_complete_at=data_complete_at,
+        calm_since=_true_since(calm_since, now, is_true=is_calm),
+    )
+
+
+def _true_since(since: float | None, now: float, *, is_true: bool) -> float | None:
+    """Return since when a condition has been true without interruption, or None if it is false now."""
+    if not is_true:
+        return None
+    return now if since is None else since
+
+
+def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState, pressure: Reason | None) -> ReplicasState:
+    """Update the arrival rate, the pod startup times, the replica capacity and the evidence for the CPU target."""
+    spec = view.policy.spec
+    arrivals = count_arrivals(view, state.arrivals)
+    startups = warmup.record_pod_startups(view, state.warm_ups)
+    replicas_would_help = why_replicas_would_not_help(view, pressure) is None
+    capacity = learn_capacity(view, state.capacity, arrivals.rates_valid_at, replicas_would_help=replicas_would_help)
+    # New replicas show in the fleet's metrics only after their warm-up, their slow start and one rate window.
+    settle_seconds = 0.0 if spec.routing is None else spec.routing.slowStart
+    settle_seconds += warmup.warm_up_seconds(rules.warmUp, startups) + spec.signals.window + 2.0 * spec.interval
+    cpu_target = record_cpu_evidence(view, state.cpu_target, settle_seconds)
+    return replace(state, warm_ups=startups, arrivals=arrivals, capacity=capacity, cpu_target=cpu_target)
+
+
+def _track_hpa(view: ServiceView, state: ReplicasState) -> ReplicasState:
+    """Record the HPA's bounds and requests target, and when each last changed, for the cooldowns."""
+    if view.service.hpa == Known(None):  # a future HPA is a new object, whose cooldowns start again
+        return replace(state, hpa_min=None, hpa_max=None, hpa_seen_at=None, min_changed_at=None, max_changed_at=None)
+    if view.hpa is None:
+        return state
+    requests_target = current_requests_target(view)
+    if requests_target != state.requests_target:
+        state = replace(state, requests_target=requests_target, requests_moved_at=view.now)
+    spec = view.hpa.spec
+    last_tick_at = view.now - view.policy.spec.interval  # a change that shows now was written by the last tick
+    if state.hpa_min not in {None, spec.min_replicas}:
+        state = replace(state, min_changed_at=last_tick_at)
+    if state.hpa_max not in {None, spec.max_replicas}:
+        state = replace(state, max_changed_at=last_tick_at)
+    if state.hpa_seen_at is None:
+        state = replace(state, hpa_seen_at=view.now)
+    state = protection.remember_own_bounds(state, view.hpa)
+    return replace(state, hpa_min=spec.min_replicas, hpa_max=spec.max_replicas)
