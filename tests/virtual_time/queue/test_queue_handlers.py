@@ -182,7 +182,7 @@ def test_too_many_hanging_handlers_end_the_worker_with_an_error(make, form, cloc
         for _ in range(3):
             handler.hanging.get()
             clock.advance(30)
-        with pytest.raises(QueueError, match="3 handlers hang"):
+        with pytest.raises(QueueError, match="3 handlers still hang"):
             running.finished.result()
 
 
