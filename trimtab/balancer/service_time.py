@@ -75,7 +75,8 @@ def slowness(weight: float, served: float, work: float, fleet: float, belief: fl
     """
     if served < MIN_SAMPLE_COUNT or work <= 0.0:
         return 1.0
-    ratio = work * weight / (served * fleet)
+    expected_work = served * fleet
+    ratio = work * weight / expected_work if expected_work else 0.0
     if not ratio:  # underflow
         return 1.0
     log_ratio = log(ratio)
