@@ -40,13 +40,13 @@ class Ticket:
 
     __slots__ = ("_selector", "cost", "endpoint", "generation", "met", "open", "slot", "started")
 
-    def __init__(self, selector: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
-        self._selector = selector
+    def __init__(self, core: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
+        self._selector = core
         self.slot = slot
         self.endpoint = slot.name
         self.started = started
         self.cost = cost
-        self.generation = selector.generation
+        self.generation = core.generation
         self.met = slot.in_flight + slot.shared
         self.open = False
 
