@@ -1,9 +1,9 @@
-"""The daemon: observes model servers, decides in small explained steps, acts on Redis and Kubernetes."""
+"""The controller: observes model servers, decides in small explained steps, and writes to Redis and Kubernetes."""
 
 import sys
 from pathlib import Path
 
 _LIBRARY = Path(__file__).parent / "library"
-"""The client library as an installed daemon carries it. It goes before any other, which may be of another release."""
+"""The client library bundled with an installed controller. It takes precedence over a copy of another release."""
 if _LIBRARY.is_dir():
     sys.path.insert(0, str(_LIBRARY))

@@ -299,7 +299,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
 
     Args:
         dry_run: build no actor, so that nothing can be written.
-        daemon: False for a command that only looks: it seeks no lead, and what it decides is kept in no journal.
+        daemon: False for a read-only command, which neither joins the election nor writes the journal.
         clock: the source of time for every part.
 
     Raises:

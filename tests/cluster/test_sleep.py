@@ -77,8 +77,8 @@ def test_one_cycle(lonely):
         daemon.tick_until(lambda _: ranking(lonely).endpoints)
         assert not ranking(lonely).asleep
     notes = [note for reason, note in lonely.events() if reason == "TrimtabRescaled"]
-    assert any("replicas 2 -> 0 (nobody has used it" in note for note in notes), notes
-    assert any("replicas 0 -> 1 (somebody waits for a server" in note for note in notes), notes
+    assert any("replicas 2 -> 0 (idle for" in note for note in notes), notes
+    assert any("replicas 0 -> 1 (a request is waiting for a server" in note for note in notes), notes
 
 
 @pytest.mark.realtime

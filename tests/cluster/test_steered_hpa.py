@@ -36,7 +36,7 @@ def test_created_when_absent(steered, daemon):
     assert made["metadata"]["annotations"][POLICY] == steered.key()
     assert managers(made) == {("trimtab", "Apply")}
     assert ("TrimtabRescaled", "HPA web: created with min 2, max 10, cpu 70 %, memory 80 %") in steered.events()
-    assert "created with what the policy says" in daemon.decisions()
+    assert "created from the policy" in daemon.decisions()
 
 
 def by_apply(world, body):

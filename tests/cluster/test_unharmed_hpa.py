@@ -150,7 +150,7 @@ def test_nothing_is_written_while_the_selector_finds_nothing(steered, daemon, se
     reports = [daemon.tick() for _ in range(4)]
     assert label in holds(reports[-1])
     for report in reports:
-        assert "nothing is written before a fresh sample of this service was seen" in holds(report)
+        assert "nothing is written until a fresh sample of this service has been seen" in holds(report)
         assert not outcome_of(report, "hpa")
     if exists:
         assert steered.hpa()["spec"] == before["spec"]

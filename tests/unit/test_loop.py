@@ -308,7 +308,7 @@ class Recalls:
         self.begun.append(policy.key)
         hour = tuple((AT - 60.0 * n, 5.0) for n in range(60, 0, -1))
         self.found = ReplicasState(
-            capacity=CapacityState(AT, safe_throughput=7.0), arrivals=ArrivalsState(AT, minutes=hour)
+            capacity=CapacityState(AT, safe_throughput=7.0), arrivals=ArrivalsState(AT, rate_history=hour)
         )
 
     def take(self, _policy):
@@ -323,7 +323,7 @@ def test_a_policy_of_which_nothing_was_learned_begins_with_its_past():
         turn.tick(policy)
     learned = turn.loop.memories[policy.key].replicas
     assert learned.capacity.safe_throughput == 7.0
-    assert len(learned.arrivals.minutes) == 60
+    assert len(learned.arrivals.rate_history) == 60
     assert recalls.begun == [policy.key]
 
 

@@ -201,7 +201,7 @@ class BoundsWatch:
         self._clock.call_later(THROTTLED_SECONDS, restore_if_still_guarded)
 
     def _restore(self, key: tuple[ScalerKind, str, str], guarded: _Guarded) -> None:
-        """Restore the bounds from a fresh read. A write that loses a race is retried on the event of the winning write."""
+        """Restore the bounds from a fresh read. A write that loses a race is retried on the winner's event."""
         fence = self._fence()
         if fence is None or not fence.covers(guarded.policy):
             return

@@ -102,5 +102,6 @@ def write_limit(client: redis_py.Redis, output: Output, limit: int) -> tuple[Res
     new = "" if before else ", which no BullMQ has opened yet: is the name right?"
     version = re.search(r"(\d+)\.(\d+)", before.get("version") or "")
     if version and (int(version[1]), int(version[2])) < MIN_BULLMQ_VERSION:
-        new = f", which BullMQ {version[0]} does not read: it needs {MIN_BULLMQ_VERSION[0]}.{MIN_BULLMQ_VERSION[1]} or newer"
+        needed = f"{MIN_BULLMQ_VERSION[0]}.{MIN_BULLMQ_VERSION[1]}"
+        new = f", which BullMQ {version[0]} does not read: it needs {needed} or newer"
     return Result.DONE, f"{queue}: concurrency {before.get(FIELD, 'none')} -> {limit}{new}"

@@ -111,7 +111,8 @@ class HpaWriter:
             return Written(Result.REFUSED, f"{name}: it changed while being written; the next tick looks again", live)
         backoff.record_write(answer if live is None else replace(answer, moved=live.moved))
         adopts = live is not None and not live.adopted
-        detail = f"{name}: {_describe_write(write)}{_describe_adoption(live, write, policy) if live is not None and adopts else ''}"
+        adoption = _describe_adoption(live, write, policy) if live is not None and adopts else ""
+        detail = f"{name}: {_describe_write(write)}{adoption}"
         return Written(Result.DONE, detail, answer, adopted=adopts)
 
     def give_back(self, live: HpaView, *, at: float, renamed: bool, deadline: Deadline) -> Written:

@@ -47,7 +47,7 @@ class _Workload:
 
 
 class SleepWriter:
-    """Reads the workload again before each write, since someone may have changed it. API failures raise `DependencyError`."""
+    """Rereads the workload before each write, as it may have changed. API failures raise `DependencyError`."""
 
     def __init__(self, kube: KubeApi, hpas: HpaWriter, installation: str = "") -> None:
         self._kube = kube

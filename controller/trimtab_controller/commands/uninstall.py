@@ -60,7 +60,7 @@ def uninstall(
     Args:
         queues: also delete request queues that hold something.
         keep_bounds: leave minReplicas and maxReplicas at their current values.
-        dry_run: only print what would happen to autoscalers and workloads. The daemon may still run.
+        dry_run: only print what would happen to autoscalers and workloads. The controller may still be running.
 
     Raises:
         TrimtabError: it still runs, or a system does not answer.

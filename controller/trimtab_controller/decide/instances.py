@@ -139,7 +139,7 @@ def _intern(signals: frozenset[Signal]) -> frozenset[Signal]:
 def _worst_slo_latency(values: Mapping[Signal, float], answer: float | None, slo: Slo) -> float | None:
     """Return the worst objective's ratio to its limit, expressed on the scale of `slo.latency`; None without data."""
     over = [slo.latency * values[signal] / seconds for signal, seconds in slo.tokens.items() if signal in values]
-    if answer is not None and "latency" in slo.model_fields_set:
+    if answer is not None and slo.latency_applies:
         over.append(answer)
     return max(over, default=None)
 

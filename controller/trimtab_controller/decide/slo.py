@@ -49,7 +49,7 @@ def unmeasurable_objectives(slo: Slo, service: ServiceSnapshot) -> dict[str, str
     if service.metrics_problem is not None:
         return {}
     objectives: dict[str, tuple[Signal, ...]] = {str(signal): (signal,) for signal in slo.tokens}
-    objectives |= {name: signals for name, signals in _SIGNALS_BY_OBJECTIVE.items() if name in slo.model_fields_set}
+    objectives |= {name: signals for name, signals in _SIGNALS_BY_OBJECTIVE.items() if slo.sets(name)}
     reasons = {}
     for name, signals in objectives.items():
         why = _why_not_reported(signals, service.instances)

@@ -57,7 +57,8 @@ class TickBudget:
         if self.most is None:
             return ""
         return (
-            f"one tick carries {self.most} policies, and more are due; the most urgent go first. Give the daemon a whole core, "
+            f"one tick carries {self.most} policies, and more are due; the most urgent go first. "
+            "Give the controller a whole core, "
             "the policies a longer interval, or run more replicas with --shares"
         )
 

@@ -22,8 +22,8 @@ KEEP_BYTES = 96 * 2**20
 class Journal:
     """Appends decision records to `FOLDER/YYYY-MM-DD.jsonl`, then to `YYYY-MM-DD.1.jsonl` and so on.
 
-    A full or vanished disk costs records, never a tick: `write` returns the problem instead of raising it. One line is one
-    write; if the process or the disk ends in the middle of it, the next record begins a new line and the torn one is skipped.
+    A full or vanished disk costs records, never a tick: `write` returns the problem instead of raising it.
+    Each line is one write. After a partial write, the next record begins a new line, and readers skip the torn one.
     """
 
     def __init__(self, folder: Path) -> None:

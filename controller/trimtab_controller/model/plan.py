@@ -91,7 +91,7 @@ class HpaWrite:
     """One write of an HPA: create when `before` is None, else from `before` to `after`.
 
     Args:
-        overrides_holder: the write raises bounds that are below the need, so it is made even if another manager holds them.
+        overrides_holder: the write raises bounds that are too low, so it is made even if another manager owns them.
     """
 
     namespace: str

@@ -12,29 +12,29 @@ from typing import Any
 class Code(Enum):
     """The reason codes with their message templates. Calling one creates a reason: `Code.Calm(seconds=300.0)`."""
 
-    # What asks for a move.
+    # Reasons for a change.
     SloExceeded = "p{quantile:g} {latency:.3g} s is over the SLO {slo:g} s"
     TokensExceeded = "p{quantile:g} is {ratio:.3g} x the SLO ({slo})"
     ErrorsExceeded = "errors {errors:.2%} are over the SLO {slo:.2%}"
     RequestsWaiting = "{waiting} requests wait while {in_flight} are in flight"
     Busy = "{in_flight:.3g} of {limit} are in flight"
     Utilisation = "utilisation is {utilisation:.0%}"
-    UnderTraffic = "the servers do not say how full they are"
+    UnderTraffic = "the servers report no utilisation"
     Schedule = "schedule {name}, {opens} to {closes} {timezone}: at least {replicas}"
     OpensSoon = "opens in {seconds:.0f} s"
     Demand = (
-        "{rate:.3g}/s arrive, {expected:.3g}/s with what is coming and {waiting:.0f} waiting; "
-        "one replica answers {serves:.3g}/s at its target: {needed} needed"
+        "{rate:.3g}/s arriving, {expected:.3g}/s with the forecast and {waiting:.0f} waiting; "
+        "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
     RecentDemand = "{replicas} were needed within the last {minutes:.0f} minutes"
-    WorkDue = "{requests} requests that can wait are due within {hours:.2g} h: {replicas} replicas do it in time"
+    WorkDue = "{requests} deferred requests are due within {hours:.2g} h: {replicas} replicas meet the deadline"
     WarmUp = "warm-up {seconds:.0f} s"
-    Calm = "calm for {seconds:.0f} s"
+    Calm = "low load for {seconds:.0f} s"
     NextStart = "the workload is at 0; without this change it would start again with {replicas} replicas"
     BelowRange = "below the policy's floor {floor}"
     AboveRange = "above the policy's ceiling {ceiling}"
-    Created = "created with what the policy says, and not below the {replicas} replicas that run"
-    Adopted = "adopted with the bounds that it has"
+    Created = "created from the policy, and not below the {replicas} replicas that run"
+    Adopted = "adopted with its current bounds"
     WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields} (docs/gitops.md)"
     WillReset = "the next apply by {by} will reset {fields} (docs/gitops.md)"
     OmitFromManifest = "remove {field} from the manifest"
@@ -43,49 +43,52 @@ class Code(Enum):
         "to keep a lower value, pause Trimtab first: {command}"
     )
     PolicyTarget = "the policy's target"
-    Inside = "one replica should have {requests:.0f} requests inside"
-    TargetHeld = "the SLO held for {hours:.1f} h near {percent} %"
-    TargetBroke = "the SLO broke for {seconds:.0f} s near {percent} %"
+    Inside = "the target per replica is {requests:.0f} requests in flight"
+    TargetHeld = "the SLO was met for {hours:.1f} h near {percent} %"
+    TargetBroke = "the SLO was violated for {seconds:.0f} s near {percent} %"
     ReadyInstances = "{per_instance} x {ready} ready instances"
     NoneReady = "no server is ready"
-    LimitReached = "the limit is nearly used up, and the SLO has room"
+    LimitReached = "the limit is nearly reached, and the SLO has headroom"
     SetEachSecond = "{reason}"
 
-    # Sleep.
-    Unused = "nobody has used it for {seconds:.0f} s"
-    SleepsAfter = "it goes to sleep after {seconds:.0f} s"
+    # Scale to zero.
+    Unused = "idle for {seconds:.0f} s"
+    SleepsAfter = "it scales to zero after {seconds:.0f} s"
     FallsAsleep = "clients wait from now on, and the next tick stops its servers"
-    Asleep = "asleep since {since}, as nobody used it; the next request wakes it"
-    WakesIn = "that takes about {seconds:.0f} s"
-    SomebodyWaits = "somebody waits for a server"
-    SleepsNoMore = "the policy has no idleAfter any more"
-    Started = "somebody started it"
+    Asleep = "scaled to zero since {since} because it was idle; the next request wakes it"
+    WakesIn = "a cold start takes about {seconds:.0f} s"
+    SomebodyWaits = "a request is waiting for a server"
+    SleepsNoMore = "the policy no longer sets idleAfter"
+    Started = "it was scaled up externally"
     SleepUndone = (
         "scaling to zero was reverted at once, so idleAfter starts anew; "
         "if a deployment tool does this, omit replicas from the workload's manifest (docs/zero.md)"
     )
     StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
 
-    # What holds a move, or makes it smaller.
+    # Reasons that block or limit a change.
     Asked = "asked for {value}"
     Paused = "{why}"
-    Cooldown = "the next step may come in {seconds:.0f} s"
+    Cooldown = "cooldown: the next step is allowed in {seconds:.0f} s"
     MissingData = "missing data: {what}"
-    NotMeasured = "promised, and cannot be measured: {why}"
-    AtMaxReplicas = "already at {ceiling}, the most that the policy allows"
+    NotMeasured = "in the SLO, but cannot be measured: {why}"
+    AtMaxReplicas = "already at {ceiling}, the policy's maximum"
     OutOfRange = "the policy allows {floor} to {ceiling}"
     StepSize = "at most {step} per step"
     ReplicasRunning = "{replicas} replicas run"
-    ReplicasComing = "{replicas} replicas are still coming"
-    PodsStuck = "{pods} pods are stuck, not ready for more than {seconds:.0f} s; see why: kubectl describe pod {pod} -n {namespace}"
+    ReplicasComing = "{replicas} replicas are still starting"
+    PodsStuck = (
+        "{pods} pods are stuck, not ready for more than {seconds:.0f} s; "
+        "see why: kubectl describe pod {pod} -n {namespace}"
+    )
     PodsNotCreated = (
         "{replicas} requested replicas have had no pod for more than {seconds:.0f} s{cause}; "
         "see why: kubectl get events -n {namespace} --field-selector reason=FailedCreate"
     )
     NotCounted = "no metric or trigger of the {what} is a sum of running requests, so scaling.requests has no effect"
     ScalingModifiers = (
-        "KEDA ignores the thresholds of triggers that advanced.scalingModifiers combines, so scaling.requests has no effect; "
-        "remove one of the two"
+        "KEDA ignores the thresholds of triggers that advanced.scalingModifiers combines, "
+        "so scaling.requests has no effect; remove one of the two"
     )
     IdleReplicaCount = (
         "KEDA scales to idleReplicaCount whenever no trigger is active, even during a schedule; "
@@ -99,7 +102,7 @@ class Code(Enum):
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
     SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
 
-    # What keeps the HPA from being touched, or from scaling.
+    # Reasons why the HPA is not managed, or does not scale.
     NotKnown = "{what} is not known: {why}"
     LeftAlone = "{what} is left alone: {why}"
     AtZero = "{target} is left alone: it is {why}"
@@ -111,7 +114,7 @@ class Code(Enum):
     TooManyReplicas = (
         "its own metrics ask for more than its maxReplicas {replicas}; see which: kubectl describe hpa -n {namespace}"
     )
-    NeverSampled = "nothing is written before a fresh sample of this service was seen: {why}"
+    NeverSampled = "nothing is written until a fresh sample of this service has been seen: {why}"
     NoScaling = "the policy has no scaling section"
 
     # Weights.
@@ -121,24 +124,24 @@ class Code(Enum):
     MemoryFull = "memory {memory:.0%} full"
     SignalsMissing = "{signals} not known now"
     SlowStart = "slow start {share:.0%}"
-    Backlog = "{in_flight:.0f} requests inside: {change:+.0%}"
-    AtFloor = "at routing.floor, the least"
-    AtMaxShare = "at routing.maxShare, the most"
+    Backlog = "{in_flight:.0f} requests in flight: {change:+.0%}"
+    AtFloor = "at the minimum, routing.floor"
+    AtMaxShare = "at the maximum, routing.maxShare"
     Failing = "ejected: errors {errors:.0%}, over {threshold:.0%}; back in {seconds:.0f} s"
     ClientFailures = "ejected: clients saw {errors:.0%} of its last requests fail; back in {seconds:.0f} s"
-    Slow = "ejected: answers in {latency:.3g} s, over {threshold:g} s; back in {seconds:.0f} s"
-    SlowTokens = "ejected: its tokens take {ratio:.3g} x the SLO; back in {seconds:.0f} s"
-    Panic = "panic: more than half of the instances fail; all are equal"
-    WeightsKept = "the last weights stand: {why}"
+    Slow = "ejected: latency {latency:.3g} s, over {threshold:g} s; back in {seconds:.0f} s"
+    SlowTokens = "ejected: its token latency is {ratio:.3g} x the SLO; back in {seconds:.0f} s"
+    Panic = "panic: more than half of the instances fail, so all get equal weights"
+    WeightsKept = "keeping the last weights: {why}"
     NotReady = "its pod is not ready"
     ServerAsleep = "the server is asleep and takes no requests"
-    Gone = "its pod is gone or ending"
+    Gone = "its pod is gone or terminating"
     NoAddress = "the address of {instances} is not known now"
     SameAddress = "{one} and {other} have the address {endpoint}: correct instances.endpoint in the policy"
     NoInstance = "no instance is {what}"
-    NoSum = "the new weights do not sum to 1; the last ranking stands"
+    NoSum = "the new weights do not sum to 1; keeping the last ranking"
 
-    # What came of a write.
+    # Results of a write.
     Refused = "{message}"
     Failed = "{error}"
     Bug = "a bug in Trimtab: {error}"

@@ -440,9 +440,7 @@ class _HistoryQueryBuilder:
         slo = self.policy.spec.slo
         for column in LATENCY_COLUMNS:
             signal = Signal(column.value)
-            if signal in per_instance and (
-                signal in TOKEN_LATENCY_SIGNALS or not slo.tokens or "latency" in slo.model_fields_set
-            ):
+            if signal in per_instance and (signal in TOKEN_LATENCY_SIGNALS or slo.latency_applies):
                 by_column[column] = self._fleet_wide_query(wants[signal], per_instance[signal], rate)
         if Column.ITL in by_column:
             original = adapt_to_scraping(

@@ -89,6 +89,15 @@ class Slo(Section):
         return {signal: seconds for signal, seconds in promises.items() if seconds is not None}
 
     @property
+    def latency_applies(self) -> bool:
+        """Whether end-to-end latency is part of the SLO: always without token targets, otherwise only if set."""
+        return not self.tokens or self.sets("latency")
+
+    def sets(self, objective: str) -> bool:
+        """Return whether the policy states this objective itself, instead of taking its default."""
+        return objective in self.model_fields_set
+
+    @property
     def max_error_ratio(self) -> float:
         """The error ratio above which the SLO is violated: `errors`, but at least the share that may be slow."""
         return max(self.errors, 1.0 - self.quantile)

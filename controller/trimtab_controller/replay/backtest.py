@@ -175,7 +175,7 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
 
 def _uses_mean_latency(slo: Slo, past: MetricHistory) -> bool:
     """Return whether the latency SLO applies but must be checked against means, as the history has no quantile."""
-    return ("latency" in slo.model_fields_set or not slo.tokens) and not past.known(Column.QUANTILE)
+    return slo.latency_applies and not past.known(Column.QUANTILE)
 
 
 def _history_caveats(history: Timeline) -> Iterator[str]:

@@ -77,7 +77,7 @@ class PolicyScaler:
         self._output_tokens = history.per_request[1]
         slo = policy.spec.slo
         self._slo_targets = dict(slo.tokens)
-        if not self._slo_targets or "latency" in slo.model_fields_set:
+        if slo.latency_applies:
             self._slo_targets[Signal.LATENCY_QUANTILE] = slo.latency
 
     def __call__(self, state: SimulationState) -> int:

@@ -146,7 +146,7 @@ def slo_columns(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> di
     columns = {
         str(signal): (pace if signal is Signal.ITL else Column(signal.value), s) for signal, s in slo.tokens.items()
     }
-    if not columns or "latency" in slo.model_fields_set:
+    if slo.latency_applies:
         columns["latency"] = Column.QUANTILE if past.known(Column.QUANTILE) else Column.MEAN, slo.latency
     return columns
 

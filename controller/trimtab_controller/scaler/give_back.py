@@ -43,7 +43,8 @@ def obstacle_to_giving_back(live: HpaView, at: float) -> str | None:
 def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
     """Return the JSON Patch that restores the values the HPA was adopted with, and a description of it.
 
-    The HPA applies a changed bound at once, without stabilisation. So maxReplicas is kept at the running replicas or above,
+    The HPA applies a changed bound at once, without stabilisation.
+    So maxReplicas is kept at the running replicas or above,
     and the description warns of the replicas that a lower minReplicas can stop.
     """
     originally, now = original_values(live), field_values(live.spec)
@@ -85,7 +86,8 @@ def _scale_down_warning(live: HpaView, minimum: int) -> str:
     patch = json.dumps({"spec": {scaler.min: live.spec.min_replicas}}, separators=(",", ":"))
     command = f"kubectl patch {scaler.word.lower()} {live.name} -n {live.namespace} --type=merge -p '{patch}'"
     return (
-        f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, so the HPA stops up to {at_risk} of "
+        f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, "
+        f"so the HPA stops up to {at_risk} of "
         f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
         "To avoid that, use `trimtab uninstall --keep-bounds`, or see docs/uninstall.md before removing a policy. "
         f"To raise it again: {command}"

@@ -10,7 +10,7 @@ from trimtab_controller.scaler.parse import MANAGER, field_managers, with_moved
 
 
 def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:
-    """Return the view with the fields that a policy moves: those named in its `scaling`, or all of an HPA that Trimtab created."""
+    """Return the view with the policy's managed fields: those in its `scaling`, or all if Trimtab created the HPA."""
     if view.created:
         return with_moved(view, FIELDS)
     moved = [bound for bound in BOUNDS if bound in named]

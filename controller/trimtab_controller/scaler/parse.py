@@ -49,14 +49,15 @@ STATUS = ("current_replicas", "desired_replicas", "limited_by_max", "conditions"
 _FOREIGN_KINDS = (*KINDS, "PodAutoscaler", "VariantAutoscaling")
 """Owner kinds that write their HPAs, whether or not the owner reference has `controller: true`."""
 _INSTEAD = {
-    "InferenceService": " (set minReplicas and maxReplicas there; or annotate it with serving.kserve.io/autoscalerClass=external, "
+    "InferenceService": " (set minReplicas and maxReplicas there; "
+    "or annotate it with serving.kserve.io/autoscalerClass=external, "
     "and give its Deployment an HPA of another name: docs/hpa.md)"
 }
 """Advice for owners that keep the bounds themselves."""
 _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first-apply")
 """Managers that apply whole manifests, so a value that they set was not necessarily just chosen by a person."""
 _KEDA_MANAGERS = ("keda", "keda-operator")
-"""KEDA adds its finalizer with a PUT that normalizes `triggers`, and so comes to own them. It never sets a value there."""
+"""KEDA adds its finalizer with a PUT that normalizes `triggers`, and so owns them without setting a value."""
 TARGET_REF = "scaleTargetRef"
 
 

@@ -14,9 +14,10 @@ CPU, RATE, IN_FLIGHT, WAIT = "used", "rate", "inside", "wait"
 SUM = r"(?:sum|(?P<mean>avg))\s*(?:by\s*\([^()]*\))?"
 SERIES = r"(?P<name>[a-zA-Z_:][\w:]*)\s*(?:\{[^{}]*\})?"
 TERM = re.compile(
-    rf"{SUM}\s*\(\s*(?:(?P<over>rate|irate|[a-z]+_over_time)\s*\(\s*{SERIES}\s*\[\w+\]\s*\)|{SERIES.replace('name', 'plain')})\s*\)"
+    rf"{SUM}\s*\(\s*(?:(?P<over>rate|irate|[a-z]+_over_time)\s*\(\s*{SERIES}\s*\[\w+\]\s*\)"
+    rf"|{SERIES.replace('name', 'plain')})\s*\)"
 )
-"""PromQL that adds up one metric of all replicas: `sum(vllm:num_requests_waiting{...})`, `sum(rate(http_requests_total[1m]))`."""
+"""PromQL that sums one metric over all replicas, such as `sum(rate(http_requests_total[1m]))`."""
 BETWEEN = re.compile(r"(?:[\s+()]|or\s+vector\(0\)|or\s+on\s*\(\)\s+vector\(0\))*")
 """The PromQL that may join such terms without changing what they count."""
 NON_COUNT_WORDS = {"seconds", "time", "duration", "tokens", "token", "size", "bytes", "perc", "percent", "ratio"}

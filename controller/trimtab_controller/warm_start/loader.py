@@ -79,7 +79,7 @@ class WarmStartLoader:
                 continue
             try:
                 state = self._load_state(policy, self._clock.monotonic() - since)
-            except Exception as error:  # noqa: BLE001 - the daemon goes on without it
+            except Exception as error:  # noqa: BLE001 - the controller continues without it
                 why = str(error) if isinstance(error, TrimtabError) else repr(error)
                 if policy.key in self._requested_at:
                     self._log.warning(

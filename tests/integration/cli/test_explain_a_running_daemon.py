@@ -43,12 +43,12 @@ def test_explain_names_the_slow_instance_and_why_its_weight_fell(house):
     assert f"weight {SLOW}" in ejections()
     shown = json.loads(told("-o", "json"))
     rows = {row["instance"]: row for row in shown["record"]["endpoints"]}
-    assert rows[SLOW]["why"].startswith("ejected: answers in 3 s, over 0.5 s")
+    assert rows[SLOW]["why"].startswith("ejected: latency 3 s, over 0.5 s")
     assert (rows[SLOW]["state"], rows[SLOW]["weight"]) == ("ejected", 0.0)
     assert shown["record"]["inputs"]["instances"][SLOW]["signals"]["latency"]["value"] == 3.0
     assert [o["result"] for o in shown["record"]["outcomes"]] == ["done"]
     text = told()
-    assert f"{SLOW}: ejected: answers in 3 s, over 0.5 s" in text
+    assert f"{SLOW}: ejected: latency 3 s, over 0.5 s" in text
     assert "from the journal" in text
     # A look from outside has none of the daemon's memory: nothing of it may stand among what was decided.
     assert "models/chat" in house.command("plan").stdout

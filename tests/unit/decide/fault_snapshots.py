@@ -1,6 +1,6 @@
 """Healthy synthetic snapshots, broken in one way at a time: what of a policy's numbers falls meanwhile.
 
-A fleet that has been calm for long enough to be given less: with whole data its bounds do fall, so that a bound that stays in a
+A fleet that has been low load for long enough to be given less: with whole data its bounds do fall, so that a bound that stays in a
 fault has been held, not merely left.
 """
 

@@ -166,7 +166,7 @@ def test_it_goes_through_the_whole_decision(fields, expected):
         assert "asked for 71" in hold(plan, "cpu target").reason
     else:
         assert plan.hpa.after.targets == (ResourceTarget("cpu", expected),)
-        assert change(plan, "cpu target").reason == "the SLO held for 2.0 h near 70 %"
+        assert change(plan, "cpu target").reason == "the SLO was met for 2.0 h near 70 %"
 
 
 def test_moves_are_seen_on_the_server_not_taken_from_plans():

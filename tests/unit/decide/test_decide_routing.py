@@ -56,7 +56,7 @@ def test_readers_are_told_how_full_the_instances_are(fleet, utilisation):
 def test_no_instance_is_below_the_floor():
     plan = run([[instance("a", rate=1.0), *(instance(n, rate=1000) for n in "bcd")]])[0]
     assert row(plan, "a").weight == pytest.approx(0.025)
-    assert row(plan, "a").why.endswith("at routing.floor, the least")
+    assert row(plan, "a").why.endswith("at the minimum, routing.floor")
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_a_backlog_turns_requests_away():
     inside = {"a": 60.0, "b": 3.0, "c": 3.0}
     plan = run([[instance(n, extra={Signal.IN_FLIGHT: f}) for n, f in inside.items()]])[0]
     assert row(plan, "a").weight < 0.32
-    assert "60 requests inside: -" in row(plan, "a").why
+    assert "60 requests in flight: -" in row(plan, "a").why
     assert row(plan, "b").weight == row(plan, "c").weight > 0.33
 
 
@@ -192,7 +192,7 @@ def test_a_slow_instance_is_ejected_after_a_while_and_comes_back_slowly():
     plans = run([*[ONE_SLOW] * 3, *[USUAL] * 8])
     assert states(plans) == "sse" + "eeee" + "ssss"
     assert [row(p, "a").weight for p in plans[2:7]] == [0.0] * 5
-    assert row(plans[2], "a").why == "ejected: answers in 0.9 s, over 0.5 s; back in 75 s"
+    assert row(plans[2], "a").why == "ejected: latency 0.9 s, over 0.5 s; back in 75 s"
     assert row(plans[7], "a").why.endswith("slow start 10%")
     assert row(plans[-1], "a").weight == pytest.approx(1 / 3)
 
@@ -294,7 +294,7 @@ def test_a_metrics_outage_keeps_weights_and_drops_dead_pods():
     plan, after = decide(ROUTED, snapshot(left, metrics_problem="refused"), memory)
     assert weights(plan) == pytest.approx({"a": 2 / 3, "b": 1 / 3})
     assert {e.state for e in plan.publish.endpoints} == {EndpointState.STALE}
-    assert hold(plan, "weights").reason == "the last weights stand: Prometheus: refused"
+    assert hold(plan, "weights").reason == "keeping the last weights: Prometheus: refused"
     assert change(plan, "weight c").after is None
     again, _ = decide(ROUTED, snapshot(left, at=1015.0, metrics_problem="refused"), after)
     assert weights(again) == pytest.approx(weights(plan))

@@ -56,7 +56,7 @@ def test_an_absent_hpa_is_created_with_the_policys_numbers():
             id="create: min starts one step of pods",
         ),
         pytest.param({}, {}, None, id="nothing to do"),
-        pytest.param({"hpa": hpa(4, 12)}, {}, None, id="in range and not calm for long"),
+        pytest.param({"hpa": hpa(4, 12)}, {}, None, id="in range and not low load for long"),
         pytest.param({"hpa": hpa(1, 5)}, {}, (2, 7), id="below the range: up by a step"),
         pytest.param({"hpa": hpa(1, 1), "scale": scale(1)}, {}, (2, 3), id="far below the range"),
         pytest.param({"hpa": hpa(8, 20)}, {}, None, id="above the range: first a wait"),
@@ -98,7 +98,7 @@ def test_an_absent_hpa_is_created_with_the_policys_numbers():
         pytest.param({"hpa": hpa(3, 10)}, LONG, None, id="calm: two would be full"),
         pytest.param({"hpa": hpa(4, 10)}, LONG, (3, 10), id="calm: no further than the rest can carry"),
         pytest.param({"hpa": hpa(5, 12)}, {**LONG, "min_changed_at": 800.0}, (5, 10), id="calm: min moved of late"),
-        pytest.param({"hpa": hpa(5, 12)}, {**LONG, "calm_since": 900.0}, None, id="calm for too short"),
+        pytest.param({"hpa": hpa(5, 12)}, {**LONG, "calm_since": 900.0}, None, id="low load for too short"),
         pytest.param({"hpa": hpa(2, 12), "scale": scale(12)}, LONG, None, id="calm but full"),
         pytest.param({"hpa": hpa(2, 13), "scale": scale(12)}, LONG, (2, 12), id="calm: max not below what runs"),
         pytest.param({"hpa": hpa(5, 12), "metrics_problem": "down"}, LONG, None, id="doubt: metrics"),
@@ -355,13 +355,13 @@ def test_moves_are_timed_from_what_the_server_shows():
     plan, memory = tick(SLOW, memory, at=1030.0, hpa=hpa(4, 10))
     assert memory.replicas.min_changed_at == 1015.0
     assert plan.hpa is None
-    assert "next step may come in 15 s" in hold(plan, "minReplicas").reason
+    assert "next step is allowed in 15 s" in hold(plan, "minReplicas").reason
     assert bounds(tick(SLOW, memory, at=1045.0, hpa=hpa(4, 10))[0]) == (6, 10)
 
 
 def test_what_the_rest_could_not_carry_is_not_lowered_and_says_so():
     plan, _ = tick(memory=remember(**LONG), hpa=hpa(3, 10))
-    assert hold(plan, "minReplicas").reason == "the load needs 3 replicas; asked for 2; calm for 1000 s"
+    assert hold(plan, "minReplicas").reason == "the load needs 3 replicas; asked for 2; low load for 1000 s"
 
 
 @pytest.mark.parametrize(
@@ -414,5 +414,5 @@ def test_a_floor_above_max_lifts_max_too(fields, rules, expected):
 def test_a_raise_that_may_not_go_on_says_so():
     plan, _ = tick(SLOW, remember(**PRESSED), hpa=hpa(6, 10))
     assert hold(plan, "minReplicas").reason.startswith(
-        "already at 6, the most that the policy allows; p95 0.9 s is over the SLO 0.5 s"
+        "already at 6, the policy's maximum; p95 0.9 s is over the SLO 0.5 s"
     )

@@ -54,7 +54,7 @@ def test_clients_hear_of_it_one_tick_before_the_servers_stop():
     assert stopped(plans)[0] == last + 1
     assert plans[last].publish.endpoints == ()
     assert plans[last].publish.limit == 0
-    assert "goes to sleep after 600 s" in hold(plans[4], "replicas").reason
+    assert "scales to zero after 600 s" in hold(plans[4], "replicas").reason
 
 
 def test_what_cannot_be_stopped_is_open_again_soon():

@@ -51,4 +51,4 @@ def test_the_replicas():
     *_, plan = ticks(demand_policy(10), (fleet(), stands))
     (move,) = (c for c in plan.changes if c.field == "minReplicas")
     assert f"`{move.field} {move.before} -> {move.after}`" in PAGE
-    assert "30/s arrive, 90/s with what is coming and 18000 waiting; one replica answers 17.5/s" in str(move.reason)
+    assert "30/s arriving, 90/s with the forecast and 18000 waiting; one replica serves 17.5/s" in str(move.reason)

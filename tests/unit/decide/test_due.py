@@ -90,7 +90,7 @@ def test_the_hpa_gets_them_and_what_will_be_late_is_told():
         plan, memory = decide(rules, snapshot([instance("a", rate=1.0, cpu=0.1)], at, **fields), memory)
         plans.append(plan)
     assert max(change(plan, "minReplicas").after for plan in plans if change(plan, "minReplicas")) > 1
-    assert "that can wait are due within" in str(hold(plans[-1], "hpa").reason)
+    assert "deferred requests are due within" in str(hold(plans[-1], "hpa").reason)
 
 
 @pytest.mark.parametrize(("hours", "replicas"), [(8.0, None), (0.5, 2), (0.01, 4)])

@@ -162,7 +162,7 @@ def tick(memory, instances, at, low, **fields):
 def test_demand_raises_min_by_steps_though_pods_are_coming():
     plan, _ = tick(PolicyState(), fleet(78.0), 1000.0, 2, scale=scale(12))
     assert plan.hpa.after.min_replicas == 6
-    assert "arrive" in change(plan, "minReplicas").reason
+    assert "arriving" in change(plan, "minReplicas").reason
     assert "needed" in change(plan, "minReplicas").reason
 
 
@@ -177,7 +177,7 @@ def test_a_burst_that_is_over_raises_min_no_more():
 def test_demand_beyond_the_ceiling_says_so():
     plan, _ = tick(PolicyState(), fleet(400.0, size=20), 1000.0, 12)
     assert plan.hpa is None
-    assert hold(plan, "minReplicas").reason.startswith("already at 12, the most that the policy allows; ")
+    assert hold(plan, "minReplicas").reason.startswith("already at 12, the policy's maximum; ")
 
 
 def test_min_follows_its_floor_down_to_the_last_replica():

@@ -32,13 +32,13 @@ def test_an_ejected_instance_carries_nothing_when_the_minimum_is_lowered():
     ("rules", "waiting", "fields", "words"),
     [
         pytest.param(WHOLE, 0, FULL, None, id="no demand"),
-        pytest.param(WHOLE, 200, FULL, "already at 20, the most that the policy allows", id="everything runs"),
+        pytest.param(WHOLE, 200, FULL, "already at 20, the policy's maximum", id="everything runs"),
         pytest.param(WHOLE, 200, {"hpa": hpa(5, 20), "scale": scale(8)}, None, id="min may still be raised"),
         pytest.param(
             WHOLE,
             200,
             {"hpa": hpa(6, 20, desired_replicas=6), "scale": scale(6)},
-            "already at 6, the most that the policy allows",
+            "already at 6, the policy's maximum",
             id="min can carry no more, and the HPA wants none",
         ),
         pytest.param(

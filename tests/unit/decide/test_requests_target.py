@@ -1,4 +1,4 @@
-"""The target of a metric on running requests: towards what one replica should have inside, in steps, inside the policy's range."""
+"""The target of a metric on running requests: towards what the target per replica is inside, in steps, inside the policy's range."""
 
 import pytest
 from decide_world import hpa, instance, policy, remember, scale, snapshot
@@ -16,7 +16,7 @@ SLOW = {"latency": 0.9, "cpu": 0.9}
 
 
 def planned(stands, between, *, inside=10.0, rate=10.0, moved=LONG_AGO, level=None, **found):
-    """Two replicas with so many requests inside; as many a second, unless it is said, where a quarter more would be right."""
+    """Two replicas with so many requests in flight; as many a second, unless it is said, where a quarter more would be right."""
     asked = {**RULES, **({"requests": {"between": between}} if between else {})}
     signals = {Signal.IN_FLIGHT: inside, Signal.UTILISATION: 0.56}
     targets = (ResourceTarget("requests", stands),) if stands else ()

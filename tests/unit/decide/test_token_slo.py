@@ -81,4 +81,4 @@ def test_an_instance_whose_tokens_alone_take_far_too_long_is_ejected(times, ejec
     for tick in range(12):
         plan, memory = decide(rules(ttft="2s", itl="50ms"), snapshot(fleet, 1000.0 + 15.0 * tick), memory)
     assert (weights(plan)["e"] == 0.0) == ejected
-    assert ejected == any("its tokens take 2.5 x the SLO" in str(row.why) for row in plan.publish.endpoints)
+    assert ejected == any("its token latency is 2.5 x the SLO" in str(row.why) for row in plan.publish.endpoints)

@@ -126,7 +126,7 @@ def test_a_raise_waits_for_pods_on_their_way_but_not_for_stuck_ones(created, rai
         assert "; 2 pods are stuck, not ready for more than 180 s" in plan.hpa.reason
         assert plan.hpa.after.min_replicas == 4
     else:
-        assert hold(plan, "minReplicas").reason.startswith("2 replicas are still coming")
+        assert hold(plan, "minReplicas").reason.startswith("2 replicas are still starting")
 
 
 def test_a_learned_warm_up_leads_a_schedule():

@@ -39,7 +39,7 @@ SUSTAINED_INTERVAL_SHARE = 0.5
 
 
 def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
-    """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; also return the new state."""
+    """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
     view = view.without_canaries()
     rules = effective_scaling(view)
     pressure = scale_up_pressure(view)

@@ -51,7 +51,7 @@ def first_obstacle(rules: Scaling, view: ServiceView, *, sampled: bool) -> Reaso
 
 
 def is_only_held_by_manager(rules: Scaling, view: ServiceView, *, sampled: bool) -> bool:
-    """Return whether another manager's value is the only obstacle, so that a bound below the need may still be raised."""
+    """Return whether another manager's value is the only obstacle, so that a bound that is too low may be raised."""
     if view.hpa is None:
         return False
     unheld = replace(view, hpa=replace(view.hpa, holder=None))
@@ -121,7 +121,8 @@ def _creation_obstacles(rules: Scaling, view: ServiceView, replicas: int) -> Ite
     name, _, rest = _stored_fingerprint(view).partition(" ")
     if name and view.scale is not None and rest.partition(" ")[0] == view.scale.uid:
         command = (
-            f"kubectl autoscale {rules.scaleTargetRef.kind.lower()} {rules.scaleTargetRef.name} -n {view.service.policy.partition('/')[0]} "
+            f"kubectl autoscale {rules.scaleTargetRef.kind.lower()} {rules.scaleTargetRef.name} "
+            f"-n {view.service.policy.partition('/')[0]} "
             f"--name={name} --min={replicas} --max={max(replicas, rules.max.floor)} --field-manager={MANAGER}"
         )
         yield Code.LeftAlone(what=name, why=f"it was deleted. To have it back: {command}")

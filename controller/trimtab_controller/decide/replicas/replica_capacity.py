@@ -152,7 +152,7 @@ def _initial_state(now: float, load: _Load, slo_share: float, *, replicas_would_
 def _update_averages(
     view: ServiceView, state: CapacityState, load: _Load, slo_share: float, elapsed_seconds: float
 ) -> CapacityState:
-    """Add this tick's load to the regression, the moving averages and the recent peak, and relax the ceiling a little."""
+    """Add this tick's load to the regression, the moving averages and the recent peak, and relax the ceiling."""
     regression = state.itl_regression
     if slo_share <= 1.0 and not _utilisation_samples(view):  # a saturated server would bend the line
         regression_decay = 0.5 ** (elapsed_seconds / REGRESSION_HALF_LIFE_SECONDS)
@@ -182,7 +182,7 @@ def _probe_weight(elapsed_seconds: float) -> float:
 
 
 def _peak_window_seconds(view: ServiceView) -> float:
-    """Return how long a peak throughput counts. It outlasts the arrival rate's mean, which sees a drop in load later."""
+    """Return how long a peak throughput counts. It outlasts the mean arrival rate, which lags a drop in load."""
     window_seconds = view.policy.spec.signals.window
     return max(2.0 * window_seconds, window_seconds + RATE_WINDOW_SECONDS)
 

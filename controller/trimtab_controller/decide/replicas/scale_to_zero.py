@@ -36,7 +36,8 @@ UNKNOWN_CALLERS = "whether somebody waits for a server"
 MIN_IN_FLIGHT = 0.5
 """Clients' counts are fractional, so less than half a request counts as none."""
 UNDONE_SECONDS = 60.0
-"""A sleep that ends within this time and two intervals counts as reverted. Longer would also warn about deliberate starts."""
+"""A sleep that ends within this time and two intervals counts as reverted.
+A longer time would also warn about deliberate starts."""
 
 
 def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
@@ -183,7 +184,7 @@ def _plan_while_running(
 
 
 def _lower_keda_minimum(plan: Plan, view: ServiceView, scaled_object: HpaView, rules: Scaling, reason: Reason) -> Plan:
-    """Take back a raised minReplicaCount in one write, and keep it there: KEDA scales to zero only from a minimum of 0."""
+    """Reset a raised minReplicaCount in one write and hold it, as KEDA scales to zero only from a minimum of 0."""
     before = scaled_object.spec
     minimum = min(before.min_replicas, rules.min.floor)
     changes = tuple(change for change in plan.changes if change.actuator is not Actuator.HPA)

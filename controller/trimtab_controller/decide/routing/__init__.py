@@ -1,1 +1,1 @@
-"""Which share of the new requests each instance gets: weights by capacity, less for those that are behind or ejected."""
+"""Routing weights: proportional to capacity, and reduced for instances that have a backlog or are ejected."""

@@ -31,7 +31,7 @@ half.
 MAX_EJECTION_MULTIPLE = 10
 """The nth ejection in a row lasts n times as long, up to this. After as long without a fault, the count restarts."""
 MAX_CLIENT_EJECTION_MULTIPLE = 2
-"""The same limit for failures that clients report. They avoid the instance themselves, so an early return costs little."""
+"""The ejection limit for failures that clients report. They avoid the instance, so an early return costs little."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
 def _ejected_by_clients(
     view: ServiceView, fleet: list[Member], records: Mapping[str, OutlierRecord]
 ) -> dict[str, OutlierRecord]:
-    """Return new ejections of the instances that clients see fail. A failure that most instances share is an overload."""
+    """Return new ejections of the instances that clients see fail. A failure on most instances is an overload."""
     reported = view.service.client_errors
     if not reported:
         return {}
