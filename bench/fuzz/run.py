@@ -134,7 +134,7 @@ class _Round:
             contextlib.closing(Observer(settings, kube=kube, redis=self.store.client())) as observer,
         ):
             log = structlog.get_logger("trimtab")
-            explainer = TickReporter(
+            reporter = TickReporter(
                 log=log,
                 metrics=metrics,
                 health=Health(INTERVAL_SECONDS),
@@ -142,7 +142,7 @@ class _Round:
                 keep=_keep,
             )
             with contextlib.closing(Actor(settings, kube=kube, redis=self.store.client())) as actor:
-                loop = Loop(observer, actor, SingleLeader(), explainer, now=self.clock.time)
+                loop = Loop(observer, actor, SingleLeader(), reporter, now=self.clock.time)
                 client = self.store.client(text=False)
                 limits = LimitLoop(
                     partial(read_counters, client),

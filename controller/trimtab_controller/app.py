@@ -96,7 +96,7 @@ class App:
     restorer: Restorer | None = None
     last_good: PolicyBackup | None = None
     bounds_watch: BoundsWatch | None = None
-    forget: tuple[Callable[[Collection[str]], None], ...] = ()
+    retainers: tuple[Callable[[Collection[str]], None], ...] = ()
     """Callbacks that each make one component drop its state of all policies except the given ones."""
     load: TickBudget = field(default_factory=TickBudget)
     policies: Sequence[LoadPolicy] = field(init=False)
@@ -241,11 +241,11 @@ class App:
             return
         else:
             self.log.info("share", policies=[policy.key for policy in mine])
-            self.loop.explainer.problems.forget(kept)
+            self.loop.reporter.problems.retain_only(kept)
         self.policies = mine
         self._ticked_at = {policy: at for policy, at in self._ticked_at.items() if policy in kept}
-        for forget in self.forget:
-            forget(kept)
+        for retain_only in self.retainers:
+            retain_only(kept)
         self.metrics.keep(mine)
         self.metrics.history.elsewhere = {policy: replica for policy, replica in replicas.items() if replica}
         if self.restorer:
@@ -331,17 +331,17 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         leader = (
             _create_leader(settings, kube, lambda: app.run_now(()), clock) if daemon and not dry_run else SingleLeader()
         )
-        explainer = TickReporter(
+        reporter = TickReporter(
             log=log,
             metrics=metrics,
             health=health,
             systems=("Prometheus", "Redis", *(("Kubernetes",) if kube else ())),
             keep=journal.write if journal else None,
         )
-        recall = WarmStartLoader(settings, log, clock) if daemon and actor else None
-        if recall:
-            closing.callback(recall.forget, ())
-        loop = Loop(observer, actor, leader, explainer, now=clock.time, recall=recall)
+        warm_start = WarmStartLoader(settings, log, clock) if daemon and actor else None
+        if warm_start:
+            closing.callback(warm_start.retain_only, ())
+        loop = Loop(observer, actor, leader, reporter, now=clock.time, warm_start=warm_start)
         observer.own = loop.acted
         limits = None
         if not dry_run:
@@ -351,7 +351,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
             loop.on_snapshot = (limits.on_snapshot,)
         restorer = None
         if kube and actor:
-            restorer = Restorer(kube, actor, installation, log, policies, clock=clock, memories=loop.memories)
+            restorer = Restorer(kube, actor, installation, log, policies, clock=clock, states=loop.states)
             restorer.changed(policies, store.current.stopped())
         kept = None if dry_run else last_good
         app = App(
@@ -362,12 +362,12 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
                 partial(observer.ready.read, kube),
                 app.run_now,
                 partial(policies_with_waiting_requests, quick),
-                loop.memories,
+                loop.states,
             )
         if kube and actor:
             app.bounds_watch = _bounds_watch(app, kube, installation, closing)
-        parts = (loop, observer, actor, limits, recall, app.bounds_watch)
-        app.forget = tuple(part.forget for part in parts if part is not None)
+        parts = (loop, observer, actor, limits, warm_start, app.bounds_watch)
+        app.retainers = tuple(part.retain_only for part in parts if part is not None)
         yield app
 
 
@@ -382,7 +382,7 @@ def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextli
         log=app.log,
         clock=app.clock,
     )
-    closing.callback(watch.forget, ())
+    closing.callback(watch.retain_only, ())
     return watch
 
 

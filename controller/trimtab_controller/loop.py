@@ -37,12 +37,12 @@ class Loop:
     observer: Observer
     actor: Actor | None
     leader: Leader
-    explainer: TickReporter
+    reporter: TickReporter
     now: Callable[[], float] = SYSTEM_CLOCK.time
     on_snapshot: Sequence[Callable[[Sequence[LoadPolicy], Snapshot], None]] = ()
     """Callbacks that pass each tick's snapshot to the per-second limiter."""
-    recall: WarmStartLoader | None = None
-    memories: dict[str, PolicyState] = field(default_factory=dict)
+    warm_start: WarmStartLoader | None = None
+    states: dict[str, PolicyState] = field(default_factory=dict)
     acted: set[str] = field(default_factory=set)
     """The policies that this replica has acted on since it leads."""
     epoch: int | None = None
@@ -62,24 +62,24 @@ class Loop:
         enforced = [
             (policy, plan) for policy, plan in planned if policy.key in led and policy.spec.mode is Mode.ENFORCE
         ]
-        remembered = led & self.memories.keys()
-        states = [(policy, self.memories[policy.key]) for policy in policies if policy.key in remembered]
+        remembered = led & self.states.keys()
+        states = [(policy, self.states[policy.key]) for policy in policies if policy.key in remembered]
         outcomes = self.actor.act(enforced, fence, deadline, states) if self.actor and fence else ()
         acted = frozenset(policy.key for policy, _ in enforced)
         plans = apply_outcomes((plan for _, plan in planned), outcomes)
         report = TickReport(
             at, snapshot, plans, outcomes, bugs, acted, max(observed, _elapsed_share(deadline, seconds))
         )
-        self.explainer.explain(report)
+        self.reporter.explain(report)
         return report
 
     def leads(self) -> bool:
         """Return whether this replica may write now."""
         return self.leader.fence() is not None
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
-        retain_only(kept, self.memories)
+        retain_only(kept, self.states)
         self.acted.intersection_update(kept)
 
     def _detect_leader_change(self) -> None:
@@ -110,7 +110,7 @@ class Loop:
         state.
         """
         key, service = policy.key, snapshot.services[policy.key]
-        own = self.memories.get(key, PolicyState())
+        own = self.states.get(key, PolicyState())
         # The leader may have had a tick while a command read, and a laptop's clock may be behind.
         newest = snapshot.at if self.actor else self.now() + policy.spec.interval
         # Do not read back this replica's own state, which others could have overwritten.
@@ -124,18 +124,18 @@ class Loop:
             with suppress(Exception):  # a stored state that breaks the decision is ignored
                 begun = self._seed_from_history(policy, shared) if acts else shared
                 plan, after = decide(policy, replace(service, at=at), begun)
-                self.memories[key] = after if acts else shared
+                self.states[key] = after if acts else shared
                 return plan
-        plan, self.memories[key] = decide(policy, service, self._seed_from_history(policy, own) if acts else own)
+        plan, self.states[key] = decide(policy, service, self._seed_from_history(policy, own) if acts else own)
         return plan
 
     def _seed_from_history(self, policy: LoadPolicy, memory: PolicyState) -> PolicyState:
         """Merge a finished warm start into the state, or begin one if no capacity has been learned yet."""
-        past = None if self.recall is None else self.recall.take(policy.key)
+        past = None if self.warm_start is None else self.warm_start.take(policy.key)
         if past is not None:
             return replace(memory, replicas=seeded_from_history(past, memory.replicas))
-        if self.recall is not None and memory.replicas.capacity is None:
-            self.recall.begin(policy)
+        if self.warm_start is not None and memory.replicas.capacity is None:
+            self.warm_start.begin(policy)
         return memory
 
 

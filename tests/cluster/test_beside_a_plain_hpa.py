@@ -102,12 +102,12 @@ def test_no_write_in_a_hundred_ticks_of_peace(twin):
     with world.daemon() as daemon:
         twin.run(daemon, 1.0, lambda: "trimtab/policy" in world.hpa()["metadata"].get("annotations", {}))
         twin.run(daemon, 1.0, lambda: world.bounds() == (2, 10))
-        before, known = hpa_writes(world), daemon.app.loop.memories[world.key()].replicas.arrivals
+        before, known = hpa_writes(world), daemon.app.loop.states[world.key()].replicas.arrivals
         assert before > 0
         for _ in range(100):
             report = daemon.tick()
             assert not report.snapshot.problems
         assert hpa_writes(world) == before
-        learned = daemon.app.loop.memories[world.key()].replicas.arrivals
+        learned = daemon.app.loop.states[world.key()].replicas.arrivals
         assert learned.at > known.at
         twin.run(daemon, 6.0, lambda: hpa_writes(world) > before)  # and it is awake all the same

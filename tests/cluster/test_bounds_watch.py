@@ -41,7 +41,7 @@ def at_peak(steered, daemon):
     )
     watch.update(app.store.policies, report)
     yield steered
-    watch.forget(())
+    watch.retain_only(())
 
 
 def restores(daemon):

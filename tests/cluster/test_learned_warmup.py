@@ -10,7 +10,7 @@ def test_the_pods_that_run_teach_it_and_a_restart_loses_nothing(world):
     for _ in range(2):
         with world.daemon() as daemon:
             daemon.tick()
-            found.append(daemon.app.loop.memories[world.key()].replicas.warm_ups)
+            found.append(daemon.app.loop.states[world.key()].replicas.warm_ups)
     assert len(found[0]) == 4
     assert 0.0 <= warm_up_seconds(None, found[0]) < 120.0
     assert found[1] == found[0]

@@ -86,13 +86,13 @@ class Turn:
     def __init__(self, fence=LEADING, actor=True, **observed):
         self.log, self.actor, self.metrics = Log(), Acts() if actor else None, Metrics()
         self.observer = Observes(**observed)
-        self.explainer = TickReporter(
+        self.reporter = TickReporter(
             log=self.log,
             metrics=self.metrics,
             health=Health(15.0),
             systems=("Prometheus", "Redis"),
         )
-        self.loop = Loop(self.observer, self.actor, Leads(fence), self.explainer, now=lambda: AT)
+        self.loop = Loop(self.observer, self.actor, Leads(fence), self.reporter, now=lambda: AT)
 
     def tick(self, *policies):
         return self.loop.tick(policies, Deadline.after(10.0, VirtualClock()))
@@ -134,10 +134,10 @@ def test_a_bug_in_one_policys_decision_holds_that_policy_and_no_other(decides):
 def test_a_bug_leaves_the_memory_as_it_was(decides):
     turn = Turn()
     turn.tick(ONE)
-    remembered = turn.loop.memories[ONE.key]
+    remembered = turn.loop.states[ONE.key]
     decides.add(ONE.key)
     turn.tick(ONE)
-    assert turn.loop.memories[ONE.key] is remembered
+    assert turn.loop.states[ONE.key] is remembered
 
 
 @pytest.mark.usefixtures("decides")
@@ -185,8 +185,8 @@ def test_observing_may_take_half_of_the_tick():
 def test_what_is_remembered_of_a_policy_that_is_gone_is_dropped():
     turn = Turn()
     turn.tick(ONE, TWO)
-    turn.loop.forget([TWO.key])
-    assert list(turn.loop.memories) == [TWO.key]
+    turn.loop.retain_only([TWO.key])
+    assert list(turn.loop.states) == [TWO.key]
 
 
 # What is told
@@ -199,7 +199,7 @@ def report_of(plan, outcomes=(), problems=(), service=None):
 
 def told(turn, *reports):
     for report in reports:
-        turn.explainer.explain(report)
+        turn.reporter.explain(report)
     return [fields["sentence"] for fields in turn.log.events("decision")]
 
 
@@ -318,10 +318,10 @@ class Recalls:
 
 def test_a_policy_of_which_nothing_was_learned_begins_with_its_past():
     turn, policy = Turn(), make_policy("one", scaling={"scaleTargetRef": {"name": "one"}})
-    turn.loop.recall = recalls = Recalls()
+    turn.loop.warm_start = recalls = Recalls()
     for _ in range(3):
         turn.tick(policy)
-    learned = turn.loop.memories[policy.key].replicas
+    learned = turn.loop.states[policy.key].replicas
     assert learned.capacity.safe_throughput == 7.0
     assert len(learned.arrivals.rate_history) == 60
     assert recalls.begun == [policy.key]
@@ -329,6 +329,6 @@ def test_a_policy_of_which_nothing_was_learned_begins_with_its_past():
 
 def test_a_standby_leaves_the_past_to_the_leader():
     turn = Turn(fence=None)
-    turn.loop.recall = recalls = Recalls()
+    turn.loop.warm_start = recalls = Recalls()
     turn.tick(make_policy("one", scaling={"scaleTargetRef": {"name": "one"}}))
     assert recalls.begun == []

@@ -105,13 +105,13 @@ class Actor:
                 batches.append(batch)
         return tuple(outcome for batch in batches for outcomes in batch.outcomes.values() for outcome in outcomes)
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._last_limits)
-        self._publisher.forget(kept)
+        self._publisher.retain_only(kept)
         self._outputs.close()
         if self._scaling is not None:
-            self._scaling.forget(kept)
+            self._scaling.retain_only(kept)
 
     def close(self) -> None:
         """Close the connections to external queues. A write that hangs is not waited for."""

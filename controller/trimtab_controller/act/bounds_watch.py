@@ -101,11 +101,11 @@ class BoundsWatch:
                 self._update_one(scaling, tick)
         self._sync_feeds()
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Stop protecting the objects of all other policies."""
         for policy in self._keys.keys() - set(kept):
             self._drop(policy)
-        self._writer.forget(kept)
+        self._writer.retain_only(kept)
         self._sync_feeds()
 
     def _update_one(self, scaling: Scaling, tick: PolicyTick) -> None:

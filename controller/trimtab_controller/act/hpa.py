@@ -55,7 +55,7 @@ class HpaWriter:
         self._backoffs: dict[str, ConflictBackoff] = {}
         """By policy."""
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._backoffs)
 

@@ -41,7 +41,7 @@ class Restorer:
     Args:
         installation: this installation's name, the namespace of its Lease; without one nothing is known to be its own.
         policies: those in force.
-        memories: the loop's state by policy, which records sleeps whose annotations were lost.
+        states: the loop's state by policy, which records sleeps whose annotations were lost.
     """
 
     kube: KubeApi
@@ -51,7 +51,7 @@ class Restorer:
     policies: Sequence[LoadPolicy]
     clock: Clock = SYSTEM_CLOCK
     settle_seconds: float = SETTLE_SECONDS
-    memories: Mapping[str, PolicyState] = field(default_factory=dict)
+    states: Mapping[str, PolicyState] = field(default_factory=dict)
     _waker: Waker = field(init=False)
     _namespaces: set[str] = field(default_factory=set)
     _look_at: float | None = None
@@ -78,7 +78,7 @@ class Restorer:
         if not self.installation or fence is None:
             self._led = False
             return
-        self._waker.remember_sleeps(self.memories)
+        self._waker.remember_sleeps(self.states)
         if not self._led:  # the one that led before may have left something
             self._led, self._look_at = True, self.clock.monotonic() + self.settle_seconds
         if self._look_at is None or self.clock.monotonic() < self._look_at or deadline.expired():

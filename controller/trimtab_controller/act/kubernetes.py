@@ -34,10 +34,10 @@ class ScalingWriter:
         self._failed: dict[str, float] = {}
         """Policy -> when the last write of its HPA was begun, unless it succeeded."""
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._failed)
-        self._hpas.forget(kept)
+        self._hpas.retain_only(kept)
 
     def write(self, planned: Sequence[Task], batch: WriteBatch) -> None:
         """Apply all scaling writes of one tick, then post the Events about the writes and the holds."""

@@ -121,7 +121,7 @@ class Publisher:
             "See which: kubectl get deploy -A -l app.kubernetes.io/name=trimtab",
         )
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self._seq, self._last, self._refused, self.foreign)
 

@@ -38,9 +38,9 @@ class Waker:
         self._handled: set[tuple[str, str]] = set()
         """ScaledObjects that were woken once. KEDA may stop them again, and a second wake would start a loop."""
 
-    def remember_sleeps(self, memories: Mapping[str, PolicyState]) -> None:
+    def remember_sleeps(self, states: Mapping[str, PolicyState]) -> None:
         """Take note of the workloads that the loop knows to be asleep."""
-        for key, memory in memories.items():
+        for key, memory in states.items():
             if memory.replicas.asleep is None:
                 self._sleeps.pop(key, None)
             else:

@@ -143,10 +143,10 @@ def _load_stored_state(redis: Any, installation: str) -> tuple[list[LoadPolicy],
     try:
         with redis_errors():
             policies = [item.policy for item in deserialize_policies(redis.get(backup_key(installation)) or "")]
-            memories = [state_codec.decode_state(redis.get(Keys(p.key).state) or "", p.key, math.inf) for p in policies]
+            states = [state_codec.decode_state(redis.get(Keys(p.key).state) or "", p.key, math.inf) for p in policies]
     except DependencyError:  # autoscalers are given back all the same, and deleting the keys reports the failure
         return [], []
-    return policies, [memory.replicas.asleep for memory in memories if memory and memory.replicas.asleep]
+    return policies, [memory.replicas.asleep for memory in states if memory and memory.replicas.asleep]
 
 
 @dataclass

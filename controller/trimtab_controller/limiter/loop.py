@@ -68,11 +68,11 @@ class LimitLoop:
                         build_view(policy, snapshot.services[policy.key], PolicyState())
                     )
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self.inputs)
         if self.watch is not None:
-            self.watch.forget(kept)
+            self.watch.retain_only(kept)
 
     def turn(self, policies: Sequence[LoadPolicy], deadline: Deadline) -> LimiterReport:
         """Run the limiter once: read the queues, adjust their limits, report, and request a tick if readiness has

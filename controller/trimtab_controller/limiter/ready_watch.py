@@ -30,13 +30,13 @@ class ReadyWatch:
         ready: returns the ready servers by policy; None where Kubernetes does not say.
         run_now: triggers an immediate tick of these policies.
         waits: returns which of these policies have waiting requests.
-        memories: the ticks' state by policy.
+        states: the ticks' state by policy.
     """
 
     ready: Callable[[Sequence[LoadPolicy], Deadline], Mapping[str, int | None]]
     run_now: Callable[[Collection[str]], None]
     waits: Callable[[Sequence[LoadPolicy]], Collection[str]] = lambda _: ()
-    memories: Mapping[str, PolicyState] = field(default_factory=dict)
+    states: Mapping[str, PolicyState] = field(default_factory=dict)
     told: dict[str, tuple[bool, int | None]] = field(default_factory=dict)
     """By policy: whether requests waited, and how many servers were ready."""
     counts: dict[str, Counters] = field(default_factory=dict)
@@ -49,7 +49,7 @@ class ReadyWatch:
             service = snapshot.services[policy.key]
             self.told[policy.key] = _has_waiting_requests(service), service.ready_pods
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
         retain_only(kept, self.told, self.counts)
 
@@ -98,7 +98,7 @@ class ReadyWatch:
         """Return whether a service's clients have no server: none is ready, or they were told to wait."""
         if key not in self.told:
             return False
-        idle = self.memories[key].replicas.idle if key in self.memories else None
+        idle = self.states[key].replicas.idle if key in self.states else None
         return self.told[key][1] == 0 or (idle is not None and idle.announced_ticks > 0)
 
 

@@ -379,6 +379,6 @@ class ReadyPods:
         views, _ = read_kubernetes(kube, policies, deadline, hpas=False)
         return {key: self.count(key, view) for key, view in views.items()}
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         retain_only(kept, self._workloads, self._asleep)

@@ -128,11 +128,11 @@ class Observer:
         states = read_only({key: view.state for key, view in published.items()})
         return Snapshot(at, read_only(services), tuple(problems), systems, states)
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
-        self._metrics.forget(kept)
-        self.ready.forget(kept)
-        self._sleeping.forget(kept)
+        self._metrics.retain_only(kept)
+        self.ready.retain_only(kept)
+        self._sleeping.retain_only(kept)
         self._scaled = {policy: workloads for policy, workloads in self._scaled.items() if policy in kept}
 
     def close(self) -> None:

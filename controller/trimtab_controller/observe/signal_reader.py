@@ -115,7 +115,7 @@ class MetricsReader:
             answer.problems += part.problems
         return answer
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         for server in self._servers.values():
             retain_only(

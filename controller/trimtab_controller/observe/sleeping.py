@@ -31,7 +31,7 @@ class SleepingServers:
             self._uids[policy] = asleep
         return tuple(replace(one, ready=False) if one.name in asleep else one for one in instances)
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         retain_only(kept, self._uids)
 

@@ -41,7 +41,7 @@ class ProblemLog:
     log: FilteringBoundLogger
     _open: dict[ProblemKey, _OpenProblem] = field(default_factory=dict)
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the ongoing problems of policies that are not in `kept`, without logging a recovery."""
         self._open = {name: problem for name, problem in self._open.items() if not name[1] or name[1] in kept}
 

@@ -58,7 +58,7 @@ class WarmStartLoader:
         """Remove and return a policy's loaded state; None if none is ready."""
         return self._loaded.pop(policy, None)
 
-    def forget(self, kept: Collection[str]) -> None:
+    def retain_only(self, kept: Collection[str]) -> None:
         """Drop the requests and results of every policy whose key is not in `kept`."""
         for key in [*self._requested_at]:
             if key not in kept:

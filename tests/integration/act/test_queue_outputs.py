@@ -179,7 +179,7 @@ def test_a_redis_that_no_policy_names_any_more_is_let_go(tmp_path, actor):
     with RedisServer(tmp_path / "theirs") as theirs, theirs.client() as look:
         act(actor, plan(make_policy(**BULLMQ, url=theirs.url)))
         assert len(look.client_list()) == 2
-        actor.forget(set())
+        actor.retain_only(set())
         eventually(lambda: len(look.client_list()) == 1)
 
 

@@ -156,7 +156,7 @@ def test_a_leader_goes_by_what_it_remembers_itself():
     daemon = loop(world)
     plan(daemon)
     world.turn()
-    other = replace(daemon.memories[KEY], at=world.at, instances={"evil": InstanceState()})
+    other = replace(daemon.states[KEY], at=world.at, instances={"evil": InstanceState()})
     world.state = encode_state(KEY, other)
     plan(daemon)
     assert "evil" not in world.state

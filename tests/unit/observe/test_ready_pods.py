@@ -61,7 +61,7 @@ def test_without_scaling_the_series_name_the_workload_and_it_is_remembered(plain
     assert ready.read(kube, [plain], Deadline.after(5, VirtualClock())) == {KEY: 0}
     kube.pods.append(pod("c-1"))
     assert ready.read(kube, [plain], Deadline.after(5, VirtualClock())) == {KEY: 1}
-    ready.forget([])
+    ready.retain_only([])
     assert ready.read(kube, [plain], Deadline.after(5, VirtualClock())) == {KEY: None}
 
 

@@ -26,7 +26,7 @@ from trimtab_controller.report.tick_reporter import JOURNAL_REPEAT_SECONDS, Tick
 )
 def test_a_hold_is_told_again_when_its_reason_is_another(first, second, told):
     with structlog.testing.capture_logs() as logs:
-        explainer = TickReporter(
+        reporter = TickReporter(
             log=structlog.get_logger(),
             metrics=Metrics(),
             health=Health(15.0),
@@ -35,7 +35,7 @@ def test_a_hold_is_told_again_when_its_reason_is_another(first, second, told):
         for reason in (first, second):
             plan = Plan("models/web", 1.0, holds=(Hold("minReplicas", reason),))
             services = {"models/web": ServiceSnapshot("models/web", 1.0, ())}
-            explainer.explain(TickReport(1.0, Snapshot(1.0, services), (plan,)))
+            reporter.explain(TickReport(1.0, Snapshot(1.0, services), (plan,)))
     assert len([entry for entry in logs if entry["event"] == "decision"]) == told
 
 
@@ -68,34 +68,34 @@ def one_tick(*problems, asked=("Prometheus", "Redis"), plan=None, at=1.0):
 )
 def test_ready_means_that_every_system_in_use_has_answered_once(problems, ready):
     with structlog.testing.capture_logs() as logs:
-        explainer = explainer_with()
+        reporter = explainer_with()
         for _ in range(3):
-            explainer.explain(one_tick(*problems))
-    assert explainer.health.ready()[0] is ready
+            reporter.explain(one_tick(*problems))
+    assert reporter.health.ready()[0] is ready
     assert [entry["event"] for entry in logs] == ["problem"] * bool(problems)
 
 
 def test_the_journal_keeps_what_is_news_with_its_detail_and_what_lasts_once_in_a_while():
     kept = []
-    explainer = explainer_with(keep=lambda at, record: kept.append((at, record)))
+    reporter = explainer_with(keep=lambda at, record: kept.append((at, record)))
     held = Plan("models/web", 1.0, holds=(Hold("minReplicas", Code.Paused(why="x")),))
     with structlog.testing.capture_logs() as logs:
         for at, plan in ((0.0, held), (15.0, held), (JOURNAL_REPEAT_SECONDS, held), (400.0, Plan("models/web", 1.0))):
-            explainer.explain(one_tick(plan=plan, at=at))
+            reporter.explain(one_tick(plan=plan, at=at))
     assert [(at, record["inputs"]["instances"]) for at, record in kept] == [(0.0, {}), (JOURNAL_REPEAT_SECONDS, {})]
     assert len([entry for entry in logs if entry["event"] == "decision"]) == 2  # held, and no longer held
     assert "inputs" not in logs[0]
-    assert 'trimtab_journal_records_total{result="kept"} 2.0' in explainer.metrics.render().decode()
+    assert 'trimtab_journal_records_total{result="kept"} 2.0' in reporter.metrics.render().decode()
 
 
 def test_one_teams_forbidden_namespace_is_no_outage_of_kubernetes():
     asked = ("Prometheus", "Redis", "Kubernetes")
     refused = Outcome("team-b/app", "hpa", Result.FAILED, "403 Forbidden")
     with structlog.testing.capture_logs() as logs:
-        explainer = explainer_with()
-        explainer.explain(replace(one_tick(asked=asked), outcomes=(refused,)))
-    assert explainer.health.ready()[0]
+        reporter = explainer_with()
+        reporter.explain(replace(one_tick(asked=asked), outcomes=(refused,)))
+    assert reporter.health.ready()[0]
     assert [(entry["system"], entry["policy"]) for entry in logs if entry["event"] == "problem"] == [
         ("Kubernetes", "team-b/app")
     ]
-    assert 'trimtab_dependency_up{system="Kubernetes"} 1.0' in explainer.metrics.render().decode()
+    assert 'trimtab_dependency_up{system="Kubernetes"} 1.0' in reporter.metrics.render().decode()

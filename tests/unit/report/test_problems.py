@@ -58,6 +58,6 @@ def test_the_trouble_of_a_policy_that_was_not_looked_at_goes_on(log):
 def test_what_another_replica_tells_from_now_on_is_no_recovery(log):
     problems = ProblemLog(log)
     problems.report([Problem("Prometheus", "no series", policy="models/web"), Problem("Redis", "timed out")], 0.0)
-    problems.forget({"models/llm"})
+    problems.retain_only({"models/llm"})
     problems.report([], 15.0)
     assert [(event, fields["system"]) for event, fields in log.lines[2:]] == [("recovered", "Redis")]
