@@ -1,4 +1,4 @@
-"""`trimtab gateway` and a real Envoy beside it, with the configuration that is shipped, on free loopback ports."""
+"""Run `trimtab gateway` and a real Envoy with the shipped configuration, on free loopback ports."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEAST_REQUEST = "type.googleapis.com/envoy.extensions.load_balancing_policies.le
 def start_envoy(
     folder: Path, *, port: int, picker_port: int = 0, change: Callable[[Any], None] = lambda _: None
 ) -> Process:
-    """Envoy on `port`, once it knows its servers. `change` may edit the configuration first.
+    """Start Envoy on `port` and wait until it is ready. `change` may edit the configuration first.
 
     Raises:
         LabError: there is no `envoy`, or it did not start.
@@ -61,7 +61,10 @@ def start_envoy(
 
 
 def start_plain_envoy(folder: Path, *, port: int, servers: Path, **options: Any) -> Process:
-    """Envoy alone: least-request with these options, over the servers of a file that `write_servers` made, and makes again when they change."""
+    """Start Envoy without the picker, using least-request load balancing with the given options.
+
+    Envoy watches the file `servers` for its endpoints; write it with `write_servers`.
+    """
 
     def change(config: Any) -> None:
         parts = config["static_resources"]
@@ -82,7 +85,7 @@ def start_plain_envoy(folder: Path, *, port: int, servers: Path, **options: Any)
 
 
 def write_servers(path: Path, endpoints: Sequence[str]) -> None:
-    """The list that a plain Envoy follows; it is replaced whole."""
+    """Atomically replace the endpoint file that a plain Envoy watches."""
     addresses = [endpoint.removeprefix("http://").split(":") for endpoint in endpoints]
     sockets = [{"socket_address": {"address": host, "port_value": int(port)}} for host, port in addresses]
     assignment = {
@@ -100,10 +103,10 @@ def _listen(part: Any, port: int) -> None:
 
 
 class Gateway:
-    """Both, for one policy. `url` is what clients call. Also a context manager.
+    """An Envoy and its endpoint picker for one policy. Clients call `url`. Usable as a context manager.
 
-    Its ranking must be in Redis already, unless `fallback` gives endpoints to use until then.
-    `change` may edit Envoy's configuration first.
+    The policy's ranking must already be in Redis, unless `fallback` lists endpoints to use until it is. `change` may
+    edit Envoy's configuration before it starts.
     """
 
     def __init__(
@@ -131,7 +134,7 @@ class Gateway:
             raise
 
     def start_picker(self) -> Process:
-        """The picker, again after it was killed."""
+        """Start the endpoint picker, or restart it after it was killed."""
         listen = f"--listen=127.0.0.1:{self.picker_port}"
         self.picker = Process.start(
             "the picker",
@@ -150,7 +153,7 @@ class Gateway:
 
 
 async def hang_up_at_random(url: str, requests: int, clients: int = 30) -> None:
-    """Send so many requests, of which about half end early because the client leaves: while it asks, waits or reads."""
+    """Send requests and disconnect from about half of them while sending, waiting or reading the response."""
 
     async def client(seed: int) -> None:
         rng, connections = random.Random(seed), Client("/v1/completions")  # noqa: S311 - a load
