@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from bench.routing.product import Trimtab
-from bench.routing.run import UNEQUAL, Setting, run
 from bench.routing.servers import MEAN_SECONDS, SLOTS
+from bench.routing.simulation import UNEQUAL, Scenario, run_scenario
+from bench.routing.trimtab_balancers import Trimtab
 
 ALIKE = (1.0,) * 10
 SPEEDS = UNEQUAL
@@ -21,7 +21,7 @@ class Shared(Trimtab):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         total = sum(server.speed for server in self.servers)
-        for core in self.cores:
+        for core in self.selectors:
             core.install((server.name, server.speed / total) for server in self.servers)
 
     def tick(self) -> None:
@@ -63,15 +63,15 @@ def simulate(fleet: Fleet, chooser: type[Shared], seed: int) -> dict[str, float]
     if fleet.requests:
         # At least what answers are remembered for, several times.
         seconds = max(30.0, fleet.requests * MEAN_SECONDS / (fleet.load * SLOTS * sum(speeds)))
-    setting = Setting(
+    setting = Scenario(
         speeds=speeds,
         antagonists=fleet.slowdowns,
         load=fleet.load,
         clients=fleet.clients,
         scrape=max(5.0, seconds / 60.0),
         seconds=seconds,
-        warm=seconds / 5.0,
+        warmup_seconds=seconds / 5.0,
         events=() if fleet.failing is None else ((0.0, "fail", fleet.failing),),
     )
-    result = run(setting, chooser, seed)
+    result = run_scenario(setting, chooser, seed)
     return {"p50": result.p50, "p99": result.p99, "mean": result.mean, "failed_ratio": result.failed}

@@ -36,9 +36,9 @@ SLO_BUCKET = 37
 SLO_SECONDS = bucket_bound_seconds(SLO_BUCKET)
 """0.61 s: three times the mean, and a bound of the queue's histogram, so that goodput is counted and not guessed."""
 BACKLOG = 2000
-STATICS = (16, 20, 24, 28, 32, 40)
-STATICS_HALVED = (8, 12, 16, 20)
-SETTLE_SECONDS, STATIC_SECONDS, OURS_SECONDS = 3.0, 9.0, 40.0
+STATIC_LIMITS = (16, 20, 24, 28, 32, 40)
+STATIC_LIMITS_HALVED = (8, 12, 16, 20)
+SETTLE_SECONDS, STATIC_SECONDS, ADAPTIVE_SECONDS = 3.0, 9.0, 40.0
 REACH_SECONDS, REACT_SECONDS = 30.0, 15.0
 KEY, QUEUE = "models/model-service", "requests"
 LABELS = {"namespace": "models", "service": "model-service"}
@@ -64,7 +64,7 @@ class Result:
     limit: float
 
 
-class World:
+class Testbed:
     """Everything but the daemon, which runs only while `adaptive()` is open."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
@@ -95,32 +95,32 @@ class World:
             for _ in range(0, max(missing, 0), 500):
                 self.queue.enqueue_many([b""] * 500)
 
-    def count(self) -> Inspection:
+    def inspect_queue(self) -> Inspection:
         return self.queue.inspect()
 
     def limit(self) -> int:
         return int(self.client.get(Keys(KEY).limit) or 0)
 
     def measure(self, seconds: float) -> Result:
-        start, end, limits = self.count(), time.monotonic() + seconds, []
+        start, end, limits = self.inspect_queue(), time.monotonic() + seconds, []
         while time.monotonic() < end:
             time.sleep(0.25)
             limits.append(self.limit())
-        last = self.count()
+        last = self.inspect_queue()
         window = between(start, last)
         assert isinstance(window, Window), window
         good = sum(n for i, n in window.service.items() if i <= SLO_BUCKET)
         p95 = window.service_quantile_seconds(0.95) or float("inf")
         return Result(good / window.seconds, window.completions_per_second, p95, sum(limits) / len(limits))
 
-    def static(self, limit: int) -> Result:
+    def measure_static(self, limit: int) -> Result:
         self.queue.set_limit(limit)
-        wait_until(lambda: self.count().in_flight <= limit, 60, "what is in flight to follow the limit")
+        wait_until(lambda: self.inspect_queue().in_flight <= limit, 60, "what is in flight to follow the limit")
         # One response time more, so that nothing from before the limit is measured.
         time.sleep(SETTLE_SECONDS + limit * SERVICE_SECONDS / KNEE)
         return self.measure(STATIC_SECONDS)
 
-    def slots(self, slots: int) -> None:
+    def set_slots(self, slots: int) -> None:
         for server in self.fleet.servers():
             server.lab(slots=slots)
 
@@ -144,7 +144,7 @@ class World:
             yield
 
 
-def row(report: Report, name: str, result: Result, knee: int) -> None:
+def add_row(report: Report, name: str, result: Result, knee: int) -> None:
     report.row(
         limit=name,
         knee=knee,
@@ -159,37 +159,37 @@ def main() -> int:
     report = Report("limit-real")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
-        world = World(folder, stack)
-        wait_until(lambda: world.client.hexists(Keys(KEY).queue(QUEUE).counters, "totals"), 60, "the first requests")
-        whole = {limit: world.static(limit) for limit in STATICS}
-        few = world.static(5)
-        world.slots(SLOTS // 2)
-        half = {limit: world.static(limit) for limit in STATICS_HALVED}
-        world.slots(SLOTS)
-        world.queue.set_limit(SERVERS * 2)
-        with world.adaptive():
+        testbed = Testbed(folder, stack)
+        wait_until(lambda: testbed.client.hexists(Keys(KEY).queue(QUEUE).counters, "totals"), 60, "the first requests")
+        full_capacity = {limit: testbed.measure_static(limit) for limit in STATIC_LIMITS}
+        too_low = testbed.measure_static(5)
+        testbed.set_slots(SLOTS // 2)
+        half_capacity = {limit: testbed.measure_static(limit) for limit in STATIC_LIMITS_HALVED}
+        testbed.set_slots(SLOTS)
+        testbed.queue.set_limit(SERVERS * 2)
+        with testbed.adaptive():
             time.sleep(REACH_SECONDS)
-            ours = world.measure(OURS_SECONDS)
-            world.slots(SLOTS // 2)
+            ours = testbed.measure(ADAPTIVE_SECONDS)
+            testbed.set_slots(SLOTS // 2)
             time.sleep(REACT_SECONDS)
-            ours_half = world.measure(OURS_SECONDS)
-        world.slots(SLOTS)
-        many = world.static(1000)
-        best = max(whole.values(), key=lambda r: r.goodput)
-        best_half = max(half.values(), key=lambda r: r.goodput)
-        for limit, result in whole.items():
-            row(report, f"static {limit}", result, KNEE)
-        row(report, "static 5", few, KNEE)
-        row(report, "static 1000", many, KNEE)
-        row(report, "adaptive", ours, KNEE)
-        for limit, result in half.items():
-            row(report, f"static {limit}, half of the slots", result, KNEE // 2)
-        row(report, "adaptive, half of the slots", ours_half, KNEE // 2)
+            ours_half = testbed.measure(ADAPTIVE_SECONDS)
+        testbed.set_slots(SLOTS)
+        too_high = testbed.measure_static(1000)
+        best = max(full_capacity.values(), key=lambda r: r.goodput)
+        best_half = max(half_capacity.values(), key=lambda r: r.goodput)
+        for limit, result in full_capacity.items():
+            add_row(report, f"static {limit}", result, KNEE)
+        add_row(report, "static 5", too_low, KNEE)
+        add_row(report, "static 1000", too_high, KNEE)
+        add_row(report, "adaptive", ours, KNEE)
+        for limit, result in half_capacity.items():
+            add_row(report, f"static {limit}, half of the slots", result, KNEE // 2)
+        add_row(report, "adaptive, half of the slots", ours_half, KNEE // 2)
         for name, mine, theirs in (("", ours, best), (" after losing half", ours_half, best_half)):
             share, ratio = mine.goodput / theirs.goodput, mine.p95 / theirs.p95
             report.check(f"goodput{name}, of the best static limit", round(share, 3), ">= 0.9", share >= 0.9)
             report.check(f"p95{name}, of that at the best static limit", round(ratio, 2), "<= 1.5", ratio <= 1.5)
-        for name, other in (("static 5", few), ("static 1000", many)):
+        for name, other in (("static 5", too_low), ("static 1000", too_high)):
             share = ours.goodput / max(other.goodput, 0.01)
             report.check(f"goodput against {name}", round(share, 2), "> 1", share > 1.0)
     return report.finish()

@@ -13,27 +13,27 @@ from lab.connections import Client
 from trimtab import AsyncRequestQueue
 from trimtab.queue import Job
 
-MOST = 500
+MAX_CONCURRENCY = 500
 """Requests at a time in this process: above any limit that the bench sets, divided by its workers."""
 
 
 async def main(policy: str, name: str, redis: str, *endpoints: str) -> None:
     client = Client("/predict")
-    inside = dict.fromkeys(endpoints, 0)
+    in_flight = dict.fromkeys(endpoints, 0)
 
     async def handle(_: Job) -> bytes:
-        endpoint = min(inside, key=lambda e: (inside[e], random.random()))
-        inside[endpoint] += 1
+        endpoint = min(in_flight, key=lambda e: (in_flight[e], random.random()))
+        in_flight[endpoint] += 1
         try:
             status = await client.post(endpoint, b"{}")
         finally:
-            inside[endpoint] -= 1
+            in_flight[endpoint] -= 1
         if status != 200:
             raise RuntimeError(f"{endpoint} answered {status}")
         return b""
 
     async with AsyncRequestQueue(policy, name=name, redis=redis, max_length=100_000, lease_seconds=60) as queue:
-        await queue.work(handle, concurrency=MOST)
+        await queue.work(handle, concurrency=MAX_CONCURRENCY)
 
 
 if __name__ == "__main__":

@@ -15,11 +15,11 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 
 from bench.report import Report
-from bench.scaling.kinds import KINDS
+from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
-from bench.scaling.server import Request, Server
-from bench.scaling.service import SYNC_SECONDS, WARM_SECONDS, Seeing, Service, requests
+from bench.scaling.service import COLD_START_SECONDS, SYNC_SECONDS, Observation, Service, generate_requests
 from bench.scaling.traces import Trace
+from lab.sim.server import Request, Server
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Pod, Replicas
 from trimtab_controller.hpa_model.sync import Hpa, SyncInputs, sync
@@ -27,7 +27,7 @@ from trimtab_controller.model.snapshot import DueWork, Known, QueueView
 
 HOURS, JOBS = float(os.environ.get("BENCH_HOURS", "8")), int(os.environ.get("BENCH_JOBS", "10000"))
 LOAD, SEED = float(os.environ.get("BENCH_LOAD", "2")), int(os.environ.get("BENCH_SEED", "1"))
-KIND = KINDS["cache"]
+KIND = PROFILES["cache"]
 PLACES = 24
 """Of a replica: what it has inside where it just keeps the SLO."""
 KEPT_FREE = 0.1
@@ -41,7 +41,7 @@ def evening() -> Trace:
     """From the evening's peak through the night to the morning's."""
     at = [60.0 * minute for minute in range(int(60 * HOURS) + 2)]
     shape = [1.0 + 0.8 * math.cos(2.0 * math.pi * seconds / (HOURS * 3600.0)) for seconds in at]
-    return Trace("evening", at, shape).to_mean(LOAD * KIND.knee[0])
+    return Trace("evening", at, shape).scaled_to_mean(LOAD * KIND.knee[0])
 
 
 @dataclass
@@ -59,8 +59,8 @@ class Night:
     @property
     def over(self) -> float:
         """The share of people whose first token came later than the SLO says."""
-        waited = [r.first_at - r.at if r.first_at else math.inf for r in self.people]
-        return sum(seconds > KIND.ttft for seconds in waited) / len(waited)
+        waited = [r.first_token_at - r.at if r.first_token_at else math.inf for r in self.people]
+        return sum(seconds > KIND.ttft_slo_seconds for seconds in waited) / len(waited)
 
 
 class Queue:
@@ -83,21 +83,21 @@ class Queue:
     def start(self, now: float) -> None:
         """What there is room for."""
         service = self._service
-        for pod in (*service.ready, *service.gone):
-            pod.server.to(now)
-        free = PLACES * len(service.ready) - sum(pod.server.inside for pod in service.ready)
+        for pod in (*service.ready, *service.terminated):
+            pod.server.advance_to(now)
+        free = PLACES * len(service.ready) - sum(pod.server.in_flight for pod in service.ready)
         while self._line and free > 0:
             service.send(self._line.popleft())
             free -= 1
         for _ in range(min(self.jobs, free - int(KEPT_FREE * PLACES * len(service.ready)))):
-            job = Request(now, KIND.prompt, KIND.answer, KIND.answer)
+            job = Request(now, KIND.input_tokens, KIND.output_tokens, KIND.output_tokens)
             service.send(job)
             self._inside[id(job)] = now, job
             self.jobs, self._starts = self.jobs - 1, self._starts + 1
 
     def settle(self, now: float) -> None:
         """Jobs that are in no server any more are done."""
-        pods = (*self._service.pods, *self._service.gone) if self._inside else ()
+        pods = (*self._service.pods, *self._service.terminated) if self._inside else ()
         there = {id(request) for pod in pods for request in _requests(pod.server)}
         for name in self._inside.keys() - there:
             self._seconds, self._done = self._seconds + now - self._inside.pop(name)[0], self._done + 1
@@ -119,8 +119,8 @@ def play(jobs: int) -> Night:
     """The night with so many jobs."""
     trace, night, scaler = evening(), Night(), Trimtab(KIND)
     service, history, end, at = Service(KIND, 15.0, SEED), History(), HOURS * 3600.0, 0.0
-    service.resize(math.ceil(trace(0.0) / KIND.knee[0] / 0.7), -WARM_SECONDS, 0.0)
-    queue, coming = Queue(service, night), requests(trace, KIND, SEED)
+    service.resize(math.ceil(trace(0.0) / KIND.knee[0] / 0.7), -COLD_START_SECONDS, 0.0)
+    queue, coming = Queue(service, night), generate_requests(trace, KIND, SEED)
     request = next(coming, None)
     while at < end:
         queue.jobs = jobs if at == QUIET_SECONDS else queue.jobs
@@ -135,7 +135,7 @@ def play(jobs: int) -> Night:
             if step % 4 == 0:
                 queue.settle(now)
             service.scrape(now)
-            service.serve(now)
+            service.update_ready(now)
         at += SYNC_SECONDS
         scaler.queue = Known(queue.view(end))
         night.most = max(night.most, len(service.pods))
@@ -147,7 +147,7 @@ def play(jobs: int) -> Night:
 def scale(service: Service, scaler: Trimtab, history: History, at: float) -> History:
     """One sync of the HPA between the bounds that Trimtab gives it."""
     asked = len(service.pods)
-    low, high, metric, read = scaler(Seeing(at, service.pods))
+    low, high, metric, read = scaler(Observation(at, service.pods))
     pods = tuple(
         Pod(p.name, ready=p.ready_at <= at, started_at=p.created_at, ready_changed_at=min(p.ready_at, at))
         for p in service.pods
@@ -160,8 +160,8 @@ def scale(service: Service, scaler: Trimtab, history: History, at: float) -> His
 
 def _requests(server: Server) -> list[Request]:
     """All that it has inside."""
-    found = [request for _, _, request in server.answers]
-    waiting = [request for request in (*server._waiting, server._first) if request]  # noqa: SLF001 - what the simulated server holds
+    found = [request for _, _, request in server.batch]
+    waiting = [request for request in (*server.queue, server.prefilling) if request]
     return found + waiting
 
 

@@ -25,12 +25,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from bench.real.__main__ import START_SECONDS, prefer
 from bench.real.servers import PORT, SERVERS, install, start
 from bench.report import Report
-from bench.scaling.server import Kind, Request, Server
-from bench.scaling.service import requests
+from bench.scaling.service import generate_requests
 from bench.scaling.traces import Trace
 from lab.connections import Client
 from lab.fleet import free_network
 from lab.process import http_ready
+from lab.sim.server import Request, Server, ServerProfile
 
 SLOTS, PROMPT, ANSWER, LONGEST = 32, 100, 200, 1000
 LOADS = (0.3, 0.5, 0.7, 1.3)
@@ -66,8 +66,8 @@ class Vllm:
                 tasks.create_task(self._ask(request))
 
     async def _ask(self, request: Request) -> None:
-        body, client = json.loads(SERVERS["vllm"].body % request.answer), Client(SERVERS["vllm"].path)
-        body["prompt"] = self._rng.choices(range(5, 500), k=int(request.prompt))  # no two share a prefix
+        body, client = json.loads(SERVERS["vllm"].body % request.output_tokens), Client(SERVERS["vllm"].path)
+        body["prompt"] = self._rng.choices(range(5, 500), k=int(request.input_tokens))  # no two share a prefix
         status = await client.post(self._endpoint, json.dumps(body).encode())
         client.close()
         if status != 200:
@@ -80,31 +80,41 @@ def sized(at: float, prompt: float, answer: float) -> Request:
     return Request(at, prompt, answer, answer)
 
 
-def measured(real: Vllm) -> Kind:
+def measured(real: Vllm) -> ServerProfile:
     """By a sweep of concurrency, as the published curves were."""
     real.serve([sized(0.0, PROMPT, ANSWER)] * SLOTS)  # the first requests are slow
     # Long answers stay longer, so the usual token is one of an answer twice as long as the mean.
     curve = [(n, real.serve([sized(0.0, PROMPT, 2 * ANSWER)] * n)[TOKEN]) for n in (1, 2, 4, 8, 16, SLOTS)]
     short, long = (real.serve([sized(0.2 * n, prompt, 1) for n in range(20)])[FIRST] for prompt in (1, 4 * PROMPT))
     print("ms a token, by answers at once:", *(f"{n}: {1000 * seconds:.1f}" for n, seconds in curve), flush=True)
-    return Kind(curve, (0.0, 0.0), PROMPT, ANSWER, prompt_token=max(long - short, 0.0) / (4 * PROMPT), slots=SLOTS)
+    return ServerProfile(
+        curve,
+        (0.0, 0.0),
+        PROMPT,
+        ANSWER,
+        prefill_seconds_per_token=max(long - short, 0.0) / (4 * PROMPT),
+        max_batch_size=SLOTS,
+    )
 
 
-def simulated(kind: Kind, coming: Sequence[Request]) -> dict[str, float]:
+def simulated(kind: ServerProfile, coming: Sequence[Request]) -> dict[str, float]:
     server = Server(kind, 0.0)
     for request in coming:
-        server.to(request.at)
-        server.add(replace(request))
-    server.to(coming[-1].at + 3600.0)
-    return {TOKEN: server.token_seconds / server.tokens, WHOLE: server.seconds / server.finished}
+        server.advance_to(request.at)
+        server.submit(replace(request))
+    server.advance_to(coming[-1].at + 3600.0)
+    return {
+        TOKEN: server.itl_seconds_sum / server.generated_tokens,
+        WHOLE: server.latency_seconds_sum / server.finished,
+    }
 
 
 def compare(report: Report, real: Vllm, seconds: float) -> None:
     for seed, load in enumerate(LOADS):
         kind = measured(real)  # anew each time: the speed of a shared machine wanders by half within minutes
-        most = 1.0 / (ANSWER * kind.steps[SLOTS] / SLOTS + PROMPT * kind.prompt_token)
+        most = 1.0 / (ANSWER * kind.step_seconds[SLOTS] / SLOTS + PROMPT * kind.prefill_seconds_per_token)
         steady = Trace("steady", [0.0, seconds], [load * most] * 2)
-        coming = [sized(r.at, r.prompt, r.answer) for r in requests(steady, kind, seed)]
+        coming = [sized(r.at, r.input_tokens, r.output_tokens) for r in generate_requests(steady, kind, seed)]
         true, model = real.serve(coming), simulated(kind, coming)
         report.row(
             load=load, requests=len(coming), token_ms=1000 * true[TOKEN], simulated_ms=1000 * model[TOKEN],

@@ -5,7 +5,7 @@ into a real Prometheus, and replay reads that. Then the replicas that the policy
 
 With TRACE, it shows what replay says of a fleet that served a recorded trace instead (`shown.py`).
 
-BENCH_FLEETS (cache,computing) chooses the kinds of `bench/scaling/kinds.py`; BENCH_HOURS (2.5) is the length of a day, BENCH_SEED (1) makes other ones.
+BENCH_FLEETS (cache,computing) chooses the kinds of `bench/scaling/profiles.py`; BENCH_HOURS (2.5) is the length of a day, BENCH_SEED (1) makes other ones.
 BENCH_SHAPE (`waves`, `steps`, `noise`) lays that shape over each hour. BENCH_RAN (4) is the number of replicas in the history,
 or `keda`: KEDA scaled them, by running requests.
 """
@@ -20,9 +20,9 @@ from math import isnan
 from bench.replay.fleet import Given, Recorder, days, policy, read_back, shaped
 from bench.replay.shown import show
 from bench.report import Report
-from bench.scaling.kinds import KINDS
+from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Keda
-from bench.scaling.service import play
+from bench.scaling.service import simulate_scaling
 from bench.scaling.synthetic import SHAPES
 from bench.scaling.traces import Trace
 from trimtab_controller.model.metric_history import MINUTE
@@ -37,11 +37,11 @@ TARGET = 0.75
 
 def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     """`size`: the replicas of the history; None when KEDA scaled them."""
-    kind, seconds = KINDS[fleet], int(trace.seconds)
+    kind, seconds = PROFILES[fleet], int(trace.seconds)
     begins = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
     first = size or RAN
     truth = Recorder(kind, Given([size]) if size else Keda("running", TARGET * kind.knee[1]), begins, SCRAPE_SECONDS)
-    ran = play(trace, kind, truth, first=first, scrape_seconds=SCRAPE_SECONDS)
+    ran = simulate_scaling(trace, kind, truth, initial_replicas=first, scrape_seconds=SCRAPE_SECONDS)
     given = policy(fleet, MOST)
     said = run_backtest(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
     if said.capacity is None:
@@ -51,7 +51,7 @@ def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     late = (said.history.begins - begins) // MINUTE - 1
     replicas = [first] * max(late, 0) + [first if isnan(count) else int(count) for count in ours.replicas]
     again = Recorder(kind, Given(replicas), begins, SCRAPE_SECONDS)
-    play(trace, kind, again, first=replicas[0], scrape_seconds=SCRAPE_SECONDS)
+    simulate_scaling(trace, kind, again, initial_replicas=replicas[0], scrape_seconds=SCRAPE_SECONDS)
     over, allowed = sum(again.over), 10.0 * seconds / 86400.0
     report.row(
         fleet=fleet, who="what ran", hours=round(ran.hours, 1), hours_said=round(said.runs["ran"].hours, 1),
@@ -84,7 +84,7 @@ def main() -> int:
         return 2
     trace = shaped(trace, shape, seed) if shape else trace
     for fleet in fleets:
-        judge(report, fleet, trace.to_mean(LOAD * KINDS[fleet].knee[0]), None if ran == "keda" else int(ran))
+        judge(report, fleet, trace.scaled_to_mean(LOAD * PROFILES[fleet].knee[0]), None if ran == "keda" else int(ran))
     return report.finish()
 
 

@@ -16,11 +16,11 @@ from tempfile import TemporaryDirectory
 import yaml
 
 from bench.scaling import synthetic
-from bench.scaling.kinds import KINDS
-from bench.scaling.server import Kind, Server, exposed
-from bench.scaling.service import SYNC_SECONDS, Replica, Scaler, Seeing
+from bench.scaling.profiles import PROFILES
+from bench.scaling.service import SYNC_SECONDS, Observation, Replica, Scaler
 from bench.scaling.traces import Trace
 from lab.prometheus import PrometheusServer
+from lab.sim.server import Server, ServerProfile, format_vllm_metrics
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
 from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.observe.prometheus import PrometheusServer as Client
@@ -46,7 +46,7 @@ def shaped(trace: Trace, shape: str, seed: int) -> Trace:
     """Such days, with another hour of a shape of `bench/scaling/synthetic.py` laid over each of their hours."""
     factors = list[float]()
     for hour in range(ceil(len(trace.at) / 60)):
-        made = synthetic.make(f"{synthetic.PREFIX}{shape}:{100 * seed + hour}")
+        made = synthetic.make_trace(f"{synthetic.PREFIX}{shape}:{100 * seed + hour}")
         rates = [made(60.0 * minute) for minute in range(60)]
         factors += (rate / fmean(rates) for rate in rates)
     return Trace(shape, trace.at, [rate * factor for rate, factor in zip(trace.rate, factors, strict=False)])
@@ -65,8 +65,8 @@ spec:
 
 
 def policy_text(fleet: str, most: int) -> str:
-    """For one of `bench/scaling/kinds.py`."""
-    return POLICY.format(ttft=KINDS[fleet].ttft, itl=KINDS[fleet].itl, most=most)
+    """For one of `bench/scaling/profiles.py`."""
+    return POLICY.format(ttft=PROFILES[fleet].ttft_slo_seconds, itl=PROFILES[fleet].itl_slo_seconds, most=most)
 
 
 def policy(fleet: str, most: int) -> LoadPolicy:
@@ -109,8 +109,8 @@ class Given:
 
     replicas: Sequence[int]
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        count = max(1, self.replicas[min(int(seeing.at // 60), len(self.replicas) - 1)])
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        count = max(1, self.replicas[min(int(observation.at // 60), len(self.replicas) - 1)])
         return count, count, AverageValue(1000), 1000 * count
 
 
@@ -118,7 +118,7 @@ class Given:
 class Recorder:
     """Passes on what a scaler says, and writes down what happened."""
 
-    kind: Kind
+    kind: ServerProfile
     scaler: Scaler
     begins: int
     every: float = 15.0
@@ -131,26 +131,29 @@ class Recorder:
     _written: dict[str, float] = field(default_factory=dict)
     _ended: tuple[int, int] = (0, 0)
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        for pod in seeing.pods:
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        for pod in observation.pods:
             self._servers[pod.name] = pod.server
             since = self._written.get(pod.name, -1.0)
-            for at in self._failed(pod, seeing.at):
+            for at in self._failed(pod, observation.at):
                 self._up(pod.name, at, 0)
             for scrape in [s for s in pod.scrapes if s.at > since]:
                 self._written[pod.name] = scrape.at
                 self._up(pod.name, scrape.at, 1)
-                for name, line in exposed(scrape, f'{LABELS},pod="{pod.name}"'):
+                for name, line in format_vllm_metrics(scrape, f'{LABELS},pod="{pod.name}"'):
                     self.lines[name].append(f"{line} {self.begins + scrape.at:.3f}")
-        if seeing.at % 60.0 == 0.0:
+        if observation.at % 60.0 == 0.0:
             for server in self._servers.values():
-                server.to(seeing.at)
-            ended = sum(s.finished for s in self._servers.values()), sum(s.missed for s in self._servers.values())
+                server.advance_to(observation.at)
+            ended = (
+                sum(s.finished for s in self._servers.values()),
+                sum(s.slo_violations for s in self._servers.values()),
+            )
             finished, missed = ended[0] - self._ended[0], ended[1] - self._ended[1]
             self._ended = ended
-            self.replicas.append(len(seeing.pods))
+            self.replicas.append(len(observation.pods))
             self.over.append(missed > 0.05 * finished)
-        return self.scaler(seeing)
+        return self.scaler(observation)
 
     def text(self) -> Iterator[str]:
         """OpenMetrics, as `promtool tsdb create-blocks-from` reads it."""

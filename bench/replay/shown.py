@@ -14,9 +14,9 @@ from math import ceil
 from pathlib import Path
 
 from bench.replay.fleet import Given, Recorder, policy_text, prometheus_of
-from bench.scaling.kinds import KINDS
-from bench.scaling.service import play
-from bench.scaling.traces import read
+from bench.scaling.profiles import PROFILES
+from bench.scaling.service import simulate_scaling
+from bench.scaling.traces import read_trace
 from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.settings import Settings, Url
@@ -30,12 +30,12 @@ GPU_HOUR = 2.5
 def show(path: str) -> int:
     """Simulate, and run the command."""
     fleet = os.environ.get("BENCH_FLEETS", "cache").split(",")[0]
-    kind = KINDS[fleet]
-    trace = read(Path(path), float(os.environ.get("BENCH_HOURS", "48"))).to_mean(LOAD * kind.knee[0])
+    kind = PROFILES[fleet]
+    trace = read_trace(Path(path), float(os.environ.get("BENCH_HOURS", "48"))).scaled_to_mean(LOAD * kind.knee[0])
     most = ceil(max(trace.rate) * trace.scale / kind.knee[0] / ROOM)
     begins = (int(time.time()) - int(trace.seconds)) // MINUTE * MINUTE - MINUTE
     truth = Recorder(kind, Given([most]), begins, SCRAPE_SECONDS)
-    play(trace, kind, truth, first=most, scrape_seconds=SCRAPE_SECONDS)
+    simulate_scaling(trace, kind, truth, initial_replicas=most, scrape_seconds=SCRAPE_SECONDS)
     OUT.mkdir(exist_ok=True)
     policies, history = OUT / "replayed", OUT / "history.jsonl"
     policies.mkdir(exist_ok=True)
@@ -43,5 +43,7 @@ def show(path: str) -> int:
     (policies / "llm.yaml").write_text(policy_text(fleet, 2 * most))
     with prometheus_of(truth.text()) as lab:
         settings = Settings(prometheus_url=Url(lab.url), kubernetes="off")
-        wanted = ReplayOptions(policy_folder=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True)
+        wanted = ReplayOptions(
+            policy_folder=str(policies), since="30d ago", save=str(history), gpu_hour=GPU_HOUR, suggest=True
+        )
         return run_backtests(settings, (), wanted)

@@ -22,8 +22,8 @@ from bench.idle import memory_mb
 from bench.replay.__main__ import LOAD, MOST, RAN, SCRAPE_SECONDS
 from bench.replay.fleet import Given, Recorder, days, policy_text, prometheus_of
 from bench.report import Report
-from bench.scaling.kinds import KINDS
-from bench.scaling.service import play
+from bench.scaling.profiles import PROFILES
+from bench.scaling.service import simulate_scaling
 from lab.prometheus import PrometheusServer
 from lab.slow import tree
 from trimtab_controller.model.metric_history import MINUTE
@@ -36,9 +36,11 @@ MOST_MB, QUERY_SECONDS = 300.0, 2.0
 
 def history() -> Iterator[str]:
     """Each time that the hours begin again, the counters do too, as after a restart."""
-    kind, trace = KINDS[FLEET], days(1, HOURS, 1)
+    kind, trace = PROFILES[FLEET], days(1, HOURS, 1)
     truth = Recorder(kind, Given([RAN]), (int(time.time()) - SECONDS) // MINUTE * MINUTE, SCRAPE_SECONDS)
-    play(trace.to_mean(LOAD * kind.knee[0]), kind, truth, first=RAN, scrape_seconds=SCRAPE_SECONDS)
+    simulate_scaling(
+        trace.scaled_to_mean(LOAD * kind.knee[0]), kind, truth, initial_replicas=RAN, scrape_seconds=SCRAPE_SECONDS
+    )
     samples = [line.rsplit(" ", 1) for lines in truth.lines.values() for line in lines]
     for later in range(0, SECONDS, 3600 * HOURS):
         yield from (f"{sample} {float(at) + later:.3f}" for sample, at in samples)

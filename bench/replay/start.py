@@ -15,9 +15,9 @@ from statistics import fmean
 
 from bench.replay.fleet import Given, Recorder, policy, read_back
 from bench.report import Report
-from bench.scaling.kinds import KINDS
+from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Trimtab
-from bench.scaling.service import SYNC_SECONDS, play
+from bench.scaling.service import SYNC_SECONDS, simulate_scaling
 from bench.scaling.traces import Trace
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.warm_start.seed import seed_state
@@ -36,26 +36,32 @@ def again(trace: Trace, hours: int) -> Trace:
 
 def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
     """One fleet."""
-    kind, hours = KINDS[fleet], int(os.environ["BENCH_PAST"])
+    kind, hours = PROFILES[fleet], int(os.environ["BENCH_PAST"])
     begins = (int(time.time()) - 3600 * hours) // MINUTE * MINUTE - MINUTE
     truth = Recorder(kind, Given([RAN]), begins, scrape)
-    play(again(trace, hours).to_mean(LOAD * kind.knee[0]), kind, truth, first=RAN, scrape_seconds=scrape)
+    simulate_scaling(
+        again(trace, hours).scaled_to_mean(LOAD * kind.knee[0]),
+        kind,
+        truth,
+        initial_replicas=RAN,
+        scrape_seconds=scrape,
+    )
     given = policy(fleet, MOST)
     state = seed_state(given, read_back(given, truth, begins + 3600 * hours))
     report.check(f"{fleet}: the past tells what to begin with", state is not None, "yes", ok=state is not None)
-    each, shape = round(3600.0 / SYNC_SECONDS), again(trace, HOURS).to_mean(LOAD * kind.knee[0])
+    each, shape = round(3600.0 / SYNC_SECONDS), again(trace, HOURS).scaled_to_mean(LOAD * kind.knee[0])
     for name, begin in (("as new", None), ("with its past", state)):
         found = []
         for seed in range(2, 2 + int(os.environ.get("BENCH_SEEDS", "6"))):  # the past had seed 1
             scaler = Trimtab(kind, scrape)
             if begin is not None:
-                scaler.begin(begin, begins + 3600.0 * hours)
-            found.append(play(shape, kind, scaler, first=RAN, seed=seed, scrape_seconds=scrape))
+                scaler.warm_start(begin, begins + 3600.0 * hours)
+            found.append(simulate_scaling(shape, kind, scaler, initial_replicas=RAN, seed=seed, scrape_seconds=scrape))
         first = fmean(fmean(one.replicas[:each]) for one in found)
         usual = fmean(fmean(one.replicas[each:]) for one in found)
         report.row(
             fleet=fleet, trace=trace.name, begins=name, first_hour=round(first, 2), others=round(usual, 2),
-            over_slo_percent=round(100.0 * fmean(one.share for one in found), 1),
+            over_slo_percent=round(100.0 * fmean(one.violation_ratio for one in found), 1),
         )  # fmt: skip
         if begin is not None:
             words = f"{fleet}: replicas of the first hour / of the others"

@@ -2,49 +2,52 @@
 
 from __future__ import annotations
 
-from bench.routing.run import UNEQUAL, Setting
+from bench.routing.simulation import UNEQUAL, Scenario
 
 EQUAL = (1.0,) * 10
 LOADS = (0.6, 0.75, 0.9)
 SINKHOLE_AT = 200.0
 
-UNEQUAL_FLEET = {f"unequal, load {load:g}": Setting(load=load) for load in LOADS}
+UNEQUAL_FLEET = {f"unequal, load {load:g}": Scenario(load=load) for load in LOADS}
 MANY_CLIENTS = {
-    f"200 clients, load {load:g}": Setting(load=load, clients=200, seconds=260.0, warm=80.0) for load in LOADS
+    f"200 clients, load {load:g}": Scenario(load=load, clients=200, seconds=260.0, warmup_seconds=80.0)
+    for load in LOADS
 }
-OLD_DATA = {f"scrape 15 s, load {load:g}": Setting(load=load, scrape=15.0) for load in LOADS}
-QUICK = {
-    f"requests of 0.1 s, load {load:g}": Setting(
-        speeds=tuple(5.0 * s for s in UNEQUAL), load=load, seconds=260.0, warm=80.0
+SLOW_SCRAPES = {f"scrape 15 s, load {load:g}": Scenario(load=load, scrape=15.0) for load in LOADS}
+SHORT_REQUESTS = {
+    f"requests of 0.1 s, load {load:g}": Scenario(
+        speeds=tuple(5.0 * s for s in UNEQUAL), load=load, seconds=260.0, warmup_seconds=80.0
     )
     for load in LOADS
 }
 EQUAL_FLEET = {
-    f"equal, load {load:g}": Setting(speeds=EQUAL, antagonists=False, load=load, seconds=300.0) for load in LOADS
+    f"equal, load {load:g}": Scenario(speeds=EQUAL, antagonists=False, load=load, seconds=300.0) for load in LOADS
 }
 
-OTHERS = {
-    "one client": Setting(clients=1),
-    "scrape 30 s": Setting(scrape=30.0),
-    "2 instances": Setting(speeds=(1.0, 0.5), clients=5),
-    "200 instances": Setting(speeds=UNEQUAL * 20, seconds=60.0, warm=30.0),
-    "batching servers": Setting(batch=True),
-    "CPU over two windows": Setting(slow_cpu=True),
-    "equal, CPU over two windows": Setting(speeds=EQUAL, antagonists=False, slow_cpu=True),
-    "equal, scrape 15 s, CPU over two windows": Setting(speeds=EQUAL, antagonists=False, slow_cpu=True, scrape=15.0),
-    "heavy-tailed work": Setting(heavy=True, load=0.6),
-    "cold start of all": Setting(warm=0.0, seconds=120.0),
-    "slow in the middle": Setting(
+OTHER_SCENARIOS = {
+    "one client": Scenario(clients=1),
+    "scrape 30 s": Scenario(scrape=30.0),
+    "2 instances": Scenario(speeds=(1.0, 0.5), clients=5),
+    "200 instances": Scenario(speeds=UNEQUAL * 20, seconds=60.0, warmup_seconds=30.0),
+    "batching servers": Scenario(batching=True),
+    "CPU over two windows": Scenario(long_cpu_window=True),
+    "equal, CPU over two windows": Scenario(speeds=EQUAL, antagonists=False, long_cpu_window=True),
+    "equal, scrape 15 s, CPU over two windows": Scenario(
+        speeds=EQUAL, antagonists=False, long_cpu_window=True, scrape=15.0
+    ),
+    "heavy-tailed work": Scenario(heavy_tailed=True, load=0.6),
+    "cold start of all": Scenario(warmup_seconds=0.0, seconds=120.0),
+    "slow in the middle": Scenario(
         speeds=EQUAL, antagonists=False, load=0.7, events=((200.0, "slow", 5), (400.0, "usual", 5))
     ),
-    "fails fast": Setting(
+    "fails fast": Scenario(
         speeds=EQUAL, antagonists=False, load=0.6, events=((SINKHOLE_AT, "fail", 5), (400.0, "usual", 5))
     ),
-    "no scrape for 60 s": Setting(events=((240.0, "dark", 0), (300.0, "light", 0))),
-    "no Redis for 60 s": Setting(events=((240.0, "redis down", 0), (300.0, "redis up", 0))),
-    "10 -> 20 -> 10": Setting(
+    "no scrape for 60 s": Scenario(events=((240.0, "dark", 0), (300.0, "light", 0))),
+    "no Redis for 60 s": Scenario(events=((240.0, "redis down", 0), (300.0, "redis up", 0))),
+    "10 -> 20 -> 10": Scenario(
         speeds=UNEQUAL * 2,
-        idle=10,
+        standby_servers=10,
         load=0.7,
         seconds=500.0,
         events=(
@@ -57,17 +60,17 @@ OTHERS = {
 }
 
 
-def _scale_out(before: int, after: int, rate: float, grown: float) -> Setting:
+def _scale_out(before: int, after: int, rate: float, grown: float) -> Scenario:
     """Equal pods of 40 requests/s, read as the default policy does; measured from the step on."""
     quick = 5.0
-    return Setting(
+    return Scenario(
         speeds=(quick,) * after,
         antagonists=False,
-        idle=after - before,
+        standby_servers=after - before,
         load=rate / (before * 40.0),
         scrape=15.0,
         seconds=600.0,
-        warm=300.0,
+        warmup_seconds=300.0,
         surge=(300.0, grown / rate),
         routing=(("slowAbove", "500ms"),),
     )

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
+from bench.routing.event_loop import EventLoop
 from bench.routing.servers import Server
-from bench.routing.world import World
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class InstanceSignals:
     """One instance's signals now; None where there is no data. Rates are over the window."""
 
     age: float
@@ -28,7 +28,7 @@ class Scraper:
 
     def __init__(
         self,
-        world: World,
+        loop: EventLoop,
         servers: Sequence[Server],
         period: float,
         window: float,
@@ -36,24 +36,31 @@ class Scraper:
         *,
         utilisation_window: float = 0.0,
     ) -> None:
-        self._world = world
+        self._loop = loop
         self._window = window
-        self._longest = max(window, utilisation_window)
+        self._retention_seconds = max(window, utilisation_window)
         self.blackout = False
-        self._kept: list[deque[tuple[float, int, int, float, float, int]]] = [deque() for _ in servers]
+        self._samples: list[deque[tuple[float, int, int, float, float, int]]] = [deque() for _ in servers]
         for server in servers:
-            world.every(rng.uniform(0.0, period), period, lambda server=server: self._scrape(server))  # type: ignore[misc]
+            loop.call_every(rng.uniform(0.0, period), period, lambda server=server: self._scrape(server))  # type: ignore[misc]
 
     def _scrape(self, server: Server) -> None:
         if self.blackout or not server.active:
             return
-        sample = (self._world.now, server.done, server.failed, server.seconds, server.busy_seconds(), server.inside)
-        self._kept[server.index].append(sample)
+        sample = (
+            self._loop.now,
+            server.completed,
+            server.failed,
+            server.seconds,
+            server.busy_seconds(),
+            server.in_flight,
+        )
+        self._samples[server.index].append(sample)
 
-    def row(self, index: int) -> Row | None:
+    def query(self, index: int) -> InstanceSignals | None:
         """The signals of one server; None when nothing was scraped inside the window."""
-        kept, now = self._kept[index], self._world.now
-        while kept and kept[0][0] < now - self._longest:
+        kept, now = self._samples[index], self._loop.now
+        while kept and kept[0][0] < now - self._retention_seconds:
             kept.popleft()
         if not kept or kept[-1][0] < now - self._window:
             return None
@@ -62,9 +69,9 @@ class Scraper:
         first_at, first_done, first_failed, first_seconds, _, _ = next(s for s in kept if s[0] >= now - self._window)
         span = at - first_at
         if span <= 0.0:
-            return Row(now - at, None, None, None, None, inside)
+            return InstanceSignals(now - at, None, None, None, None, inside)
         count = done - first_done
-        return Row(
+        return InstanceSignals(
             age=now - at,
             rate=count / span,
             utilisation=(busy - first_busy) / (at - longest_at),

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from statistics import median
 
-from bench.routing.world import World
+from bench.routing.event_loop import EventLoop
 
 MEAN_SECONDS = 0.5
 """Mean service time of a request alone on a server of speed 1."""
@@ -21,7 +21,7 @@ MEMORY_RECENT = 8
 class Job:
     """One request. `work` is in seconds on a server of speed 1; `token` is whatever the chooser wants back."""
 
-    __slots__ = ("arrived", "client", "inside_then", "server", "token", "work")
+    __slots__ = ("arrived", "client", "in_flight_on_arrival", "server", "token", "work")
 
     def __init__(self, arrived: float, work: float, client: int) -> None:
         self.arrived = arrived
@@ -29,7 +29,7 @@ class Job:
         self.client = client
         self.token: object = None
         self.server = -1
-        self.inside_then = 0
+        self.in_flight_on_arrival = 0
 
 
 class Server:
@@ -37,17 +37,17 @@ class Server:
 
     kind = "slots"
 
-    def __init__(self, world: World, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
-        self.world = world
+    def __init__(self, loop: EventLoop, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
+        self.loop = loop
         self.index = index
         self.name = f"s{index}"
         self.speed = speed
-        self.factor = 1.0
+        self.speed_factor = 1.0
         self.failing = False
         self.active = True
         self.memory = 0.5
-        self.inside = 0
-        self.done = self.failed = 0
+        self.in_flight = 0
+        self.completed = self.failed = 0
         self.seconds = 0.0
         self._finished = finished
         self._busy_integral = 0.0
@@ -56,16 +56,16 @@ class Server:
 
     def accept(self, job: Job) -> None:
         job.server = self.index
-        job.inside_then = self.inside
-        self.inside += 1
+        job.in_flight_on_arrival = self.in_flight
+        self.in_flight += 1
         if self.failing:
-            self.world.at(self.world.now + FAIL_SECONDS, self._leave, job, False)
+            self.loop.call_at(self.loop.now + FAIL_SECONDS, self._leave, job, False)
         else:
             self._enter(job)
 
-    def change(self, factor: float) -> None:
+    def set_speed_factor(self, factor: float) -> None:
         """Work goes on at `factor` of the speed from now on."""
-        self.factor = factor
+        self.speed_factor = factor
 
     def busy_seconds(self) -> float:
         """∫ utilisation dt so far."""
@@ -80,7 +80,7 @@ class Server:
         """Median of recent response times at about the present number inside: what Prequal's probe answers."""
         if not self._recent:
             return None
-        inside = self.inside
+        inside = self.in_flight
         recent = self._recent.get(inside)
         if recent is None:
             recent = self._recent[min(self._recent, key=lambda known: abs(known - inside))]
@@ -93,19 +93,19 @@ class Server:
         raise NotImplementedError
 
     def _integrate(self) -> None:
-        now = self.world.now
+        now = self.loop.now
         self._busy_integral += self._utilisation() * (now - self._busy_at)
         self._busy_at = now
 
     def _leave(self, job: Job, ok: bool) -> None:
-        self.inside -= 1
-        took = self.world.now - job.arrived
-        self.done += 1
+        self.in_flight -= 1
+        took = self.loop.now - job.arrived
+        self.completed += 1
         self.failed += not ok
         self.seconds += took
-        recent = self._recent.get(job.inside_then)
+        recent = self._recent.get(job.in_flight_on_arrival)
         if recent is None:
-            recent = self._recent[job.inside_then] = deque(maxlen=MEMORY_RECENT)
+            recent = self._recent[job.in_flight_on_arrival] = deque(maxlen=MEMORY_RECENT)
         recent.append(took)
         self._finished(job, ok)
 
@@ -113,8 +113,8 @@ class Server:
 class SlotServer(Server):
     """SLOTS requests at a time, first come, first served. A change of speed counts for those that start after it."""
 
-    def __init__(self, world: World, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
-        super().__init__(world, index, speed, finished)
+    def __init__(self, loop: EventLoop, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
+        super().__init__(loop, index, speed, finished)
         self._busy = 0
         self._queue: deque[Job] = deque()
 
@@ -130,7 +130,7 @@ class SlotServer(Server):
             self._queue.append(job)
 
     def _start(self, job: Job) -> None:
-        self.world.at(self.world.now + job.work / (self.speed * self.factor), self._end, job)
+        self.loop.call_at(self.loop.now + job.work / (self.speed * self.speed_factor), self._end, job)
 
     def _end(self, job: Job) -> None:
         if self._queue:
@@ -143,7 +143,7 @@ class SlotServer(Server):
     def expected_seconds(self) -> float:
         if self.failing:
             return 1e9
-        service = MEAN_SECONDS / (self.speed * self.factor)
+        service = MEAN_SECONDS / (self.speed * self.speed_factor)
         waiting = len(self._queue) + 1 if self._busy >= SLOTS else 0
         return service * (1.0 + waiting / SLOTS)
 
@@ -153,8 +153,8 @@ class BatchServer(Server):
 
     kind = "batch"
 
-    def __init__(self, world: World, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
-        super().__init__(world, index, speed, finished)
+    def __init__(self, loop: EventLoop, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
+        super().__init__(loop, index, speed, finished)
         self._batch: list[tuple[float, int, Job]] = []
         self._queue: deque[Job] = deque()
         self._progress = 0.0
@@ -166,17 +166,17 @@ class BatchServer(Server):
         return len(self._batch) / BATCH
 
     def _rate(self, count: int) -> float:
-        return self.speed * self.factor * min(1.0, SLOTS / count) if count else 0.0
+        return self.speed * self.speed_factor * min(1.0, SLOTS / count) if count else 0.0
 
     def _advance(self) -> None:
         self._integrate()
-        now = self.world.now
+        now = self.loop.now
         self._progress += self._rate(len(self._batch)) * (now - self._progress_at)
         self._progress_at = now
 
-    def change(self, factor: float) -> None:
+    def set_speed_factor(self, factor: float) -> None:
         self._advance()
-        self.factor = factor
+        self.speed_factor = factor
         self._plan()
 
     def _enter(self, job: Job) -> None:
@@ -195,7 +195,7 @@ class BatchServer(Server):
         self._version += 1
         if self._batch:
             left = max(0.0, self._batch[0][0] - self._progress) / self._rate(len(self._batch))
-            self.world.at(self.world.now + left, self._end, self._version)
+            self.loop.call_at(self.loop.now + left, self._end, self._version)
 
     def _end(self, version: int) -> None:
         if version != self._version:
@@ -211,6 +211,6 @@ class BatchServer(Server):
         if self.failing:
             return 1e9
         count = len(self._batch) + 1
-        speed = self.speed * self.factor
+        speed = self.speed * self.speed_factor
         served = MEAN_SECONDS / (speed * min(1.0, SLOTS / min(count, BATCH)))
         return served + len(self._queue) * MEAN_SECONDS / (SLOTS * speed)

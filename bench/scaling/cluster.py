@@ -22,11 +22,11 @@ import yaml
 
 from bench.report import Report
 from bench.scaling import scalers
-from bench.scaling.__main__ import LOAD, MOST_HOURS, PARTS, load
-from bench.scaling.frontier import cheapest
-from bench.scaling.kinds import KINDS
-from bench.scaling.pods import NAMESPACE, Pods, scraped
-from bench.scaling.service import BUSY_CORES, LEAST, MOST, SYNC_SECONDS, play
+from bench.scaling.__main__ import MAX_COST_RATIO, MEAN_LOAD_REPLICAS, TARGET_FRACTIONS, load_trace
+from bench.scaling.frontier import cheapest_within
+from bench.scaling.pods import NAMESPACE, SimulatedPods, serve_metrics
+from bench.scaling.profiles import PROFILES
+from bench.scaling.service import BUSY_CORES, MAX_REPLICAS, MIN_REPLICAS, SYNC_SECONDS, simulate_scaling
 from bench.scaling.traces import Trace
 from bench.zero.world import deployment, start_daemon
 from lab.cluster.control_plane import Cluster
@@ -35,44 +35,49 @@ from lab.process import wait_until
 from lab.prometheus import PrometheusServer
 from lab.redis import RedisServer
 
-WARM_SECONDS, UNTUNED = 60.0, 16
+WARM_SECONDS, UNTUNED_TARGET = 60.0, 16
 OURS, STEERED = "trimtab", "keda-steered"
-LOOKS = 5
+POLLS_PER_SYNC = 5
 """Of KEDA and of Prometheus' discovery, within a sync of the HPA."""
 LOG = Path("out/scaling-cluster.log")
 
 
-def policy(name: str) -> dict[str, Any]:
+def build_policy(name: str) -> dict[str, Any]:
     """As shipped, but for names and bounds."""
-    given: dict[str, Any] = yaml.safe_load((scalers.POLICIES / "vllm.yaml").read_text())
-    spec = given["spec"]
-    given["metadata"]["name"] = spec["instances"]["selector"]["service"] = spec["concurrency"]["queue"] = name
+    document: dict[str, Any] = yaml.safe_load((scalers.POLICIES / "vllm.yaml").read_text())
+    spec = document["spec"]
+    document["metadata"]["name"] = spec["instances"]["selector"]["service"] = spec["concurrency"]["queue"] = name
     spec["mode"] = "enforce"
-    spec["scaling"] |= {"scaleTargetRef": {"name": name}, "minReplicas": LEAST, "maxReplicas": MOST}
+    spec["scaling"] |= {"scaleTargetRef": {"name": name}, "minReplicas": MIN_REPLICAS, "maxReplicas": MAX_REPLICAS}
     if name == STEERED:
-        scalers.Steered.change(spec["scaling"])
-    return given
+        scalers.TrimtabOverKeda.customize_policy(spec["scaling"])
+    return document
 
 
-def scaled_object(name: str, target: int, prometheus: str) -> dict[str, Any]:
+def build_scaled_object(name: str, target: int, prometheus: str) -> dict[str, Any]:
     query = f'sum(vllm:num_requests_running{{service="{name}"}})'
     trigger = {
         "type": "prometheus",
         "metadata": {"serverAddress": prometheus, "query": query, "threshold": str(target)},
     }
-    spec = {"scaleTargetRef": {"name": name}, "minReplicaCount": LEAST, "maxReplicaCount": MOST, "triggers": [trigger]}
+    spec = {
+        "scaleTargetRef": {"name": name},
+        "minReplicaCount": MIN_REPLICAS,
+        "maxReplicaCount": MAX_REPLICAS,
+        "triggers": [trigger],
+    }
     return {"apiVersion": VERSION, "kind": "ScaledObject", "metadata": {"name": name}, "spec": spec}
 
 
-def run(pods: Pods, trace: Trace, targets: dict[str, int], first: int) -> None:
+def run(pods: SimulatedPods, trace: Trace, targets: dict[str, int], first: int) -> None:
     """Until the trace ends. All that scale begin with its first request."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
-        address = stack.enter_context(scraped(pods))
+        address = stack.enter_context(serve_metrics(pods))
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         prometheus = stack.enter_context(PrometheusServer.start(folder / "prometheus", scrape_interval="15s"))
-        as_usual: dict[str, Any] = {"hpa_sync_seconds": SYNC_SECONDS, "hpa_downscale_stabilization_seconds": 300.0}
-        cluster = stack.enter_context(Cluster.start(folder / "cluster", hooks=pods.hooks(), **as_usual))
+        hpa_defaults: dict[str, Any] = {"hpa_sync_seconds": SYNC_SECONDS, "hpa_downscale_stabilization_seconds": 300.0}
+        cluster = stack.enter_context(Cluster.start(folder / "cluster", hooks=pods.hooks(), **hpa_defaults))
         cluster.kubelet.period_seconds = 2.0  # it lists all pods each time
         api, keda = cluster.api(), Keda(cluster)
         api.post("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
@@ -81,52 +86,55 @@ def run(pods: Pods, trace: Trace, targets: dict[str, int], first: int) -> None:
             api.post(f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments", deployment(name, first))
         wait_until(lambda: len(pods.targets(address)) == first * len(pods.outcomes), 600.0, "the first pods")
         for name, target in targets.items():
-            text = json.dumps(scaled_object(name, target, prometheus.url))
+            text = json.dumps(build_scaled_object(name, target, prometheus.url))
             cluster.kubectl("apply", f"--namespace={NAMESPACE}", "--filename=-", stdin=text)
         (folder / "policies").mkdir()
         for name in (OURS, STEERED):
-            (folder / f"policies/{name}.yaml").write_text(json.dumps(policy(name)))
+            (folder / f"policies/{name}.yaml").write_text(json.dumps(build_policy(name)))
         LOG.parent.mkdir(exist_ok=True)
         LOG.unlink(missing_ok=True)
         stack.enter_context(start_daemon(folder / "policies", prometheus.url, redis.url, cluster, LOG))
-        pods.begin(trace)
+        pods.start_traffic(trace)
         began = time.monotonic()
-        for look in range(1, LOOKS * int(trace.seconds / SYNC_SECONDS) + 1):
+        for poll in range(1, POLLS_PER_SYNC * int(trace.seconds / SYNC_SECONDS) + 1):
             keda.reconcile()
             prometheus.set_targets(pods.targets(address))
-            time.sleep(max(0.0, began + look * SYNC_SECONDS / LOOKS - time.monotonic()))
-            if look % LOOKS == 0:
-                pods.count(SYNC_SECONDS)
-            if look % (4 * LOOKS) == 0:
+            time.sleep(max(0.0, began + poll * SYNC_SECONDS / POLLS_PER_SYNC - time.monotonic()))
+            if poll % POLLS_PER_SYNC == 0:
+                pods.record_replicas(SYNC_SECONDS)
+            if poll % (4 * POLLS_PER_SYNC) == 0:
                 print(*(f"{name} {o.replicas[-1]}" for name, o in pods.outcomes.items()), sep=", ", flush=True)
-        pods.end()
+        pods.count_violations()
 
 
 def main() -> int:
     name, hours = os.environ.get("TRACE", "synthetic:waves"), float(os.environ.get("BENCH_MINUTES", "60")) / 60.0
-    kind, trace = KINDS[os.environ.get("BENCH_FLEETS", "cache")], load(name, hours)
+    profile, trace = PROFILES[os.environ.get("BENCH_FLEETS", "cache")], load_trace(name, hours)
     if trace is None:
         print(f"no trace: {name}", file=sys.stderr)
         return 2
-    trace = trace.cut(hours).to_mean(LOAD * kind.knee[0])
-    first = max(1, round(trace(0.0) / kind.knee[0] / 0.7))
-    tuned = {f"keda-{target}": target for target in (round(part * kind.knee[1]) for part in PARTS[2:])}
-    pods, report = Pods(kind, (OURS, STEERED, *tuned), WARM_SECONDS), Report(f"{trace.name} on a real control plane")
-    run(pods, trace, {STEERED: UNTUNED, **tuned}, first)
-    models = {OURS: scalers.Trimtab(kind), STEERED: scalers.Steered(kind, SYNC_SECONDS, UNTUNED)}
+    trace = trace.truncated(hours).scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee[0])
+    first = max(1, round(trace(0.0) / profile.knee[0] / 0.7))
+    tuned = {f"keda-{target}": target for target in (round(part * profile.knee[1]) for part in TARGET_FRACTIONS[2:])}
+    pods, report = (
+        SimulatedPods(profile, (OURS, STEERED, *tuned), WARM_SECONDS),
+        Report(f"{trace.name} on a real control plane"),
+    )
+    run(pods, trace, {STEERED: UNTUNED_TARGET, **tuned}, first)
+    models = {OURS: scalers.Trimtab(profile), STEERED: scalers.TrimtabOverKeda(profile, SYNC_SECONDS, UNTUNED_TARGET)}
     for name, real in pods.outcomes.items():
         scaler = models.get(name) or scalers.Keda("running", tuned[name])
-        model = play(trace, kind, scaler, first=first, warm_seconds=WARM_SECONDS)
+        model = simulate_scaling(trace, profile, scaler, initial_replicas=first, warm_seconds=WARM_SECONDS)
         report.row(
-            scaler=name, hours=real.hours, over_slo_percent=100.0 * real.share, over_need=real.over_need(trace, kind),
-            simulated_hours=model.hours, simulated_percent=100.0 * model.share,
+            scaler=name, hours=real.hours, over_slo_percent=100.0 * real.violation_ratio, over_need=real.overshoot(trace, profile),
+            simulated_hours=model.hours, simulated_percent=100.0 * model.violation_ratio,
         )  # fmt: skip
     for name in models:
         ours = pods.outcomes[name]
-        best = cheapest({other: pods.outcomes[other] for other in tuned}, ours.share)
+        best = cheapest_within({other: pods.outcomes[other] for other in tuned}, ours.violation_ratio)
         ratio = None if best is None else ours.hours / pods.outcomes[best].hours
-        words = f"replica-hours of {name} / of the best target that misses no more"
-        report.check(words, ratio, f"<= {MOST_HOURS}", ratio is None or ratio <= MOST_HOURS)
+        label = f"replica-hours of {name} / of the best target that misses no more"
+        report.check(label, ratio, f"<= {MAX_COST_RATIO}", ratio is None or ratio <= MAX_COST_RATIO)
     return report.finish()
 
 

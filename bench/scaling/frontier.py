@@ -7,8 +7,10 @@ from collections.abc import Mapping
 from bench.scaling.service import Outcome
 
 
-def cheapest(found: Mapping[str, Outcome], share: float) -> str | None:
+def cheapest_within(outcomes: Mapping[str, Outcome], max_violation_ratio: float) -> str | None:
     """The name of it; None when each one misses more."""
     return min(
-        (name for name, o in found.items() if o.share <= share), key=lambda name: found[name].hours, default=None
+        (name for name, outcome in outcomes.items() if outcome.violation_ratio <= max_violation_ratio),
+        key=lambda name: outcomes[name].hours,
+        default=None,
     )

@@ -5,39 +5,41 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from bench.scaling.server import ITL_BUCKETS, TTFT_BUCKETS, Kind, Scrape
-from bench.scaling.service import Replica, Seeing
+from bench.scaling.service import Observation, Replica
+from lab.sim.server import ITL_BUCKETS, TTFT_BUCKETS, ServerMetrics, ServerProfile
 from trimtab_controller.model.sample import DEMAND_SIGNALS, Absent, Sample, Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.policy.signals import Signals
 
 LOOKBACK_SECONDS = 300.0
 """So long the last scrape of a series answers for now."""
-CPU_SECONDS = 120.0
+CPU_WINDOW_SECONDS = 120.0
 """What `presets/kubernetes.yaml` asks for."""
 NO_SERIES, IDLE = Absent("no series answered"), Absent("idle: no requests in the window")
 
 
-def newest(pods: Iterable[Replica], at: float) -> list[Scrape]:
+def latest_scrapes(pods: Iterable[Replica], at: float) -> list[ServerMetrics]:
     """The last scrape of each, as an instant vector has them."""
     return [pod.scrapes[-1] for pod in pods if pod.scrapes and pod.scrapes[-1].at > at - LOOKBACK_SECONDS]
 
 
-def spread(scrapes: Sequence[Scrape], at: float, window: float) -> float:
+def rate_extrapolation_factor(scrapes: Sequence[ServerMetrics], at: float, window: float) -> float:
     """What an increase between the first and the last scrape in a window becomes as a `rate()`: per second of the window, reaching a little past them."""
     first, last = scrapes[0].at, scrapes[-1].at
-    between = (last - first) / (len(scrapes) - 1)
-    most = 1.1 * between
+    scrape_interval = (last - first) / (len(scrapes) - 1)
+    max_gap = 1.1 * scrape_interval
     to_start, to_end = first - (at - window), at - last
-    grown = scrapes[-1].finished - scrapes[0].finished
+    increase = scrapes[-1].finished - scrapes[0].finished
     # A counter is not taken to have been below zero.
-    zero = (last - first) * scrapes[0].finished / grown if grown else inf
-    reach = last - first
-    reach += min(to_start if to_start < most else between / 2.0, zero) + (to_end if to_end < most else between / 2.0)
-    return reach / (last - first) / window
+    seconds_to_zero = (last - first) * scrapes[0].finished / increase if increase else inf
+    covered_seconds = last - first
+    covered_seconds += min(to_start if to_start < max_gap else scrape_interval / 2.0, seconds_to_zero) + (
+        to_end if to_end < max_gap else scrape_interval / 2.0
+    )
+    return covered_seconds / (last - first) / window
 
 
-def quantile(share: float, bounds: Sequence[float], before: Sequence[float], after: Sequence[float]) -> float:
+def histogram_quantile(share: float, bounds: Sequence[float], before: Sequence[float], after: Sequence[float]) -> float:
     """`histogram_quantile` over the increase of each bucket."""
     counts = [b - a for a, b in zip(before, after, strict=True)]
     rank, seen = share * sum(counts), 0.0
@@ -49,45 +51,56 @@ def quantile(share: float, bounds: Sequence[float], before: Sequence[float], aft
     return bounds[-1]
 
 
-OF_ALL = (Signal.RATE, Signal.LATENCY, Signal.IN_FLIGHT, Signal.ERRORS)
-OF_LLM = (*OF_ALL, Signal.TTFT, Signal.ITL, Signal.QUEUE, *DEMAND_SIGNALS)
-OF_ANSWERS = (*OF_ALL, Signal.LATENCY_QUANTILE, Signal.QUEUE, Signal.ARRIVED)
-OF_WEB = (*OF_ALL, Signal.LATENCY_QUANTILE, Signal.CPU, Signal.ARRIVED)
+COMMON_SIGNALS = (Signal.RATE, Signal.LATENCY, Signal.IN_FLIGHT, Signal.ERRORS)
+LLM_SIGNALS = (*COMMON_SIGNALS, Signal.TTFT, Signal.ITL, Signal.QUEUE, *DEMAND_SIGNALS)
+END_TO_END_SIGNALS = (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.QUEUE, Signal.ARRIVED)
+WEB_SIGNALS = (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.CPU, Signal.ARRIVED)
 
 
-def signals(pod: Replica, at: float, asked: Signals, kind: Kind) -> dict[Signal, Sample]:
+def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfile) -> dict[Signal, Sample]:
     """The samples of one instance."""
-    window = asked.window
-    defined = OF_WEB if kind.cores else OF_ANSWERS if kind.ttft == inf else OF_LLM
-    if not newest([pod], at):
+    window = config.window
+    defined = (
+        WEB_SIGNALS if profile.cpu_cores else END_TO_END_SIGNALS if profile.ttft_slo_seconds == inf else LLM_SIGNALS
+    )
+    if not latest_scrapes([pod], at):
         return dict.fromkeys(defined, NO_SERIES)
     last = pod.scrapes[-1]
-    inside = last.running + last.waiting
-    found: dict[Signal, float | None] = {
+    in_flight = last.running + last.waiting
+    values: dict[Signal, float | None] = {
         Signal.QUEUE: last.waiting,
-        Signal.IN_FLIGHT: inside,
-        Signal.ARRIVED: last.finished + last.refused + (0 if kind.cores else inside),
+        Signal.IN_FLIGHT: in_flight,
+        Signal.ARRIVED: last.finished + last.rejected + (0 if profile.cpu_cores else in_flight),
     }
     recent = [scrape for scrape in pod.scrapes if at - window < scrape.at <= at]
     if len(recent) > 1:
-        first, each = recent[0], spread(recent, at, window)
-        finished, refused = last.finished - first.finished, last.refused - first.refused
-        found[Signal.RATE], found[Signal.ERRORS] = (finished + refused) * each, refused / max(finished + refused, 1)
-        found[Signal.LATENCY] = (last.seconds - first.seconds) / finished if finished else None
+        first, per_second = recent[0], rate_extrapolation_factor(recent, at, window)
+        finished, rejected = last.finished - first.finished, last.rejected - first.rejected
+        values[Signal.RATE], values[Signal.ERRORS] = (
+            (finished + rejected) * per_second,
+            rejected / max(finished + rejected, 1),
+        )
+        values[Signal.LATENCY] = (last.latency_seconds_sum - first.latency_seconds_sum) / finished if finished else None
         if finished:
-            found[Signal.IN_FLIGHT] = (last.seconds - first.seconds) * each
-        times = quantile(0.95, TTFT_BUCKETS, first.times, last.times) if first.times != last.times else None
-        found[Signal.LATENCY_QUANTILE if kind.ttft == inf else Signal.TTFT] = times
-        tokens = last.tokens - first.tokens
-        found[Signal.TOKENS] = tokens * each
-        found[Signal.ITL_MEAN] = (last.token_seconds - first.token_seconds) / tokens if tokens else None
-        found[Signal.ITL] = quantile(0.95, ITL_BUCKETS, first.itl, last.itl) if tokens else None
-    recent = [scrape for scrape in pod.scrapes if at - CPU_SECONDS < scrape.at <= at]
-    if kind.cores and at - pod.ready_at >= CPU_SECONDS and len(recent) > 1:
+            values[Signal.IN_FLIGHT] = (last.latency_seconds_sum - first.latency_seconds_sum) * per_second
+        latency_p95 = (
+            histogram_quantile(0.95, TTFT_BUCKETS, first.latency_buckets, last.latency_buckets)
+            if first.latency_buckets != last.latency_buckets
+            else None
+        )
+        values[Signal.LATENCY_QUANTILE if profile.ttft_slo_seconds == inf else Signal.TTFT] = latency_p95
+        tokens = last.generated_tokens - first.generated_tokens
+        values[Signal.TOKENS] = tokens * per_second
+        values[Signal.ITL_MEAN] = (last.itl_seconds_sum - first.itl_seconds_sum) / tokens if tokens else None
+        values[Signal.ITL] = (
+            histogram_quantile(0.95, ITL_BUCKETS, first.itl_buckets, last.itl_buckets) if tokens else None
+        )
+    recent = [scrape for scrape in pod.scrapes if at - CPU_WINDOW_SECONDS < scrape.at <= at]
+    if profile.cpu_cores and at - pod.ready_at >= CPU_WINDOW_SECONDS and len(recent) > 1:
         first = recent[0]
-        found[Signal.CPU] = (last.cpu_seconds - first.cpu_seconds) / (last.at - first.at) / kind.cores
+        values[Signal.CPU] = (last.cpu_seconds - first.cpu_seconds) / (last.at - first.at) / profile.cpu_cores
     return {
-        signal: NO_SERIES if signal not in found else _sample(found[signal], at - last.at, asked.freshFor)
+        signal: NO_SERIES if signal not in values else _sample(values[signal], at - last.at, config.freshFor)
         for signal in defined
     }
 
@@ -96,18 +109,18 @@ def _sample(value: float | None, age: float, fresh_seconds: float) -> Sample:
     return IDLE if value is None else classify_sample(value, age, fresh_for_seconds=fresh_seconds)
 
 
-def instances(seeing: Seeing, asked: Signals, kind: Kind) -> tuple[Instance, ...]:
+def observe_instances(observation: Observation, config: Signals, profile: ServerProfile) -> tuple[Instance, ...]:
     """The fleet as Kubernetes and Prometheus show it."""
-    at = seeing.at
+    at = observation.at
     return tuple(
         Instance(
             pod.name,
             f"http://{pod.name}",
-            signals(pod, at, asked, kind) if pod.ready_at <= at else {},
+            query_signals(pod, at, config, profile) if pod.ready_at <= at else {},
             ready=pod.ready_at <= at,
             uid=pod.name,
             created_at=pod.created_at,
             ready_at=pod.ready_at if pod.ready_at <= at else None,
         )
-        for pod in seeing.pods
+        for pod in observation.pods
     )

@@ -13,8 +13,8 @@ from unittest.mock import patch
 
 from bench.report import Report
 from bench.scaling import prometheus, synthetic
-from bench.scaling.__main__ import LOAD, OURS, outcome
-from bench.scaling.kinds import KINDS
+from bench.scaling.__main__ import MEAN_LOAD_REPLICAS, OURS, run_scaler
+from bench.scaling.profiles import PROFILES
 from trimtab_controller.decide.replicas import demand, forecast, learning, replica_capacity
 from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
 from trimtab_controller.model.replicas_state import CapacityState
@@ -24,14 +24,14 @@ from trimtab_controller.policy.base import Slo
 SEEDS = (1, 2, 3)
 
 
-class Rule(NamedTuple):
-    """With the values `off` in its module, it does nothing. `first`: replicas at the start, where not as many as are needed; `during`: as BENCH_DURING."""
+class Ablation(NamedTuple):
+    """With the values `overrides` in its module, it does nothing. `first`: replicas at the start, where not as many as are needed; `during`: as BENCH_DURING."""
 
     name: str
     trace: str
     fleet: str
     module: object
-    off: Mapping[str, Any]
+    overrides: Mapping[str, Any]
     first: int | None = None
     during: str | None = None
 
@@ -41,16 +41,16 @@ class Figures(NamedTuple):
 
     hours: float
     percent: float
-    unused: float
-    over_need: float
+    wasted_starts: float
+    overshoot: float
 
     def __str__(self) -> str:
-        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.unused:.0f}, {self.over_need:.1f} x"
+        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.wasted_starts:.0f}, {self.overshoot:.1f} x"
 
     def clearly_worse_than(self, other: Figures) -> bool:
         """By a twentieth of the hours, by one request in a hundred, by three replicas, or by half of those that are needed."""
-        costs = self.hours >= 1.05 * other.hours or self.over_need >= other.over_need + 0.5
-        return costs or self.percent >= other.percent + 1.0 or self.unused >= other.unused + 3
+        costs = self.hours >= 1.05 * other.hours or self.overshoot >= other.overshoot + 0.5
+        return costs or self.percent >= other.percent + 1.0 or self.wasted_starts >= other.wasted_starts + 3
 
 
 def _without_ceiling(*args: Any, **options: Any) -> CapacityState | None:
@@ -58,46 +58,48 @@ def _without_ceiling(*args: Any, **options: Any) -> CapacityState | None:
     return state and replace(state, throughput_ceiling=None)
 
 
-RULES = (
-    Rule(
+ABLATIONS = (
+    Ablation(
         "arrivals are counted, not a rate",
         "event",
         "cache",
         prometheus,
-        {"OF_LLM": {*prometheus.OF_LLM} - {Signal.ARRIVED}},
+        {"LLM_SIGNALS": {*prometheus.LLM_SIGNALS} - {Signal.ARRIVED}},
     ),
-    Rule("half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
-    Rule("a rise is above the last three minutes", "hump", "computing", forecast, {"TREND_BASELINE_SECONDS": 0.0}),
-    Rule("what usually comes on top", "waves", "web", forecast, {"TYPICAL_RISE_QUANTILE": 0.0}),
-    Rule("but not while the load stands still", "event:2", "computing", forecast, {"RECENT_RANGE_SECONDS": inf}),
-    Rule("what waits in the servers", "noise", "slots", demand, {"_waiting_in_servers": lambda *_: 0.0}, first=4),
-    Rule("at most a fifth above what arrives", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
-    Rule(
+    Ablation("half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
+    Ablation("a rise is above the last three minutes", "hump", "computing", forecast, {"TREND_BASELINE_SECONDS": 0.0}),
+    Ablation("what usually comes on top", "waves", "web", forecast, {"TYPICAL_RISE_QUANTILE": 0.0}),
+    Ablation("but not while the load stands still", "event:2", "computing", forecast, {"RECENT_RANGE_SECONDS": inf}),
+    Ablation("what waits in the servers", "noise", "slots", demand, {"_waiting_in_servers": lambda *_: 0.0}, first=4),
+    Ablation("at most a fifth above what arrives", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
+    Ablation(
         "what was needed is kept for five minutes",
         "waves",
         "cache",
         demand,
         {"sliding_window_max": lambda _, now, at, __: ((at, now),)},
     ),
-    Rule("less than a tenth is not taken away", "hump", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}),
-    Rule("the line of token times", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
-    Rule("it is followed a little at a time", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
-    Rule(
+    Ablation("less than a tenth is not taken away", "hump", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}),
+    Ablation("the line of token times", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
+    Ablation("it is followed a little at a time", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
+    Ablation(
         "70 % full, where a server says how full it is", "event", "web", replica_capacity, {"UTILISATION_TARGET": 0.0}
     ),
-    Rule(
+    Ablation(
         "while the SLO has room, more is tried",
         "waves",
         "room",
         replica_capacity,
         {"MIN_PROBE_FACTOR": 1.0, "MAX_PROBE_FACTOR": 1.0},
     ),
-    Rule("but not just after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}),
-    Rule("up to 40 % more near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
-    Rule("not past three times the token time", "hump", "computing", replica_capacity, {"MAX_ITL_SLOWDOWN": inf}),
-    Rule("where the SLO broke is remembered", "event", "web", learning, {"learn_capacity": _without_ceiling}),
-    Rule("so is where requests begin to wait", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
-    Rule(
+    Ablation(
+        "but not just after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}
+    ),
+    Ablation("up to 40 % more near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
+    Ablation("not past three times the token time", "hump", "computing", replica_capacity, {"MAX_ITL_SLOWDOWN": inf}),
+    Ablation("where the SLO broke is remembered", "event", "web", learning, {"learn_capacity": _without_ceiling}),
+    Ablation("so is where requests begin to wait", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
+    Ablation(
         "a cliff below the usual work is tried again",
         "noise",
         "cache",
@@ -105,23 +107,31 @@ RULES = (
         {"_lift_ceiling": lambda cliff, *_: cliff},
         during="prompts",
     ),
-    Rule("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
+    Ablation("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
 )
 
 
-def figures(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:
-    made, kind = synthetic.make(synthetic.PREFIX + trace), KINDS[fleet]
-    runs = [outcome(made, fleet, OURS, seed, 15.0, first=first, during=during) for seed in SEEDS]
-    each = [(r.hours, 100.0 * r.share, r.unused, r.over_need(made.to_mean(LOAD * kind.knee[0]), kind)) for r in runs]
-    return Figures(*map(fmean, zip(*each, strict=True)))
+def measure(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:
+    shape, profile = synthetic.make_trace(synthetic.PREFIX + trace), PROFILES[fleet]
+    runs = [run_scaler(shape, fleet, OURS, seed, 15.0, first=first, during=during) for seed in SEEDS]
+    per_run = [
+        (
+            r.hours,
+            100.0 * r.violation_ratio,
+            r.wasted_starts,
+            r.overshoot(shape.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee[0]), profile),
+        )
+        for r in runs
+    ]
+    return Figures(*map(fmean, zip(*per_run, strict=True)))
 
 
 def main() -> int:
-    report, shipped = Report("scaling, rule by rule"), cache(figures)
-    for rule in RULES:
+    report, shipped = Report("scaling, rule by rule"), cache(measure)
+    for rule in ABLATIONS:
         with_it = shipped(rule.trace, rule.fleet, rule.first, rule.during)
-        with patch.multiple(rule.module, **rule.off):
-            without = figures(rule.trace, rule.fleet, rule.first, rule.during)
+        with patch.multiple(rule.module, **rule.overrides):
+            without = measure(rule.trace, rule.fleet, rule.first, rule.during)
         report.row(rule=rule.name, trace=rule.trace, fleet=rule.fleet, with_it=str(with_it), without=str(without))
         report.check(rule.name, str(without), "clearly worse", without.clearly_worse_than(with_it))
     return report.finish()

@@ -9,10 +9,18 @@ from typing import Any
 
 import yaml
 
-from bench.scaling.prometheus import instances, newest
-from bench.scaling.server import Kind
-from bench.scaling.service import BUSY_CORES, LEAST, MOST, SYNC_SECONDS, WARM_SECONDS, Replica, Seeing
+from bench.scaling.prometheus import latest_scrapes, observe_instances
+from bench.scaling.service import (
+    BUSY_CORES,
+    COLD_START_SECONDS,
+    MAX_REPLICAS,
+    MIN_REPLICAS,
+    SYNC_SECONDS,
+    Observation,
+    Replica,
+)
 from bench.scaling.traces import Trace
+from lab.sim.server import ServerProfile
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
@@ -34,58 +42,61 @@ from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 from trimtab_controller.scaler.triggers import REQUESTS
 
 POLICIES = Path(__file__).parents[2] / "policies"
-CPU_SECONDS = 30.0
+CPU_WINDOW_SECONDS = 30.0
 """What the metrics API's CPU covers."""
 REQUESTED_CORES = 8.0
 """By the pod of an LLM server."""
 
 
-def cpu(seeing: Seeing, kind: Kind) -> dict[str, PodMetric]:
+def pod_cpu_metrics(observation: Observation, profile: ServerProfile) -> dict[str, PodMetric]:
     """What the metrics API shows of each pod that serves."""
-    return {pod.name: PodMetric(round(1000.0 * _cores(pod, kind)), seeing.at, CPU_SECONDS) for pod in seeing.ready}
+    return {
+        pod.name: PodMetric(round(1000.0 * _cpu_utilisation(pod, profile)), observation.at, CPU_WINDOW_SECONDS)
+        for pod in observation.ready
+    }
 
 
-def _cores(pod: Replica, kind: Kind) -> float:
+def _cpu_utilisation(pod: Replica, profile: ServerProfile) -> float:
     """Used, as a share of what is requested."""
-    if not kind.cores:
+    if not profile.cpu_cores:
         return BUSY_CORES / REQUESTED_CORES
-    recent = [s for s in pod.scrapes if s.at > pod.scrapes[-1].at - 2.0 * CPU_SECONDS]
+    recent = [s for s in pod.scrapes if s.at > pod.scrapes[-1].at - 2.0 * CPU_WINDOW_SECONDS]
     if len(recent) < 2:
         return 0.0
-    return (recent[-1].cpu_seconds - recent[0].cpu_seconds) / (recent[-1].at - recent[0].at) / kind.cores
+    return (recent[-1].cpu_seconds - recent[0].cpu_seconds) / (recent[-1].at - recent[0].at) / profile.cpu_cores
 
 
 class Hpa:
     """An HPA with a CPU target."""
 
-    def __init__(self, kind: Kind, percent: int) -> None:
-        self._kind, self._percent = kind, percent
+    def __init__(self, profile: ServerProfile, percent: int) -> None:
+        self._profile, self._percent = profile, percent
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        return LEAST, MOST, Utilization(self._percent), cpu(seeing, self._kind)
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        return MIN_REPLICAS, MAX_REPLICAS, Utilization(self._percent), pod_cpu_metrics(observation, self._profile)
 
 
 class Keda:
     """KEDA's Prometheus trigger on requests that run, or that wait: `sum(...)`, shared out by `target`."""
 
-    def __init__(self, what: str, target: float) -> None:
-        self._what, self._target = what, target
+    def __init__(self, gauge: str, target: float) -> None:
+        self._gauge, self._target = gauge, target
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        found = sum(getattr(scrape, self._what) for scrape in newest(seeing.pods, seeing.at))
-        return LEAST, MOST, AverageValue(max(1, round(1000.0 * self._target))), 1000 * found
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        total = sum(getattr(scrape, self._gauge) for scrape in latest_scrapes(observation.pods, observation.at))
+        return MIN_REPLICAS, MAX_REPLICAS, AverageValue(max(1, round(1000.0 * self._target))), 1000 * total
 
 
 class Oracle:
     """Knows what will arrive and what a replica serves, and starts each replica so that it serves in time."""
 
-    def __init__(self, trace: Trace, each: float) -> None:
-        ahead = int((WARM_SECONDS * 1.1 + SYNC_SECONDS) / 5.0) + 1
-        self._rate, self._each, self._ahead = trace, each, ahead
+    def __init__(self, trace: Trace, rps_per_replica: float) -> None:
+        lookahead_steps = int((COLD_START_SECONDS * 1.1 + SYNC_SECONDS) / 5.0) + 1
+        self._rate, self._rps_per_replica, self._lookahead_steps = trace, rps_per_replica, lookahead_steps
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        most = max(self._rate(seeing.at + 5.0 * n) for n in range(self._ahead))
-        count = min(max(ceil(most / self._each), LEAST), MOST)
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        peak_rps = max(self._rate(observation.at + 5.0 * n) for n in range(self._lookahead_steps))
+        count = min(max(ceil(peak_rps / self._rps_per_replica), MIN_REPLICAS), MAX_REPLICAS)
         return count, count, AverageValue(1000), 1000 * count
 
 
@@ -94,26 +105,31 @@ class Trimtab:
 
     scaler = HPA
 
-    def __init__(self, kind: Kind, scrape_seconds: float = 15.0) -> None:
-        given = yaml.safe_load((POLICIES / f"{'fastapi' if kind.cores else 'vllm'}.yaml").read_text())
-        if not kind.cores and kind.ttft == inf:
-            given["spec"] |= {"signals": {"preset": "tgi", "window": "2m"}, "slo": {"latency": f"{kind.latency:g}s"}}
-        scaling = given["spec"]["scaling"]
-        scaling |= {"scaleTargetRef": {"name": "m"}, "minReplicas": LEAST, "maxReplicas": MOST}
-        given["spec"]["mode"] = "enforce"
-        self._hpa = HpaSpec("Deployment", "m", LEAST, MOST, (ResourceTarget("cpu", scaling["cpu"]["target"]),))
-        self.change(scaling)
-        self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(given), scrape_seconds)
-        self._kind, self._memory = kind, PolicyState()
+    def __init__(self, profile: ServerProfile, scrape_seconds: float = 15.0) -> None:
+        document = yaml.safe_load((POLICIES / f"{'fastapi' if profile.cpu_cores else 'vllm'}.yaml").read_text())
+        if not profile.cpu_cores and profile.ttft_slo_seconds == inf:
+            document["spec"] |= {
+                "signals": {"preset": "tgi", "window": "2m"},
+                "slo": {"latency": f"{profile.latency_slo_seconds:g}s"},
+            }
+        scaling = document["spec"]["scaling"]
+        scaling |= {"scaleTargetRef": {"name": "m"}, "minReplicas": MIN_REPLICAS, "maxReplicas": MAX_REPLICAS}
+        document["spec"]["mode"] = "enforce"
+        self._hpa = HpaSpec(
+            "Deployment", "m", MIN_REPLICAS, MAX_REPLICAS, (ResourceTarget("cpu", scaling["cpu"]["target"]),)
+        )
+        self.customize_policy(scaling)
+        self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(document), scrape_seconds)
+        self._profile, self._state = profile, PolicyState()
         self.queue: Reading[QueueView] = NotAsked()
         self.reasons: list[str] = []
         """Why minReplicas moved."""
 
     @staticmethod
-    def change(scaling: dict[str, Any]) -> None:
+    def customize_policy(scaling: dict[str, Any]) -> None:
         """What else the policy says."""
 
-    def begin(self, past: ReplicasState, now: float) -> None:
+    def warm_start(self, past: ReplicasState, now: float) -> None:
         """With what was known at this instant, which is 0 here."""
         assert past.capacity is not None
         assert past.arrivals is not None
@@ -122,41 +138,48 @@ class Trimtab:
             capacity=replace(past.capacity, at=0.0, recent=()),
             arrivals=ArrivalsState(0.0, rate_history=minutes, rates_valid_at=self._policy.spec.signals.window),
         )
-        self._memory = replace(self._memory, replicas=known)
+        self._state = replace(self._state, replicas=known)
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        asked, used = len(seeing.pods), cpu(seeing, self._kind)
-        full = sum(metric.value_milli for metric in used.values()) // (10 * max(len(used), 1))
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        replicas, cpu_metrics = len(observation.pods), pod_cpu_metrics(observation, self._profile)
+        cpu_percent = sum(metric.value_milli for metric in cpu_metrics.values()) // (10 * max(len(cpu_metrics), 1))
         view = HpaView(
-            self._hpa, name="m", current_replicas=asked, desired_replicas=asked, adopted=True, created=self.scaler == HPA, cpu_percent=full, scaler=self.scaler,
+            self._hpa, name="m", current_replicas=replicas, desired_replicas=replicas, adopted=True, created=self.scaler == HPA, cpu_percent=cpu_percent, scaler=self.scaler,
         )  # fmt: skip
-        found = instances(seeing, self._policy.spec.signals, self._kind)
+        instances = observe_instances(observation, self._policy.spec.signals, self._profile)
         service = ServiceSnapshot(
-            self._policy.key, seeing.at, found, hpa=Known(view), scale=Known(ScaleView(asked, asked)), queue=self.queue
+            self._policy.key,
+            observation.at,
+            instances,
+            hpa=Known(view),
+            scale=Known(ScaleView(replicas, replicas)),
+            queue=self.queue,
         )
-        plan, self._memory = decide(self._policy, service, self._memory)
-        self.reasons += [f"{seeing.at:.0f} s: {change}" for change in plan.changes if change.field == "minReplicas"]
+        plan, self._state = decide(self._policy, service, self._state)
+        self.reasons += [
+            f"{observation.at:.0f} s: {change}" for change in plan.changes if change.field == "minReplicas"
+        ]
         if plan.hpa is not None:
             self._hpa = plan.hpa.after
         hpa = self._hpa
-        return hpa.min_replicas, hpa.max_replicas, Utilization(hpa.targets[0].percent), used
+        return hpa.min_replicas, hpa.max_replicas, Utilization(hpa.targets[0].percent), cpu_metrics
 
 
-class Steered(Trimtab):
+class TrimtabOverKeda(Trimtab):
     """KEDA's trigger on running requests, whose target and minimum the same policy moves. It begins untuned."""
 
     scaler = SCALED_OBJECT
 
-    def __init__(self, kind: Kind, scrape_seconds: float, target: int) -> None:
-        super().__init__(kind, scrape_seconds)
+    def __init__(self, profile: ServerProfile, scrape_seconds: float, target: int) -> None:
+        super().__init__(profile, scrape_seconds)
         self._hpa = replace(self._hpa, targets=(ResourceTarget(REQUESTS, target),))
 
     @staticmethod
-    def change(scaling: dict[str, Any]) -> None:
+    def customize_policy(scaling: dict[str, Any]) -> None:
         del scaling["cpu"]
         scaling["scaleTargetRef"]["kind"] = "ScaledObject"
         scaling["requests"] = {"between": [4, 1000]}
 
-    def __call__(self, seeing: Seeing) -> tuple[int, int, Metric, Read]:
-        low, high, *_ = super().__call__(seeing)
-        return low, high, *Keda("running", self._hpa.targets[0].percent)(seeing)[2:]
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        low, high, *_ = super().__call__(observation)
+        return low, high, *Keda("running", self._hpa.targets[0].percent)(observation)[2:]

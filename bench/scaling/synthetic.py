@@ -22,7 +22,7 @@ def noise(rng: random.Random) -> Trace:
     for minute in range(MINUTES + 1):
         mean = 60.0 * base * exp(sum(a * sin(2.0 * pi * minute / p + f) for a, p, f in waves))
         rates.append(max(0.0, rng.gauss(mean, 1.1 * sqrt(mean))))
-    return _every(60.0, rates)
+    return _evenly_spaced(60.0, rates)
 
 
 def hump(rng: random.Random) -> Trace:
@@ -33,13 +33,13 @@ def hump(rng: random.Random) -> Trace:
         step = rng.gauss(0.0, 0.04) if second % 300 == 0 else step
         walk += -walk / 200.0 + rng.gauss(0.0, 0.0035)
         rates.append(1.0 + size * sin(cycles * 2.0 * pi * second / 3600.0 + phase) + step + walk)
-    return _every(1.0, rates)
+    return _evenly_spaced(1.0, rates)
 
 
 def waves(rng: random.Random) -> Trace:
     """Up and down by half, within about a quarter of an hour."""
     period, phase = rng.uniform(12.0, 18.0), rng.uniform(0.0, 2.0 * pi)
-    return _every(10.0, [1.0 + 0.5 * sin(2.0 * pi * n / 6.0 / period + phase) for n in range(6 * MINUTES + 1)])
+    return _evenly_spaced(10.0, [1.0 + 0.5 * sin(2.0 * pi * n / 6.0 / period + phase) for n in range(6 * MINUTES + 1)])
 
 
 def event(rng: random.Random) -> Trace:
@@ -52,7 +52,7 @@ def event(rng: random.Random) -> Trace:
         minute = n / 6.0
         inside = max(min((minute - start) / rise, (start + lasts - minute) / rise, 1.0) for start in starts)
         rates.append(1.0 + (size - 1.0) * max(inside, 0.0))
-    return _every(10.0, rates)
+    return _evenly_spaced(10.0, rates)
 
 
 def steps(rng: random.Random) -> Trace:
@@ -63,7 +63,7 @@ def steps(rng: random.Random) -> Trace:
             level, left = exp(rng.gauss(0.0, 0.35)), rng.randrange(8, 20)
         left -= 1
         rates.append(level)
-    return _every(60.0, rates)
+    return _evenly_spaced(60.0, rates)
 
 
 SHAPES: dict[str, Callable[[random.Random], Trace]] = {
@@ -75,12 +75,12 @@ SHAPES: dict[str, Callable[[random.Random], Trace]] = {
 }
 
 
-def make(name: str) -> Trace:
+def make_trace(name: str) -> Trace:
     """The trace of `synthetic:NAME[:SEED]`."""
     shape, _, seed = name.removeprefix(PREFIX).partition(":")
     made = SHAPES[shape](random.Random(f"{shape}:{seed or 1}"))
     return Trace(name.replace(":", "-"), made.at, made.rate)
 
 
-def _every(seconds: float, rates: list[float]) -> Trace:
+def _evenly_spaced(seconds: float, rates: list[float]) -> Trace:
     return Trace("", [seconds * n for n in range(len(rates))], rates)

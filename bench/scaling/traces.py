@@ -13,19 +13,19 @@ BIN_SECONDS = 60.0
 
 @dataclass(frozen=True)
 class Trace:
-    """Requests/s at instants `at`, linear in between, times `scale`. Only the shape counts: `to_mean` gives it a size."""
+    """Requests/s at instants `at`, linear in between, times `scale`. Only the shape counts: `scaled_to_mean` gives it a size."""
 
     name: str
     at: list[float]
     rate: list[float]
     scale: float = 1.0
 
-    def to_mean(self, rate: float) -> Trace:
+    def scaled_to_mean(self, rate: float) -> Trace:
         """The same shape with so many requests/s on average."""
         mean = sum(self.rate) / len(self.rate)
         return replace(self, scale=rate / mean if mean > 0.0 else 1.0)
 
-    def cut(self, hours: float) -> Trace:
+    def truncated(self, hours: float) -> Trace:
         """Its first hours."""
         end = bisect_right(self.at, hours * 3600.0)
         return replace(self, at=self.at[:end], rate=self.rate[:end])
@@ -41,7 +41,7 @@ class Trace:
         return self.scale * (self.rate[index] + share * (self.rate[index + 1] - self.rate[index]))
 
 
-def read(path: Path, hours: float) -> Trace:
+def read_trace(path: Path, hours: float) -> Trace:
     """A trace: rows of `t_s,req_per_s`, one `TIMESTAMP` a request, or one rate a second; cut after so many hours."""
     with path.open(newline="") as file:
         header = file.readline()
@@ -53,14 +53,14 @@ def read(path: Path, hours: float) -> Trace:
     if header.startswith("t_s,"):
         at, rate = [float(r[0]) for r in rows], [float(r[1]) for r in rows]
     elif header.startswith("TIMESTAMP"):
-        at, rate = _binned([datetime.fromisoformat(r[0][:26]).timestamp() for r in rows])
+        at, rate = _bin_arrivals([datetime.fromisoformat(r[0][:26]).timestamp() for r in rows])
     else:
         per_second = [float(r[0]) for r in rows]
         at, rate = [float(s) for s in range(len(per_second))], per_second
-    return Trace(path.name, [a - at[0] for a in at], rate).cut(hours)
+    return Trace(path.name, [a - at[0] for a in at], rate).truncated(hours)
 
 
-def _binned(instants: list[float]) -> tuple[list[float], list[float]]:
+def _bin_arrivals(instants: list[float]) -> tuple[list[float], list[float]]:
     first = min(instants)
     counts = [0] * (int((max(instants) - first) / BIN_SECONDS) + 1)
     for instant in instants:

@@ -9,35 +9,35 @@ from __future__ import annotations
 import random
 from math import sqrt
 
-from bench.limit.plant import Observed
+from bench.limit.fleet_model import PeriodStats
 
-LEAST, MOST = 3.0, 1000.0
+MIN_LIMIT, MAX_LIMIT = 3.0, 1000.0
 BUFFER = 1.25
-EVERY, JITTER = 60, 0.15
-AT_FLOOR = 5
+PROBE_PERIODS, JITTER = 60, 0.15
+MAX_UPDATES_AT_FLOOR = 5
 
 
 class Envoy:
     def __init__(self, initial: float, seed: int) -> None:
         self.rng = random.Random(seed)
         self.limit = initial
-        self.kept = initial
+        self.limit_before_probe = initial
         self.min_rtt: float | None = None
-        self.wait, self.low = 0, 0
+        self.periods_to_probe, self.updates_at_floor = 0, 0
 
-    def update(self, seen: Observed) -> float:
-        if self.wait == 0:
-            self.kept, self.limit, self.wait = self.limit, LEAST, -1
-        elif self.wait < 0:
-            self.min_rtt = seen.response
-            self.limit = max(self.kept, LEAST)
-            self.wait, self.low = round(EVERY * (1 + self.rng.uniform(0, JITTER))), 0
+    def update(self, stats: PeriodStats) -> float:
+        if self.periods_to_probe == 0:
+            self.limit_before_probe, self.limit, self.periods_to_probe = self.limit, MIN_LIMIT, -1
+        elif self.periods_to_probe < 0:
+            self.min_rtt = stats.mean_latency
+            self.limit = max(self.limit_before_probe, MIN_LIMIT)
+            self.periods_to_probe, self.updates_at_floor = round(PROBE_PERIODS * (1 + self.rng.uniform(0, JITTER))), 0
         elif self.min_rtt is not None:
-            self.wait -= 1
-            gradient = min(max(self.min_rtt * BUFFER / seen.response, 0.5), 2.0)
+            self.periods_to_probe -= 1
+            gradient = min(max(self.min_rtt * BUFFER / stats.mean_latency, 0.5), 2.0)
             wanted = self.limit * gradient
-            self.limit = min(max(wanted + sqrt(wanted), LEAST), MOST)
-            self.low = self.low + 1 if self.limit <= LEAST else 0
-            if self.low >= AT_FLOOR:
-                self.wait = 0
+            self.limit = min(max(wanted + sqrt(wanted), MIN_LIMIT), MAX_LIMIT)
+            self.updates_at_floor = self.updates_at_floor + 1 if self.limit <= MIN_LIMIT else 0
+            if self.updates_at_floor >= MAX_UPDATES_AT_FLOOR:
+                self.periods_to_probe = 0
         return self.limit

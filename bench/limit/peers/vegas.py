@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from math import ceil, log10
 
-from bench.limit.plant import Observed
+from bench.limit.fleet_model import PeriodStats
 
 MAX_LIMIT = 1000.0
 PROBE_MULTIPLIER = 30
@@ -18,20 +18,20 @@ class Vegas:
         self.rtt0 = 0.0
         self.probes, self.jitter = 0, self.rng.uniform(0.5, 1.0)
 
-    def update(self, seen: Observed) -> float:
+    def update(self, stats: PeriodStats) -> float:
         self.probes += 1
         if self.jitter * PROBE_MULTIPLIER * self.limit <= self.probes:
             self.probes, self.jitter = 0, self.rng.uniform(0.5, 1.0)
-            self.rtt0 = seen.response
+            self.rtt0 = stats.mean_latency
             return self.limit
-        if self.rtt0 <= 0.0 or seen.response < self.rtt0:
-            self.rtt0 = seen.response
+        if self.rtt0 <= 0.0 or stats.mean_latency < self.rtt0:
+            self.rtt0 = stats.mean_latency
             return self.limit
         step = max(1, int(log10(self.limit)))
-        queue = ceil(self.limit * (1.0 - self.rtt0 / seen.response))
-        if seen.timed_out:
+        queue = ceil(self.limit * (1.0 - self.rtt0 / stats.mean_latency))
+        if stats.timed_out:
             self.limit -= step
-        elif 2 * seen.in_flight < self.limit:
+        elif 2 * stats.in_flight < self.limit:
             return self.limit
         elif queue <= step:
             self.limit += 6 * step

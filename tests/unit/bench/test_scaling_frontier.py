@@ -3,9 +3,9 @@
 import pytest
 
 from bench.scaling import synthetic
-from bench.scaling.frontier import cheapest
+from bench.scaling.frontier import cheapest_within
 from bench.scaling.service import Outcome
-from bench.scaling.traces import Trace, read
+from bench.scaling.traces import Trace, read_trace
 
 FOUND = {
     "dear": Outcome(100.0, 100, 0),
@@ -24,15 +24,15 @@ FOUND = {
     ],
 )
 def test_the_cheapest_that_misses_no_more(share, name):
-    assert cheapest(FOUND, share) == name
+    assert cheapest_within(FOUND, share) == name
 
 
 def test_there_may_be_none():
-    assert cheapest({"cheap": FOUND["cheap"]}, 0.05) is None
+    assert cheapest_within({"cheap": FOUND["cheap"]}, 0.05) is None
 
 
 def test_a_trace_is_made_of_its_seed():
-    first, again, other = (synthetic.make(f"{synthetic.PREFIX}noise:{s}") for s in (1, 1, 2))
+    first, again, other = (synthetic.make_trace(f"{synthetic.PREFIX}noise:{s}") for s in (1, 1, 2))
     assert first == again
     assert first.rate != other.rate
 
@@ -49,7 +49,7 @@ def test_a_trace_is_made_of_its_seed():
 def test_a_trace_is_read_and_linear_in_between(tmp_path, text, rates):
     path = tmp_path / "trace"
     path.write_text(text)
-    trace = read(path, 1.0)
+    trace = read_trace(path, 1.0)
     half = (trace.at[1] - trace.at[0]) / 2.0
     assert (trace(0.0), trace(half)) == pytest.approx(rates)
 
@@ -58,14 +58,14 @@ def test_requests_are_counted_by_the_minute(tmp_path):
     path = tmp_path / "trace"
     rows = [f"2023-11-16 18:{minute:02}:{second:02}.1234567,1,1" for minute in range(10) for second in range(0, 60, 6)]
     path.write_text("TIMESTAMP,ContextTokens,GeneratedTokens\n" + "\n".join(rows) + "\n")
-    trace = read(path, 1.0)
+    trace = read_trace(path, 1.0)
     assert set(trace.rate) == {10.0 / 60.0}
-    assert trace.to_mean(25.0)(200.0) == pytest.approx(25.0)
+    assert trace.scaled_to_mean(25.0)(200.0) == pytest.approx(25.0)
 
 
 @pytest.mark.parametrize("shape", synthetic.SHAPES)
 def test_each_shape_fills_an_hour(shape):
-    trace = synthetic.make(f"{synthetic.PREFIX}{shape}:3")
+    trace = synthetic.make_trace(f"{synthetic.PREFIX}{shape}:3")
     assert isinstance(trace, Trace)
     assert trace.seconds == 3600.0
     assert min(trace.rate) > 0.0
@@ -74,4 +74,4 @@ def test_each_shape_fills_an_hour(shape):
 def test_a_trace_is_cut_after_its_hours(tmp_path):
     path = tmp_path / "trace"
     path.write_text("t_s,req_per_s\n" + "".join(f"{600 * n},100\n" for n in range(500)))
-    assert read(path, 2.0).seconds == 7200.0
+    assert read_trace(path, 2.0).seconds == 7200.0

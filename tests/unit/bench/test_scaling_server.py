@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from bench.scaling.kinds import KINDS
-from bench.scaling.server import Request, Server
+from bench.scaling.profiles import PROFILES
+from lab.sim.server import Request, Server
 
 MINUTE = 60.0
 
@@ -15,38 +15,42 @@ def loaded(kind, rate, seconds, seed=1):
     rng, server, at, settled = random.Random(seed), Server(kind, 0.0), 0.0, None
     while at < seconds:
         at += rng.expovariate(rate)
-        server.to(at)
+        server.advance_to(at)
         if settled is None and at > seconds / 3.0:
-            settled = server.scrape(), server.missed
-        tokens = kind.answer * rng.lognormvariate(-(kind.spread**2) / 2.0, kind.spread)
-        server.add(Request(at, kind.prompt, tokens, tokens))
+            settled = server.scrape(), server.slo_violations
+        tokens = kind.output_tokens * rng.lognormvariate(-(kind.output_sigma**2) / 2.0, kind.output_sigma)
+        server.submit(Request(at, kind.input_tokens, tokens, tokens))
     return server, *settled
 
 
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", PROFILES)
 def test_it_keeps_the_slo_below_its_knee_and_not_above(name):
-    kind, shares = KINDS[name], []
+    kind, shares = PROFILES[name], []
     for part in (0.7, 1.3):
-        server, before, missed = loaded(kind, part * kind.knee[0], 5 * MINUTE if kind.answer < 500 else 15 * MINUTE)
-        shares.append((server.missed - missed + server.late) / (server.finished - before.finished))
+        server, before, missed = loaded(
+            kind, part * kind.knee[0], 5 * MINUTE if kind.output_tokens < 500 else 15 * MINUTE
+        )
+        shares.append((server.slo_violations - missed + server.overdue) / (server.finished - before.finished))
     assert shares[0] < 0.05 < shares[1]
 
 
-@pytest.mark.parametrize("name", [name for name in KINDS if name != "refusing"])
+@pytest.mark.parametrize("name", [name for name in PROFILES if name != "refusing"])
 def test_whatever_comes_is_answered_whole(name):
-    kind, rng = KINDS[name], random.Random(1)
+    kind, rng = PROFILES[name], random.Random(1)
     server, tokens = Server(kind, 0.0), 0.0
     for n in range(300):
-        server.to(0.05 * n)
-        answer = rng.uniform(0.5, 2.0) * kind.answer
-        server.add(Request(server.at, kind.prompt and rng.uniform(0.1, 3.0) * kind.prompt, answer, answer))
+        server.advance_to(0.05 * n)
+        answer = rng.uniform(0.5, 2.0) * kind.output_tokens
+        server.submit(
+            Request(server.at, kind.input_tokens and rng.uniform(0.1, 3.0) * kind.input_tokens, answer, answer)
+        )
         tokens += answer
-        assert len(server.answers) <= (kind.slots if kind.prompt else 300)
-        assert server.used <= kind.cache + 1e-3
-    server.to(1e5)
-    assert (server.finished, server.inside) == (300, 0)
-    assert server.tokens == pytest.approx(tokens)
-    assert server.used == pytest.approx(0.0, abs=1e-3)
+        assert len(server.batch) <= (kind.max_batch_size if kind.input_tokens else 300)
+        assert server.kv_cache_used <= kind.kv_cache_tokens + 1e-3
+    server.advance_to(1e5)
+    assert (server.finished, server.in_flight) == (300, 0)
+    assert server.generated_tokens == pytest.approx(tokens)
+    assert server.kv_cache_used == pytest.approx(0.0, abs=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -58,24 +62,24 @@ def test_whatever_comes_is_answered_whole(name):
     ],
 )
 def test_a_token_takes_as_long_as_measured(name, answers, seconds):
-    assert KINDS[name].steps[answers] == pytest.approx(seconds)
+    assert PROFILES[name].step_seconds[answers] == pytest.approx(seconds)
 
 
 def test_until_the_next_event_it_need_not_be_brought_up_to_date():
-    server = Server(KINDS["slots"], 0.0)
-    server.add(Request(0.0, 100.0, 50.0, 50.0))
-    server.to(0.001)
-    inside, event = server.inside, server.next_at
-    server.to(event - 1e-6)
-    assert (server.inside, len(server.answers)) == (inside, 0)
-    server.to(event + 1e-6)
-    assert len(server.answers) == 1
+    server = Server(PROFILES["slots"], 0.0)
+    server.submit(Request(0.0, 100.0, 50.0, 50.0))
+    server.advance_to(0.001)
+    inside, event = server.in_flight, server.next_event_at
+    server.advance_to(event - 1e-6)
+    assert (server.in_flight, len(server.batch)) == (inside, 0)
+    server.advance_to(event + 1e-6)
+    assert len(server.batch) == 1
 
 
 def test_a_prompt_larger_than_the_cache_is_answered_alone():
-    kind = KINDS["cache"]
+    kind = PROFILES["cache"]
     server = Server(kind, 0.0)
-    server.add(Request(0.0, 1.1 * kind.cache, 10.0, 10.0))
-    server.add(Request(0.0, 100.0, 10.0, 10.0))
-    server.to(MINUTE)
+    server.submit(Request(0.0, 1.1 * kind.kv_cache_tokens, 10.0, 10.0))
+    server.submit(Request(0.0, 100.0, 10.0, 10.0))
+    server.advance_to(MINUTE)
     assert server.finished == 2

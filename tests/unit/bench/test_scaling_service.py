@@ -4,50 +4,50 @@ from dataclasses import replace
 
 import pytest
 
-from bench.scaling.kinds import KINDS
-from bench.scaling.prometheus import instances, quantile
+from bench.scaling.profiles import PROFILES
+from bench.scaling.prometheus import histogram_quantile, observe_instances
 from bench.scaling.scalers import Keda, Oracle, Trimtab
-from bench.scaling.server import Request
-from bench.scaling.service import WARM_SECONDS, Outcome, Seeing, Service, play, requests
+from bench.scaling.service import COLD_START_SECONDS, Observation, Outcome, Service, generate_requests, simulate_scaling
 from bench.scaling.traces import Trace
+from lab.sim.server import Request
 from trimtab_controller.model.sample import Absent, Signal, fresh_value
 from trimtab_controller.policy.signals import Signals
 
-KIND = KINDS["slots"]
+KIND = PROFILES["slots"]
 FLAT = Trace("flat", [0.0, 600.0], [7.0, 7.0])
 
 
 def served(replicas, seconds, *, every=15.0, rate=1.0, more=0):
     """A service under an even load; `more` replicas serve from the middle on."""
     service = Service(KIND, every, 1)
-    service.resize(replicas, -WARM_SECONDS, 0.0)
+    service.resize(replicas, -COLD_START_SECONDS, 0.0)
     for second in range(int(seconds)):
         if second == seconds // 2 and more:
             service.resize(replicas + more, second, 0.0)
         for n in range(int(rate * replicas)):
             service.send(Request(second + n / rate / replicas, 100.0, 50.0, 50.0))
         service.scrape(second + 1.0)
-        service.serve(second + 1.0)
-    return Seeing(seconds, service.pods)
+        service.update_ready(second + 1.0)
+    return Observation(seconds, service.pods)
 
 
 @pytest.mark.parametrize("every", [15.0, 30.0, 60.0])
 def test_rates_add_up_to_what_was_served(every):
-    found = instances(served(4, 300.0, every=every), Signals(preset="vllm", window="2m", freshFor="150s"), KIND)
+    found = observe_instances(served(4, 300.0, every=every), Signals(preset="vllm", window="2m", freshFor="150s"), KIND)
     assert sum(fresh_value(i.signal(Signal.RATE)) for i in found) == pytest.approx(4.0, rel=0.1)
 
 
 def test_a_new_replica_is_dark_until_its_second_scrape():
     seeing = served(2, 60.0, every=30.0, more=1)
     assert [len(pod.scrapes) for pod in seeing.pods] == [2, 2, 1]
-    found = instances(seeing, Signals(preset="vllm", window="2m", freshFor="150s"), KIND)
+    found = observe_instances(seeing, Signals(preset="vllm", window="2m", freshFor="150s"), KIND)
     assert [isinstance(i.signal(Signal.RATE), Absent) for i in found] == [False, False, True]
     assert fresh_value(found[2].signal(Signal.QUEUE)) is not None, "but its gauges show"
 
 
 def test_a_quantile_lies_in_its_bucket():
-    assert quantile(0.5, (1.0, 2.0, 4.0), (0, 0, 0, 0), (0, 10, 0, 0)) == pytest.approx(1.5)
-    assert quantile(0.95, (1.0, 2.0, 4.0), (5, 0, 0, 0), (5, 0, 0, 3)) == 4.0
+    assert histogram_quantile(0.5, (1.0, 2.0, 4.0), (0, 0, 0, 0), (0, 10, 0, 0)) == pytest.approx(1.5)
+    assert histogram_quantile(0.95, (1.0, 2.0, 4.0), (5, 0, 0, 0), (5, 0, 0, 3)) == 4.0
 
 
 def test_the_youngest_replica_goes_first_and_finishes_what_it_has():
@@ -56,28 +56,30 @@ def test_the_youngest_replica_goes_first_and_finishes_what_it_has():
     first = service.pods[0]
     service.resize(1, 10.0)
     assert service.pods == [first]
-    assert len(service.gone) == 2
+    assert len(service.terminated) == 2
 
 
 def test_requests_come_as_the_trace_says_and_the_same_for_all():
     trace = replace(FLAT, scale=2.0)
-    ones = [r.at for r in requests(trace, KIND, 1)]
-    assert ones == [r.at for r in requests(trace, KIND, 1)] != [r.at for r in requests(trace, KIND, 2)]
+    ones = [r.at for r in generate_requests(trace, KIND, 1)]
+    assert (
+        ones == [r.at for r in generate_requests(trace, KIND, 1)] != [r.at for r in generate_requests(trace, KIND, 2)]
+    )
     assert len(ones) == pytest.approx(14.0 * 600.0, rel=0.05)
 
 
 @pytest.mark.parametrize("scaler", [Keda("running", 12.0), Oracle(FLAT, 2.0)], ids=["KEDA", "oracle"])
 def test_scalers_come_to_what_is_needed(scaler):
-    done = play(FLAT, KIND, scaler, first=4)
+    done = simulate_scaling(FLAT, KIND, scaler, initial_replicas=4)
     assert done.replicas[-1] == pytest.approx(4, abs=1)
-    assert done.share < 0.05
+    assert done.violation_ratio < 0.05
 
 
 @pytest.mark.parametrize("fleet", ["cache", "computing", "room", "answers"])
 def test_trimtab_buys_nothing_for_a_fleet_within_its_slo_before_it_knows_a_replica(fleet):
-    kind = KINDS[fleet]
+    kind = PROFILES[fleet]
     steady = Trace("steady", [0.0, 135.0], [6.0 * kind.knee[0]] * 2)
-    assert set(play(steady, kind, Trimtab(kind), first=13).replicas) == {13}
+    assert set(simulate_scaling(steady, kind, Trimtab(kind), initial_replicas=13).replicas) == {13}
 
 
 @pytest.mark.parametrize(
@@ -89,11 +91,13 @@ def test_trimtab_buys_nothing_for_a_fleet_within_its_slo_before_it_knows_a_repli
     ],
 )
 def test_replicas_that_never_served_are_counted(replicas, unused):
-    assert Outcome(replicas=replicas).unused == unused
+    assert Outcome(replicas=replicas).wasted_starts == unused
 
 
 def test_trimtab_keeps_enough_of_servers_that_refuse_requests_before_they_get_slow():
-    kind = KINDS["refusing"]
-    done = play(Trace("steady", [0.0, 1800.0], [6.0 * kind.knee[0]] * 2), kind, Trimtab(kind), first=8)
-    assert done.share < 0.02
+    kind = PROFILES["refusing"]
+    done = simulate_scaling(
+        Trace("steady", [0.0, 1800.0], [6.0 * kind.knee[0]] * 2), kind, Trimtab(kind), initial_replicas=8
+    )
+    assert done.violation_ratio < 0.02
     assert done.replicas[-1] <= 8

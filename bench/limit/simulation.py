@@ -5,33 +5,35 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from bench.limit.fleet_model import SLO_SECONDS, FleetModel, PeriodStats
 from bench.limit.peers.aimd import Aimd
 from bench.limit.peers.envoy import Envoy
 from bench.limit.peers.gradient2 import Gradient2
 from bench.limit.peers.vegas import Vegas
-from bench.limit.plant import SLO_SECONDS, Observed, Plant
 from trimtab_controller.decide.concurrency.algorithm import Period, next_limit
 from trimtab_controller.model.state import ConcurrencyState
 from trimtab_controller.policy.schema import Concurrency, Slo
 
-LEAST, MOST, READY, DEFAULT = 2, 1000, 4, 20
+MIN_LIMIT, MAX_LIMIT, READY_REPLICAS, DEFAULT_LIMIT = 2, 1000, 4, 20
 SLO = Slo.model_validate({"latency": f"{SLO_SECONDS}s", "quantile": 0.95})
 
 
-class Ours:
+class TrimtabLimiter:
     def __init__(self, initial: float, default: int) -> None:
-        self.rules = Concurrency(perInstance=default // READY, min=LEAST, max=MOST, adaptive=True)
+        self.rules = Concurrency(perInstance=default // READY_REPLICAS, min=MIN_LIMIT, max=MAX_LIMIT, adaptive=True)
         self.state = ConcurrencyState()
         self.limit = int(initial)
 
-    def update(self, seen: Observed) -> float:
-        period = Period(seen.in_flight, seen.p95)
-        self.limit, _, self.state = next_limit(self.rules, SLO, self.state, self.limit, ready=READY, period=period)
+    def update(self, stats: PeriodStats) -> float:
+        period = Period(stats.in_flight, stats.p95)
+        self.limit, _, self.state = next_limit(
+            self.rules, SLO, self.state, self.limit, ready=READY_REPLICAS, period=period
+        )
         return float(self.limit)
 
 
-ALGORITHMS: dict[str, Callable[[float, int], Ours | Vegas | Gradient2 | Aimd | Envoy]] = {
-    "ours": Ours,
+ALGORITHMS: dict[str, Callable[[float, int], TrimtabLimiter | Vegas | Gradient2 | Aimd | Envoy]] = {
+    "ours": TrimtabLimiter,
     "vegas": Vegas,
     "gradient2": Gradient2,
     "aimd": Aimd,
@@ -52,35 +54,37 @@ class Scenario:
     noise: float = 0.05
     demand: Callable[[int], float | None] = lambda _: None
     stuck: int | None = None
-    default: int = DEFAULT
+    default: int = DEFAULT_LIMIT
 
 
 @dataclass(frozen=True)
-class Run:
+class RunHistory:
     limits: list[float]
     knees: list[float]
-    goods: list[float]
+    goodputs: list[float]
 
 
-def run(name: str, scenario: Scenario, seed: int) -> Run:
+def run_scenario(name: str, scenario: Scenario, seed: int) -> RunHistory:
     limiter = ALGORITHMS[name](scenario.start, scenario.default if name == "ours" else seed)
-    plant = Plant(seed, scenario.noise)
-    limits, knees, goods = [], [], []
+    fleet = FleetModel(seed, scenario.noise)
+    limits, knees, goodputs = [], [], []
     limit = scenario.start
     for period in range(scenario.periods):
         knee = scenario.knee(period)
         stuck = scenario.stuck is not None and period >= scenario.stuck
-        seen = plant.period(limit, knee, scenario.demand(period), stuck=stuck)
+        stats = fleet.run_period(limit, knee, scenario.demand(period), stuck=stuck)
         limits.append(limit)
         knees.append(knee)
-        goods.append(seen.good)
-        limit = max(limiter.update(seen), 1.0)
-    return Run(limits, knees, goods)
+        goodputs.append(stats.goodput)
+        limit = max(limiter.update(stats), 1.0)
+    return RunHistory(limits, knees, goodputs)
 
 
-def informed(share: float, scenario: Scenario, seed: int) -> float:
+def oracle_goodput(share: float, scenario: Scenario, seed: int) -> float:
     """Goodput of a limit that is always this share of the knee, as no real one can be."""
-    plant = Plant(seed, scenario.noise)
+    fleet = FleetModel(seed, scenario.noise)
     knees = [scenario.knee(p) for p in range(scenario.periods)]
     stuck = scenario.periods if scenario.stuck is None else scenario.stuck
-    return sum(plant.period(share * k, k, scenario.demand(p), stuck=p >= stuck).good for p, k in enumerate(knees))
+    return sum(
+        fleet.run_period(share * k, k, scenario.demand(p), stuck=p >= stuck).goodput for p, k in enumerate(knees)
+    )

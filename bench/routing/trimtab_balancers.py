@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any
 
-from bench.routing.peers import Chooser, weighted_draw
+from bench.routing.baselines import Balancer, weighted_draw
+from bench.routing.heartbeats import HeartbeatModel
 from bench.routing.servers import Job
-from bench.routing.sharing import Sharing
 from trimtab.balancer.heartbeat import Heartbeat
 from trimtab.balancer.selector import Selector
 from trimtab.balancer.ticket import Ticket
@@ -24,7 +24,7 @@ DELIVERY_SECONDS = 0.1
 EPOCH = 1_790_000_000.0
 
 
-def policy(interval: float, window: float, routing: Mapping[str, Any] | None = None) -> LoadPolicy:
+def build_policy(interval: float, window: float, routing: Mapping[str, Any] | None = None) -> LoadPolicy:
     return LoadPolicy.model_validate(
         {
             "apiVersion": "trimtab/v1",
@@ -41,7 +41,7 @@ def policy(interval: float, window: float, routing: Mapping[str, Any] | None = N
     )
 
 
-class Published(Chooser):
+class ControllerBalancer(Balancer):
     """The controller alone; a subclass is the reader of what it publishes."""
 
     routing: Mapping[str, Any] = {}
@@ -50,19 +50,19 @@ class Published(Chooser):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.memory = PolicyState()
+        self.state = PolicyState()
         self.plan: Plan | None = None
         self.redis_up = True
         self.utilisation: float | None = None
-        self.rules = policy(self.interval, self.window, self.routing)
+        self.policy = build_policy(self.interval, self.window, self.routing)
 
     def install(self, weights: Sequence[tuple[str, float]]) -> None:
         """Let the readers know, each in its time."""
         raise NotImplementedError
 
     def tick(self) -> None:
-        now = EPOCH + self.world.now
-        plan, self.memory = decide(self.rules, self.snapshot(now), self.memory)
+        now = EPOCH + self.loop.now
+        plan, self.state = decide(self.policy, self.snapshot(now), self.state)
         self.plan = plan
         if self.redis_up and plan.publish is not None and plan.publish.endpoints:
             weights = [(row.instance, row.weight) for row in plan.publish.endpoints]
@@ -72,7 +72,7 @@ class Published(Chooser):
     def snapshot(self, now: float) -> ServiceSnapshot:
         instances = []
         for i in self.active:
-            row = self.scraper.row(i)
+            row = self.scraper.query(i)
             found: dict[Signal, float | None] = {}
             if row is not None:
                 found = {
@@ -83,7 +83,7 @@ class Published(Chooser):
                     Signal.IN_FLIGHT: row.in_flight,
                 }
             age = 0.0 if row is None else row.age
-            fresh_for = self.rules.spec.signals.freshFor
+            fresh_for = self.policy.spec.signals.freshFor
             signals: dict[Signal, Sample] = {
                 signal: Absent("no series")
                 if value is None
@@ -96,7 +96,7 @@ class Published(Chooser):
         return ServiceSnapshot("models/m", now, tuple(instances))
 
 
-class AnyLanguage(Published):
+class WeightedRandom(ControllerBalancer):
     """What docs/redis.md asks of a reader: draw an endpoint with a probability of its weight. It knows nothing else."""
 
     name = "any language"
@@ -111,10 +111,10 @@ class AnyLanguage(Published):
 
     def install(self, weights: Sequence[tuple[str, float]]) -> None:
         found = {self._index[name]: weight for name, weight in weights}
-        self.world.at(self.world.now + DELIVERY_SECONDS, setattr, self, "_weights", found)
+        self.loop.call_at(self.loop.now + DELIVERY_SECONDS, setattr, self, "_weights", found)
 
 
-class OwnCounts(AnyLanguage):
+class WeightedP2C(WeightedRandom):
     """The same for a reader that counts its own requests: of two that are drawn, the one with fewer of them for its weight."""
 
     name = "any language, own counts"
@@ -124,17 +124,17 @@ class OwnCounts(AnyLanguage):
         self._in_flight = [[0] * len(self.servers) for _ in range(self.clients)]
 
     def choose(self, job: Job) -> int:
-        mine = self._in_flight[job.client]
-        two = (super().choose(job), super().choose(job))
-        chosen = min(two, key=lambda i: (mine[i] + 1) / (self._weights[i] or 1e-9))
-        mine[chosen] += 1
+        in_flight = self._in_flight[job.client]
+        candidates = (super().choose(job), super().choose(job))
+        chosen = min(candidates, key=lambda i: (in_flight[i] + 1) / (self._weights[i] or 1e-9))
+        in_flight[chosen] += 1
         return chosen
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
         self._in_flight[job.client][job.server] -= 1
 
 
-class Trimtab(Published):
+class Trimtab(ControllerBalancer):
     """The whole product. The heartbeat's period is the shipped one unless a subclass says so."""
 
     name = "Trimtab"
@@ -143,40 +143,43 @@ class Trimtab(Published):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.cores = [
-            Selector(clock=lambda: self.world.now, random=Random(self.rng.random()).random) for _ in range(self.clients)
+        self.selectors = [
+            Selector(clock=lambda: self.loop.now, random=Random(self.rng.random()).random) for _ in range(self.clients)
         ]
-        for core in self.cores:
-            core.install((self.servers[i].name, 1.0 / len(self.active)) for i in self.active)
+        for selector in self.selectors:
+            selector.install((self.servers[i].name, 1.0 / len(self.active)) for i in self.active)
         self._index = {server.name: server.index for server in self.servers}
         beat = Heartbeat()
         beat.clients = self.clients
         period = beat.period_seconds(len(self.active)) if self.heartbeat is None else self.heartbeat
         names = [server.name for server in self.servers]
-        self.sharing = Sharing(self.world, self.cores, names, period, self.rng) if period else None
+        self.heartbeats = HeartbeatModel(self.loop, self.selectors, names, period, self.rng) if period else None
 
     def choose(self, job: Job) -> int:
-        if self.sharing is not None:
-            self.sharing.up = self.redis_up
-            self.sharing.read(job.client)
-        ticket = self.cores[job.client].take()
+        if self.heartbeats is not None:
+            self.heartbeats.up = self.redis_up
+            self.heartbeats.refresh_peer_load(job.client)
+        ticket = self.selectors[job.client].take()
         job.token = ticket
-        if self.sharing is not None:
-            self.sharing.note(job.client, ticket.endpoint, 1)
+        if self.heartbeats is not None:
+            self.heartbeats.record_change(job.client, ticket.endpoint, 1)
         return self._index[ticket.endpoint]
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
         ticket: Ticket = job.token  # type: ignore[assignment]
-        before = ticket.slot.speed.evidence(self.world.now)
+        before = ticket.slot.speed.evidence(self.loop.now)
         ticket.release(ok)
-        if self.sharing is not None:
-            after = ticket.slot.speed.evidence(self.world.now)
-            self.sharing.note(job.client, ticket.endpoint, -1, after[0] - before[0], after[1] - before[1])
+        if self.heartbeats is not None:
+            after = ticket.slot.speed.evidence(self.loop.now)
+            self.heartbeats.record_change(job.client, ticket.endpoint, -1, after[0] - before[0], after[1] - before[1])
 
     def install(self, weights: Sequence[tuple[str, float]]) -> None:
-        for core in self.cores:
-            self.world.at(
-                self.world.now + self.rng.uniform(0.0, 2.0 * DELIVERY_SECONDS), core.install, weights, self.utilisation
+        for selector in self.selectors:
+            self.loop.call_at(
+                self.loop.now + self.rng.uniform(0.0, 2.0 * DELIVERY_SECONDS),
+                selector.install,
+                weights,
+                self.utilisation,
             )
 
 

@@ -9,41 +9,41 @@ from math import exp
 from random import Random
 from typing import Any
 
+from bench.routing.event_loop import EventLoop
 from bench.routing.scrape import Scraper
 from bench.routing.servers import Job, Server
-from bench.routing.world import World
 
 
-class Chooser:
+class Balancer:
     """Picks a server for each request and hears how it went. `tick` comes at the daemon's interval."""
 
     name = ""
     probes = False
 
-    def __init__(self, world: World, servers: Sequence[Server], clients: int, scraper: Scraper, rng: Random) -> None:
-        self.world = world
+    def __init__(self, loop: EventLoop, servers: Sequence[Server], clients: int, scraper: Scraper, rng: Random) -> None:
+        self.loop = loop
         self.servers = servers
         self.clients = clients
         self.scraper = scraper
         self.rng = rng
         self.active: list[int] = []
-        self.membership()
+        self.on_membership_change()
 
-    def membership(self) -> None:
+    def on_membership_change(self) -> None:
         """Servers came or went."""
         self.active = [s.index for s in self.servers if s.active]
 
     def choose(self, job: Job) -> int:
         raise NotImplementedError
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:
         """A request is over."""
 
     def tick(self) -> None:
         """The control loop's turn."""
 
 
-class RoundRobin(Chooser):
+class RoundRobin(Balancer):
     name = "round robin"
 
     def __init__(self, *args: Any) -> None:
@@ -55,7 +55,7 @@ class RoundRobin(Chooser):
         return self.active[self._next[job.client] % len(self.active)]
 
 
-class MinMean(Chooser):
+class LeastMeanLatency(Balancer):
     """The article's: least mean of the last 100 response times, kept in one place; no data is 0; ties go to the first."""
 
     name = "least mean latency"
@@ -68,13 +68,13 @@ class MinMean(Chooser):
     def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
         return min(self.active, key=self._mean.__getitem__)
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
         last = self._last[job.server]
         last.append(seconds)
         self._mean[job.server] = sum(last) / len(last)
 
 
-class Weighted(Chooser):
+class WeightedRoundRobin(Balancer):
     """Weights made from scraped data at each tick; clients follow them by earliest deadline, from a random start."""
 
     def __init__(self, *args: Any) -> None:
@@ -82,19 +82,19 @@ class Weighted(Chooser):
         self._weights: dict[int, float] = {}
         super().__init__(*args)
 
-    def membership(self) -> None:
-        super().membership()
+    def on_membership_change(self) -> None:
+        super().on_membership_change()
         self._install()
 
     def tick(self) -> None:
         self._install()
 
-    def weigh(self) -> dict[int, float]:
+    def compute_weights(self) -> dict[int, float]:
         """By server; those without data are left out and get the mean."""
         raise NotImplementedError
 
     def _install(self) -> None:
-        known = {i: w for i, w in self.weigh().items() if w > 0.0}
+        known = {i: w for i, w in self.compute_weights().items() if w > 0.0}
         mean = sum(known.values()) / len(known) if known else 1.0
         self._weights = {i: known.get(i, mean) for i in self.active}
         self._schedules = []
@@ -110,29 +110,29 @@ class Weighted(Chooser):
         return index
 
 
-class InverseLatency(Weighted):
+class InverseLatency(WeightedRoundRobin):
     name = "1 / latency"
 
-    def weigh(self) -> dict[int, float]:
-        rows = {i: self.scraper.row(i) for i in self.active}
+    def compute_weights(self) -> dict[int, float]:
+        rows = {i: self.scraper.query(i) for i in self.active}
         return {i: 1.0 / row.latency for i, row in rows.items() if row and row.latency}
 
 
-class A58(Weighted):
+class A58(WeightedRoundRobin):
     """gRPC's weighted round robin: qps ÷ (utilisation + errors/qps); without two usable reports it is round robin."""
 
     name = "A58 weights"
 
-    def weigh(self) -> dict[int, float]:
-        found = {}
+    def compute_weights(self) -> dict[int, float]:
+        weights = {}
         for i in self.active:
-            row = self.scraper.row(i)
+            row = self.scraper.query(i)
             if row and row.rate and row.utilisation:
-                found[i] = row.rate / (row.utilisation + (row.errors or 0.0))
-        return found if len(found) > 1 else {}
+                weights[i] = row.rate / (row.utilisation + (row.errors or 0.0))
+        return weights if len(weights) > 1 else {}
 
 
-class DrawnA58(A58):
+class RandomA58(A58):
     """The same weights for a client that draws: each endpoint with a probability of its weight."""
 
     name = "A58 weights, drawn"
@@ -141,7 +141,7 @@ class DrawnA58(A58):
         return weighted_draw(self._weights, self.rng)
 
 
-class Equal(Chooser):
+class UniformRandom(Balancer):
     """Draws without weights."""
 
     name = "equal shares, drawn"
@@ -150,7 +150,7 @@ class Equal(Chooser):
         return self.rng.choice(self.active)
 
 
-class LeastRequest(Chooser):
+class LeastRequest(Balancer):
     """Envoy's: the less loaded of two, by what this client has in flight."""
 
     name = "least request P2C"
@@ -160,17 +160,17 @@ class LeastRequest(Chooser):
         self._in_flight = [[0] * len(self.servers) for _ in range(self.clients)]
 
     def choose(self, job: Job) -> int:
-        mine = self._in_flight[job.client]
+        in_flight = self._in_flight[job.client]
         a, b = self.rng.sample(self.active, 2) if len(self.active) > 1 else (self.active * 2)
-        chosen = a if mine[a] <= mine[b] else b
-        mine[chosen] += 1
+        chosen = a if in_flight[a] <= in_flight[b] else b
+        in_flight[chosen] += 1
         return chosen
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
         self._in_flight[job.client][job.server] -= 1
 
 
-class PeakEwma(Chooser):
+class PeakEwma(Balancer):
     """Finagle's: the cheaper of two by peak-sensitive latency × (in flight + 1), this client's own; decay 10 s."""
 
     name = "peak EWMA P2C"
@@ -185,7 +185,7 @@ class PeakEwma(Chooser):
 
     def _load(self, client: int, i: int) -> float:
         in_flight, cost = self._in_flight[client][i], self._cost[client][i]
-        cost *= exp((self._at[client][i] - self.world.now) / self.TAU)
+        cost *= exp((self._at[client][i] - self.loop.now) / self.TAU)
         if cost <= 0.0 and in_flight:
             return 1e9 + in_flight
         return cost * (in_flight + 1)
@@ -196,18 +196,18 @@ class PeakEwma(Chooser):
         self._in_flight[job.client][chosen] += 1
         return chosen
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:
-        client, i, now = job.client, job.server, self.world.now
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:
+        client, i, now = job.client, job.server, self.loop.now
         self._in_flight[client][i] -= 1
         # A failure counts as very slow, as Finagle's failure accrual would see to.
         seconds = seconds if ok else max(seconds, 60.0)
-        keep = exp((self._at[client][i] - now) / self.TAU)
+        decay = exp((self._at[client][i] - now) / self.TAU)
         cost = self._cost[client][i]
-        self._cost[client][i] = seconds if seconds > cost else cost * keep + seconds * (1.0 - keep)
+        self._cost[client][i] = seconds if seconds > cost else cost * decay + seconds * (1.0 - decay)
         self._at[client][i] = now
 
 
-class Prequal(Chooser):
+class Prequal(Balancer):
     """Google's: a pool of 16 probes per client, 3 per request, hot above the 0.84 quantile of requests in flight.
 
     Favoured: probes cost nothing, answer at once, and are sent before the choice instead of after it.
@@ -226,15 +226,15 @@ class Prequal(Chooser):
         self._failed = [[0.0] * len(self.servers) for _ in range(self.clients)]
 
     def choose(self, job: Job) -> int:
-        now, client = self.world.now, job.client
+        now, client = self.loop.now, job.client
         pool, seen = self._pools[client], self._seen[client]
         pool[:] = [e for e in pool if now - e[0] <= self.LIFE_SECONDS and e[4] > 0 and self.servers[int(e[1])].active]
         count = len(self.active)
         reuse = max(1.0, 2.0 / max(0.1, (1.0 - self.POOL / max(count, self.POOL + 1)) * self.PROBES - 1.0))
         for i in self.rng.sample(self.active, min(self.PROBES, count)):
             server = self.servers[i]
-            pool.append([now, i, server.inside, self._latency(server, client), reuse])
-            seen.append(server.inside)
+            pool.append([now, i, server.in_flight, self._latency(server, client), reuse])
+            seen.append(server.in_flight)
         del pool[: max(0, len(pool) - self.POOL)]
         hot = sorted(seen)[min(len(seen) - 1, int(self.QUANTILE * len(seen)))]
         cold = [e for e in pool if e[2] <= hot]
@@ -257,16 +257,16 @@ class Prequal(Chooser):
 
     def _latency(self, server: Server, client: int) -> float:
         # Error aversion: a failure that this client saw in the last 30 s makes the server look very slow.
-        if self.world.now - self._failed[client][server.index] < 30.0 and self._failed[client][server.index]:
+        if self.loop.now - self._failed[client][server.index] < 30.0 and self._failed[client][server.index]:
             return 1e9
         return server.latency_at_load() or 0.0
 
-    def finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
         if not ok:
-            self._failed[job.client][job.server] = self.world.now
+            self._failed[job.client][job.server] = self.loop.now
 
 
-class ShortestDelay(Chooser):
+class ShortestDelay(Balancer):
     """The oracle: all queues and true speeds at this very instant; the least expected delay. No real client can know this."""
 
     name = "oracle (shortest delay)"
@@ -277,7 +277,7 @@ class ShortestDelay(Chooser):
         return min(self.active, key=lambda i: (servers[i].expected_seconds(), draw()))
 
 
-class ShortestQueue(Chooser):
+class ShortestQueue(Balancer):
     """The other oracle: fewest requests inside, known at this very instant."""
 
     name = "oracle (shortest queue)"
@@ -285,7 +285,7 @@ class ShortestQueue(Chooser):
 
     def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
         servers, draw = self.servers, self.rng.random
-        return min(self.active, key=lambda i: (servers[i].inside, draw()))
+        return min(self.active, key=lambda i: (servers[i].in_flight, draw()))
 
 
 def weighted_draw(weights: Mapping[int, float], rng: Random) -> int:

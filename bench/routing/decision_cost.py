@@ -6,7 +6,7 @@ import gc
 import time
 from random import Random
 
-from bench.routing.product import policy
+from bench.routing.trimtab_balancers import build_policy
 from trimtab_controller.app import tune_garbage_collector
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.decide.routing.controller import decide as route
@@ -19,12 +19,12 @@ from trimtab_controller.model.state import PolicyState
 TICKS = 5
 
 
-def routing_seconds(count: int) -> float:
+def measure_routing_cpu_seconds(count: int) -> float:
     """The least of a few ticks: what the work itself costs, whatever else the machine does."""
     rng = Random(1)
-    rules, memory = policy(15.0, 60.0), PolicyState()
+    policy, state = build_policy(15.0, 60.0), PolicyState()
     tune_garbage_collector()  # as the daemon does
-    least = float("inf")
+    fastest = float("inf")
     for tick in range(TICKS):
         instances = []
         for i in range(count):
@@ -41,11 +41,11 @@ def routing_seconds(count: int) -> float:
         plan = Plan("models/m", service.at, Publish(None, None, False, 60.0))
         gc.collect()
         began = time.process_time()
-        route(build_view(rules, service, memory), memory.routing, plan)
-        least = min(least, time.process_time() - began)
-        _, memory = decide(rules, service, memory)
-    return least
+        route(build_view(policy, service, state), state.routing, plan)
+        fastest = min(fastest, time.process_time() - began)
+        _, state = decide(policy, service, state)
+    return fastest
 
 
 if __name__ == "__main__":
-    print(f"{routing_seconds(20_000):.3f} CPU seconds to route 20,000 instances")
+    print(f"{measure_routing_cpu_seconds(20_000):.3f} CPU seconds to route 20,000 instances")

@@ -7,7 +7,7 @@ from heapq import heappop, heappush
 from typing import Any
 
 
-class World:
+class EventLoop:
     """The clock and the list of what is still to happen. Events of one instant run in the order they were made."""
 
     __slots__ = ("_events", "_order", "now")
@@ -17,18 +17,18 @@ class World:
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = 0
 
-    def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
+    def call_at(self, when: float, action: Callable[..., None], *args: Any) -> None:
         heappush(self._events, (when, self._order, action, args))
         self._order += 1
 
-    def every(self, first: float, period: float, action: Callable[[], None]) -> None:
+    def call_every(self, first: float, period: float, action: Callable[[], None]) -> None:
         def again(when: float) -> None:
             action()
-            self.at(when + period, again, when + period)
+            self.call_at(when + period, again, when + period)
 
-        self.at(first, again, first)
+        self.call_at(first, again, first)
 
-    def run(self, until: float) -> None:
+    def run_until(self, until: float) -> None:
         events = self._events
         while events and events[0][0] <= until:
             self.now, _, action, args = heappop(events)

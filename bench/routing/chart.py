@@ -23,7 +23,7 @@ COLOURS = {
 WIDTH, HEIGHT, LEFT, TOP, RIGHT, BOTTOM = 860, 460, 70, 50, 240, 60
 
 
-def picture(title: str, loads: Sequence[float], lines: Mapping[str, Sequence[float]]) -> str:
+def render_chart(title: str, loads: Sequence[float], lines: Mapping[str, Sequence[float]]) -> str:
     """An SVG document. `lines`: by chooser, p99 in seconds for each load; the axis is logarithmic."""
     low, high = log10(2.0), log10(max(max(values) for values in lines.values()) * 1.2)
     across = (WIDTH - LEFT - RIGHT) / (loads[-1] - loads[0])

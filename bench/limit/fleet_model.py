@@ -1,0 +1,60 @@
+"""A fleet behind a queue, seen once per control period: what the limit does to throughput and response time.
+
+In flight n, knee K (slots), service time s. Throughput follows min(n, K) / s, rounded at the knee as a fleet's is, whose
+servers do not fill up evenly, and falls a little beyond it, as servers do that thrash. Response time is n / throughput
+(Little's law). Noise multiplies the service itself, independently per period, lognormal: throughput and response time
+both carry it, so nothing that a limiter may look at is clean.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from math import erf, exp, log, log1p, sqrt
+
+SERVICE_SECONDS = 0.5
+SLO_SECONDS = 1.5
+"""For the 95th percentile; 1.5 times what it is with nothing waiting."""
+TIMEOUT_SECONDS = 5.0
+KNEE_SHARPNESS = 8.0
+OVERLOAD_PENALTY = 0.1
+LATENCY_SIGMA = sqrt(log1p(0.5**2))
+"""Of response times within one period: lognormal with coefficient of variation 0.5, mean 1."""
+P95_OVER_MEAN = exp(1.645 * LATENCY_SIGMA - LATENCY_SIGMA * LATENCY_SIGMA / 2)
+
+
+@dataclass(frozen=True)
+class PeriodStats:
+    """One period. Means; requests and seconds; `goodput` is completions/s within the SLO."""
+
+    in_flight: float
+    throughput: float
+    mean_latency: float
+    p95: float
+    goodput: float
+    timed_out: bool
+
+
+class FleetModel:
+    def __init__(self, seed: int, noise: float) -> None:
+        self.rng = random.Random(seed)
+        self.sigma = sqrt(log1p(noise * noise))
+
+    def run_period(self, limit: float, knee: float, demand: float | None, *, stuck: bool = False) -> PeriodStats:
+        """One period at `limit`; `demand` is how many would be in flight without it, None for a backlog without end."""
+        noise_factor = exp(self.sigma * self.rng.gauss(0.0, 1.0) - self.sigma * self.sigma / 2)
+        in_flight = limit if demand is None else min(limit, demand)
+        if stuck:
+            return PeriodStats(
+                in_flight, in_flight / TIMEOUT_SECONDS, TIMEOUT_SECONDS, TIMEOUT_SECONDS, 0.0, timed_out=True
+            )
+        busy_slots = (in_flight**-KNEE_SHARPNESS + knee**-KNEE_SHARPNESS) ** (-1 / KNEE_SHARPNESS)
+        service = SERVICE_SECONDS * noise_factor * (1.0 + OVERLOAD_PENALTY * max(0.0, in_flight / knee - 1.0))
+        throughput = busy_slots / service
+        latency = in_flight / throughput
+        share_within_slo = 0.5 * (
+            1.0 + erf((log(SLO_SECONDS / latency) + LATENCY_SIGMA * LATENCY_SIGMA / 2) / LATENCY_SIGMA / sqrt(2.0))
+        )
+        return PeriodStats(
+            in_flight, throughput, latency, latency * P95_OVER_MEAN, throughput * share_within_slo, timed_out=False
+        )

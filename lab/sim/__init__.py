@@ -1,0 +1,1 @@
+"""The simulated model server that benchmarks and tests share."""
