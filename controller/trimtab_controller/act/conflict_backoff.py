@@ -69,11 +69,11 @@ class ConflictBackoff:
     def _describe_revert(self, live: HpaView, ours: Mapping[str, Any]) -> str | None:
         """Describe who changed which of Trimtab's values; None if it was a replica of this installation."""
         moved = [field for field, value in _moved_values(live).items() if ours.get(field, value) != value]
-        hands = {name for field in moved for name in field_managers(live, field)}
+        managers = {name for field in moved for name in field_managers(live, field)}
         by = live.annotations.get(INSTALLATION, "")
-        if not moved or (hands == {MANAGER} and by == self._installation):
+        if not moved or (managers == {MANAGER} and by == self._installation):
             return None
-        others = sorted(hands - {MANAGER}) or [f"Trimtab in {by or '?'}"]
+        others = sorted(managers - {MANAGER}) or [f"Trimtab in {by or '?'}"]
         return f"{', '.join(others)} changed {', '.join(moved)}"
 
 

@@ -22,6 +22,7 @@ from trimtab_controller.model.snapshot import (
     NotAsked,
     QueueView,
     ResourceTarget,
+    ScalerKind,
     ScaleView,
     ServiceSnapshot,
     Unknown,
@@ -33,7 +34,13 @@ _JSON_NAMES: Mapping[type, Mapping[str, str]] = {
     Fresh: {"age_seconds": "age"},
     Stale: {"age_seconds": "age"},
     HpaSpec: {"min_replicas": "min", "max_replicas": "max"},
-    HpaView: {"current_replicas": "current", "desired_replicas": "desired"},
+    HpaView: {
+        "current_replicas": "current",
+        "desired_replicas": "desired",
+        "idle_min_replicas": "least",
+        "managed_fields": "hands",
+    },
+    ScalerKind: {"default_min": "least", "default_max": "most"},
 }
 """Fields whose JSON name differs from their own."""
 ALWAYS_WRITTEN: Mapping[type, tuple[str, ...]] = {

@@ -90,7 +90,7 @@ class ScalerKind:
         word: its name in messages. In lower case, kubectl accepts it.
         min: its name for minReplicas; likewise `max` and `metrics`.
         shares: whether another manager's hold on its metrics also stops Trimtab from moving the bounds.
-        least: its default minimum; likewise `most`.
+        default_min: its minimum when it states none; likewise `default_max`.
         current: its name for the current replicas in its status; likewise `desired`.
         makes: the name of its generated HPA, if its status does not give that.
         part: the field that restricts it to a part of its workload. Such an object is left alone.
@@ -106,8 +106,8 @@ class ScalerKind:
     max: str = "maxReplicas"
     metrics: str = "metrics"
     shares: bool = True
-    least: int = 1
-    most: int = 0  # an HPA always gives its own
+    default_min: int = 1
+    default_max: int = 0  # an HPA always gives its own
     current: str = "currentReplicas"
     desired: str = "desiredReplicas"
     makes: str = ""
@@ -190,8 +190,9 @@ class HpaView:
         paused: the value of `trimtab/paused`, or the name of an active KEDA pause annotation.
         cpu_percent: the pods' mean CPU usage in percent of the request, according to the HPA.
         holder: another manager whose value must be respected, if there is one.
-        least: the lowest minReplicas if its owner allows scale to zero or sets `idleReplicaCount`; otherwise None.
-        hands: its `managedFields` entries, in order.
+        idle_min_replicas: the lowest minReplicas if its owner allows scale to zero (0) or sets `idleReplicaCount`;
+            otherwise None.
+        managed_fields: its `managedFields` entries, in order.
         deleted: whether it is being deleted.
         made: the name of its generated HPA; empty if there is none.
         has_scaling_modifiers: whether KEDA combines its triggers by a formula, ignoring their thresholds.
@@ -217,8 +218,8 @@ class HpaView:
     conditions: tuple[Condition, ...] = ()
     cpu_percent: int | None = None
     holder: FieldOwner | None = None
-    least: int | None = None
-    hands: tuple[ManagedFieldsEntry, ...] = ()
+    idle_min_replicas: int | None = None
+    managed_fields: tuple[ManagedFieldsEntry, ...] = ()
     deleted: bool = False
     made: str = ""
     has_scaling_modifiers: bool = False

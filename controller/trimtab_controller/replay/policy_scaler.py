@@ -106,7 +106,7 @@ class PolicyScaler:
             adopted=True,
             created=hpa.created,
             cpu_percent=None if replica_metrics.used is None else round(100.0 * replica_metrics.used),
-            least=hpa.least,
+            idle_min_replicas=hpa.idle_min_replicas,
         )
         snapshot = ServiceSnapshot(
             self._policy.key, state.at, instances, hpa=Known(view), scale=Known(ScaleView(current, current))

@@ -22,13 +22,13 @@ def manifest_warning(view: HpaView) -> Reason | None:
     """Return a warning if a deployment tool's manifest contains a field that the policy moves."""
     fields_by_manager: dict[str, set[str]] = {}
     conflicts = False
-    for hand in view.hands:
-        fields = {field for field in view.moved if field in hand.fields}
-        if not hand.applies and view.spec.min_replicas == view.scaler.least:
+    for entry in view.managed_fields:
+        fields = {field for field in view.moved if field in entry.fields}
+        if not entry.applies and view.spec.min_replicas == view.scaler.default_min:
             fields.discard("minReplicas")  # an update also owns the default that the API server filled in
-        if fields and hand.manager != MANAGER and (hand.applies or hand.manager in CLIENT_SIDE_APPLIERS):
-            fields_by_manager.setdefault(hand.manager, set()).update(fields)
-            conflicts |= hand.applies
+        if fields and entry.manager != MANAGER and (entry.applies or entry.manager in CLIENT_SIDE_APPLIERS):
+            fields_by_manager.setdefault(entry.manager, set()).update(fields)
+            conflicts |= entry.applies
     if not fields_by_manager:
         return None
     contested = [field for field in view.moved if any(field in fields for fields in fields_by_manager.values())]
@@ -36,5 +36,5 @@ def manifest_warning(view: HpaView) -> Reason | None:
     names = ", ".join(view.scaler.names[field] for field in contested)
     warning = code(by=", ".join(fields_by_manager), fields=names)
     # The other fields are required, and a ScaledObject's minimum defaults to 0.
-    can_omit_minimum = "minReplicas" in contested and view.scaler.least > 0
+    can_omit_minimum = "minReplicas" in contested and view.scaler.default_min > 0
     return warning.and_(Code.OmitFromManifest(field=view.scaler.min) if can_omit_minimum else None)

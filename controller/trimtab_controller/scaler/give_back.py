@@ -105,11 +105,11 @@ def release_patch(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
         return [_version_test(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]
     if live.created:
         gone.append(f"labels/{MANAGED_BY.replace('/', '~1')}")
-    ours = [n for n, hand in enumerate(live.hands) if hand.manager == MANAGER]
-    if len(ours) < len(live.hands):
+    ours = [n for n, entry in enumerate(live.managed_fields) if entry.manager == MANAGER]
+    if len(ours) < len(live.managed_fields):
         gone += [f"managedFields/{n}" for n in reversed(ours)]
     operations: list[dict[str, Any]] = [{"op": "remove", "path": f"/metadata/{path}"} for path in gone]
-    if len(ours) == len(live.hands):  # an empty list would leave it as it is
+    if len(ours) == len(live.managed_fields):  # an empty list would leave it as it is
         operations.append({"op": "replace", "path": "/metadata/managedFields", "value": [{}]})
     return [_version_test(live), *operations]
 

@@ -23,8 +23,8 @@ SCALED_OBJECT = ScalerKind(
     "maxReplicaCount",
     "triggers",
     shares=False,
-    least=0,
-    most=100,
+    default_min=0,
+    default_max=100,
 )
 POD_AUTOSCALER = ScalerKind(
     "AIBrix",

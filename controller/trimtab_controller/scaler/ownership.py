@@ -22,6 +22,6 @@ def restricted_to(view: HpaView, named: Collection[str]) -> HpaView:
 def taken_by(view: HpaView, field: str) -> str | None:
     """Return the manager that set a field in Trimtab's place, or None if the value is Trimtab's own."""
     managers = field_managers(view, field)
-    if MANAGER in managers or not view.hands:
+    if MANAGER in managers or not view.managed_fields:
         return None
     return managers[0] if managers else "another tool"  # a removed field has no manager

@@ -69,10 +69,10 @@ def parse_autoscaler(raw: Raw) -> HpaView:
     """
     live = parse_object(RawAutoscaler, raw)
     scaler, metadata, spec = KINDS.get(live.kind, HPA), live.metadata, live.spec
-    annotations, hands = metadata.annotations or {}, _managed_fields(live, scaler)
+    annotations, entries = metadata.annotations or {}, _managed_fields(live, scaler)
     metrics = tuple(raw["spec"].get(scaler.metrics) or ())
-    low = scaler.least if spec.minReplicas is None else spec.minReplicas
-    high = scaler.most if spec.maxReplicas is None else spec.maxReplicas
+    low = scaler.default_min if spec.minReplicas is None else spec.minReplicas
+    high = scaler.default_max if spec.maxReplicas is None else spec.maxReplicas
     if low > high or live.kind != scaler.kind:
         raise Rejected(
             SYSTEM, f"{live.kind} {metadata.name} has a minReplicas above its maxReplicas, or is no {scaler.word}"
@@ -94,7 +94,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         scaler=scaler,
         metrics=metrics,
         behavior=_behavior(raw["spec"]),
-        adopted=mark != ADOPT and any(hand.manager == MANAGER and hand.applies for hand in hands),
+        adopted=mark != ADOPT and any(entry.manager == MANAGER and entry.applies for entry in entries),
         created=(metadata.labels or {}).get(MANAGED_BY) == MANAGER,
         foreign_owner=_foreign_owner(live, raw["spec"].get(scaler.part)),
         paused=_pause_value(annotations),
@@ -102,14 +102,14 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         uid=metadata.uid,
         resource_version=metadata.resourceVersion,
         conditions=conditions,
-        hands=hands,
+        managed_fields=entries,
         deleted=metadata.deletionTimestamp is not None,
         has_scaling_modifiers=bool(modifiers and modifiers.formula),
     )
     least = None if spec.idleReplicaCount is None else spec.idleReplicaCount + 1  # or KEDA refuses
     if original_values(view).get("minReplicas", low) == 0:  # load may have raised it since
         least = 0
-    view = with_moved(replace(view, least=least), FIELDS if scaler.shares else BOUNDS)
+    view = with_moved(replace(view, idle_min_replicas=least), FIELDS if scaler.shares else BOUNDS)
     if status is None:
         return view
     return replace(
@@ -198,12 +198,12 @@ def reference_of(view: HpaView) -> tuple[str, str]:
 
 def field_managers(view: HpaView, field: str) -> tuple[str, ...]:
     """Return the names of the field managers that own a field."""
-    return tuple(dict.fromkeys(hand.manager for hand in view.hands if field in hand.fields))
+    return tuple(dict.fromkeys(entry.manager for entry in view.managed_fields if field in entry.fields))
 
 
 def owns(view: HpaView, field: str) -> bool:
     """Return whether Trimtab's last server-side apply still owns a field."""
-    return any(hand.manager == MANAGER and hand.applies and field in hand.fields for hand in view.hands)
+    return any(entry.manager == MANAGER and entry.applies and field in entry.fields for entry in view.managed_fields)
 
 
 def original_values(view: HpaView) -> Mapping[str, Any]:
@@ -244,7 +244,7 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
             is_reapplied = manager in _MANIFEST_TOOLS and current[field] == original.get(field)
             is_rival = manager != MANAGER and not (view.scaler == SCALED_OBJECT and manager in _KEDA_MANAGERS)
             if is_rival and not (by_hand and (is_reapplied or not view.adopted)):
-                since = max(hand.since for hand in view.hands if hand.manager == manager) or "some time"
+                since = max(entry.since for entry in view.managed_fields if entry.manager == manager) or "some time"
                 return FieldOwner(manager, view.scaler.names[field], since, by_hand=by_hand)
     return None
 
@@ -252,12 +252,12 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
 def _managed_fields(live: RawAutoscaler, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
     """Return the object's managedFields entries, each reduced to the spec fields that Trimtab cares about."""
     names = {**scaler.names, TARGET_REF: TARGET_REF}
-    hands = []
+    entries = []
     for entry in live.metadata.managedFields or ():
         owned = (entry.fieldsV1 or {}).get("f:spec") or {}
         fields = frozenset(field for field, name in names.items() if f"f:{name}" in owned)
-        hands.append(ManagedFieldsEntry(entry.manager, entry.operation == "Apply", entry.time or "", fields))
-    return tuple(hands)
+        entries.append(ManagedFieldsEntry(entry.manager, entry.operation == "Apply", entry.time or "", fields))
+    return tuple(entries)
 
 
 def _foreign_owner(live: RawAutoscaler, part: object) -> str | None:

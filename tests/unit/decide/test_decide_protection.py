@@ -21,7 +21,9 @@ def set_by(manager, minimum, maximum=10, **fields):
         ManagedFieldsEntry("trimtab", applies=True),
         ManagedFieldsEntry(manager, fields=frozenset({"minReplicas", "maxReplicas"})),
     )
-    return hpa(minimum, maximum, hands=hands, holder=FieldOwner(manager, "minReplicas", "", by_hand=False), **fields)
+    return hpa(
+        minimum, maximum, managed_fields=hands, holder=FieldOwner(manager, "minReplicas", "", by_hand=False), **fields
+    )
 
 
 def plan_for(live, memory, instances=QUIET, replicas=7):

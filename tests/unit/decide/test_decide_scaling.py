@@ -240,7 +240,7 @@ def test_targets_of_an_hpa_that_was_there(targets, rules, fields, expected):
 
 def test_who_applies_the_hpa_on_the_server_is_told_before_the_next_apply_fails():
     helm = ManagedFieldsEntry("helm", applies=True, fields=frozenset({"minReplicas", "maxReplicas"}))
-    plan, _ = tick(hpa=hpa(adopted=False, hands=(helm, ManagedFieldsEntry("kubectl", fields=helm.fields))))
+    plan, _ = tick(hpa=hpa(adopted=False, managed_fields=(helm, ManagedFieldsEntry("kubectl", fields=helm.fields))))
     (why,) = [str(change.reason) for change in plan.changes if change.field == "hpa manager"]
     assert (
         "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas (docs/gitops.md); remove minReplicas"
@@ -321,7 +321,10 @@ def test_a_deleted_hpa_is_not_created_again_whatever_its_name():
         pytest.param("h u1", {}, False, id="what stood was never steered, or an older version remembers it"),
         pytest.param("h u1 hpa-1 ", {"annotations": {"trimtab/policy": "adopt"}}, False, id="and handed over"),
         pytest.param(
-            "h u1 hpa-1 ", {"hands": (ManagedFieldsEntry("trimtab"),)}, False, id="by the command that was told"
+            "h u1 hpa-1 ",
+            {"managed_fields": (ManagedFieldsEntry("trimtab"),)},
+            False,
+            id="by the command that was told",
         ),
     ],
 )

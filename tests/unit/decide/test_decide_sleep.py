@@ -210,7 +210,7 @@ KEDA = {
 
 def test_keda_gets_a_number():
 
-    theirs = {"hpa": hpa(0, 4, scaler=SCALED_OBJECT, least=0, name="so")}
+    theirs = {"hpa": hpa(0, 4, scaler=SCALED_OBJECT, idle_min_replicas=0, name="so")}
     of = policy(routing={}, concurrency={}, scaling=KEDA)
     plans, _ = play(lambda _: quiet(**theirs), 900.0, of=of)
     last = int(IDLE_AFTER / INTERVAL)
@@ -265,9 +265,9 @@ def test_an_observing_policy_does_not_claim_the_sleep_of_another_installation():
 @pytest.mark.parametrize(
     ("fields", "minimum"),
     [
-        pytest.param({"least": 0}, 0, id="to zero"),
-        pytest.param({"least": 2}, 2, id="above idleReplicaCount"),
-        pytest.param({"least": 0, "paused": "in"}, None, id="paused"),
+        pytest.param({"idle_min_replicas": 0}, 0, id="to zero"),
+        pytest.param({"idle_min_replicas": 2}, 2, id="above idleReplicaCount"),
+        pytest.param({"idle_min_replicas": 0, "paused": "in"}, None, id="paused"),
     ],
 )
 def test_sleep_takes_back_a_raised_min_replica_count_in_one_write(fields, minimum):
@@ -281,7 +281,7 @@ def test_sleep_takes_back_a_raised_min_replica_count_in_one_write(fields, minimu
 @pytest.mark.parametrize("replicas", [0, 1])
 def test_without_idle_after_the_number_that_keda_reads_is_never_zero(replicas):
     trigger = {"type": "prometheus", "metadata": {"query": "max(trimtab_desired_replicas)"}}
-    reads = hpa(0, 4, scaler=SCALED_OBJECT, least=0, name="so", metrics=(trigger,))
+    reads = hpa(0, 4, scaler=SCALED_OBJECT, idle_min_replicas=0, name="so", metrics=(trigger,))
     of = policy(routing={}, scaling={"scaleTargetRef": KEDA["scaleTargetRef"]})
     (plan,), _ = play(lambda _: quiet(hpa=reads, scale=scale(replicas)), 0.0, of=of)
     assert plan.desired_replicas == 1
@@ -289,7 +289,7 @@ def test_without_idle_after_the_number_that_keda_reads_is_never_zero(replicas):
 
 def test_without_idle_after_a_service_that_its_queue_wakes_may_stay_at_zero():
     trigger = {"type": "prometheus", "metadata": {"query": "max(trimtab_desired_replicas)"}}
-    reads = hpa(0, 4, scaler=SCALED_OBJECT, least=0, name="so", metrics=(trigger,))
+    reads = hpa(0, 4, scaler=SCALED_OBJECT, idle_min_replicas=0, name="so", metrics=(trigger,))
     of = policy(concurrency={}, scaling={"scaleTargetRef": KEDA["scaleTargetRef"]})
     in_use = Known(QueueView(0, 0, has_counters=True))
     (plan,), _ = play(lambda _: quiet(hpa=reads, scale=scale(0), queue=in_use), 0.0, of=of)

@@ -78,7 +78,7 @@ def keda_policy(**scaling):
 
 
 def scaled_object_without_minimum():
-    return hpa(0, 12, scaler=SCALED_OBJECT, least=0, targets=())
+    return hpa(0, 12, scaler=SCALED_OBJECT, idle_min_replicas=0, targets=())
 
 
 def desired_replicas(rules, instances, ticks=2, **fields):

@@ -56,7 +56,7 @@ def why(plan):
         pytest.param(10, [4, 64], {"has_scaling_modifiers": True}, None, {Code.ScalingModifiers}, id="KEDA would ignore it"),
         pytest.param(10, [4, 64], {"paused": "in"}, None, {Code.Paused}, id="a person wants no fewer replicas"),
         pytest.param(
-            10, [4, 64], {"scaler": SCALED_OBJECT, "hands": (ManagedFieldsEntry("argocd-controller", fields=frozenset({"metrics"})),)},
+            10, [4, 64], {"scaler": SCALED_OBJECT, "managed_fields": (ManagedFieldsEntry("argocd-controller", fields=frozenset({"metrics"})),)},
             None, {Code.Refused}, id="the triggers are another program's",
         ),
     ],

@@ -442,7 +442,7 @@ def test_a_scaled_object_has_its_own_bounds_and_the_status_of_its_hpa(policy, it
     view = read_keda(policy, item).hpa.value
     assert (view.spec.min_replicas, view.spec.max_replicas) == bounds
     assert (view.spec.target_kind, view.spec.target_name) == ("Deployment", "svc")
-    assert (view.current_replicas, view.desired_replicas, view.least) == (4, 5, least)
+    assert (view.current_replicas, view.desired_replicas, view.idle_min_replicas) == (4, 5, least)
     assert view.foreign_owner is None
 
 

@@ -111,7 +111,7 @@ class HistoryFile:
             "is": autoscaler.scaler.kind,
             "metrics": [*autoscaler.metrics],
             "behavior": autoscaler.behavior,
-            "least": autoscaler.least,
+            "least": autoscaler.idle_min_replicas,
         }
         self._write({"scaler_of": policy, "spec": spec, "created": autoscaler.created, **details})
 
@@ -157,7 +157,7 @@ class HistoryFile:
                 metrics=tuple(line["metrics"]),
                 behavior=line.get("behavior"),
                 created=line["created"],
-                least=line["least"],
+                idle_min_replicas=line["least"],
             )
             return
         columns = {

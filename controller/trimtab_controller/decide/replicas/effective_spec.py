@@ -40,8 +40,8 @@ def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scal
             "maxReplicas": _fixed_range(hpa.spec.max_replicas),
         }
     overrides = {field: rule for field, rule in overrides.items() if field not in named}
-    if hpa is not None and hpa.least is not None and "minReplicas" not in overrides:
-        least = hpa.least and max(hpa.least, rules.min.floor)  # 0 keeps scale to zero possible
+    if hpa is not None and hpa.idle_min_replicas is not None and "minReplicas" not in overrides:
+        least = hpa.idle_min_replicas and max(hpa.idle_min_replicas, rules.min.floor)  # 0 keeps scale to zero possible
         overrides["minReplicas"] = ReplicaRange.model_construct(from_=least, to=max(least, rules.min.ceiling))
     return rules.model_copy(update=overrides)
 

@@ -114,7 +114,7 @@ def reset_minimum_at_zero(
     current = hpa.spec.min_replicas
     target = min(max(rules.min.floor, scheduled_replicas), rules.min.ceiling, hpa.spec.max_replicas)
     pause = parse_pause(hpa.paused, view.now)
-    is_forbidden = pause.lowering if target < current else (pause.raising or hpa.least is not None)
+    is_forbidden = pause.lowering if target < current else (pause.raising or hpa.idle_min_replicas is not None)
     if not hpa.adopted or current == target or is_forbidden:
         return plan
     minimum = Move(MIN, current, target, Code.NextStart(replicas=current))

@@ -69,7 +69,7 @@ def why_hpa_cannot_scale(hpa: HpaView | None) -> Reason | None:
 
 def schedule_override(rules: Scaling, hpa: HpaView | None) -> Reason | None:
     """Return why the policy's schedules cannot guarantee their replicas; None if they can, or if there are none."""
-    has_idle_replica_count = hpa is not None and bool(hpa.least)
+    has_idle_replica_count = hpa is not None and bool(hpa.idle_min_replicas)
     return Code.IdleReplicaCount() if rules.schedules and has_idle_replica_count else None
 
 
@@ -98,7 +98,7 @@ def _obstacles(rules: Scaling, view: ServiceView, *, sampled: bool) -> Iterator[
     if scale is None:
         yield Code.NoTarget(target=target)
     elif scale.spec_replicas == 0:
-        wakes = hpa is not None and hpa.least is not None
+        wakes = hpa is not None and hpa.idle_min_replicas is not None
         slept = f"at 0, and the {rules.scaler.word}'s own metric wakes it" if wakes else "switched off (0 replicas)"
         yield Code.AtZero(target=target, why=slept)
     elif hpa is None:
@@ -144,7 +144,7 @@ def _was_recreated_by_user(view: ServiceView) -> bool:
     hpa, (workload, uid, found) = view.hpa, (*_stored_fingerprint(view).split(" ")[1:], "", "", "")[:3]
     if not uid or hpa is None or hpa.uid in {"", uid} or view.scale is None or view.scale.uid != workload:
         return False
-    ours = hpa.adopted or POLICY in hpa.annotations or any(hand.manager == MANAGER for hand in hpa.hands)
+    ours = hpa.adopted or POLICY in hpa.annotations or any(entry.manager == MANAGER for entry in hpa.managed_fields)
     return not ours and field_values(hpa.spec) != original_values(replace(hpa, annotations={ORIGINAL: found}))
 
 
