@@ -372,7 +372,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
 
 
 def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> BoundsWatch:
-    """Create the watch that restores lowered HPA bounds, and register its shutdown."""
+    """Create the watch that restores HPA bounds as soon as another tool lowers them, and register its shutdown."""
     watch = BoundsWatch(
         kube,
         identity=app.settings.identity,

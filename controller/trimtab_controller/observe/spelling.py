@@ -65,7 +65,10 @@ def in_spellings(query: str, preset: str, spellings: Sequence[Spelling]) -> str:
 
 @cache
 def spellings_of(preset: str) -> tuple[Spelling, ...]:
-    """Return the spellings that give a preset's required metrics distinct names, the original first."""
+    """Return the ways in which a collector may rename a preset's metrics, such as `vllm_` for `vllm:`.
+
+    The original comes first. A spelling that yields the same names as an earlier one is left out.
+    """
     required = " ".join(load_preset(preset).requires)
     by_names: dict[str, Spelling] = {}
     for spelling in Spelling:

@@ -1,5 +1,8 @@
 """The scaling rule. It sets an HPA's minReplicas, maxReplicas and metric targets; the HPA or KEDA scales within them.
 
+Each bound has its own range in the policy: minReplicas moves between `rules.min.floor` and `rules.min.ceiling`, and
+maxReplicas between `rules.max.floor` and `rules.max.ceiling`. "The floor" alone means the replicas that are needed now.
+
 Each tick runs these steps, in `controller.decide`:
 
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the throughput that one replica sustains within the SLO
@@ -12,6 +15,6 @@ Each tick runs these steps, in `controller.decide`:
 5. Limit the proposals (`guards`): cooldowns, step sizes, pauses, and no lowering while data is missing.
    A bound that another tool has lowered is restored without these limits (`protection`).
 
-`scale_to_zero` wraps all of this, and overrides the plan for an idle service. `desired` computes the same floor as a
-metric for KEDA.
+`scale_to_zero.decide` is the entry point. It wraps all of this, and overrides the plan for an idle service.
+`desired` computes the same floor as a metric for KEDA.
 """

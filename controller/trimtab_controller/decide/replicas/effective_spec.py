@@ -41,8 +41,9 @@ def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scal
         }
     overrides = {field: rule for field, rule in overrides.items() if field not in named}
     if hpa is not None and hpa.idle_min_replicas is not None and "minReplicas" not in overrides:
-        least = hpa.idle_min_replicas and max(hpa.idle_min_replicas, rules.min.floor)  # 0 keeps scale to zero possible
-        overrides["minReplicas"] = ReplicaRange.model_construct(from_=least, to=max(least, rules.min.ceiling))
+        scales_to_zero = hpa.idle_min_replicas == 0
+        lowest = 0 if scales_to_zero else max(hpa.idle_min_replicas, rules.min.floor)
+        overrides["minReplicas"] = ReplicaRange.model_construct(from_=lowest, to=max(lowest, rules.min.ceiling))
     return rules.model_copy(update=overrides)
 
 

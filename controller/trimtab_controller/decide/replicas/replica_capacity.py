@@ -105,6 +105,7 @@ def learn_capacity(
     is_busy = load.throughput >= state.typical_throughput  # a broken server serves less than usual, a full one more
     is_near_capacity = is_busy and MAX_PROBE_FACTOR * load.throughput >= state.safe_throughput
     has_headroom = slo_share <= PROBE_BELOW_SLO_SHARE and excess_errors <= slo.errors
+    # While the load still rises, the violation's peak throughput is not known yet.
     is_load_rising = not state.recent or load.throughput > state.recent[0][1]
     if is_near_capacity and excess_errors > slo.max_error_ratio:  # the servers refuse requests
         updated = _back_off(updated, BACKOFF_FACTOR * load.throughput)
@@ -160,6 +161,7 @@ def _update_averages(
             regression, load.batch_size, load.itl_seconds, weight=elapsed_seconds, decay=regression_decay
         )
     decay = 0.5 ** (elapsed_seconds / BASELINE_HALF_LIFE_SECONDS)
+    ceiling_growth = 2.0 - decay  # the ceiling grows by the share by which the averages decay
     length_change = load.tokens_per_request - state.tokens_per_request
     excess_errors = (view.level.errors or 0.0) - state.errors
     return replace(
@@ -169,7 +171,7 @@ def _update_averages(
         tokens_per_request=state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change,
         typical_throughput=decay * state.typical_throughput + (1.0 - decay) * load.throughput,
         # The violation that set the ceiling may have had another cause.
-        throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * (2.0 - decay),
+        throughput_ceiling=state.throughput_ceiling and state.throughput_ceiling * ceiling_growth,
         recent=sliding_window_max(state.recent, load.throughput, view.now, _peak_window_seconds(view)),
         errors=state.errors + (1.0 - decay) * excess_errors,
         violated_at=view.now if slo_share > 1.0 else state.violated_at,
@@ -232,7 +234,10 @@ def _probe_upwards(state: CapacityState, slo_share: float, weight: float) -> Cap
 
 
 def _lift_ceiling(ceiling: float | None, goal: float, weight: float) -> float | None:
-    """Move a ceiling up towards `goal`. One below the typical throughput had a passing cause, such as long prompts."""
+    """Raise a throughput ceiling by the fraction `weight` of its distance to `goal`. None stays None.
+
+    A ceiling that is lower than the typical throughput had a temporary cause, such as long prompts, and should recover.
+    """
     return ceiling and ceiling + weight * max(goal - ceiling, 0.0)
 
 
