@@ -123,7 +123,7 @@ class Daemon:
         self.report = None
 
     def tick(self, after_seconds=INTERVAL_SECONDS):
-        """Let Kubernetes settle, advance the clock, publish the metrics, and return the report of a tick over all policies."""
+        """Let Kubernetes settle, advance the clock, publish metrics, and return the report of one tick."""
         eventually(self.world.is_settled, every_seconds=0.02)
         self.world.clock.advance(after_seconds)
         self.world.exporter.publish()

@@ -1,4 +1,4 @@
-"""AIBrix's PodAutoscaler on a control plane: its definition, and what its controller does with one. Nothing of AIBrix runs."""
+"""Stand-in for AIBrix: the PodAutoscaler CRD and its controller's behaviour. No AIBrix code runs."""
 
 from support.eventually import eventually
 from support.objects import hpa

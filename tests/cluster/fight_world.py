@@ -1,7 +1,7 @@
 """A fleet that serves a real queue on the pods of a real control plane: what the limit, the weights and the HPA act on.
 
-Each ready pod lends its slots to one pool, first come, first served; serving takes virtual time. How busy the slots are is what
-metrics.k8s.io and the exporter say, and how long requests take is measured: the loop is closed through every real part.
+Ready pods contribute their slots to one FIFO pool, and serving takes virtual time. metrics.k8s.io and the exporter
+report slot utilisation, and latency is measured, so the loop is closed through every real component.
 """
 
 from collections import deque
@@ -29,7 +29,7 @@ LONGEST_PHASE_SECONDS = 90
 class Fleet:
     """Producer, workers and meters of one world, stepped in virtual time. A context manager.
 
-    The HPA controller runs in real time, so each virtual second ends by waiting until it has read that second's metrics.
+    The HPA controller runs in real time, so each virtual second waits until it has read that second's metrics.
     """
 
     def __init__(self, world, default_limit):
@@ -73,7 +73,7 @@ class Fleet:
         return self.waiting < 20
 
     def run(self, seconds, daemon=None):
-        """Serve for the given number of virtual seconds. The daemon, if there is one, ticks and moves the limit after each."""
+        """Serve load for some virtual seconds. After each, the daemon (if any) ticks and updates the limit."""
         for _ in range(seconds):
             self._serve_one_second()
             if daemon:

@@ -1,4 +1,4 @@
-"""A steered HPA beside the plain one that it was found with, under the same load: never fewer pods, and steps all the way."""
+"""A managed HPA never has fewer pods than an unmanaged copy under the same load, and moves in steps."""
 
 import time
 

@@ -35,15 +35,22 @@ RENDERED = {
         {"env": {"TRIMTAB_REDIS_URL": "redis://other:1/0"}},
     ),
     "an image": (
-        {"components": ["../components/gateway"], "images": [{"name": "trimtab", "newName": "registry.example/trimtab", "newTag": "2"}]},
+        {
+            "components": ["../components/gateway"],
+            "images": [{"name": "trimtab", "newName": "registry.example/trimtab", "newTag": "2"}],
+        },
         {"components": ["gateway"], "image": "registry.example/trimtab:2"},
     ),
     "labels": ({"labels": [{"pairs": {"team": "a"}, "includeTemplates": True}]}, {"labels": {"team": "a"}}),
     "patches": (
-        {"patches": (patches := [in_pod({"nodeSelector": {"pool": "a"}}), in_container(resources={"limits": {"cpu": "1"}})])},
+        {
+            "patches": (
+                patches := [in_pod({"nodeSelector": {"pool": "a"}}), in_container(resources={"limits": {"cpu": "1"}})]
+            )
+        },
         {"patches": patches},
     ),
-}  # fmt: skip
+}
 """What a kustomization says, and the chart's values for the same."""
 
 

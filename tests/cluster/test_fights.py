@@ -12,7 +12,7 @@ TICKS_A_MINUTE = 4
 
 
 def by_replace(world, body):
-    """The whole object, as a cron job with `kubectl replace` does it: our mark goes with it. Again when the HPA's controller wrote in between."""
+    """Replace the whole HPA as `kubectl replace` does, dropping Trimtab's annotation. Retry on conflict."""
 
     def replace():
         told = world.kubectl("replace", body=body, check=False)
@@ -31,7 +31,7 @@ def by_forced_apply(world, body):
 
 
 def by_update(world, body):
-    """As a controller with a typed client does it: read, change, put, and anew when the HPA's own controller wrote in between."""
+    """Read, modify and PUT the HPA as a typed client does. Retry on conflict with the HPA controller."""
 
     def update():
         live = world.hpa()

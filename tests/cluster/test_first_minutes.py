@@ -1,4 +1,4 @@
-"""From a fleet that knows nothing of Trimtab to its first ranking, and back: only commands that a page or a command prints."""
+"""Onboarding from a new fleet to its first ranking and back, using only documented or printed commands."""
 
 import json
 import re
@@ -62,7 +62,7 @@ class Person:
 
 
 class Node:
-    """Runs what the Deployment `trimtab` says, as the stand-in kubelet starts no program: its settings, rights and files."""
+    """Run the `trimtab` Deployment's command with its settings, RBAC and files; the fake kubelet runs nothing."""
 
     def __init__(self, cluster, namespace, folder, addresses):
         self.api, self.paths, self.folder = cluster.api(), Paths(namespace), folder

@@ -1,4 +1,4 @@
-"""The model of the HPA against the real controller, case by case: the same sizes in the same order, the same reasons."""
+"""The HPA model produces the same replica counts and condition reasons as the real HPA controller."""
 
 import itertools
 import time
@@ -74,7 +74,9 @@ CASES = {
     "missing-down-less": Case(4, (0.1, 0.1, 0.1, None), [2], compared_steps=1),
     "pending-up-holds": Case(2, 1.05, [], pending=1),
     "pending-up-less": Case(2, (2.4, 2.4), [6], pending=1, bounds=(1, 6), behavior=Behavior()),
-    "larger-of-two": Case(2, 0.1, [4], memory_gib=1.6, bounds=(1, 4), metrics=(Utilization(70), Utilization(80, "memory"))),
+    "larger-of-two": Case(
+        2, 0.1, [4], memory_gib=1.6, bounds=(1, 4), metrics=(Utilization(70), Utilization(80, "memory"))
+    ),
     "average-value": Case(2, 0.75, [3], metrics=(PodsAverage(500, "cpu"),), bounds=(1, 3)),
     "down-waits": Case(4, 0.1, [1]),
     "down-at-once": Case(4, 0.1, [1], behavior=Behavior(down=Direction((RatePolicy("Percent", 100, 1.0),), 0.0))),
@@ -91,7 +93,7 @@ CASES = {
     "one-of-two-fails-down": Case(4, 0.1, [], metrics=(Utilization(70), UNREADABLE)),
     "all-fail": Case(3, 3.0, [], metrics=(UNREADABLE,)),
     "above-max-at-once": Case(5, 0.75, [2], bounds=(1, 2), behavior=Behavior(down=STILL)),
-}  # fmt: skip
+}
 
 
 def modelled(case):
@@ -209,7 +211,7 @@ def first_reasons(history, name):
 
 
 def agree(first, found):
-    """Whether the controller gives the model's reasons; a failed sync leaves two of them as they were, and names the metric."""
+    """Check that the controller reports the model's reasons. A failed sync keeps two and names the metric."""
     if first.active == "Failed":
         return found["ScalingActive"] == "FailedGetExternalMetric" and found["AbleToScale"] == "SucceededGetScale"
     return found == {"ScalingActive": first.active, "AbleToScale": first.able, "ScalingLimited": first.limited}

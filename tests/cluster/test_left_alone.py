@@ -1,4 +1,4 @@
-"""An HPA that is somebody else's, or paused, goes as the plain one beside it does; one that is put back stops nothing either."""
+"""Foreign and paused HPAs scale like an unmanaged one, and an externally reverted HPA keeps scaling."""
 
 import pytest
 from support.objects import hpa

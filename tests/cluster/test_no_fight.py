@@ -1,4 +1,4 @@
-"""Limiter, weights and the real HPA on one fleet under a spike, a plateau and a decay: none fights another, alive or killed."""
+"""The limiter, routing weights and a real HPA do not oscillate under a spike, with or without the controller."""
 
 from acceptance_world import History
 from fight_world import ENOUGH, HIGH, LOW, SLOTS, TARGET, Fleet, direction_changes, policy
@@ -8,7 +8,7 @@ from trimtab.contract import Keys
 
 PLATEAU_SECONDS = 10
 DITHER = 0.4
-"""The limit looks aside for one update at a time, by up to a quarter each way: that is learning, no change of direction."""
+"""The limiter probes by up to 25 % either way for one update, which does not count as a reversal."""
 
 
 def take_control(fleet, daemon):

@@ -1,4 +1,4 @@
-"""Load comes, the daemon makes room in steps, the real HPA controller fills it; the daemon dies half-way and comes back."""
+"""Under rising load the bounds rise in steps and the real HPA follows, across a controller restart."""
 
 import itertools
 

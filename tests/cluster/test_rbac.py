@@ -1,4 +1,4 @@
-"""The Roles of manifests/: enough for everything that the daemon does, and each verb of each resource needed for something."""
+"""The Roles in manifests/ grant everything that the controller needs, and no verb that it does not."""
 
 import json
 import re
@@ -128,7 +128,7 @@ def lead(daemon):
 
 
 def all_written():
-    """A condition for `tick_until`: each has been written. Not in one tick, as the HPA's own controller may write in between."""
+    """Build a `tick_until` condition: each object has been written. Conflicts may make that take several ticks."""
     written = set()
 
     def condition(report):

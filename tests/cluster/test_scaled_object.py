@@ -15,7 +15,7 @@ REFERENCE = {"kind": "ScaledObject", "name": SCALER}
 
 
 class Keda:
-    """What KEDA's operator does with a ScaledObject: the HPA that it makes, with its labels and annotations, and the status."""
+    """Reconcile a ScaledObject as KEDA's operator does: create its HPA, copy metadata and set the status."""
 
     def __init__(self, world):
         self._world = world

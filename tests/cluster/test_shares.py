@@ -1,4 +1,4 @@
-"""Three daemons share policies and are killed one after the other. Redis is the witness of who wrote, and with which epoch.
+"""Three controllers shard the policies and are killed in turn. Redis records who wrote, and with which epoch.
 
 `SHARES_KILLS=50` kills so many, with the Lease as users have it, and prints how long their policies waited.
 """
@@ -29,7 +29,7 @@ INTERVAL = 1.0 if not KILLS else 15.0
 
 
 class Witness:
-    """Every write of a policy's keys that Redis accepted, as MONITOR tells it: when, by whose user, with which epoch."""
+    """Records each accepted write to a policy's keys from Redis MONITOR, with its time, user and epoch."""
 
     def __init__(self, client, namespace):
         self.writes = defaultdict(list)
@@ -154,7 +154,8 @@ def test_each_policy_is_acted_on_by_exactly_one_while_daemons_are_killed(fleet, 
     eventually(lambda: shared(witness))
     assert_one_writer(witness)
     if KILLS:
-        told = f"{KILLS} losses: {len(waits)} policies were taken over, after {median(waits):.1f} s, at most {max(waits):.1f} s"
+        takeover = f"after {median(waits):.1f} s, at most {max(waits):.1f} s"
+        told = f"{KILLS} losses: {len(waits)} policies were taken over, {takeover}"
         sys.stdout.write(f"\n{told}; {sum(map(len, witness.writes.values()))} writes, each by the one that led\n")
 
 
@@ -165,7 +166,7 @@ def taken_over(witness, policies, instant, victim):
 
 
 class SteppedFleet(contextlib.ExitStack):
-    """Daemons that tick one after the other in virtual time. `writes` is as in `Witness`, read from Redis after each tick."""
+    """Controllers that tick in turn in virtual time. `writes` has the format of `Witness.writes`."""
 
     def __init__(self, world):
         super().__init__()

@@ -1,4 +1,4 @@
-"""An HPA, and the pods under it, are never worse off because Trimtab looked: adopted, deleted, created, or never found."""
+"""Trimtab never harms an HPA or its pods, whether the HPA is adopted, deleted, created or missing."""
 
 import itertools
 import re
@@ -38,7 +38,7 @@ def with_metrics(*metrics, least=2, most=10):
     ],
 )
 def test_an_adopted_hpa_gets_no_metric_that_it_did_not_have(steered, daemon, metrics, named, expected):
-    """With 95 % of the memory in use all the time, as any PyTorch server has it, a memory target would run it to its maximum."""
+    """A PyTorch server always uses 95 % of its memory, so a memory target would scale it to the maximum."""
     steered.cluster.metrics.set(steered.namespace, "*", 0.12, 0.95 * 2**30)
     steered.kubectl("apply", body=with_metrics(*metrics))
     steered.policy(**named)

@@ -1,4 +1,4 @@
-"""`trimtab uninstall`, after the daemon was stopped: the cluster is as it was found, object by object, and so is Redis."""
+"""`trimtab uninstall` restores every Kubernetes object and Redis to the state before installation."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The same load on two Deployments side by side: one whose HPA is steered, and one with the plain HPA that it was found with."""
+"""Two Deployments under the same load: one with a managed HPA, one with an unmanaged copy of it."""
 
 import itertools
 import math

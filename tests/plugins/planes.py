@@ -86,7 +86,7 @@ def emulator(tmp_path):
 
 
 class fresh_namespace:  # noqa: N801 - used like a function
-    """Context manager: a new namespace on a Cluster or an Emulator, with its default ServiceAccount where there are any."""
+    """Create a temporary namespace on a Cluster or an Emulator, with a default ServiceAccount if supported."""
 
     def __init__(self, plane):
         self.plane = plane

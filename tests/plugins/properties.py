@@ -1,4 +1,4 @@
-"""Hypothesis: the same examples on each run, so that a red run is red again; `HYPOTHESIS_PROFILE=explore` seeks new ones."""
+"""Makes Hypothesis deterministic, so that failures reproduce. `HYPOTHESIS_PROFILE=explore` tries new examples."""
 
 import os
 

@@ -1,4 +1,7 @@
-"""Python leaves a TLS socket open whose peer is gone before its first word. The warning would fail whichever test runs when it is collected."""
+"""Handles the TLS socket that Python leaks when a peer disconnects before the handshake.
+
+Its ResourceWarning would fail whichever test is running when the socket is garbage-collected.
+"""
 
 import ssl
 

@@ -1,4 +1,4 @@
-"""Model servers as Prometheus sees them: what real ones printed, under load, with the labels that Prometheus' operator gives."""
+"""Metrics recorded from real model servers under load, with the labels that the Prometheus operator adds."""
 
 import contextlib
 import re

@@ -1,6 +1,7 @@
-"""What model servers tell of one load: their own names, labels and units, of the newest release and of older ones that differ.
+"""The metrics that each model server exports for one standard load, in current and older releases.
 
-Each answers four requests a second in half a second, and one more fails each second. A server that times failures too has three and one.
+Each server completes four requests per second with a latency of 0.5 s, and fails one more per second. A server whose
+latency histogram includes failures completes three and fails one.
 """
 
 from trimtab_controller.model.sample import Signal
@@ -9,11 +10,21 @@ ANSWERS, FAILURES, SECONDS = 4.0, 1.0, 0.5
 FIRST, BETWEEN = 0.08, 0.02
 """Seconds to the first token, and between two."""
 TOLD = {
-    Signal.LATENCY: 0.5, Signal.LATENCY_QUANTILE: 0.4875, Signal.TTFT: 0.078, Signal.ITL: 0.0195, Signal.CPU: 0.4, Signal.MEMORY: 0.5,
-    Signal.UTILISATION: 0.6, Signal.IN_FLIGHT: 2.0, Signal.QUEUE: 1.0, Signal.ARRIVED: 3300.0, Signal.TOKENS: 200.0, Signal.ITL_MEAN: 0.02,
+    Signal.LATENCY: 0.5,
+    Signal.LATENCY_QUANTILE: 0.4875,
+    Signal.TTFT: 0.078,
+    Signal.ITL: 0.0195,
+    Signal.CPU: 0.4,
+    Signal.MEMORY: 0.5,
+    Signal.UTILISATION: 0.6,
+    Signal.IN_FLIGHT: 2.0,
+    Signal.QUEUE: 1.0,
+    Signal.ARRIVED: 3300.0,
+    Signal.TOKENS: 200.0,
+    Signal.ITL_MEAN: 0.02,
     Signal.AWAKE: 1.0,
-}  # fmt: skip
-"""What the presets are to say: a quantile lies at 95 % of a bucket that holds all, from half of the time to the whole."""
+}
+"""Expected preset values. A quantile lies at 95 % of the only non-empty bucket, which spans half to all of the time."""
 BESIDE = {Signal.RATE: 5.0, Signal.ERRORS: 0.2}
 """Failures are counted beside the timed answers."""
 INSIDE = {Signal.RATE: 4.0, Signal.ERRORS: 0.25}
@@ -105,25 +116,62 @@ SERVERS = {
     # preset and release: its series, what it says besides or unlike TOLD, and the label that names an instance.
     ("bentoml", "newest"): (
         [
-            *by_status("bentoml_service_request_duration_seconds", "http_response_code", "200", "500", endpoint="/predict", service_name="s"),
-            *counted("bentoml_service_request_total", "http_response_code", "200", "500", endpoint="/predict", service_name="s"),
-            *counter("bentoml_service_request_total", 9.0, http_response_code="200", endpoint="/livez", service_name="s"),
+            *by_status(
+                "bentoml_service_request_duration_seconds",
+                "http_response_code",
+                "200",
+                "500",
+                endpoint="/predict",
+                service_name="s",
+            ),
+            *counted(
+                "bentoml_service_request_total",
+                "http_response_code",
+                "200",
+                "500",
+                endpoint="/predict",
+                service_name="s",
+            ),
+            *counter(
+                "bentoml_service_request_total", 9.0, http_response_code="200", endpoint="/livez", service_name="s"
+            ),
         ],
         INSIDE,
     ),
     ("bentoml-legacy", "1.1"): (
         [
-            *by_status("bentoml_api_server_request_duration_seconds", "http_response_code", "200", "500", endpoint="/predict", service_name="s"),
-            *counted("bentoml_api_server_request_total", "http_response_code", "200", "500", endpoint="/predict", service_name="s"),
-            *counter("bentoml_api_server_request_total", 9.0, http_response_code="200", endpoint="/livez", service_name="s"),
+            *by_status(
+                "bentoml_api_server_request_duration_seconds",
+                "http_response_code",
+                "200",
+                "500",
+                endpoint="/predict",
+                service_name="s",
+            ),
+            *counted(
+                "bentoml_api_server_request_total",
+                "http_response_code",
+                "200",
+                "500",
+                endpoint="/predict",
+                service_name="s",
+            ),
+            *counter(
+                "bentoml_api_server_request_total", 9.0, http_response_code="200", endpoint="/livez", service_name="s"
+            ),
         ],
         INSIDE,
     ),
     ("dcgm", "no profiling"): (gauge("DCGM_FI_DEV_GPU_UTIL", 60, gpu="0"), {}),
-    ("dcgm", "MIG"): ([s for gpu in "01" for s in gauge("DCGM_FI_PROF_GR_ENGINE_ACTIVE", 0.6, gpu="0", GPU_I_ID=gpu)], {}),
+    ("dcgm", "MIG"): (
+        [s for gpu in "01" for s in gauge("DCGM_FI_PROF_GR_ENGINE_ACTIVE", 0.6, gpu="0", GPU_I_ID=gpu)],
+        {},
+    ),
     ("dynamo", "newest"): (
         [
-            *histogram("dynamo_component_request_duration_seconds", dynamo_endpoint="generate", dynamo_component="backend"),
+            *histogram(
+                "dynamo_component_request_duration_seconds", dynamo_endpoint="generate", dynamo_component="backend"
+            ),
             *counter("dynamo_component_errors_total", FAILURES, dynamo_endpoint="generate", error_type="generate"),
         ],
         {Signal.RATE: 4.0, Signal.ERRORS: 0.25},
@@ -154,7 +202,10 @@ SERVERS = {
         ],
         INSIDE,
     ),
-    ("fastdeploy", "newest"): ([*llm("fastdeploy:", "time_per_output_token_seconds"), *waiting("fastdeploy:")], UNCOUNTED),
+    ("fastdeploy", "newest"): (
+        [*llm("fastdeploy:", "time_per_output_token_seconds"), *waiting("fastdeploy:")],
+        UNCOUNTED,
+    ),
     ("istio", "newest"): (
         [
             *by_status("istio_request_duration_milliseconds", "response_code", "200", "503", SECONDS * 1e3, **ISTIO),
@@ -162,7 +213,10 @@ SERVERS = {
         ],
         INSIDE,
     ),
-    ("knative", "newest"): (by_status("kn_serving_invocation_duration_seconds", "http_response_status_code", "200", "500"), INSIDE),
+    ("knative", "newest"): (
+        by_status("kn_serving_invocation_duration_seconds", "http_response_status_code", "200", "500"),
+        INSIDE,
+    ),
     ("knative-legacy", "newest"): (
         [
             *by_status("revision_app_request_latencies", "response_code_class", "2xx", "5xx", SECONDS * 1e3),
@@ -183,7 +237,9 @@ SERVERS = {
         [
             *histogram("litellm_llm_api_latency_metric", model="m"),
             *counter("litellm_deployment_total_requests_total", 5.0, model_id="a", **LITE),
-            *counter("litellm_deployment_failure_responses_total", FAILURES, model_id="a", exception_status="503", **LITE),
+            *counter(
+                "litellm_deployment_failure_responses_total", FAILURES, model_id="a", exception_status="503", **LITE
+            ),
         ],
         {**BESIDE, **dict.fromkeys((Signal.LATENCY, Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.IN_FLIGHT))},
         "model_id",
@@ -193,14 +249,22 @@ SERVERS = {
             *histogram("litellm_llm_api_latency_metric", model_id="a", **LITE),
             *histogram("litellm_llm_api_time_to_first_token_metric", each=FIRST, model_id="a", **LITE),
             *counter("litellm_deployment_total_requests_total", 5.0, model_id="a", **LITE),
-            *counter("litellm_deployment_failure_responses_total", FAILURES, model_id="a", exception_status="503", **LITE),
+            *counter(
+                "litellm_deployment_failure_responses_total", FAILURES, model_id="a", exception_status="503", **LITE
+            ),
         ],
         BESIDE,
         "model_id",
     ),
-    ("llama-cpp", "newest"): (waiting("llamacpp:", "requests_processing", "requests_deferred"), {Signal.IN_FLIGHT: 4.0}),
+    ("llama-cpp", "newest"): (
+        waiting("llamacpp:", "requests_processing", "requests_deferred"),
+        {Signal.IN_FLIGHT: 4.0},
+    ),
     ("lmdeploy", "newest"): (
-        [*llm("lmdeploy:", "time_per_output_token_seconds", engine="0", **MODEL), *waiting("lmdeploy:", engine="0", **MODEL)],
+        [
+            *llm("lmdeploy:", "time_per_output_token_seconds", engine="0", **MODEL),
+            *waiting("lmdeploy:", engine="0", **MODEL),
+        ],
         UNCOUNTED,
     ),
     ("max", "newest"): (
@@ -215,7 +279,14 @@ SERVERS = {
         INSIDE,
     ),
     ("mlserver", "newest"): (
-        by_status("rest_server_request_duration_seconds", "status_code", "200", "500", method="POST", path="/v2/models/m/infer"),
+        by_status(
+            "rest_server_request_duration_seconds",
+            "status_code",
+            "200",
+            "500",
+            method="POST",
+            path="/v2/models/m/infer",
+        ),
         INSIDE,
     ),
     ("nim", "newest"): ([*llm("", "time_per_output_token_seconds", **MODEL), *waiting("", **MODEL)], UNCOUNTED),
@@ -225,8 +296,23 @@ SERVERS = {
     ),
     ("opentelemetry-legacy", "without the opt-in"): (
         [
-            *by_status("http_server_duration_milliseconds", "http_status_code", "200", "500", SECONDS * 1e3, http_method="POST", http_target="/predict"),
-            *histogram("http_server_duration_milliseconds", 9.0, each=1.0, http_method="GET", http_target="/health", http_status_code="200"),
+            *by_status(
+                "http_server_duration_milliseconds",
+                "http_status_code",
+                "200",
+                "500",
+                SECONDS * 1e3,
+                http_method="POST",
+                http_target="/predict",
+            ),
+            *histogram(
+                "http_server_duration_milliseconds",
+                9.0,
+                each=1.0,
+                http_method="GET",
+                http_target="/health",
+                http_status_code="200",
+            ),
         ],
         INSIDE,
     ),
@@ -257,26 +343,54 @@ SERVERS = {
         "replica",
     ),
     ("ray-serve-llm", "old names"): (
-        [*llm("ray_vllm_", "time_per_output_token_seconds", WorkerId="w", **MODEL), *waiting("ray_vllm_", WorkerId="w", **MODEL)],
+        [
+            *llm("ray_vllm_", "time_per_output_token_seconds", WorkerId="w", **MODEL),
+            *waiting("ray_vllm_", WorkerId="w", **MODEL),
+        ],
         UNCOUNTED,
         "WorkerId",
     ),
-    ("ray-serve-llm", "newest"): ([*llm("ray_vllm_", WorkerId="w", **MODEL), *waiting("ray_vllm_", WorkerId="w", **MODEL)], UNCOUNTED, "WorkerId"),
+    ("ray-serve-llm", "newest"): (
+        [*llm("ray_vllm_", WorkerId="w", **MODEL), *waiting("ray_vllm_", WorkerId="w", **MODEL)],
+        UNCOUNTED,
+        "WorkerId",
+    ),
     ("sglang", "old names"): (
-        [*llm("sglang:", "time_per_output_token_seconds", **MODEL), *waiting("sglang:", "num_running_reqs", "num_queue_reqs", **MODEL)],
+        [
+            *llm("sglang:", "time_per_output_token_seconds", **MODEL),
+            *waiting("sglang:", "num_running_reqs", "num_queue_reqs", **MODEL),
+        ],
         UNCOUNTED,
     ),
     ("sglang", "newest"): (
         [
             *llm("sglang:", engine_type="unified", **MODEL),
-            *(s for rank in "01" for s in waiting("sglang:", "num_running_reqs", "num_queue_reqs", tp_rank=rank, dp_rank="0", **MODEL)),
+            *(
+                s
+                for rank in "01"
+                for s in waiting("sglang:", "num_running_reqs", "num_queue_reqs", tp_rank=rank, dp_rank="0", **MODEL)
+            ),
             *counter("sglang:http_responses_total", endpoint="/v1/chat/completions", method="POST", status_code="200"),
-            *counter("sglang:http_responses_total", FAILURES, endpoint="/v1/chat/completions", method="POST", status_code="500"),
+            *counter(
+                "sglang:http_responses_total",
+                FAILURES,
+                endpoint="/v1/chat/completions",
+                method="POST",
+                status_code="500",
+            ),
         ],
         BESIDE,
     ),
     ("starlette-exporter", "newest"): (
-        by_status("starlette_request_duration_seconds", "status_code", "200", "500", method="POST", path="/predict", app_name="a"),
+        by_status(
+            "starlette_request_duration_seconds",
+            "status_code",
+            "200",
+            "500",
+            method="POST",
+            path="/predict",
+            app_name="a",
+        ),
         INSIDE,
     ),
     ("tei", "newest"): (
@@ -291,7 +405,9 @@ SERVERS = {
     ),
     ("tensorflow-serving", "newest"): (
         [
-            *histogram(":tensorflow:serving:request_latency", each=SECONDS * 1e6, API="predict", entrypoint="REST", **MODEL),
+            *histogram(
+                ":tensorflow:serving:request_latency", each=SECONDS * 1e6, API="predict", entrypoint="REST", **MODEL
+            ),
             *counted(":tensorflow:serving:request_count", "status", "OK", "INTERNAL", **MODEL),
         ],
         INSIDE,
@@ -321,7 +437,11 @@ SERVERS = {
             *counter("ts_queue_latency_microseconds", 1e6, hostname="h", **MODEL),
             *counter("Requests2XX", 3.0, Hostname="h", Level="Host"),
             *counter("Requests5XX", 1.0, Hostname="h", Level="Host"),
-            *(s for gpu, used in (("0", 40), ("1", 80)) for s in gauge("GPUUtilization", used, DeviceId=gpu, Hostname="h")),
+            *(
+                s
+                for gpu, used in (("0", 40), ("1", 80))
+                for s in gauge("GPUUtilization", used, DeviceId=gpu, Hostname="h")
+            ),
         ],
         INSIDE,
     ),
@@ -341,14 +461,23 @@ SERVERS = {
         BESIDE,
     ),
     ("triton-trtllm", "no queue"): (
-        [*triton("tensorrt_llm"), *gauge("nv_trt_llm_request_metrics", 2, request_type="scheduled", model="tensorrt_llm", version="1")],
+        [
+            *triton("tensorrt_llm"),
+            *gauge("nv_trt_llm_request_metrics", 2, request_type="scheduled", model="tensorrt_llm", version="1"),
+        ],
         {**BESIDE, Signal.TTFT: None, Signal.QUEUE: None},
     ),
     ("triton-trtllm", "newest"): (
-        [*trt_llm(), *histogram("nv_inference_first_response_histogram_ms", each=FIRST * 1e3, model="tensorrt_llm", version="1")],
+        [
+            *trt_llm(),
+            *histogram("nv_inference_first_response_histogram_ms", each=FIRST * 1e3, model="tensorrt_llm", version="1"),
+        ],
         BESIDE,
     ),
-    ("trtllm-serve", "1.2"): (llm("trtllm_", "time_per_output_token_seconds", **MODEL), {**UNCOUNTED, Signal.QUEUE: None, Signal.ARRIVED: None}),
+    ("trtllm-serve", "1.2"): (
+        llm("trtllm_", "time_per_output_token_seconds", **MODEL),
+        {**UNCOUNTED, Signal.QUEUE: None, Signal.ARRIVED: None},
+    ),
     ("trtllm-serve", "newest"): (
         [
             *llm("trtllm_", "time_per_output_token_seconds", **MODEL),
@@ -358,6 +487,12 @@ SERVERS = {
         ],
         BESIDE,
     ),
-    ("vllm", "before 0.11"): ([*llm("vllm:", "time_per_output_token_seconds", **MODEL), *waiting("vllm:", **MODEL), *front_end()], BESIDE),
-    ("vllm", "newest"): ([*llm("vllm:", engine="0", **MODEL), *waiting("vllm:", engine="0", **MODEL), *front_end()], BESIDE),
-}  # fmt: skip
+    ("vllm", "before 0.11"): (
+        [*llm("vllm:", "time_per_output_token_seconds", **MODEL), *waiting("vllm:", **MODEL), *front_end()],
+        BESIDE,
+    ),
+    ("vllm", "newest"): (
+        [*llm("vllm:", engine="0", **MODEL), *waiting("vllm:", engine="0", **MODEL), *front_end()],
+        BESIDE,
+    ),
+}

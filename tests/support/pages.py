@@ -9,7 +9,9 @@ BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 
 NOT_RUN = {
     "docker |DIGEST=": "needs Docker",
-    "python3 -m venv |pip install ": "changes the tests' own environment; test_packaging.py installs the packages in another one",
+    "python3 -m venv |pip install ": (
+        "changes the tests' own environment; test_packaging.py installs the packages in another one"
+    ),
     "make ": "takes minutes; test_pages.py asks make whether it knows the word",
     "kubectl .*(logs|port-forward|run) ": "the tests' cluster starts no containers",
     "helm .*upgrade ": "the tests' cluster has no Prometheus operator; test_chart.py renders the same",

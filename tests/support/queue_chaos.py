@@ -118,8 +118,8 @@ def chaos(folder: Path, seconds: float, lease_seconds: float = 1.0) -> dict[str,
     """Break things for `seconds`, or until a lease was lost, then let the queue drain.
 
     Returns:
-        What happened: acknowledged, done, dead, expired, over_limit, samples, lost_leases, dropped_replies, kills, stops,
-        restarts, and skewed:FORM, the workers of a form that had a wrong clock.
+        Event counts: acknowledged, done, dead, expired, over_limit, samples, lost_leases, dropped_replies, kills,
+        stops, restarts, and skewed:FORM for the workers of each client type that ran with a skewed clock.
 
     Raises:
         AssertionError: a request did not end.
@@ -208,7 +208,7 @@ def _end(queue: RequestQueue, name: str) -> str:
 
 
 def recovery(folder: Path, lease_seconds: float = 1.0, holders: int = 2) -> float:
-    """Kill -9 every worker that holds a slot; seconds until idle workers have started all of that work, by Redis' clock."""
+    """Kill every worker that holds a slot; return the seconds of Redis time until all their jobs restart."""
     policy = f"recovery/{uuid.uuid4().hex}"
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(RedisServer(folder / "redis", *AOF))

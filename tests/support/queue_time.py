@@ -1,10 +1,11 @@
 """Virtual time for queues that talk to a real Redis.
 
-Time moves only when the test calls `clock.advance`, or when the test's own call waits: `take(wait_seconds=...)`, `idle`,
-or the pause before a retry. It never moves while a reply from Redis is outstanding, and background workers never move it.
+Time moves only when the test calls `clock.advance`, or when the test's own call waits: `take(wait_seconds=...)`,
+`idle`, or the pause before a retry. It never moves while a reply from Redis is outstanding, and background workers
+never move it.
 
-A wake-up from Redis makes a waiting `take` poll at whichever timer the clock has reached, and Redis rounds its answer to
-milliseconds. So a test that asserts when `take` returns needs a lease whose third is a whole number of seconds.
+A wake-up from Redis makes a waiting `take` poll at whichever timer the clock has reached, and Redis rounds its answer
+to milliseconds. So a test that asserts when `take` returns needs a lease whose third is a whole number of seconds.
 """
 
 import asyncio

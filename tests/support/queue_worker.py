@@ -1,4 +1,4 @@
-"""A worker process for chaos: queue_worker.py FORM URL POLICY LEASE_SECONDS JOB_SECONDS. Its result names the process."""
+"""A chaos worker: queue_worker.py FORM URL POLICY LEASE_SECONDS JOB_SECONDS. Its result names the process."""
 
 import asyncio
 import logging

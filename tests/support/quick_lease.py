@@ -1,4 +1,4 @@
-"""`python quick_lease.py run ...`: the daemon, whose Lease runs out within seconds, so that a test need not wait for it."""
+"""`python quick_lease.py run ...` runs the controller with a Lease that expires within seconds."""
 
 import sys
 from functools import partial

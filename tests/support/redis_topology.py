@@ -1,4 +1,4 @@
-"""A Redis Cluster of three shards, and a master that a Sentinel watches; each with a replica for each master, to take over."""
+"""A three-shard Redis Cluster and a Sentinel-managed master, with one replica per master for failover."""
 
 import contextlib
 

@@ -39,7 +39,8 @@ class Raised(Exception):
 class Program:
     """Any method of `RequestQueue`, with text for bytes; see `releases/program.py` for what its workers do.
 
-    `later.METHOD(...)` returns a Future. Ending the context kills the process, as a lost node would; `stop()` lets workers end their work.
+    `later.METHOD(...)` returns a Future. Ending the context kills the process, as a lost node would.
+    `stop()` lets workers finish their jobs first.
     """
 
     def __init__(self, release: str, url: str, policy: str, **options) -> None:

@@ -1,4 +1,4 @@
-"""Samples for a real Prometheus by remote write, the one way to give it native histograms: the few fields of its protocol that they need."""
+"""A minimal remote-write client, which is the only way to load native histograms into a real Prometheus."""
 
 import struct
 import urllib.request

@@ -58,7 +58,7 @@ def answer(query, clock=SYSTEM_CLOCK):
 
 
 class TeamPrometheus:
-    """Serves `say(query)` under any path before `/api/`: what is to be sent as JSON, or a body as bytes with `headers`."""
+    """Serves `say(query)` under any prefix of `/api/`, either as JSON or as raw bytes with `headers`."""
 
     def __init__(self, clock=SYSTEM_CLOCK):
         self.answer = partial(answer, clock=clock)

@@ -101,7 +101,7 @@ class Controller:
 
 
 def run_commands_on(clock, monkeypatch):
-    """Make `init`, `run --once`, `plan`, `status` and `explain` follow `clock` when they are called through `cli.main`."""
+    """Make `init`, `run --once`, `plan`, `status` and `explain` use `clock` when called through `cli.main`."""
 
     def explain_now(*args, **options):
         return explain(*args, now=clock.now(), **options)

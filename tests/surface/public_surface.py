@@ -1,8 +1,9 @@
-"""What Trimtab offers to others, one line each: names, arguments, flags, policy fields, Redis keys, metrics, manifests, chart values.
+"""Lists Trimtab's public surface: names, arguments, flags, policy fields, Redis keys, metrics, manifests, chart values.
 
     .venv/bin/python tests/surface/public_surface.py
 
-adds what is new to `surface.txt`, before each release. What is there stays, unless `breaks.txt` names it, with the reason why it had to go.
+adds new entries to `surface.txt` before each release. An entry may be removed only if `breaks.txt` lists it, with
+the reason.
 """
 
 from __future__ import annotations
@@ -230,7 +231,7 @@ def literals(pattern: str, package: str, kind: str, within: str = "**/*.py") -> 
 
 
 def files() -> Entries:
-    """Folders for `kubectl apply -k`, the objects in them, alerts, the chart's values, the words of `make`, and extras of packages."""
+    """List kustomize folders and their objects, alerts, chart values, make targets and package extras."""
     for path in sorted(ROOT.glob("manifests/**/*.yaml")):
         text, folder = path.read_text(encoding="utf-8"), path.parent.relative_to(ROOT).as_posix()
         if path.name == "kustomization.yaml":

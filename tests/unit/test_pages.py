@@ -1,4 +1,4 @@
-"""What stands on the pages is so: links, headings, figures, and the snippets in Python. tests/support/pages.py says how their commands are tested."""
+"""Checks the docs' links, headings, figures and Python snippets. For their commands, see tests/support/pages.py."""
 
 import ast
 import importlib

@@ -1,4 +1,4 @@
-"""Nothing lost and never over the limit while workers, Redis and the network break. `python -m bench.queue` soaks it."""
+"""No job is lost and the limit holds while workers, Redis and the network fail. Soak: `python -m bench.queue`."""
 
 import os
 import signal

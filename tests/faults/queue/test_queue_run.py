@@ -1,4 +1,7 @@
-"""Jobs that end in every way, on mixed workers of two releases, while processes are killed. `make bench-queue-chaos` has 100,000 of them."""
+"""Jobs with every outcome run on workers of two releases while processes are killed.
+
+`make bench-queue-chaos` runs the same test with 100,000 jobs.
+"""
 
 import pytest
 from support.queue_run.jobs import KINDS

@@ -146,7 +146,8 @@ def test_everything_of_a_tick_is_carried_out_in_order(actor, api, hpas, redis):
     assert outcomes[1].detail == (
         "HPA a-hpa: min 2, max 10, cpu 70 %, memory 80 % -> min 4, max 10, cpu 70 %, memory 80 % (backlog of 30). "
         "From now on policy models/a moves its minReplicas. "
-        "To stop that: kubectl annotate hpa a-hpa -n models --overwrite trimtab/paused=true --field-manager=trimtab-user"
+        "To stop that: kubectl annotate hpa a-hpa -n models --overwrite trimtab/paused=true "
+        "--field-manager=trimtab-user"
     )
     assert redis.get(Keys("models/a").limit) == "40"
     assert hpas.hpas["a-hpa"]["spec"]["minReplicas"] == 4

@@ -1,4 +1,4 @@
-"""The limit's loop on a real Redis, with the real queue: it moves what a tick has set, and neither undoes a newer limit."""
+"""The limiter loop on a real Redis and queue: it adjusts the tick's limit, and neither overwrites a newer one."""
 
 import uuid
 from dataclasses import replace

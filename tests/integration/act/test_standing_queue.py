@@ -1,4 +1,4 @@
-"""A queue in front of servers that Kubernetes calls not ready: the daemon, a queue and its worker, with an interval that no test waits for."""
+"""The queue's limit follows pod readiness between ticks, with a real controller, queue and worker."""
 
 import contextlib
 import threading

@@ -144,7 +144,11 @@ ENDINGS = {
 
 
 class Model(BaseHTTPRequestHandler):
-    """`/ok`, `/status/503`, `/refused-by/one`, `/break` (closes without an answer), `/stream` (chunks until told), `/move` and `/whole/move` (redirects)."""
+    """A test server whose behaviour is chosen by the request path.
+
+    `/ok`, `/status/503`, `/refused-by/one`, `/break` (closes without a response), `/stream` (chunks until stopped),
+    `/move` and `/whole/move` (redirects).
+    """
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True  # otherwise each body waits 40 ms for the delayed ACK of its headers

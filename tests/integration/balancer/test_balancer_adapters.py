@@ -517,7 +517,7 @@ def test_full_connection_pool_does_not_penalize_the_endpoint(models):
 
 @pytest.mark.parametrize(("http", "ours"), [(httpx, for_httpx), (httpx2, for_httpx2)], ids=["httpx", "httpx2"])
 def test_client_disconnect_leaves_nothing_in_flight(models, http, ours):
-    """As a web framework does when its client hangs up: the answer's generator is dropped in the middle, and nobody closes the response."""
+    """When a client disconnects, a web framework drops the body's generator without closing the response."""
     balancer = AsyncBalancer("models/m", fallback=[models[0].url])
 
     async def page(client):

@@ -93,7 +93,7 @@ asyncio.run(main())
 
 
 def test_async_balancer_restarts_after_its_loop_closed_without_cancelling_it(lab):
-    """As `loop.close()` does after `run_until_complete()`. In a process of its own: Python tells of what is left at any later time."""
+    """Close the loop after `run_until_complete()`, in a subprocess because leak warnings can come at any time."""
     lab.publish(1, {A: 1.0})
     command = [sys.executable, "-c", CLOSED_LOOP, POLICY, lab.url]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:

@@ -1,4 +1,4 @@
-"""Servers that copy a process without calling Python's hooks, as uWSGI does: each copy follows the ranking, and says so truthfully."""
+"""Workers forked without Python's fork hooks, as in uWSGI, follow the ranking and report their status correctly."""
 
 import multiprocessing
 import subprocess

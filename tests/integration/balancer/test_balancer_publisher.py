@@ -1,4 +1,4 @@
-"""What the controller publishes is what the balancer follows: the real script on one side, the real client on the other."""
+"""The real balancer follows the ranking that the controller's real publish script writes."""
 
 import math
 import time

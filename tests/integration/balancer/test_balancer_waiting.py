@@ -1,4 +1,4 @@
-"""`pick(wait_seconds=...)` and the adapters before a service that sleeps: Redis is told, and who waits goes on with the first server."""
+"""`pick(wait_seconds=...)` and the adapters request a wake-up after scale to zero, and resume on the first server."""
 
 import asyncio
 import threading

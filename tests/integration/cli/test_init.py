@@ -1,4 +1,4 @@
-"""`trimtab init` with nothing but a real Prometheus, which holds what real servers printed under its operator's labels."""
+"""`trimtab init` with only a real Prometheus, loaded with real servers' metrics under the operator's labels."""
 
 import json
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""`trimtab init` on clusters as their charts make them: a real Prometheus, an emulated API server, one namespace for each."""
+"""`trimtab init` on workloads as common charts install them, with a real Prometheus and an emulated API server."""
 
 import json
 from pathlib import Path
@@ -19,7 +19,10 @@ pytestmark = pytest.mark.integration
 ROUTER = 'vllm:num_requests_running{server="http://10.0.0.1:8000"} 3\n'
 DYNAMO = VLLM + "dynamo_component_request_duration_seconds_count 4\n"
 KSERVE = 'request_predict_seconds_count{model_name="iris"} 4\nrequest_predict_seconds_sum{model_name="iris"} 1\n'
-RAY = 'ray_serve_deployment_processing_latency_ms_count{replica="r"} 4\nray_vllm_e2e_request_latency_seconds_count{WorkerId="w"} 4\n'
+RAY = (
+    'ray_serve_deployment_processing_latency_ms_count{replica="r"} 4\n'
+    'ray_vllm_e2e_request_latency_seconds_count{WorkerId="w"} 4\n'
+)
 THANOS = 'http_request_duration_seconds_count{handler="query"} 4\n'
 NOW = 1_750_000_000.0
 """When the commands run. In the past, because Prometheus refuses samples from the future."""
@@ -114,7 +117,7 @@ def kuberay(api, exporters):
 
 
 def odd(api, exporters):
-    """A headless Service beside the usual one, metrics on a port of their own, a Service without a selector, a canary, and a batch job."""
+    """Cover an extra headless Service, a metrics port, a Service without a selector, a canary and a batch job."""
     ports = [("http", 8080), ("http-metrics", 9100)]
     for name, owner in (("api-0", "api"), ("canary-0", "canary")):
         pod(api, "odd", name, ("StatefulSet", owner), ports=ports, app="api")

@@ -1,4 +1,4 @@
-"""Stands in for the daemon: publishes equal weights and a limit, then moves the limit and the HPA, and logs all of it."""
+"""Fake controller: publishes equal weights and a limit, then changes the limit and the HPA, logging each step."""
 
 import json
 import sys

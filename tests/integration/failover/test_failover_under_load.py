@@ -46,7 +46,7 @@ def policy(key):
 
 
 class Load:
-    """Requests that are asked for and answered by threads and by asyncio, all the time. `answered` counts them by form."""
+    """Continuous queue traffic from threaded and asyncio clients. `answered` counts results by client type."""
 
     def __init__(self, url):
         self.answered = {"threads": 0, "asyncio": 0}
@@ -152,7 +152,7 @@ def test_all_go_on_when_a_master_dies(topology, command, tmp_path):
             return int(redis.client.hget(Keys(key).fence, "seq") or 0)
 
         def balanced(after):
-            """The test's balancer and the gateway's picker know the ranking. Without requests, neither counts the other for long."""
+            """Wait until the balancer and the gateway have the ranking. Idle clients soon stop counting each other."""
             status, picker = balancer.status(), (tmp_path / "picker.log").read_text().splitlines()
             knows = bool(picker) and picker[-1].endswith('ranking fresh, requests go to 2 servers"}')
             return (status.seq or 0) > after and not status.fault and knows

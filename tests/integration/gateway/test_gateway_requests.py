@@ -1,4 +1,4 @@
-"""One URL before real servers: a real Envoy, `trimtab gateway` and a real Redis. Nothing of a request is changed or counted twice."""
+"""Requests through a real Envoy, `trimtab gateway` and Redis arrive unchanged and are counted once."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""A service that sleeps behind one URL: the first request waits for its server, whatever it is and whoever waits beside it."""
+"""The gateway holds requests of any kind for a service that is scaled to zero until a server is ready."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
 

@@ -1,4 +1,4 @@
-"""docs/quickstart-fastapi.md as its reader follows it: its Prometheus job, its edit, and each of its six commands, on free ports."""
+"""Follows docs/quickstart-fastapi.md on free ports: its Prometheus job, its edit and its six commands."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Anybody whose series reach Prometheus can write labels; clients are sent nowhere for it, and terminals do not obey it."""
+"""Untrusted metric labels cannot redirect clients or inject terminal escape sequences."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A faulty policy file stops its own policy only, and not even that if the policy was good before: also after a restart."""
+"""An invalid policy file affects only its own policy, whose last good version survives a restart."""
 
 import json
 

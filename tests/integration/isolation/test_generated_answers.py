@@ -1,4 +1,4 @@
-"""The short form of `make bench-fuzz`: any answers and policy files, through the real readers, decisions and writers."""
+"""A short `make bench-fuzz`: generated responses and policy files through the real control loop."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Whatever one team's part of an answer holds, the other teams go on, and so does that team once it says something sane."""
+"""One tenant's malformed data does not affect other tenants, and it recovers once its data is valid."""
 
 import gzip
 import json
@@ -61,13 +61,17 @@ WHOLE = [f"http://10.0.0.{n}:80" for n in range(1, 4)]
         pytest.param("ranking", DEEP, id="deep"),
         pytest.param("ranking", b"\xff\xfe", id="no-text"),
         pytest.param("ranking", ranking({"instance": 5, "weight": 0.5}), id="number-as-instance"),
-        pytest.param("ranking", ranking({"instance": "a", "weight": 1.7e308}, {"instance": "b", "weight": 1.7e308}), id="huge-weights"),
+        pytest.param(
+            "ranking",
+            ranking({"instance": "a", "weight": 1.7e308}, {"instance": "b", "weight": 1.7e308}),
+            id="huge-weights",
+        ),
         pytest.param("ranking", '{"endpoints":[{"instance":"\\ud800","weight":0.5}]}', id="half-a-character"),
         pytest.param("ranking", b"x" * (20 << 20), id="20-MiB"),
         pytest.param("limit", b"9" * 5_000_000, id="limit-of-5-million-digits"),
         pytest.param("limit", b"\xff", id="limit-no-text"),
     ],
-)  # fmt: skip
+)
 def test_what_a_worker_writes_into_redis_stops_nobody(house, controller, name, value):
     limit = house.look.get(key("odd", "limit"))
     house.look.set(key("odd", name), value)
@@ -98,9 +102,17 @@ def odd_values(value):
         pytest.param(lambda _: DEEP, id="deep"),
         pytest.param(lambda _: vector({"metric": None, "value": [1, "1"]}), id="metric-null"),
         pytest.param(lambda _: vector({"metric": [], "value": [1, "1"]}), id="metric-list"),
-        pytest.param(lambda _: vector({"metric": {"instance": ["a"], "service": "odd"}, "value": [1, "1"]}), id="label-list"),
-        pytest.param(lambda _: vector({"metric": {"instance": "\ud800", "service": "odd"}, "value": [1, "1"]}), id="half-a-character"),
-        pytest.param(lambda _: vector({"metric": {"instance": "x" * 1_000_000, "service": "odd"}, "value": [1, "1"]}), id="1-MB-label"),
+        pytest.param(
+            lambda _: vector({"metric": {"instance": ["a"], "service": "odd"}, "value": [1, "1"]}), id="label-list"
+        ),
+        pytest.param(
+            lambda _: vector({"metric": {"instance": "\ud800", "service": "odd"}, "value": [1, "1"]}),
+            id="half-a-character",
+        ),
+        pytest.param(
+            lambda _: vector({"metric": {"instance": "x" * 1_000_000, "service": "odd"}, "value": [1, "1"]}),
+            id="1-MB-label",
+        ),
         pytest.param(lambda _: {"status": "error", "error": "\ud800\x1b[31m"}, id="odd-error"),
         pytest.param(lambda _: {**vector(), "warnings": ["\ud800"]}, id="odd-warning"),
         pytest.param(odd_values("1.7976931348623157e308"), id="DBL_MAX"),
@@ -108,7 +120,7 @@ def odd_values(value):
         pytest.param(odd_values("NaN"), id="NaN"),
         pytest.param(odd_values("x"), id="no-number"),
     ],
-)  # fmt: skip
+)
 def test_an_odd_prometheus_is_missing_data_for_who_named_it(house, controller, theirs, say):
     theirs.say = say
     theirs.asked.clear()

@@ -138,7 +138,7 @@ def process(*command, cwd):
 
 @pytest.fixture(scope="module")
 def backfilled_prometheus(tmp_path_factory):
-    """Starts a real Prometheus that scrapes nothing and holds a past, given as OpenMetrics text, with more flags; returns its URL."""
+    """Start a real Prometheus preloaded with OpenMetrics history and no scrape targets, and return its URL."""
     if shutil.which("prometheus") is None:
         pytest.fail("prometheus is not installed: make tools")
     with contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""What a Prometheus holds is seldom whole: each of these services has another history, and none of them may lead to a wrong figure."""
+"""Replay reports no wrong figure for services whose Prometheus history is incomplete in various ways."""
 
 import json
 import time

@@ -26,7 +26,7 @@ def refusal(handler):
 
 @pytest.fixture
 def hints(serve, policy):
-    """What so many ticks of 15 s say, and the ticks that asked. Prometheus gives the answers in turn, then the last again."""
+    """Run 15 s ticks; return their findings and the ticks that queried. The last response is repeated."""
 
     def run(ticks, *answers):
         asked, said = [], []

@@ -162,7 +162,7 @@ def test_a_target_that_is_down_beside_one_that_is_not(empty_url, policy, read):
 
 
 def test_window_and_age_follow_the_scrapes(backfilled_prometheus, policy):
-    """A server that is scraped once a minute, as Prometheus does unless told otherwise, and a store that is a little late."""
+    """Use Prometheus' default scrape interval of one minute, and a store with some ingestion delay."""
     now = 60 * (time.time() // 60) - 600
     lines = ["# TYPE up gauge", *(f'up{{service="svc",pod="a"}} 1 {now + 60 * n}' for n in range(10))]
     for metric in ("count", "sum"):

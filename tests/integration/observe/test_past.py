@@ -1,4 +1,4 @@
-"""`trimtab replay` reads a real Prometheus' past: pods that are gone, restarts, gaps, and a history that is kept in a file."""
+"""`trimtab replay` on a real Prometheus' history: deleted pods, restarts, gaps and saved history files."""
 
 import json
 import re
@@ -48,7 +48,7 @@ def load(second):
 
 
 def past(began, gap=range(0), busy=range(0)):
-    """What Prometheus would have kept. Half of the way `a` starts anew, with its counters at zero. While they are `busy`, no scrape succeeds."""
+    """Build the stored samples. `a` restarts halfway, resetting its counters. Scrapes fail during `busy`."""
     lines, ended, quick = {}, dict.fromkeys("abc", 0.0), dict.fromkeys("abc", 0.0)
     for second in range(0, HOURS * 3600, EVERY):
         pods = ran(second)

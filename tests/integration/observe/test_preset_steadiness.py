@@ -1,4 +1,4 @@
-"""Two equal vLLM servers under equal load, as a real Prometheus shows them: the preset's figures must not tell them apart."""
+"""The vLLM preset reports the same figures for two equal servers under equal load on a real Prometheus."""
 
 import random
 import time

@@ -1,4 +1,4 @@
-"""Presets on a real Prometheus: rewritten names, sleeping engines, disaggregated queues and pod-level kubelet series."""
+"""Presets on a real Prometheus: rewritten names, sleeping engines, disaggregated queues and pod-level series."""
 
 from contextlib import closing
 

@@ -36,7 +36,7 @@ def cases():
 
 
 def kubelet(pod, containers):
-    """0.8 of 2 cores and 200 of 400 bytes in each container; what starts with an `-` is a sidecar that starts before the server."""
+    """Each container uses 0.8 of 2 cores and 200 of 400 bytes. A leading `-` marks a native sidecar."""
     for container in containers:
         kind = "init_container" if container.startswith("-") else "container"
         where = {"namespace": "models", "pod": pod, "container": container.strip("-")}
@@ -91,8 +91,11 @@ def read(backfilled_prometheus, policy):
         for variant, every in EVERY.items():
             service = f"s{number}-{variant}"
             series = [(0, one) for one in scraped(told, service, variant)]
-            copies = [(3 * n, (name, {**labels, **more}, first, rate))
-                      for n, more in enumerate(AGAIN.get(variant, ()), 1) for _, (name, labels, first, rate) in series]  # fmt: skip
+            copies = [
+                (3 * n, (name, {**labels, **more}, first, rate))
+                for n, more in enumerate(AGAIN.get(variant, ()), 1)
+                for _, (name, labels, first, rate) in series
+            ]
             write(url, stored([*series, *copies], every, now))
             demand = {"scaleTargetRef": {"name": service}, "minReplicas": 1, "demand": {}}
             promised = {s.value: "1s" for s in (Signal.TTFT, Signal.ITL) if s in load_preset(preset).queries}

@@ -1,4 +1,4 @@
-"""Stores that speak Prometheus' query API each in their own way: a real Prometheus behind what their docs say of them."""
+"""Prometheus-compatible stores, each emulated from its documentation by a proxy in front of a real Prometheus."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One queue that is made at import, and an event loop for each call: Celery's tasks, Flask's and Django's views, notebooks."""
+"""A module-level queue works with a new event loop per call, as in Celery, Flask, Django and notebooks."""
 
 import asyncio
 import subprocess

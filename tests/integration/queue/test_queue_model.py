@@ -1,4 +1,4 @@
-"""Any sequence of calls, against a model in Python: nothing lost, never a start above the limit, counters that add up."""
+"""Model-based test: for any call sequence no job is lost, the limit holds and the counters add up."""
 
 import uuid
 

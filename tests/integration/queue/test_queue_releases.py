@@ -138,7 +138,8 @@ def test_old_and_new_clients_see_the_same_outcome(start, earlier):
 
 USERS = """user default off
 user admin on nopass allkeys allchannels allcommands
-user worker on nopass resetchannels ~trimtab:{a/b}:queue:* &trimtab:{a/b}:queue:* &trimtab:{a/b}:changed +@connection +@hash \
+user worker on nopass resetchannels ~trimtab:{a/b}:queue:* &trimtab:{a/b}:queue:* &trimtab:{a/b}:changed \
++@connection +@hash \
 +@sortedset +@set +@list +time +exists +del +unlink +pexpireat +publish +subscribe +unsubscribe -@dangerous +info \
 (~trimtab:{a/b}:queue:* ~trimtab:{a/b}:limit +get +eval +evalsha)
 """

@@ -45,7 +45,7 @@ def redis_cluster(tmp_path_factory):
 
 @contextlib.contextmanager
 def queue_on_own_client(form, policy, connect, connect_async, **options):
-    """Yield a queue and the client that it was given. `connect` and `connect_async` register their cleanup on a stack."""
+    """Yield a queue and its Redis client. `connect` and `connect_async` register their cleanup on a stack."""
     options = {"timeout_seconds": PATIENCE_SECONDS, "lease_seconds": 600} | options
     with contextlib.ExitStack() as stack:
         client = connect(stack)

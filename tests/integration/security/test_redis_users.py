@@ -1,4 +1,4 @@
-"""The three Redis users of docs/security.md, word for word: enough for daemon, workers and clients, and for nothing else."""
+"""The three Redis ACL users in docs/security.md allow what controller, workers and clients need, and no more."""
 
 import contextlib
 import re

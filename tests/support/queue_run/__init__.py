@@ -1,5 +1,5 @@
 """A generated run of the queue: jobs that end in every way, on workers of every release, while processes are killed.
 
-`jobs` says what a job does and how it may end, `worker` and `client` are the processes, `run` starts and kills them, `judge` reads what
-they have written and says what was wrong. Nothing of the queue's own counting is believed.
+`jobs` defines job behaviours and permitted outcomes, `worker` and `client` are the processes, and `run` starts and
+kills them. `judge` checks their records for violations, without relying on the queue's own counters.
 """

@@ -1,4 +1,4 @@
-"""One producer process, of whichever release PYTHONPATH has first: client.py '{...}'. It marks what was accepted, and how what it waited for ended."""
+"""A producer process of the release first on PYTHONPATH: client.py '{...}'. Records accepted jobs and outcomes."""
 
 import heapq
 import inspect

@@ -1,4 +1,4 @@
-"""What a job does when it is handled, and how it may end. Imported by workers and clients of every release: only the standard library."""
+"""Job behaviours and their permitted outcomes. Standard library only, because every release imports this."""
 
 import asyncio
 import json
@@ -114,7 +114,7 @@ def read(payload):
 
 
 def generate(chance: random.Random, name: str, slow: float) -> Work:
-    """A job by chance; the same chance gives the same job. `slow`: how many of the slow ones there are, of their usual share."""
+    """Draw a job, deterministically for a given generator. `slow` scales the usual share of slow jobs."""
     (kind,) = chance.choices(
         list(KINDS), [share * (slow if kind in SLOW else 1.0) for kind, (share, _) in KINDS.items()]
     )

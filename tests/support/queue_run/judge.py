@@ -10,12 +10,12 @@ SLACK_SECONDS = 0.05
 """Between what a process does and what it marks."""
 FOR_EVER = float("inf")
 LEAST_KEPT_SECONDS = 600.0
-"""Of results, by those who set nothing. A client that waits may be the one that sees a deadline pass, and keeps its end for so long."""
+"""Default result TTL. A waiting client may be the one to expire a job, and keeps its outcome this long."""
 
 
 @dataclass
 class Attempt:
-    """One handler at work. `end` is when it ended, was killed or timed out; `how`: ok, failed, forgot, killed, timed out.
+    """One handler run. `end` is its end time, and `how` is one of: ok, failed, forgot, killed, timed out.
 
     `kept`: for how long its worker keeps results, seconds.
     """

@@ -23,7 +23,7 @@ from trimtab.errors import QueueError, RequestCancelled, RequestDead, RequestExp
 
 HERE = Path(__file__).parent
 AOF = ("--appendonly", "yes", "--appendfsync", "no")
-"""What was answered is in the log's file when Redis is killed. With `everysec` it may not be, while the disk is busy."""
+"""Acknowledged writes must be in the AOF when Redis is killed. `everysec` can lose them on a busy disk."""
 LEASES = (2.5, 4.0)
 FORMS = ("threads", "threads", "asyncio", "asyncio", "loop")
 FAULTS = {"kill": 40, "stop": 15, "limit": 30, "redis": 10, "replica": 5}

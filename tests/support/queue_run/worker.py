@@ -1,4 +1,4 @@
-"""One worker process, of whichever release PYTHONPATH has first: worker.py '{"form": ..., ...}'. It marks when each handler begins and ends."""
+"""A worker process of the release first on PYTHONPATH: worker.py '{"form": ...}'. Records handler starts and ends."""
 
 import asyncio
 import inspect

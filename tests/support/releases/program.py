@@ -1,8 +1,8 @@
-"""One process with one queue, for support/releases.py: calls come as lines of JSON, and each runs in a thread of its own.
+"""A queue process for support/releases.py. Calls arrive as JSON lines, and each runs in its own thread.
 A job is named by its id.
 
-The handler of `work` sleeps for `job_seconds`, answers "did PAYLOAD", and keeps a record in Redis under the policy's name: the list `ran`
-of all ids that it was given, and `running` and `most`, the handlers at work now and at most.
+The handler of `work` sleeps for `job_seconds` and returns "did PAYLOAD". Under the policy's name in Redis it records
+`ran` (the ids it received), `running` (active handlers) and `most` (their peak).
 """
 
 import json
@@ -24,7 +24,10 @@ stop = threading.Event()
 workers = []
 taken = {}
 speaking = threading.Lock()
-MOST = "local n = redis.call('INCRBY', KEYS[1], 1) if n > tonumber(redis.call('GET', KEYS[2]) or 0) then redis.call('SET', KEYS[2], n) end"
+MOST = (
+    "local n = redis.call('INCRBY', KEYS[1], 1) if n > tonumber(redis.call('GET', KEYS[2]) or "
+    "0) then redis.call('SET', KEYS[2], n) end"
+)
 
 
 def handler(job):

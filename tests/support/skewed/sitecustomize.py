@@ -1,4 +1,4 @@
-"""Python imports this at its start when its clock is skewed: a `time.sleep` that libfaketime does not break. See skew.py."""
+"""Imported at startup under clock skew: installs a `time.sleep` that works with libfaketime. See skew.py."""
 
 import select
 import time

@@ -1,4 +1,4 @@
-"""What a client believes of an endpoint: peaks count at once, failures never pay, and everything is forgotten in time."""
+"""Client-side endpoint health: latency peaks count at once, failures never improve a score, and both decay."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The callback for LiteLLM, called as LiteLLM calls it. The package itself is too large for the tests: 300 MB, which bring their own versions of ours."""
+"""The LiteLLM callback, called as LiteLLM calls it. LiteLLM is not installed: 300 MB, with conflicting pins."""
 
 import asyncio
 import copy

@@ -56,8 +56,12 @@ def seen(name, rate, cpu, *, latency=0.12, errors=WELL, inside=2.0):
 LOOKS = [
     [seen("a", 20.0, 0.5), seen("b", 20.0, 0.5), seen("c", 20.0, 0.5)],
     [seen("a", 20.0, 0.5), seen("b", 20.0, 0.8, errors=Fresh(0.04, 3.0)), seen("c", 20.0, 0.5, inside=300.0)],
-    [seen("a", 20.0, 0.5), seen("b", 20.0, 0.8, errors=Absent("no series answered")), seen("c", 20.0, 0.5, errors=Stale(0.0, 75.0))],
-]  # fmt: skip
+    [
+        seen("a", 20.0, 0.5),
+        seen("b", 20.0, 0.8, errors=Absent("no series answered")),
+        seen("c", 20.0, 0.5, errors=Stale(0.0, 75.0)),
+    ],
+]
 
 
 def fill(tmp_path):
@@ -67,18 +71,30 @@ def fill(tmp_path):
     journal = Journal(tmp_path / "journal")
     policy = LoadPolicy.model_validate(
         {
-            "apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": {"name": "model-service", "namespace": "models"},
-            "spec": {"instances": {"selector": {"service": "model-service"}}, "signals": {"preset": "fastapi"}, "routing": {},
-                     "concurrency": {}, "scaling": {"scaleTargetRef": {"name": "model-service"}}},
+            "apiVersion": "trimtab/v1",
+            "kind": "LoadPolicy",
+            "metadata": {"name": "model-service", "namespace": "models"},
+            "spec": {
+                "instances": {"selector": {"service": "model-service"}},
+                "signals": {"preset": "fastapi"},
+                "routing": {},
+                "concurrency": {},
+                "scaling": {"scaleTargetRef": {"name": "model-service"}},
+            },
         }
-    )  # fmt: skip
+    )
     memory, said = PolicyState(), None
     for tick, fleet in enumerate(LOOKS):
         spec = HpaSpec("Deployment", "model-service", 2, 10, (ResourceTarget("cpu", 70), ResourceTarget("memory", 80)))
         service = ServiceSnapshot(
-            KEY, BEGUN + 15.0 * tick, tuple(fleet), published=Known(said), queue=Known(QueueView(40, 12)),
-            hpa=Known(HpaView(spec, current_replicas=3, desired_replicas=3, adopted=True)), scale=Known(ScaleView(3, 3)),
-        )  # fmt: skip
+            KEY,
+            BEGUN + 15.0 * tick,
+            tuple(fleet),
+            published=Known(said),
+            queue=Known(QueueView(40, 12)),
+            hpa=Known(HpaView(spec, current_replicas=3, desired_replicas=3, adopted=True)),
+            scale=Known(ScaleView(3, 3)),
+        )
         plan, memory = decide(policy, service, memory)
         said = Published(tick + 1, 1, plan.publish.limit, {e.instance: e.weight for e in plan.publish.endpoints})
         done = PolicyTick(plan, service, (Outcome(KEY, "publish", Result.DONE),), applied=True)

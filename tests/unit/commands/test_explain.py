@@ -89,11 +89,13 @@ def test_what_changed_since_is_summed_up(settings, capsys):
     ("policy", "at", "error", "words"),
     [
         pytest.param("nope", None, ConfigError, "nope: no such policy; known are models/model-service", id="policy"),
-        pytest.param(KEY, "13:59", TrimtabError, "the first record of models/model-service is of 2026-11-27T14:00:00", id="early"),
+        pytest.param(
+            KEY, "13:59", TrimtabError, "the first record of models/model-service is of 2026-11-27T14:00:00", id="early"
+        ),
         pytest.param(KEY, "soon", ConfigError, "--at 'soon': invalid time", id="no time"),
         pytest.param(KEY, "25:00", ConfigError, "--at '25:00': invalid time", id="no clock time"),
     ],
-)  # fmt: skip
+)
 def test_one_clear_line_says_what_is_wrong(settings, policy, at, error, words):
     with pytest.raises(error, match=words.replace("(", r"\(")):
         explain(settings, policy, at=at, as_json=False, now=NOW)

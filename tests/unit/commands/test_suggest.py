@@ -1,4 +1,4 @@
-"""`replay --suggest --write` changes one number in a file that a person wrote, and nothing else; `--html` writes one page."""
+"""`replay --suggest --write` changes only one number in the user's file, and `--html` writes one page."""
 
 import re
 

@@ -1,7 +1,7 @@
-"""Healthy synthetic snapshots, broken in one way at a time: what of a policy's numbers falls meanwhile.
+"""Healthy synthetic snapshots with one fault injected at a time, to see which bounds fall.
 
-A fleet that has been low load for long enough to be given less: with whole data its bounds do fall, so that a bound that stays in a
-fault has been held, not merely left.
+The fleet has been underused for long enough that its bounds fall when the data is complete. A bound that stays
+during a fault was therefore actively held.
 """
 
 from dataclasses import dataclass, field, replace

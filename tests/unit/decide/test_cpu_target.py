@@ -127,9 +127,15 @@ def test_a_service_that_gets_slower_takes_its_target_down():
 
 
 states = st.builds(
-    CpuTargetState, st.integers(1, 99), st.floats(0.0, 2 * DAY), st.floats(0.0, DAY), st.none() | st.floats(0.0, 2 * DAY),
-    st.none() | st.floats(0.0, 2 * DAY), st.floats(0.0, 1e5), st.floats(0.0, 1e4),
-)  # fmt: skip
+    CpuTargetState,
+    st.integers(1, 99),
+    st.floats(0.0, 2 * DAY),
+    st.floats(0.0, DAY),
+    st.none() | st.floats(0.0, 2 * DAY),
+    st.none() | st.floats(0.0, 2 * DAY),
+    st.floats(0.0, 1e5),
+    st.floats(0.0, 1e4),
+)
 
 
 @given(states, st.integers(1, 99))

@@ -128,7 +128,7 @@ def test_a_pod_that_came_while_no_cpu_is_known_gets_what_the_others_get():
 
 
 def test_the_demand_floor_of_a_fleet_that_has_just_begun_waits_for_the_utilisation():
-    """At 2 requests in flight for 100/s response times alone would say 50/s for one of 500/s, and ask for ten times too many."""
+    """At 100 req/s with 2 in flight, latency alone would rate a 500 req/s replica at 50, and overscale tenfold."""
     scaled = demand_policy(20, routing={})
     memory, asked = NOTHING, []
     for tick in range(40):

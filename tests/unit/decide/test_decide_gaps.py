@@ -249,8 +249,8 @@ def test_a_missing_signal_never_makes_anything_better(fleet, signal, gap, before
     lost = [without(i, signal, gap) if i.name == name else i for i in seen]
     kept, _ = decide(rules, snapshot(seen, at=at, published=published(*said), **fields), memory)
     plan, _ = decide(rules, snapshot(lost, at=at, published=published(*said), **fields), memory)
-    # A step that was under way may wait; none goes the other way. Equal shares of a panic are no gain, nor is the least share, which
-    # is larger when others are ejected.
+    # A step in progress may pause, but not reverse. Equal weights in panic mode do not count as a gain, and neither
+    # does the minimum weight, which grows when other instances are ejected.
     if not plan.publish.panic:
         least = rules.spec.routing.floor / sum(weight > 0.0 for weight in weights(plan).values())
         assert weights(plan)[name] <= max(weights(kept)[name], said[1][name], least) + 1e-9

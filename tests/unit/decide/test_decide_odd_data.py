@@ -1,4 +1,4 @@
-"""Whatever a scrape says, and whenever it seems to have been: NaN, infinities, counters that were reset, clocks that disagree."""
+"""Decisions stay valid with NaN, infinities, counter resets and skewed timestamps in the metrics."""
 
 from math import fsum, inf, isfinite, nan
 

@@ -167,14 +167,24 @@ RESUME = "; to resume: kubectl annotate hpa h -n models trimtab/paused-"
         pytest.param({"hpa": NotAsked()}, "HPA is not known: it was not read", id="hpa not asked"),
         pytest.param({"scale": Unknown("403")}, "Deployment m is not known: 403", id="scale unknown"),
         pytest.param({"scale": Known(None)}, f"there is no Deployment m{CORRECT} in the policy", id="no target"),
-        pytest.param({"scale": Known(None), "hpa": Known(None)}, f"there is no Deployment m{CORRECT} in the policy", id="no target, no hpa"),
-        pytest.param({"scale": scale(0)}, "Deployment m is left alone: it is switched off (0 replicas)", id="switched off"),
+        pytest.param(
+            {"scale": Known(None), "hpa": Known(None)},
+            f"there is no Deployment m{CORRECT} in the policy",
+            id="no target, no hpa",
+        ),
+        pytest.param(
+            {"scale": scale(0)}, "Deployment m is left alone: it is switched off (0 replicas)", id="switched off"
+        ),
         pytest.param({"hpa": hpa(foreign_owner="KEDA")}, "h is left alone: it belongs to KEDA", id="foreign"),
-        pytest.param({"hpa": hpa(target="n")}, f"h scales Deployment n, the policy says Deployment m{CORRECT} there", id="other target"),
+        pytest.param(
+            {"hpa": hpa(target="n")},
+            f"h scales Deployment n, the policy says Deployment m{CORRECT} there",
+            id="other target",
+        ),
         pytest.param({"hpa": hpa(1, 5, paused="true")}, f"paused by trimtab/paused: true{RESUME}", id="paused"),
         pytest.param({"hpa": hpa(1, 5, paused="1001")}, f"paused until 1001{RESUME}", id="paused until"),
     ],
-)  # fmt: skip
+)
 def test_what_must_be_left_alone_is_held_with_the_reason(fields, says):
     plan, _ = tick(**fields)
     assert (plan.hpa, hold(plan, "hpa").reason) == (None, says)
@@ -243,9 +253,9 @@ def test_who_applies_the_hpa_on_the_server_is_told_before_the_next_apply_fails()
     plan, _ = tick(hpa=hpa(adopted=False, managed_fields=(helm, ManagedFieldsEntry("kubectl", fields=helm.fields))))
     (why,) = [str(change.reason) for change in plan.changes if change.field == "hpa manager"]
     assert (
-        "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas (docs/gitops.md); remove minReplicas"
-        in why
-    )
+        "the next apply by helm will conflict with Trimtab or reset minReplicas, maxReplicas "
+        "(docs/gitops.md); remove minReplicas"
+    ) in why
 
 
 @pytest.mark.parametrize(
@@ -399,10 +409,12 @@ ALWAYS = {"name": "s", "from": "00:00", "to": "24:00", "timezone": "UTC", "minRe
         pytest.param({"hpa": hpa(10, 10), "scale": scale(10)}, {}, (12, 12), id="up together"),
         pytest.param({"hpa": hpa(12, 12), "scale": scale(12)}, {}, (13, 13), id="no further than the floor"),
         pytest.param({"hpa": hpa(12, 12)}, {"maxReplicas": {"from": 10, "to": 20}}, (12, 13), id="min waits for pods"),
-        pytest.param({"hpa": hpa(13, 15), "scale": scale(4), "memory": remember(**LONG)}, {}, (13, 13), id="down to the floor"),
+        pytest.param(
+            {"hpa": hpa(13, 15), "scale": scale(4), "memory": remember(**LONG)}, {}, (13, 13), id="down to the floor"
+        ),
         pytest.param({"hpa": hpa(10, 10, paused="out"), "scale": scale(10)}, {}, None, id="paused"),
     ],
-)  # fmt: skip
+)
 def test_a_floor_above_max_lifts_max_too(fields, rules, expected):
     reach = {
         "minReplicas": {"from": 2, "to": 13},

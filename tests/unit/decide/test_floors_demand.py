@@ -148,10 +148,12 @@ def test_it_keeps_no_less_than_what_arrives_needs_and_no_more_than_was_needed_la
 def rules():
     return policy(
         scaling={
-            "scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 12}, "maxReplicas": {"from": 20, "to": 40},
+            "scaleTargetRef": {"name": "m"},
+            "minReplicas": {"from": 2, "to": 12},
+            "maxReplicas": {"from": 20, "to": 40},
             "demand": {},
         }
-    )  # fmt: skip
+    )
 
 
 def tick(memory, instances, at, low, **fields):

@@ -67,7 +67,10 @@ def test_a_run_under_schedules_demand_and_faults(rules, at, loads, running):
     low, high = scaling.min.floor, scaling.max.floor
     for load, fault in loads:
         full = load / 5.0 / running
-        seen = [instance(f"i{n}", rate=load / running, cpu=min(full, 1.0), latency=0.1 if full < 0.85 else 2.0) for n in range(running)]  # fmt: skip
+        seen = [
+            instance(f"i{n}", rate=load / running, cpu=min(full, 1.0), latency=0.1 if full < 0.85 else 2.0)
+            for n in range(running)
+        ]
         service = broken(snapshot(seen, at=at, hpa=hpa(low, high), scale=scale(running)), fault)
         plan, memory = decide(rules, service, memory)
         if plan.hpa is not None:

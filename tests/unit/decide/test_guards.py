@@ -82,7 +82,9 @@ def test_the_rule_is_the_models(asked, one, other):
     [
         pytest.param((2, 10), (4, 10), 4, 4, (4, 10), id="min up to what runs"),
         pytest.param((4, 10), (6, 10), 4, 4, (6, 10), id="min above: a step of pods"),
-        pytest.param((4, 10), (6, 10), 2, 9, (4, 10), id="two asked for while nine exist: min starts none of them again"),
+        pytest.param(
+            (4, 10), (6, 10), 2, 9, (4, 10), id="two asked for while nine exist: min starts none of them again"
+        ),
         pytest.param((2, 10), (9, 10), 4, 4, (4, 10), id="the step is the bound's too"),
         pytest.param((6, 10), (8, 10), 3, 3, (6, 10), id="min above what is asked for already: no more"),
         pytest.param((2, 10), (2, 8), 9, 9, (2, 9), id="max not below what is asked for"),
@@ -90,7 +92,7 @@ def test_the_rule_is_the_models(asked, one, other):
         pytest.param((2, 5), (2, 3), 9, 9, (2, 5), id="max below what runs: stays"),
         pytest.param((2, 5), (2, 7), 9, 9, (2, 7), id="max below what runs: may rise"),
     ],
-)  # fmt: skip
+)
 def test_writes_that_would_start_or_stop_pods_at_once(stands, wanted, asked, most, expected):
     spec = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 1, "to": 40}, "maxReplicas": {"from": 1, "to": 40}}
     low, high = (Move(name, *pair) for name, pair in zip((MIN, MAX), zip(stands, wanted, strict=True), strict=True))

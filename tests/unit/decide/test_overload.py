@@ -63,13 +63,15 @@ def test_when_nothing_is_left(rules, waiting, fields, words):
     [
         pytest.param(SLOW, Known(QueueView(200, 20)), 5.0, id="200 wait, 40 finish per second"),
         pytest.param(SLOW, Known(QueueView(10**9, 20)), 600.0, id="no promise beyond ten minutes"),
-        pytest.param([instance(n, latency=0.9, cpu=0.9) for n in "abcd"], Unknown("refused"), None, id="queue not known"),
+        pytest.param(
+            [instance(n, latency=0.9, cpu=0.9) for n in "abcd"], Unknown("refused"), None, id="queue not known"
+        ),
         pytest.param(
             [*SLOW, instance("e", extra={Signal.RATE: Absent("gone")})], queue(200), None, id="a rate is missing"
         ),
         pytest.param([instance(n, rate=0.0) for n in "ab"], queue(200), None, id="nothing finishes"),
     ],
-)  # fmt: skip
+)
 def test_the_retry_after_is_the_truth_or_nothing(instances, waiting, expected):
     plan, _ = decide(WHOLE, snapshot(instances, queue=waiting, **FULL), PRESSED)
     assert plan.overload.retry_after_seconds == expected

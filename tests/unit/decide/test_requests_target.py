@@ -1,4 +1,4 @@
-"""The target of a metric on running requests: towards what the target per replica is inside, in steps, inside the policy's range."""
+"""The concurrency target moves in steps towards the learned per-replica value, within the policy's range."""
 
 import pytest
 from decide_world import hpa, instance, policy, remember, scale, snapshot
@@ -10,13 +10,18 @@ from trimtab_controller.model.snapshot import ManagedFieldsEntry, ResourceTarget
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.scaler.kinds import SCALED_OBJECT
 
-RULES = {"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 8, "steps": {"every": "30s", "lowerEvery": "5m"}}  # fmt: skip
+RULES = {
+    "scaleTargetRef": {"name": "m"},
+    "minReplicas": 2,
+    "maxReplicas": 8,
+    "steps": {"every": "30s", "lowerEvery": "5m"},
+}
 LONG_AGO, AT = 1.0, 10_000.0
 SLOW = {"latency": 0.9, "cpu": 0.9}
 
 
 def planned(stands, between, *, inside=10.0, rate=10.0, moved=LONG_AGO, level=None, **found):
-    """Two replicas with so many requests in flight; as many a second, unless it is said, where a quarter more would be right."""
+    """Build two replicas with the given requests in flight, and by default the same rate; 25 % more is optimal."""
     asked = {**RULES, **({"requests": {"between": between}} if between else {})}
     signals = {Signal.IN_FLIGHT: inside, Signal.UTILISATION: 0.56}
     targets = (ResourceTarget("requests", stands),) if stands else ()
@@ -45,22 +50,38 @@ def why(plan):
         pytest.param(12, [4, 64], {}, None, set(), id="near enough"),
         pytest.param(10, [4, 11], {}, 11, set(), id="no farther than the range"),
         pytest.param(80, [4, 64], {}, 64, set(), id="into the range"),
-        pytest.param(10, [4, 64], {"moved": AT - 299}, None, {Code.Cooldown}, id="fewer replicas after the longer wait"),
         pytest.param(
-            20, [4, 64], {"inside": 20.0, "rate": 20.0, "moved": AT - 60}, None, {Code.Cooldown}, id="nor before the replicas of the last move serve"
+            10, [4, 64], {"moved": AT - 299}, None, {Code.Cooldown}, id="fewer replicas after the longer wait"
+        ),
+        pytest.param(
+            20,
+            [4, 64],
+            {"inside": 20.0, "rate": 20.0, "moved": AT - 60},
+            None,
+            {Code.Cooldown},
+            id="nor before the replicas of the last move serve",
         ),
         pytest.param(4, [2, 64], {"level": SLOW}, None, set(), id="not up while the SLO is broken"),
         pytest.param(10, [4, 64], {"level": SLOW}, 8, set(), id="but down"),
         pytest.param(10, [4, 64], {"inside": None}, None, set(), id="nothing tells what is inside"),
         pytest.param(None, [4, 64], {}, None, {Code.NotCounted}, id="no metric counts requests"),
-        pytest.param(10, [4, 64], {"has_scaling_modifiers": True}, None, {Code.ScalingModifiers}, id="KEDA would ignore it"),
+        pytest.param(
+            10, [4, 64], {"has_scaling_modifiers": True}, None, {Code.ScalingModifiers}, id="KEDA would ignore it"
+        ),
         pytest.param(10, [4, 64], {"paused": "in"}, None, {Code.Paused}, id="a person wants no fewer replicas"),
         pytest.param(
-            10, [4, 64], {"scaler": SCALED_OBJECT, "managed_fields": (ManagedFieldsEntry("argocd-controller", fields=frozenset({"metrics"})),)},
-            None, {Code.Refused}, id="the triggers are another program's",
+            10,
+            [4, 64],
+            {
+                "scaler": SCALED_OBJECT,
+                "managed_fields": (ManagedFieldsEntry("argocd-controller", fields=frozenset({"metrics"})),),
+            },
+            None,
+            {Code.Refused},
+            id="the triggers are another program's",
         ),
     ],
-)  # fmt: skip
+)
 def test_the_target_moves_towards_what_one_replica_should_have_inside(stands, between, world, expected, held):
     plan, _ = planned(stands, between, **world)
     assert (after(plan), why(plan)) == (expected, held)
@@ -68,14 +89,19 @@ def test_the_target_moves_towards_what_one_replica_should_have_inside(stands, be
 
 def test_it_is_left_as_it_is_for_a_while_at_first():
     names = "ab"
-    world = snapshot([instance(n, extra={Signal.IN_FLIGHT: 30.0}) for n in names], at=AT, scale=scale(2), hpa=hpa(2, 8, targets=(ResourceTarget("requests", 10),)))  # fmt: skip
+    world = snapshot(
+        [instance(n, extra={Signal.IN_FLIGHT: 30.0}) for n in names],
+        at=AT,
+        scale=scale(2),
+        hpa=hpa(2, 8, targets=(ResourceTarget("requests", 10),)),
+    )
     _, memory = decide(policy(scaling={**RULES, "requests": {"between": [4, 64]}}), world, PolicyState())
     assert (memory.replicas.requests_target, memory.replicas.requests_moved_at) == (10, AT)
 
 
 @pytest.mark.parametrize("start", [6, 90], ids=["far too few", "far too many"])
 def test_it_finds_how_many_keep_the_slo_wherever_it_begins(start):
-    """KEDA keeps the target inside each replica; a token takes 20 ms alone, and twice as long with 40 others, which is the SLO."""
+    """KEDA holds each replica at the target. ITL is 20 ms alone, and reaches the SLO of 40 ms at batch size 41."""
     rules = policy(
         slo={"latency": "8s"}, scaling={**RULES, "maxReplicas": 100, "requests": {"between": [4, 200]}, "warmUp": "60s"}
     )

@@ -1,4 +1,4 @@
-"""LLM servers that get what the weights give them, known by their counters: requests finished, and the sum of their times."""
+"""Routing weights in a closed loop with simulated LLM servers that export request counts and latency sums."""
 
 import random
 from statistics import fmean, pstdev
@@ -16,7 +16,7 @@ WINDOW = 4
 
 
 def run(rate, speeds, shares, slots=None, **spec):
-    """The share of `a` at each of the ticks of 15 minutes. With `slots`, so many requests at once use all of a server's CPU."""
+    """Return the share of `a` at each tick of 15 minutes. `slots` is the concurrency that saturates a CPU."""
     rules, rng, memory, scraped, found = policy(routing={}, **spec), random.Random(1), PolicyState(), [], []
     servers = {name: Server(speed) for name, speed in speeds.items()}
     for tick in range(60):

@@ -40,14 +40,19 @@ class World:
         self.seen = snapshot(
             [
                 instance(
-                    f"{n}", rate=10 * load * rng.uniform(0.8, 1.2), cpu=load,
+                    f"{n}",
+                    rate=10 * load * rng.uniform(0.8, 1.2),
+                    cpu=load,
                     latency=0.45 * load * self.slow.get(n, 1) * rng.uniform(0.8, 1.5),
                 )
                 for n in range(count)
             ],
-            self.at, scale=scale(5), queue=queue() if self.calm else queue(rng.randrange(40), rng.randrange(25)), published=self.told,
+            self.at,
+            scale=scale(5),
+            queue=queue() if self.calm else queue(rng.randrange(40), rng.randrange(25)),
+            published=self.told,
             hpa=Known(HpaView(self.hpa, current_replicas=5, desired_replicas=5, adopted=True)),
-        )  # fmt: skip
+        )
 
     def observe(self, _policies, at, _deadline):
         return Snapshot(at, {KEY: self.seen}, states={KEY: self.state})

@@ -1,4 +1,4 @@
-"""What must hold of the HPA's bounds and targets with everything switched on, in any state, over restarts and faults."""
+"""Invariants of HPA bounds and targets with all features enabled, in any state, across restarts and faults."""
 
 from dataclasses import replace
 
@@ -132,9 +132,12 @@ def test_a_restart_at_any_tick_lowers_nothing(world):
 
 
 ticks = st.lists(
-    st.tuples(st.floats(0.0, 60.0), st.sampled_from([None, None, None, *FAULTS]), st.sampled_from([False] * 5 + [True])),
-    min_size=10, max_size=40,
-)  # fmt: skip
+    st.tuples(
+        st.floats(0.0, 60.0), st.sampled_from([None, None, None, *FAULTS]), st.sampled_from([False] * 5 + [True])
+    ),
+    min_size=10,
+    max_size=40,
+)
 
 
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
@@ -147,9 +150,16 @@ def test_a_run_with_faults_and_restarts_against_the_model_of_the_hpa(rules, at, 
             memory, restarted_at = PolicyState(), at
         full = load / 5.0 / running
         seen = [
-            instance(f"i{n}", rate=load / running, cpu=min(full, 1.0), latency=0.1 if full < 0.85 else 2.0, created_at=at - 999.0, ready_at=at - 900.0)
+            instance(
+                f"i{n}",
+                rate=load / running,
+                cpu=min(full, 1.0),
+                latency=0.1 if full < 0.85 else 2.0,
+                created_at=at - 999.0,
+                ready_at=at - 900.0,
+            )
             for n in range(running)
-        ]  # fmt: skip
+        ]
         view = hpa(
             low,
             high,
@@ -181,6 +191,6 @@ def test_a_run_with_faults_and_restarts_against_the_model_of_the_hpa(rules, at, 
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_faults_are_faults(fault):
-    """The generator of faults makes worlds that decide() takes for doubtful; else the properties above hold of nothing."""
+    """Check that each generated fault changes the snapshot; otherwise the properties above are vacuous."""
     service = broken(snapshot([instance("a")], hpa=Known(None), scale=scale(1)), fault)
     assert service != snapshot([instance("a")], hpa=Known(None), scale=scale(1))

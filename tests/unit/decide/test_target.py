@@ -50,7 +50,16 @@ def test_a_line_is_followed_a_little_at_a_time():
 
 def test_longer_answers_change_what_it_answers_and_not_its_work():
     state, _ = learned([llm(company) for company in (12, 15, 18, 15) * 5])
-    longer = [instance(i.name, rate=i.signals[Signal.RATE].value / 2.0, cpu=None, latency=9.0, extra={s: v.value for s, v in i.signals.items() if s is not Signal.RATE}) for i in llm(6)]  # fmt: skip
+    longer = [
+        instance(
+            i.name,
+            rate=i.signals[Signal.RATE].value / 2.0,
+            cpu=None,
+            latency=9.0,
+            extra={s: v.value for s, v in i.signals.items() if s is not Signal.RATE},
+        )
+        for i in llm(6)
+    ]
     _, found = learned([longer] * 160, state, 1300.0)
     assert found == pytest.approx(20.0 / 0.030 / TOKENS / 2.0, rel=0.05)
 

@@ -1,4 +1,4 @@
-"""A target dead for two minutes at an interval of 15 s, without waiting for it: what the outage table shows in seconds."""
+"""Decisions while a target is down for two minutes, at the default interval of 15 s."""
 
 import pytest
 

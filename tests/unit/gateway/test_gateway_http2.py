@@ -1,4 +1,4 @@
-"""The picker's HTTP/2 server before peers of all kinds: nothing hangs, nothing raises, and nothing is left when they have gone."""
+"""The gateway's HTTP/2 server never hangs, raises or leaks state, whatever its peers do."""
 
 import logging
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Replicas that share the policies, beside a leader that knows no shares, while they come, go, hang and overtake each other."""
+"""Policy sharding while replicas join, leave, hang and race, including beside a leader that does not shard."""
 
 import copy
 import random

@@ -1,4 +1,4 @@
-"""The alerts of manifests/components/monitoring: promtool finds them sound, and each fires when it should and not before."""
+"""The alerts in manifests/components/monitoring pass promtool, and each fires on time and not earlier."""
 
 import re
 from pathlib import Path
@@ -23,55 +23,88 @@ def held(reason):
 # By alert: the series that make it fire, those that keep it silent, when it fires, and its labels beside severity.
 CASES = {
     "TrimtabAbsent": ({}, {"trimtab_build_info{" + POD + "}": "1x60"}, "6m", {}),
-    "TrimtabNoLeader": ({"trimtab_leader{" + POD + "}": "0x60"}, {"trimtab_leader{" + POD + "}": "1x60"}, "3m", {"namespace": "ops"}),
+    "TrimtabNoLeader": (
+        {"trimtab_leader{" + POD + "}": "0x60"},
+        {"trimtab_leader{" + POD + "}": "1x60"},
+        "3m",
+        {"namespace": "ops"},
+    ),
     "TrimtabTwoLeaders": (
         {"trimtab_leader{" + POD + "}": "1x60", 'trimtab_leader{namespace="ops",pod="t-1"}': "1x60"},
-        {"trimtab_leader{" + POD + "}": "1x60", 'trimtab_leader{namespace="ops",pod="t-1"}': "0x60"}, "3m", {"namespace": "ops"},
+        {"trimtab_leader{" + POD + "}": "1x60", 'trimtab_leader{namespace="ops",pod="t-1"}': "0x60"},
+        "3m",
+        {"namespace": "ops"},
     ),
     "TrimtabTickStale": (
         {"trimtab_last_tick_timestamp_seconds{" + POD + "}": "0x60", "trimtab_interval_seconds{" + POD + "}": "15x60"},
-        {"trimtab_last_tick_timestamp_seconds{" + POD + "}": "0x4 300x60", "trimtab_interval_seconds{" + POD + "}": "300x60"}, "5m", {"namespace": "ops", "pod": "t-0"},
+        {
+            "trimtab_last_tick_timestamp_seconds{" + POD + "}": "0x4 300x60",
+            "trimtab_interval_seconds{" + POD + "}": "300x60",
+        },
+        "5m",
+        {"namespace": "ops", "pod": "t-0"},
     ),
     "TrimtabTicksMissed": (
-        {"trimtab_ticks_missed_total{" + POD + "}": "0+1x60"}, {"trimtab_ticks_missed_total{" + POD + "}": "0x30 1x30"},
-        "20m", {"namespace": "ops", "pod": "t-0"},
+        {"trimtab_ticks_missed_total{" + POD + "}": "0+1x60"},
+        {"trimtab_ticks_missed_total{" + POD + "}": "0x30 1x30"},
+        "20m",
+        {"namespace": "ops", "pod": "t-0"},
     ),
     "TrimtabPolicyRejected": (
-        {"trimtab_policy_load_success{" + POD + "}": "0x60"}, {"trimtab_policy_load_success{" + POD + "}": "1x60"},
-        "6m", {"namespace": "ops", "pod": "t-0"},
+        {"trimtab_policy_load_success{" + POD + "}": "0x60"},
+        {"trimtab_policy_load_success{" + POD + "}": "1x60"},
+        "6m",
+        {"namespace": "ops", "pod": "t-0"},
     ),
     "TrimtabDependencyDown": (
-        {"trimtab_dependency_up{" + POD + ',system="Redis"}': "0x60"}, {"trimtab_dependency_up{" + POD + ',system="Redis"}': "0x3 1x60"},
-        "6m", {"namespace": "ops", "pod": "t-0", "system": "Redis"},
+        {"trimtab_dependency_up{" + POD + ',system="Redis"}': "0x60"},
+        {"trimtab_dependency_up{" + POD + ',system="Redis"}': "0x3 1x60"},
+        "6m",
+        {"namespace": "ops", "pod": "t-0", "system": "Redis"},
     ),
     "TrimtabActionsFailing": (
         {"trimtab_actions_total{" + POD + ',actuator="hpa",result="failed"}': "0+1x60"},
         {"trimtab_actions_total{" + POD + ',actuator="hpa",result="refused"}': "0+1x60"},
-        "20m", {"namespace": "ops", "pod": "t-0", "actuator": "hpa", "result": "failed"},
+        "20m",
+        {"namespace": "ops", "pod": "t-0", "actuator": "hpa", "result": "failed"},
     ),
     "TrimtabHeld": (
         {held("Refused"): "1x60"},
-        {held("Paused"): "1x60", held("LeftAlone"): "1x60", held("AtZero"): "1x60", held("Cooldown"): "1x60", held("MissingData"): "1x20 0 1x20"},
-        "31m", {"namespace": "ops", "pod": "t-0", "policy": "models/m", "actuator": "hpa", "reason": "Refused"},
+        {
+            held("Paused"): "1x60",
+            held("LeftAlone"): "1x60",
+            held("AtZero"): "1x60",
+            held("Cooldown"): "1x60",
+            held("MissingData"): "1x20 0 1x20",
+        },
+        "31m",
+        {"namespace": "ops", "pod": "t-0", "policy": "models/m", "actuator": "hpa", "reason": "Refused"},
     ),
     "TrimtabRankingExpired": (
         {"trimtab_ranking_expires_timestamp_seconds{" + POLICY + "}": "60x60"},
-        {"trimtab_ranking_expires_timestamp_seconds{" + POLICY + "}": "60+60x60"}, "5m", {"namespace": "ops", "policy": "models/m"},
+        {"trimtab_ranking_expires_timestamp_seconds{" + POLICY + "}": "60+60x60"},
+        "5m",
+        {"namespace": "ops", "policy": "models/m"},
     ),
     "TrimtabForeignWrite": (
         {"trimtab_actions_total{" + POD + ',actuator="publish",result="replaced"}': "0x5 1x60"},
         {"trimtab_actions_total{" + POD + ',actuator="publish",result="replaced"}': "1x60"},
-        "10m", {"namespace": "ops", "pod": "t-0", "actuator": "publish", "result": "replaced"},
+        "10m",
+        {"namespace": "ops", "pod": "t-0", "actuator": "publish", "result": "replaced"},
     ),
     "TrimtabOverloaded": (
-        {"trimtab_panic{" + POLICY + "}": "1x60"}, {"trimtab_panic{" + POLICY + "}": "0x60", "trimtab_overloaded{" + POLICY + "}": "0x60"},
-        "11m", {"namespace": "ops", "pod": "t-0", "policy": "models/m"},
+        {"trimtab_panic{" + POLICY + "}": "1x60"},
+        {"trimtab_panic{" + POLICY + "}": "0x60", "trimtab_overloaded{" + POLICY + "}": "0x60"},
+        "11m",
+        {"namespace": "ops", "pod": "t-0", "policy": "models/m"},
     ),
     "TrimtabJournalLosesRecords": (
-        {"trimtab_journal_records_total{" + POD + ',result="lost"}': "0+1x60"}, {"trimtab_journal_records_total{" + POD + ',result="lost"}': "0x60"},
-        "10m", {"namespace": "ops", "pod": "t-0", "result": "lost"},
+        {"trimtab_journal_records_total{" + POD + ',result="lost"}': "0+1x60"},
+        {"trimtab_journal_records_total{" + POD + ',result="lost"}': "0x60"},
+        "10m",
+        {"namespace": "ops", "pod": "t-0", "result": "lost"},
     ),
-}  # fmt: skip
+}
 
 
 def series(given):

@@ -87,7 +87,7 @@ def test_pods_that_may_be_another_services_are_named(policy, age, spec, told):
 
 
 def found_beside(policy, own, pods, *more, **models):
-    """The pods beside those of one policy, from the models that their series name. Other policies scale `more`, and are not due."""
+    """Find a policy's canary pods from their series' model labels. `more` belongs to policies that are not due."""
     made, *others = policy("a", **SCALED), *(policy(f"other{n}", **SCALED) for n, _ in enumerate(more))
     view, *views = (
         KubeView(pods=Known(tuple(pod(name, "10.0.0.1") for name in names)), selected=True) for names in (own, *more)

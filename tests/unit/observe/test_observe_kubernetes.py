@@ -21,7 +21,7 @@ PAGES = {"fieldSelector": UNFINISHED_FIELD_SELECTOR, "limit": str(PAGE_SIZE)}
 
 
 class RecordedKube:
-    """Answers by path; an exception in place of an answer is raised. It knows the API of each kind, but no objects of others."""
+    """A fake API that responds by path, raising any exception given as a response. Other kinds have no objects."""
 
     def __init__(self, **answers):
         self.answers = {HPAS: {"items": []}, SCALE: scale(), PODS: {"items": []}} | answers.pop("answers", {})

@@ -17,7 +17,10 @@ JOBS = ("job", "service")
     [
         pytest.param(
             "sum by ($by) (rate(x_sum{$selector}[$window])) / sum by ($by) (y{$selector})",
-            "sum by ($by) (max without (job, service) (rate(x_sum{$selector}[$window]))) / sum by ($by) (max without (job, service) (y{$selector}))",
+            (
+                "sum by ($by) (max without (job, service) (rate(x_sum{$selector}[$window]))) / sum by "
+                "($by) (max without (job, service) (y{$selector}))"
+            ),
             id="each sum",
         ),
         pytest.param(

@@ -27,27 +27,133 @@ def found(since, until, start, end, timezone, *, days=WEEKDAYS, dates=()):
 @pytest.mark.parametrize(
     ("since", "start", "end", "timezone", "expected"),
     [
-        pytest.param("2026-01-15T12:00", "08:00", "20:00", "Europe/Berlin", ("01-15T07:00", "01-15T19:00"), id="Berlin, winter"),
-        pytest.param("2026-07-15T12:00", "08:00", "20:00", "Europe/Berlin", ("07-15T06:00", "07-15T18:00"), id="Berlin, summer"),
-        pytest.param("2026-07-15T04:00", "08:00", "20:00", "Asia/Shanghai", ("07-15T00:00", "07-15T12:00"), id="Shanghai, no DST"),
-        pytest.param("2026-01-15T04:00", "08:00", "20:00", "Asia/Shanghai", ("01-15T00:00", "01-15T12:00"), id="Shanghai, winter"),
-        pytest.param("2026-03-29T12:00", "08:00", "20:00", "Europe/Berlin", ("03-29T06:00", "03-29T18:00"), id="Berlin, the day it springs"),
-        pytest.param("2026-03-28T23:30", "22:00", "06:00", "Europe/Berlin", ("03-28T21:00", "03-29T04:00"), id="Berlin, overnight, one hour short"),
-        pytest.param("2026-10-24T23:30", "22:00", "06:00", "Europe/Berlin", ("10-24T20:00", "10-25T05:00"), id="Berlin, overnight, one hour long"),
-        pytest.param("2026-03-29T01:30", "02:30", "04:00", "Europe/Berlin", ("03-29T00:30", "03-29T02:00"), id="Berlin, opens in the gap: by the earlier reading"),
-        pytest.param("2026-03-29T00:30", "01:00", "02:30", "Europe/Berlin", ("03-29T00:00", "03-29T01:30"), id="Berlin, closes in the gap: by the later reading"),
-        pytest.param("2026-10-25T00:45", "02:30", "04:00", "Europe/Berlin", ("10-25T00:30", "10-25T03:00"), id="Berlin, opens twice: the first"),
-        pytest.param("2026-10-25T00:45", "01:00", "02:30", "Europe/Berlin", ("10-24T23:00", "10-25T01:30"), id="Berlin, closes twice: the last"),
-        pytest.param("2026-03-08T12:00", "00:00", "24:00", "America/New_York", ("03-08T05:00", "03-09T04:00"), id="New York, the short day"),
-        pytest.param("2026-11-01T12:00", "00:00", "24:00", "America/New_York", ("11-01T04:00", "11-02T05:00"), id="New York, the long day"),
-        pytest.param("2026-03-08T07:10", "02:15", "03:30", "America/New_York", ("03-08T06:15", "03-08T07:30"), id="New York, the gap"),
-        pytest.param("2026-11-01T06:10", "01:15", "01:45", "America/New_York", ("11-01T05:15", "11-01T06:45"), id="New York, both comings"),
+        pytest.param(
+            "2026-01-15T12:00", "08:00", "20:00", "Europe/Berlin", ("01-15T07:00", "01-15T19:00"), id="Berlin, winter"
+        ),
+        pytest.param(
+            "2026-07-15T12:00", "08:00", "20:00", "Europe/Berlin", ("07-15T06:00", "07-15T18:00"), id="Berlin, summer"
+        ),
+        pytest.param(
+            "2026-07-15T04:00", "08:00", "20:00", "Asia/Shanghai", ("07-15T00:00", "07-15T12:00"), id="Shanghai, no DST"
+        ),
+        pytest.param(
+            "2026-01-15T04:00", "08:00", "20:00", "Asia/Shanghai", ("01-15T00:00", "01-15T12:00"), id="Shanghai, winter"
+        ),
+        pytest.param(
+            "2026-03-29T12:00",
+            "08:00",
+            "20:00",
+            "Europe/Berlin",
+            ("03-29T06:00", "03-29T18:00"),
+            id="Berlin, the day it springs",
+        ),
+        pytest.param(
+            "2026-03-28T23:30",
+            "22:00",
+            "06:00",
+            "Europe/Berlin",
+            ("03-28T21:00", "03-29T04:00"),
+            id="Berlin, overnight, one hour short",
+        ),
+        pytest.param(
+            "2026-10-24T23:30",
+            "22:00",
+            "06:00",
+            "Europe/Berlin",
+            ("10-24T20:00", "10-25T05:00"),
+            id="Berlin, overnight, one hour long",
+        ),
+        pytest.param(
+            "2026-03-29T01:30",
+            "02:30",
+            "04:00",
+            "Europe/Berlin",
+            ("03-29T00:30", "03-29T02:00"),
+            id="Berlin, opens in the gap: by the earlier reading",
+        ),
+        pytest.param(
+            "2026-03-29T00:30",
+            "01:00",
+            "02:30",
+            "Europe/Berlin",
+            ("03-29T00:00", "03-29T01:30"),
+            id="Berlin, closes in the gap: by the later reading",
+        ),
+        pytest.param(
+            "2026-10-25T00:45",
+            "02:30",
+            "04:00",
+            "Europe/Berlin",
+            ("10-25T00:30", "10-25T03:00"),
+            id="Berlin, opens twice: the first",
+        ),
+        pytest.param(
+            "2026-10-25T00:45",
+            "01:00",
+            "02:30",
+            "Europe/Berlin",
+            ("10-24T23:00", "10-25T01:30"),
+            id="Berlin, closes twice: the last",
+        ),
+        pytest.param(
+            "2026-03-08T12:00",
+            "00:00",
+            "24:00",
+            "America/New_York",
+            ("03-08T05:00", "03-09T04:00"),
+            id="New York, the short day",
+        ),
+        pytest.param(
+            "2026-11-01T12:00",
+            "00:00",
+            "24:00",
+            "America/New_York",
+            ("11-01T04:00", "11-02T05:00"),
+            id="New York, the long day",
+        ),
+        pytest.param(
+            "2026-03-08T07:10",
+            "02:15",
+            "03:30",
+            "America/New_York",
+            ("03-08T06:15", "03-08T07:30"),
+            id="New York, the gap",
+        ),
+        pytest.param(
+            "2026-11-01T06:10",
+            "01:15",
+            "01:45",
+            "America/New_York",
+            ("11-01T05:15", "11-01T06:45"),
+            id="New York, both comings",
+        ),
         pytest.param("2026-05-01T12:00", "9:00", "17:00", "UTC", ("05-01T09:00", "05-01T17:00"), id="one digit"),
-        pytest.param("2026-05-01T12:00", "00:00", "12:00", "Pacific/Kiritimati", ("05-01T10:00", "05-01T22:00"), id="14 hours ahead"),
-        pytest.param("2026-05-01T12:00", "00:00", "12:00", "Pacific/Pago_Pago", ("05-01T11:00", "05-01T23:00"), id="11 hours behind"),
-        pytest.param("2026-04-04T15:20", "01:45", "02:15", "Australia/Lord_Howe", ("04-04T14:45", "04-04T15:45"), id="half an hour of DST"),
+        pytest.param(
+            "2026-05-01T12:00",
+            "00:00",
+            "12:00",
+            "Pacific/Kiritimati",
+            ("05-01T10:00", "05-01T22:00"),
+            id="14 hours ahead",
+        ),
+        pytest.param(
+            "2026-05-01T12:00",
+            "00:00",
+            "12:00",
+            "Pacific/Pago_Pago",
+            ("05-01T11:00", "05-01T23:00"),
+            id="11 hours behind",
+        ),
+        pytest.param(
+            "2026-04-04T15:20",
+            "01:45",
+            "02:15",
+            "Australia/Lord_Howe",
+            ("04-04T14:45", "04-04T15:45"),
+            id="half an hour of DST",
+        ),
     ],
-)  # fmt: skip
+)
 def test_a_window_in_utc(since, start, end, timezone, expected):
     assert expected in found(since, since, start, end, timezone)
 

@@ -1,4 +1,4 @@
-"""Policies of earlier releases are in force as they were, with one warning for each thing that is written otherwise today."""
+"""Policies of earlier releases keep their meaning, with one warning for each deprecated field."""
 
 from pathlib import Path
 
@@ -15,7 +15,10 @@ EARLIER = Path(__file__).parent / "earlier"
 HPA = "scaling.hpa: leave it out; Trimtab finds the HPA by the workload that it scales"
 WARNINGS = {
     "budgets.yaml": [
-        "5 kind: budgets are gone: leave it out, and bound the 24 units that these policies share by a ResourceQuota or by each policy's `maxReplicas`"
+        (
+            "5 kind: budgets are gone: leave it out, and bound the 24 units that these policies share "
+            "by a ResourceQuota or by each policy's `maxReplicas`"
+        )
     ],
     "fastapi.yaml": [
         f"20 {HPA}",
@@ -24,7 +27,10 @@ WARNINGS = {
         "23 scaling.max: write `maxReplicas: {from: 10, to: 40}`",
     ],
     "generic.yaml": [
-        "34 scaling: add `minReplicas: {from: 2, to: 2}`, `maxReplicas: {from: 10, to: 10}`, as it was by default, or the HPA keeps its own",
+        (
+            "34 scaling: add `minReplicas: {from: 2, to: 2}`, `maxReplicas: {from: 10, to: 10}`, as it "
+            "was by default, or the HPA keeps its own"
+        ),
         f"35 {HPA}",
         "36 scaling.target: write `scaleTargetRef: {name: my-server}`",
     ],
@@ -133,7 +139,10 @@ def test_the_rest_of_a_scaling_section_means_the_same(old, today, warning):
         pytest.param(
             "concurrency: {max: 40, output: {kind: celery, queue: q, url: amqp://b, maxPerWorker: 8}}",
             "concurrency: {max: 40}",
-            "concurrency.output: leave it out; Celery's workers are no longer resized: start them with a fixed `--concurrency=8`",
+            (
+                "concurrency.output: leave it out; Celery's workers are no longer resized: start them with "
+                "a fixed `--concurrency=8`"
+            ),
             id="celery",
         ),
         pytest.param(f"scaling: {{{OLD}, adopt: false}}", None, "scaling.adopt: no longer there", id="not to adopt"),

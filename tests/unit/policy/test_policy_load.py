@@ -65,14 +65,26 @@ def with_spec(*lines: str) -> str:
 
 def test_many_faults_in_one_pass_each_on_its_line():
     assert faults_of(TEN_FAULTS) == [
-        "p.yaml:4: metadata.name: must be lower-case letters, digits, `-` and `.`, such as model-service; not My_Service",
+        (
+            "p.yaml:4: metadata.name: must be lower-case letters, digits, `-` and `.`, such as "
+            "model-service; not My_Service"
+        ),
         "p.yaml:6: spec.interval: a duration needs a unit: 15s or 15ms",
         "p.yaml:7: spec.mode: must be enforce or observe, not off",
-        "p.yaml:10: spec.instances.endpoint: must be a URL such as http://{pod_ip}:8000, or host:port such as {pod_ip}:8001",
+        (
+            "p.yaml:10: spec.instances.endpoint: must be a URL such as http://{pod_ip}:8000, or "
+            "host:port such as {pod_ip}:8001"
+        ),
         f"p.yaml:12: spec.signals.preset: there is no preset fast-api; did you mean fastapi? Known: {PRESETS}",
-        "p.yaml:13: spec.signals.rate.query: unknown placeholder $selektor; known: $selector, $by, $window, $quantile, $pods",
+        (
+            "p.yaml:13: spec.signals.rate.query: unknown placeholder $selektor; known: $selector, $by, "
+            "$window, $quantile, $pods"
+        ),
         "p.yaml:14: spec.signals.window: invalid duration '1:30'; expected a value such as 500ms, 15s, 2m or 1h",
-        "p.yaml:15: spec.slo.errors: a ratio lies between 0 and 1 (0% and 100%), not at '5'; write 5% if percent is meant",
+        (
+            "p.yaml:15: spec.slo.errors: a ratio lies between 0 and 1 (0% and 100%), not at '5'; write "
+            "5% if percent is meant"
+        ),
         "p.yaml:16: spec.concurency: unknown field; did you mean concurrency?",
         "p.yaml:17: spec.concurrency: min 5 is above max 2",
         "p.yaml:17: spec.concurrency.perInstance: must be a whole number, not the text five",
@@ -92,7 +104,10 @@ def test_many_faults_in_one_pass_each_on_its_line():
         pytest.param("", "p.yaml:1: the file holds no policy", id="empty"),
         pytest.param(
             with_spec("slo: {itl: 50ms}"),
-            "p.yaml:4: spec: slo.itl is given, but the preset fastapi has no query for it: add signals.itl: {query: PromQL}",
+            (
+                "p.yaml:4: spec: slo.itl is given, but the preset fastapi has no query for it: add "
+                "signals.itl: {query: PromQL}"
+            ),
             id="tokens-of-a-server-without",
         ),
         pytest.param(
@@ -281,7 +296,10 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
         pytest.param(
             MINIMAL,
             [
-                "b.yaml:3: metadata.name: two policies have one name, models/a: this one in b.yaml and the one at a.yaml:3"
+                (
+                    "b.yaml:3: metadata.name: two policies have one name, models/a: this one in b.yaml and the "
+                    "one at a.yaml:3"
+                )
             ],
             id="name",
         ),
@@ -347,8 +365,8 @@ nodes = st.recursive(
 PLACES = """
 apiVersion kind metadata metadata.name spec spec.slo
 spec.slo.errors spec.instances.selector spec.instances.endpoint spec.signals spec.signals.preset spec.signals.rate
-spec.scaling spec.scaling.cpu spec.scaling.cpu.between spec.scaling.minReplicas spec.scaling.maxReplicas spec.scaling.scaleTargetRef
-spec.concurrency spec.concurrency.max
+spec.scaling spec.scaling.cpu spec.scaling.cpu.between spec.scaling.minReplicas spec.scaling.maxReplicas
+spec.scaling.scaleTargetRef spec.concurrency spec.concurrency.max
 """
 fields = st.sampled_from(PLACES.split())
 

@@ -31,10 +31,40 @@ def sample(query, pod, value):
 
 def test_every_row_of_the_table_is_there():
     assert set(preset_names()) == {
-        "bentoml", "bentoml-legacy", "dcgm", "dynamo", "envoy", "fastapi", "fastdeploy", "istio", "knative", "knative-legacy", "kserve", "kubernetes", "litellm",
-        "llama-cpp", "lmdeploy", "max", "mlserver", "nim", "opentelemetry", "opentelemetry-legacy", "openvino", "tensorflow-serving", "ray-serve", "ray-serve-llm", "sglang", "starlette-exporter", "tei", "tgi",
-        "torchserve", "triton", "triton-trtllm", "trtllm-serve", "vllm",
-    }  # fmt: skip
+        "bentoml",
+        "bentoml-legacy",
+        "dcgm",
+        "dynamo",
+        "envoy",
+        "fastapi",
+        "fastdeploy",
+        "istio",
+        "knative",
+        "knative-legacy",
+        "kserve",
+        "kubernetes",
+        "litellm",
+        "llama-cpp",
+        "lmdeploy",
+        "max",
+        "mlserver",
+        "nim",
+        "opentelemetry",
+        "opentelemetry-legacy",
+        "openvino",
+        "tensorflow-serving",
+        "ray-serve",
+        "ray-serve-llm",
+        "sglang",
+        "starlette-exporter",
+        "tei",
+        "tgi",
+        "torchserve",
+        "triton",
+        "triton-trtllm",
+        "trtllm-serve",
+        "vllm",
+    }
 
 
 @pytest.mark.parametrize("name", preset_names())
@@ -76,7 +106,7 @@ def test_prometheus_parses_every_query(tmp_path):
 
 
 def series(metric, pod, values, **labels):
-    """As with a ServiceMonitor: it sets `endpoint` to the port, and Prometheus renames the server's own label of that name."""
+    """A ServiceMonitor sets `endpoint` to the port, so Prometheus renames the server's label of that name."""
     base = {"namespace": "models", "service": "s", "pod": pod, "endpoint": "http", **labels}
     if "endpoint" in labels:
         base |= {"endpoint": "http", "exported_endpoint": labels["endpoint"]}
@@ -95,7 +125,7 @@ CADVISOR = {"service": "kubelet", "container": "app"}
 
 
 def beside(pod, sidecar, limits=None):
-    """A server that uses 1 of 2 cores and 200 of 400 bytes, once in each of two Services of the kubelet; and a sidecar that uses the same."""
+    """Build a server and a sidecar that each use 1 of 2 cores and 200 of 400 bytes, via two kubelet Services."""
     yield series("up", pod, "1x40")
     for container, metric in (("app", "kube_pod_container_resource_limits"), (sidecar, limits)):
         for service in ("kubelet", "prometheus-operator-kubelet"):
@@ -139,9 +169,20 @@ WORLD = {
         series(f"{SGL}_sum", "stopped", "0+15x40", engine_type="unified"),
         series(f"{SGL}_count", "stopped", "0+30x40", engine_type="unified"),
         series("sglang:num_aborted_requests_total", "stopped", "0+15x40", engine_type="unified"),
-        series("sglang:http_responses_total", "stopped", "0+30x40", endpoint="/v1/chat/completions", method="POST", status_code="200"),
-        series("sglang:http_responses_total", "stopped", "0+90x40", endpoint="/health", method="GET", status_code="503"),
-        series("sglang:http_responses_total", "broken", "0+30x40", endpoint="/generate", method="POST", status_code="500"),
+        series(
+            "sglang:http_responses_total",
+            "stopped",
+            "0+30x40",
+            endpoint="/v1/chat/completions",
+            method="POST",
+            status_code="200",
+        ),
+        series(
+            "sglang:http_responses_total", "stopped", "0+90x40", endpoint="/health", method="GET", status_code="503"
+        ),
+        series(
+            "sglang:http_responses_total", "broken", "0+30x40", endpoint="/generate", method="POST", status_code="500"
+        ),
         series(f"{SGL}_count", "broken", "0x40", engine_type="unified"),
         series(f"{SGL}_sum", "broken", "0x40", engine_type="unified"),
         *(
@@ -233,10 +274,22 @@ WORLD = {
             for pod in ("busy", "asking", "unbound", "other")
         ),
         series("container_cpu_usage_seconds_total", "busy", "0+900x40", service="kubelet"),
-        series("container_cpu_usage_seconds_total", "busy", "0+900x40", service="kubelet", container="app", namespace="elsewhere"),
-        *(series("container_memory_working_set_bytes", pod, "300x40", **CADVISOR) for pod in ("busy", "asking", "other")),
+        series(
+            "container_cpu_usage_seconds_total",
+            "busy",
+            "0+900x40",
+            service="kubelet",
+            container="app",
+            namespace="elsewhere",
+        ),
         *(
-            series("kube_pod_container_resource_limits", "busy", "2x40", container="app", resource="cpu", instance=i, **KSM)
+            series("container_memory_working_set_bytes", pod, "300x40", **CADVISOR)
+            for pod in ("busy", "asking", "other")
+        ),
+        *(
+            series(
+                "kube_pod_container_resource_limits", "busy", "2x40", container="app", resource="cpu", instance=i, **KSM
+            )
             for i in ("ksm-0", "ksm-1")
         ),
         series("kube_pod_container_resource_requests", "busy", "1x40", container="app", resource="cpu", **KSM),
@@ -247,20 +300,38 @@ WORLD = {
         *beside("sidecar", "proxy", "kube_pod_container_resource_limits"),
         *beside("native", "proxy", "kube_pod_init_container_resource_limits"),
         *beside("logger", "logger"),
-        # An init container that has ended; and a pod most of whose use is by what has no limit: nothing says how full it is.
-        series("kube_pod_init_container_resource_limits", "logger", "9x40", container="download", resource="cpu", **KSM),
+        # A finished init container, and a pod whose utilisation is unknown because its main consumer has no limit.
+        series(
+            "kube_pod_init_container_resource_limits", "logger", "9x40", container="download", resource="cpu", **KSM
+        ),
         *beside("unlimited", "proxy", "kube_pod_container_resource_requests"),
         series("container_cpu_usage_seconds_total", "unlimited", "0+60x40", service="kubelet", container="model"),
         series("container_memory_working_set_bytes", "unlimited", "900x40", service="kubelet", container="model"),
     ],
     "dcgm": [
         *(series("up", pod, "1x40") for pod in ("exported", "plain", "old")),
-        series("DCGM_FI_PROF_GR_ENGINE_ACTIVE", "dcgm-x", "0.5x40", service="dcgm", namespace="gpu", exported_namespace="models", exported_pod="exported"),
+        series(
+            "DCGM_FI_PROF_GR_ENGINE_ACTIVE",
+            "dcgm-x",
+            "0.5x40",
+            service="dcgm",
+            namespace="gpu",
+            exported_namespace="models",
+            exported_pod="exported",
+        ),
         series("DCGM_FI_PROF_GR_ENGINE_ACTIVE", "plain", "0.25x40", service="dcgm"),
         series("DCGM_FI_DEV_GPU_UTIL", "plain", "99x40", service="dcgm"),
-        series("DCGM_FI_DEV_GPU_UTIL", "dcgm-x", "75x40", service="dcgm", namespace="gpu", exported_namespace="models", exported_pod="old"),
+        series(
+            "DCGM_FI_DEV_GPU_UTIL",
+            "dcgm-x",
+            "75x40",
+            service="dcgm",
+            namespace="gpu",
+            exported_namespace="models",
+            exported_pod="old",
+        ),
     ],
-}  # fmt: skip
+}
 
 EXPECTED = [
     ("vllm", Signal.LATENCY, {"busy": 0.5, "failing": 0.5}),

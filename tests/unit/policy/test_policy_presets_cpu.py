@@ -1,7 +1,7 @@
 """The preset kubernetes beside a request rate: no CPU figure while it covers other seconds than the rate does.
 
-A capacity is rate ÷ utilisation. Where half of the CPU stands beside a whole request rate, an instance would be taken for twice
-as large as it is, and get the traffic for it.
+Capacity is rate ÷ utilisation. If the CPU query saw only half of the usage behind a full request rate, the instance
+would be rated at twice its capacity and be overloaded.
 """
 
 from dataclasses import dataclass, field
@@ -71,7 +71,7 @@ class Life:
 
 
 def values(numbers):
-    """Samples in promtool's notation. No series is marked as ended: kubelets give their own timestamps, and those never are."""
+    """Format samples for promtool, without staleness markers: kubelet series have explicit timestamps and get none."""
     return " ".join("_" if number is None else str(number) for number in numbers)
 
 
@@ -185,7 +185,8 @@ class Doubling(Life):
         return None if alone is None else alone + max(0, t - UNTIL // 2)
 
 
-WHOLE_RATE = f"(({RATE}) + ({fill_placeholders('sum by (namespace, pod) (rate(requests_total[$window] offset 1m))', window='60s')})) / 2"
+EARLIER_RATE = fill_placeholders("sum by (namespace, pod) (rate(requests_total[$window] offset 1m))", window="60s")
+WHOLE_RATE = f"(({RATE}) + ({EARLIER_RATE})) / 2"
 """The mean rate over what the CPU covers, as decide/windows.py has it from its ticks."""
 
 

@@ -19,9 +19,14 @@ def faults(*schedules, **scaling):
         "spec": {
             "instances": {"selector": {"app": "m"}},
             "signals": {"preset": "fastapi"},
-            "scaling": {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 2, "to": 6}, "schedules": schedules, **scaling},
+            "scaling": {
+                "scaleTargetRef": {"name": "m"},
+                "minReplicas": {"from": 2, "to": 6},
+                "schedules": schedules,
+                **scaling,
+            },
         },
-    }  # fmt: skip
+    }
     try:
         load_strict([PolicyFile("p.yaml", json.dumps(value).encode())])
     except PolicyError as error:

@@ -1,4 +1,4 @@
-"""The store: reload on change, through a ConfigMap's links too; a fault stops one policy, whose last good version stays."""
+"""The policy store reloads on change, also through ConfigMap symlinks, and keeps each last good version."""
 
 from pathlib import Path
 

@@ -37,7 +37,9 @@ BOTH = [begins(1.0), begins(1.5, "b"), ends(2.0), ends(2.0, "b")]
         pytest.param(BOTH, {}, "2 slots in use", id="over the limit"),
         pytest.param(BOTH, {"limits": [(0.0, 1.2, 2), (1.1, 99.0, 1)]}, None, id="leased under the limit before"),
         pytest.param([begins(1.0, slots=1), ends(1.4), *BOTH[1:2], ends(2.0, "b")], {}, None, id="one after the other"),
-        pytest.param(ONCE, {"cancelled": {"a": (1.5, 1.6, "True")}}, "cancelled, and ended as done", id="not called off"),
+        pytest.param(
+            ONCE, {"cancelled": {"a": (1.5, 1.6, "True")}}, "cancelled, and ended as done", id="not called off"
+        ),
         pytest.param(
             ONCE,
             {"cancelled": {"a": (0.1, 0.2, "True")}, "end": ("cancelled", ""), "cancel_after": 0.0},
@@ -45,7 +47,7 @@ BOTH = [begins(1.0), begins(1.5, "b"), ends(2.0), ends(2.0, "b")]
             id="started all the same",
         ),
     ],
-)  # fmt: skip
+)
 def test_queue_run_judge_detects_each_violation(marks, given, says):
     work = Work("a", "return", cancel_after=given.get("cancel_after"))
     past = Past(given.get("gone", {}), given.get("outages", []), given.get("limits", [(0.0, 99.0, 1)]))

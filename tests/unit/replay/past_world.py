@@ -29,9 +29,15 @@ def past(*, days=2.0, ran=6, serves=3.5, peak=24.0, gap=range(0), tokens=lambda 
         cost = (read + 3.3 * written) / 1000.0
         full = load * cost / count / serves
         shown = {
-            Column.RUNNING: count, Column.SERVING: count, Column.RATE: load, Column.TTFT: 5.0 if full > 1.0 else 0.3 + full,
-            Column.IN_FLIGHT: 5.0 * load, Column.ITL_MEAN: 0.02 / (1.0 - 0.5 * min(full, 1.5)), Column.PROMPT: read * load, Column.ANSWER: written * load,
-        }  # fmt: skip
+            Column.RUNNING: count,
+            Column.SERVING: count,
+            Column.RATE: load,
+            Column.TTFT: 5.0 if full > 1.0 else 0.3 + full,
+            Column.IN_FLIGHT: 5.0 * load,
+            Column.ITL_MEAN: 0.02 / (1.0 - 0.5 * min(full, 1.5)),
+            Column.PROMPT: read * load,
+            Column.ANSWER: written * load,
+        }
         for column, values in columns.items():
             values.append(nan if minute in gap else shown.get(column, nan))
     return MetricHistory("models/llm", BEGINS, columns)

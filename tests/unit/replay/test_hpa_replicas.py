@@ -49,7 +49,9 @@ def ask(metric, rows, current=None, **fields):
         ),
         pytest.param(CPU70, [(0,)] * 3, 3, 0, id="idle asks for none"),
         pytest.param(CPU70, [(1400,)] * 3, 5, 6, id="counts pods that are there, not those asked for"),
-        pytest.param(CPU70, [(1400,)] * 2 + [(NONE,)] * 2, 4, 4, id="missing use nothing on the way up: back to target"),
+        pytest.param(
+            CPU70, [(1400,)] * 2 + [(NONE,)] * 2, 4, 4, id="missing use nothing on the way up: back to target"
+        ),
         pytest.param(CPU70, [(2100,)] * 2 + [(NONE,)] * 2, 4, 6, id="missing use nothing on the way up"),
         pytest.param(CPU70, [(70,)] * 3 + [(NONE,)], 4, 2, id="missing use their request on the way down"),
         pytest.param(Utilization(150), [(150,)] * 3 + [(NONE,)], 4, 2, id="missing use the target above 100 %"),
@@ -66,11 +68,15 @@ def ask(metric, rows, current=None, **fields):
         pytest.param(PodsAverage(10_000), [(12_000,)] * 4, 4, 5, id="pods: above"),
         pytest.param(PodsAverage(10_000), [(10_999,)] * 4, 4, 4, id="pods: within tolerance"),
         pytest.param(PodsAverage(10), [(11,), (12,)], 2, 2, id="pods: the average is cut too"),
-        pytest.param(PodsAverage(10_000), [(1_000,)] * 3 + [(NONE,)], 4, 2, id="pods: missing at target on the way down"),
+        pytest.param(
+            PodsAverage(10_000), [(1_000,)] * 3 + [(NONE,)], 4, 2, id="pods: missing at target on the way down"
+        ),
         pytest.param(PodsAverage(10_000), [(20_000,), (20_000, WARM)], 2, 4, id="pods: warming ones count"),
-        pytest.param(PodsAverage(10_000, "cpu"), [(20_000,), (20_000, WARM)], 2, 2, id="averageValue of cpu: they do not"),
+        pytest.param(
+            PodsAverage(10_000, "cpu"), [(20_000,), (20_000, WARM)], 2, 2, id="averageValue of cpu: they do not"
+        ),
     ],
-)  # fmt: skip
+)
 def test_replicas_from_a_metric_of_each_pod(metric, rows, current, expected):
     assert ask(metric, rows, current) == expected
 

@@ -276,12 +276,22 @@ def test_what_scales_llm_servers_as_a_rule_is_played(metric):
     [
         pytest.param(hpa(CPU, targets=(70,)), "HPA llm also scales by CPU", id="no CPU figures"),
         pytest.param(hpa(adapted("Pods", "gpu_power", averageValue="3")), "by gpu_power", id="a metric of one's own"),
-        pytest.param(hpa({"type": "cron", "metadata": {"start": "0 8 * * *"}}, scaler=SCALED_OBJECT), "ScaledObject llm also scales by cron", id="KEDA's cron"),
-        pytest.param(hpa(keda("max(vllm:gpu_cache_usage_perc)"), scaler=SCALED_OBJECT), "prometheus (max(vllm", id="KEDA, another query"),
-        pytest.param(hpa(keda("sum(vllm:num_requests_running) / 3")), "num_requests_running) / 3)", id="KEDA, with sums"),
+        pytest.param(
+            hpa({"type": "cron", "metadata": {"start": "0 8 * * *"}}, scaler=SCALED_OBJECT),
+            "ScaledObject llm also scales by cron",
+            id="KEDA's cron",
+        ),
+        pytest.param(
+            hpa(keda("max(vllm:gpu_cache_usage_perc)"), scaler=SCALED_OBJECT),
+            "prometheus (max(vllm",
+            id="KEDA, another query",
+        ),
+        pytest.param(
+            hpa(keda("sum(vllm:num_requests_running) / 3")), "num_requests_running) / 3)", id="KEDA, with sums"
+        ),
         pytest.param(hpa(keda("sum(vllm:num_requests_waiting)")), "by waiting requests", id="no queue in the history"),
     ],
-)  # fmt: skip
+)
 def test_what_is_not_played_is_named(found, words):
     verdict = run_backtest(policy(), past(days=0.1, ran=8), found)
     assert "hpa" not in verdict.runs

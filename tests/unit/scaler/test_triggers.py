@@ -33,11 +33,13 @@ def external(name, kind="External", **target):
         pytest.param(trigger("sum(rate(requests_running_total[1m]))"), None, id="a rate"),
         pytest.param({"type": "cron", "metadata": {"timezone": "UTC"}}, None, id="another trigger"),
         pytest.param(external("vllm:num_requests_running", "Pods"), 20, id="an HPA's, of its pods"),
-        pytest.param(external("inflight_requests", type="AverageValue", averageValue="12500m"), 12, id="in thousandths"),
+        pytest.param(
+            external("inflight_requests", type="AverageValue", averageValue="12500m"), 12, id="in thousandths"
+        ),
         pytest.param(external("inflight_requests", type="Value", value="20"), None, id="an HPA's, of all replicas"),
         pytest.param(external("queue_depth"), None, id="a queue"),
     ],
-)  # fmt: skip
+)
 def test_a_target_of_requests(metric, count):
     found = movable_target(metric)
     assert found == (None if count is None else ResourceTarget("requests", count))

@@ -1,4 +1,4 @@
-"""Leader election and sharding with their real threads, in virtual time. Times are seconds since the start of the test."""
+"""Leader election and sharding with real threads, in virtual time. Times are seconds since the test began."""
 
 import datetime as dt
 import random

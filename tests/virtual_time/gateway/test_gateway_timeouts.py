@@ -27,7 +27,7 @@ from trimtab_gateway.server import serve
 POLICY = "models/llm"
 STREAMED_BODIES = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
 MARGIN_SECONDS = 0.001
-"""The server polls every 0.2 s, which is not exact in floating point, so each limit is checked just before and after."""
+"""The server polls every 0.2 s, which is inexact in floating point, so check just before and after each limit."""
 
 
 class Client:

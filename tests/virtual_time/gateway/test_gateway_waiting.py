@@ -1,4 +1,4 @@
-"""Requests for a service that sleeps, before the picker: kept until the proxy knows a server, for a time, and so many at most."""
+"""The gateway holds requests after scale to zero until Envoy knows a server, within a time and a count limit."""
 
 from base64 import b64encode
 

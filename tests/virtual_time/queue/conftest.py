@@ -53,7 +53,7 @@ def form(request):
 
 @pytest.fixture(autouse=True)
 def _distinct_arrival_times(clock, monkeypatch):
-    """Redis orders requests by their arrival in microseconds, so move its wall clock past each batch before the next."""
+    """Redis orders requests by arrival in microseconds, so advance its wall clock after each batch."""
     build_arguments = Protocol.enqueue
     previous_batch_size = 0
 

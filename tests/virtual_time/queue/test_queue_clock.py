@@ -1,4 +1,4 @@
-"""The clock of the Redis server is set back: by NTP, with a resumed machine, or by a failover to a replica whose clock is behind."""
+"""The queue survives Redis' clock going backwards: through NTP, a resumed machine or a failover."""
 
 import pytest
 from support.queue_forms import stop_renewing

@@ -1,4 +1,4 @@
-"""Work that can wait: requests of people go first, what is due first comes next, and what is nearly late gets its share."""
+"""Deferrable jobs: interactive requests go first, then the earliest deadline, and nearly late jobs get a share."""
 
 from datetime import timedelta
 

@@ -1,4 +1,4 @@
-"""Whatever a handler does harms only its own request: its place is free again, and the worker works on with all it has."""
+"""A misbehaving handler affects only its own request: the slot is released and the worker keeps full capacity."""
 
 import asyncio
 import contextlib
@@ -122,7 +122,7 @@ def test_odd_handlers_harm_only_their_own_requests(make, form, caplog):
 
 
 class HangingHandler:
-    """Hangs on the payload `hangs` until the context ends, and echoes any other. Under asyncio it ignores cancellation."""
+    """Hang on the payload `hangs` until the context ends, and echo any other. Ignores asyncio cancellation."""
 
     def __init__(self, form):
         self.handle = self._handle_async if form == "asyncio" else self._handle

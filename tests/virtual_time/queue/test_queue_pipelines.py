@@ -1,4 +1,4 @@
-"""The counters through a pipeline of the caller's own: any client, any protocol, a cluster, and a Redis that began anew."""
+"""Queue counters read through the caller's own pipeline: any client or protocol, a cluster, a restarted Redis."""
 
 import pytest
 from redis import Redis

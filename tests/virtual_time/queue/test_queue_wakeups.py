@@ -1,4 +1,4 @@
-"""Idle workers. The clock stands still, so only a message from Redis can wake one: polling cannot hide a lost wake-up."""
+"""Waking idle workers. The clock is stopped, so polling cannot hide a lost wake-up message."""
 
 import contextlib
 from collections import Counter

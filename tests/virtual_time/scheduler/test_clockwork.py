@@ -31,7 +31,7 @@ class Job:
 
 
 class Scheduler:
-    """A `TickScheduler` as the controller runs it: a tick every 15 s, and a limiter job every second once it is woken."""
+    """A `TickScheduler` as the controller runs it: a tick every 15 s and, once woken, a limiter job every second."""
 
     def __init__(self, clock):
         self._clock = clock
