@@ -1,4 +1,4 @@
-"""What arrives: counted over replicas that come, go and begin anew, and seen ahead."""
+"""Arrival rate measurement across replica churn and counter resets, and the forecast built on it."""
 
 import pytest
 from decide_world import instance, policy, view
@@ -32,13 +32,13 @@ def counted(ticks, before=None, start=1000.0, apart=TICK, rules=None):
         pytest.param([("a", 1150.0), ("b", Absent("no answer"))], 150.0, id="one is dark"),
     ],
 )
-def test_what_came_since_the_last_tick(last, came):
+def test_arrivals_are_counted_from_counter_increases_between_ticks(last, came):
     state = counted([[server("a", 1000.0), server("b", 2000.0)], [server(*one) for one in last]])
     assert state.total == came
 
 
 @pytest.mark.parametrize("ready_at", [pytest.param(1020.0, id="new"), pytest.param(10.0, id="old, and seen late")])
-def test_what_a_replica_had_before_it_is_seen_is_no_burst(ready_at):
+def test_requests_served_before_a_replica_is_first_seen_are_not_a_burst(ready_at):
     """The others' counters are as old as their last scrape: what they lack is as much."""
     ticks = [
         [server("a", 1000.0)],
@@ -47,13 +47,13 @@ def test_what_a_replica_had_before_it_is_seen_is_no_burst(ready_at):
     assert [counted(ticks[:n]).total for n in (2, 3)] == [0.0, 150.0]
 
 
-def test_one_that_was_dark_for_a_while_has_lost_nothing():
+def test_arrivals_during_a_scrape_gap_are_counted_afterwards():
     dark = [server("a", Absent("down"))]
     state = counted([[server("a", 1000.0)], *[dark] * 8, [server("a", 1900.0)]])
     assert state.total == 900.0
 
 
-def test_one_that_was_dark_beside_others_brings_no_burst():
+def test_scrape_gap_on_one_replica_causes_no_burst():
     both = [
         [server("a", 150.0 * n), server("b", 150.0 * n if n not in range(5, 25) else Absent("down"))] for n in range(30)
     ]
@@ -61,20 +61,20 @@ def test_one_that_was_dark_beside_others_brings_no_burst():
     assert max(rates[1:]) <= 20.0 + 1e-9
 
 
-def test_without_a_counter_the_rate_stands_for_what_finished_and_what_waits_counts_too():
+def test_without_a_counter_arrivals_are_completions_plus_backlog_growth():
     """What waits, as slowly as the rate, which is a mean: a backlog that goes is neither a fall nor a rise."""
     fleets = [[instance("a", rate=10.0, extra={Signal.QUEUE: inside})] for inside in (20.0, *[50.0] * 40)]
     assert counted(fleets).total == pytest.approx(10.0 * TICK * 40 + 30.0, abs=0.1)
     assert counted(fleets[:2]).total == pytest.approx(10.0 * TICK + 30.0 / 4)
 
 
-def test_full_servers_hide_nothing():
+def test_arrival_rate_includes_queue_growth_on_saturated_servers():
     """They finish 10/s, and what waits inside grows by 5/s."""
     state = counted([[server("a", 15.0 * TICK * n)] for n in range(20)])
     assert arrival_rps(state) == pytest.approx(15.0)
 
 
-def test_at_first_sight_what_finishes_arrives():
+def test_first_tick_uses_the_completion_rate_as_the_arrival_rate():
     assert arrival_rps(counted([[server("a", 1e6), server("b", 2e6)]])) == 20.0
 
 
@@ -97,17 +97,17 @@ def states(minutes, now=None):
         ),
     ],
 )
-def test_what_usually_comes_on_top_is_expected(minutes, expected):
+def test_forecast_includes_the_typical_rise(minutes, expected):
     assert forecast_rps(states(minutes), 180.0) == pytest.approx(expected)
 
 
-def test_a_rise_is_seen_ahead_by_half():
+def test_forecast_extrapolates_half_of_a_rising_trend():
     """From what comes now: the rate of a minute is half a minute old."""
     state = counted([[server("a", 7.5 * n * n)] for n in range(40)])  # 1/s more each tick
     assert forecast_rps(state, 180.0) == pytest.approx(arrival_rps(state) + (30.0 + 0.5 * 180.0) / TICK, rel=0.02)
 
 
-def test_a_steep_rise_may_end_at_once():
+def test_forecast_of_a_steep_rise_is_capped():
     steep = counted([[server("a", 10.0 * TICK * n + 75.0 * max(n - 30, 0) ** 2)] for n in range(37)])
     risen = arrival_rps(steep) - arrival_rps(steep, 60.0)
     assert forecast_rps(steep, 180.0) == pytest.approx(arrival_rps(steep) + risen / 2.0, rel=0.05), "what comes now"
@@ -120,18 +120,18 @@ def test_a_steep_rise_may_end_at_once():
         pytest.param(50.0, 40.0, id="or asks for no more than came within the hour"),
     ],
 )
-def test_what_waits(waiting, expected):
+def test_forecast_includes_the_backlog(waiting, expected):
     usual = [10.0, 10.0, 10.0, 40.0, 40.0, 40.0] * 10 + [10.0]
     assert forecast_rps(states(usual), 180.0, waiting) == pytest.approx(expected)
 
 
-def test_noise_is_no_rise():
+def test_forecast_does_not_treat_noise_as_a_trend():
     """It was as high two minutes ago."""
     assert forecast_rps(states([20.0] * 57 + [30.0, 20.0, 30.0], now=30.0), 180.0) == pytest.approx(30.0)
 
 
 @pytest.mark.parametrize("apart", [15.0, 60.0, 120.0, 300.0])
-def test_a_steady_load_is_no_rise_however_far_apart_the_ticks_are(apart):
+def test_steady_load_has_no_trend_at_any_tick_interval(apart):
     state = counted(
         [[server("a", 10.0 * apart * n)] for n in range(20)], apart=apart, rules=policy(interval=f"{apart}s")
     )

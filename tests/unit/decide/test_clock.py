@@ -1,4 +1,4 @@
-"""A clock that is put back delays no raise."""
+"""A wall clock that is set back does not delay scaling up."""
 
 import pytest
 from decide_world import hpa, instance, policy, queue, scale, snapshot
@@ -39,7 +39,7 @@ class Overloaded:
 
 
 @pytest.mark.parametrize("back", [60.0, HOUR, 24 * HOUR], ids=["a minute", "an hour", "a day"])
-def test_the_next_raise_comes_within_a_minute(back):
+def test_scale_up_resumes_within_a_minute_after_the_clock_is_set_back(back):
     """Every instant that is remembered lies in the future then."""
     service, now = Overloaded(), 100.0 * HOUR
     service.run(now, 90.0)
@@ -49,7 +49,7 @@ def test_the_next_raise_comes_within_a_minute(back):
     assert service.raises
 
 
-def test_nor_after_a_jump_forward_and_back():
+def test_scale_up_resumes_after_the_clock_jumps_forward_and_back():
     service, now = Overloaded(), 100.0 * HOUR
     service.run(now, 60.0)
     service.run(now + HOUR, 30.0)

@@ -1,4 +1,4 @@
-"""The CPU target: where it may go, how fast, on what evidence, and how it comes back."""
+"""Tuning of the HPA's CPU target: its range, step size, required evidence and back-off."""
 
 from dataclasses import replace
 
@@ -41,7 +41,7 @@ FULL = CpuTargetState(70, 2 * DAY, since=0.0, headroom_seconds=7200.0)
         pytest.param({"lowered_at": -5 * DAY}, CPU, 70, 71, id="tried again"),
     ],
 )
-def test_where_the_target_goes(fields, rules, percent, expected):
+def test_cpu_target_moves_according_to_the_slo_evidence(fields, rules, percent, expected):
     assert propose_cpu_target(rules, replace(FULL, **fields), percent, 2 * DAY).after == expected
 
 
@@ -70,7 +70,7 @@ STANDS = CpuTargetState(70, DAY - 15.0, since=0.0, headroom_seconds=1000.0, viol
         pytest.param(seen(0.1, target=75), {}, (0.0, 0.0), id="another target: all anew"),
     ],
 )
-def test_what_counts_as_evidence(service, fields, expected):
+def test_headroom_and_violation_time_accumulate_only_from_valid_evidence(service, fields, expected):
     found = record_cpu_evidence(service, replace(STANDS, **fields), 300.0)
     assert (found.headroom_seconds, found.violation_seconds) == expected
 
@@ -102,7 +102,7 @@ def queueing(service_seconds):
     return lambda full: service_seconds / max(1.0 - full, 0.01)
 
 
-def test_it_climbs_to_where_the_response_time_gets_tight_and_stays():
+def test_cpu_target_rises_until_latency_nears_the_slo_and_stays_there():
     """0.075 s ÷ (1 − use) breaks 0.5 s at 85 %; 10 % above the target must stay off it."""
     service = Service(queueing(0.075)).run(4)
     assert 74 <= service.percent <= 78
@@ -110,13 +110,13 @@ def test_it_climbs_to_where_the_response_time_gets_tight_and_stays():
     assert set(service.moves) == {1}, "no to and fro"
 
 
-def test_a_knee_without_a_warning_is_found_once_a_week_at_the_most():
+def test_sudden_latency_knee_is_probed_at_most_once_a_week():
     service = Service(lambda full: 0.1 if full < 0.80 else 2.0).run(9)
     assert service.violation_seconds < 0.02 * service.minute
     assert sum(move < 0 for move in service.moves) <= 2
 
 
-def test_a_service_that_gets_slower_takes_its_target_down():
+def test_cpu_target_falls_when_the_service_slows_down():
     service = Service(queueing(0.075)).run(3)
     was, service.latency = service.percent, queueing(0.115)
     service.run(1)
@@ -139,7 +139,7 @@ states = st.builds(
 
 
 @given(states, st.integers(1, 99))
-def test_inside_the_range_it_rises_by_a_point_at_most(state, percent):
+def test_cpu_target_rises_by_at_most_one_point_within_its_range(state, percent):
     rules = CpuTarget(target=70, between=[50, 85])
     wanted = propose_cpu_target(rules, state, percent, 2 * DAY).after
     assert 50 <= wanted <= 85
@@ -163,7 +163,7 @@ LEARNT = remember(
         pytest.param({"paused": "in"}, None, id="nor when lowering is paused: fewer replicas"),
     ],
 )
-def test_it_goes_through_the_whole_decision(fields, expected):
+def test_cpu_target_change_appears_in_the_plan_with_its_reason(fields, expected):
     found = hpa(targets=(ResourceTarget("cpu", 70),), cpu_percent=70, paused=fields.pop("paused", None))
     service = snapshot([instance(n, cpu=0.6) for n in "abcd"], at=2 * DAY, hpa=found, scale=scale(4), **fields)
     plan, _ = decide(policy(scaling=RULES), service, LEARNT)
@@ -175,7 +175,7 @@ def test_it_goes_through_the_whole_decision(fields, expected):
         assert change(plan, "cpu target").reason == "the SLO was met for 2.0 h near 70 %"
 
 
-def test_moves_are_seen_on_the_server_not_taken_from_plans():
+def test_cpu_target_moves_are_tracked_from_the_live_hpa_not_from_plans():
     memory = LEARNT
     for tick in range(3):
         found = hpa(targets=(ResourceTarget("cpu", 70 if tick < 2 else 71),), cpu_percent=70)

@@ -1,3 +1,5 @@
+"""Per-instance capacity estimates, from which routing weights are derived."""
+
 from dataclasses import replace
 
 import pytest
@@ -46,7 +48,7 @@ def why(instances, memory=NOTHING, policy=ROUTED):
         ),
     ],
 )
-def test_capacity_is_rate_over_utilisation_less_errors(signals, expected):
+def test_capacity_is_the_successful_rate_divided_by_utilisation(signals, expected):
     assert why([instance("a", **signals), instance("b")])["a"] == expected
 
 
@@ -61,7 +63,7 @@ def test_capacity_is_rate_over_utilisation_less_errors(signals, expected):
         pytest.param(10.0, 0.2, 1.0, id="requests wait for each other: a longer time says nothing"),
     ],
 )
-def test_an_instance_that_takes_twice_as_long_for_single_requests_counts_half(rate, cpu, expected):
+def test_instance_with_twice_the_unloaded_latency_has_half_the_capacity(rate, cpu, expected):
     cpus = cpu if isinstance(cpu, tuple) else (cpu, cpu)
     fleet = [instance(n, rate=rate, cpu=c, latency=t) for n, c, t in zip("ab", cpus, (0.1, 0.2), strict=True)]
     found = weights(decide(policy(routing={"maxShare": 1}), snapshot(fleet), NOTHING)[0])
@@ -73,12 +75,12 @@ def test_a_slow_instance_whose_requests_all_fail_has_no_capacity():
     assert why(fleet)["b"].startswith("capacity 0/s")
 
 
-def test_nothing_known_is_an_equal_share():
+def test_instances_without_data_get_equal_weights():
     plan, _ = decide(ROUTED, snapshot([instance(n, rate=Absent("none"), cpu=None) for n in "abc"]), NOTHING)
     assert weights(plan) == pytest.approx({"a": 1 / 3, "b": 1 / 3, "c": 1 / 3})
 
 
-def test_without_utilisation_the_share_of_slots_in_use_stands_in():
+def test_slot_occupancy_substitutes_for_missing_utilisation():
     fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: f}) for n, f in (("a", 2.0), ("b", 4.0))]
     assert why(fleet, policy=policy(routing={}, concurrency={"perInstance": 8})) == {
         "a": "capacity 40/s",
@@ -86,13 +88,13 @@ def test_without_utilisation_the_share_of_slots_in_use_stands_in():
     }
 
 
-def test_without_slots_either_littles_law_compares():
+def test_littles_law_estimates_capacity_without_utilisation_or_slots():
     fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: f}) for n, f in (("a", 2.0), ("b", 4.0))]
     plan, _ = decide(ROUTED, snapshot(fleet), NOTHING)
     assert weights(plan) == pytest.approx({"a": 2 / 3, "b": 1 / 3}, rel=0.03)
 
 
-def test_littles_law_does_not_stand_beside_real_capacities():
+def test_littles_law_estimates_are_not_mixed_with_measured_capacities():
     mixed = [instance("a", cpu=None, extra={Signal.IN_FLIGHT: 2.0}), instance("b")]
     assert why(mixed)["a"] == "capacity 20/s, the fleet's median: no data yet"
 
@@ -108,7 +110,7 @@ def test_littles_law_does_not_stand_beside_real_capacities():
     ],
 )
 @pytest.mark.parametrize("told_by", ["kubernetes", "memory"])
-def test_littles_law_does_not_stand_in_while_the_utilisation_is_still_to_come(cpu, since, known, told_by):
+def test_littles_law_is_not_used_while_utilisation_is_still_expected(cpu, since, known, told_by):
     ready_at = 1000.0 - since if told_by == "kubernetes" else None
     remembered = InstanceState(uid="uid-a", endpoint="http://a:8000", routable=True)
     if told_by == "memory":
@@ -118,7 +120,7 @@ def test_littles_law_does_not_stand_in_while_the_utilisation_is_still_to_come(cp
     assert (after.instances["a"].capacity is not None) is known
 
 
-def test_a_pod_that_came_while_no_cpu_is_known_gets_what_the_others_get():
+def test_new_pod_gets_an_equal_weight_while_cpu_is_unknown():
     """Each answers 10/s in 5 ms: by requests in flight it would count as much larger than the others by their CPU."""
     _, memory = decide(ROUTED, snapshot([instance(n) for n in "ab"], at=1000.0), NOTHING)
     fleet = [instance(n, cpu=Absent("no series"), latency=0.005, extra={Signal.IN_FLIGHT: 0.05}) for n in "abc"]
@@ -127,7 +129,7 @@ def test_a_pod_that_came_while_no_cpu_is_known_gets_what_the_others_get():
     assert weights(plan) == pytest.approx(dict.fromkeys("abc", 1 / 3))
 
 
-def test_the_demand_floor_of_a_fleet_that_has_just_begun_waits_for_the_utilisation():
+def test_demand_floor_of_a_new_fleet_waits_for_utilisation():
     """At 100 req/s with 2 in flight, latency alone would rate a 500 req/s replica at 50, and overscale tenfold."""
     scaled = demand_policy(20, routing={})
     memory, asked = NOTHING, []
@@ -149,38 +151,38 @@ def test_capacity_is_carried_through_a_gap():
     assert why([instance("a", rate=Absent("gone")), instance("b")], memory)["a"].startswith("capacity 40/s")
 
 
-def test_another_pod_of_the_same_name_starts_anew():
+def test_recreated_pod_with_the_same_name_does_not_inherit_capacity():
     memory = remember(instances={"a": InstanceState(uid="other", capacity=40.0)}, weights={"a": 0.9, "b": 0.1})
     plan, after = decide(ROUTED, snapshot([instance("a", rate=Absent("new")), instance("b")]), memory)
     assert after.instances["a"].capacity is None
     assert row(plan, "a").weight <= 0.5
 
 
-def test_a_measurement_enters_by_a_part():
+def test_capacity_measurements_are_smoothed():
     memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
     _, after = decide(ROUTED, snapshot([instance("a")]), memory)
     assert after.instances["a"].capacity == pytest.approx(34.0)
 
 
-def test_an_exporter_that_is_wrong_by_far_teaches_little():
+def test_extreme_measurement_has_a_bounded_effect_on_capacity():
     _, after = decide(ROUTED, snapshot([instance("a", rate=10_000.0), *(instance(n) for n in "bc")]), NOTHING)
     assert after.instances["a"].capacity == pytest.approx(200.0)
 
 
-def test_a_new_instance_is_taken_for_the_usual_until_its_windows_are_full():
+def test_new_instance_gets_the_median_capacity_until_its_rate_windows_fill():
     fleet = [instance("a", rate=0.5, cpu=0.4, ready_at=950.0), *(instance(n, ready_at=0.0) for n in "bc")]
     _, after = decide(ROUTED, snapshot(fleet), NOTHING)
     assert after.instances["a"].capacity is None
     assert why(fleet)["a"].startswith("capacity 20/s")
 
 
-def test_a_partial_answer_teaches_nothing():
+def test_partial_prometheus_response_does_not_update_capacity():
     memory = remember(instances={"a": InstanceState(uid="uid-a", capacity=40.0)})
     service = snapshot([instance("a")], metrics_problem="partial")
     assert decide(ROUTED, service, memory)[1].instances["a"].capacity == 40.0
 
 
-def test_stale_rate_is_not_measured_again():
+def test_stale_rate_does_not_update_capacity():
     _, after = decide(ROUTED, snapshot([instance("a", rate=Stale(10.0, 90.0))]), NOTHING)
     assert after.instances["a"].capacity is None
 
@@ -189,7 +191,7 @@ def test_stale_rate_is_not_measured_again():
     ends=st.lists(st.tuples(st.floats(0.0, 1e4), st.floats(0.0, 1.0)), min_size=1, max_size=8),
     every=st.floats(1.0, 20.0),
 )
-def test_no_weight_moves_while_a_series_ends_whatever_its_windows_show(ends, every):
+def test_weights_do_not_move_while_a_series_is_ending(ends, every):
     rates, window = {"a": 10.0, "b": 20.0, "c": 30.0}, ROUTED.spec.signals.window
     settled = {n: InstanceState(uid=f"uid-{n}", capacity=2 * r) for n, r in rates.items()}
     memory = remember(instances=settled, weights={n: r / 60 for n, r in rates.items()})
@@ -203,7 +205,7 @@ def test_no_weight_moves_while_a_series_ends_whatever_its_windows_show(ends, eve
 
 
 @pytest.mark.parametrize(("before", "rate"), [(1e300, 1e-70), (1e-300, 1e9)], ids=["far below", "far above"])
-def test_a_measurement_that_is_out_of_all_proportion_is_taken_in_and_is_no_error(before, rate):
+def test_extreme_measurement_is_absorbed_without_an_exception(before, rate):
     memory = remember(instances={n: InstanceState(uid=f"uid-{n}", capacity=before) for n in "ab"})
     plan, after = decide(ROUTED, snapshot([instance(n, rate=rate) for n in "ab"]), memory)
     assert weights(plan) == pytest.approx({"a": 0.5, "b": 0.5})

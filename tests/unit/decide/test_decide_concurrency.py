@@ -1,4 +1,4 @@
-"""The queue's limit at each tick, seen from outside: what Redis holds before, and what is published after."""
+"""The queue's concurrency limit per tick, from the value in Redis to the value that is published."""
 
 from dataclasses import replace
 
@@ -75,7 +75,7 @@ def ticks(instances, limit, *, rules=STATIC, ready=None, count=1, seconds=15.0, 
         pytest.param([instance(n, rate=0.0, latency=Absent("idle")) for n in "ab"], 8, {}, [10], id="idle is calm"),
     ],
 )
-def test_limit(instances, limit, options, expected):
+def test_concurrency_limit_follows_load_and_ready_instances(instances, limit, options, expected):
     assert ticks(instances, limit, **options) == expected
 
 
@@ -89,7 +89,7 @@ def test_limit(instances, limit, options, expected):
     ],
 )
 @pytest.mark.parametrize("rules", [STATIC, ADAPTIVE], ids=["static", "adaptive"])
-def test_missing_data_lower_nothing_and_bring_back_what_was_lowered(instances, fields, says, rules):
+def test_missing_data_never_lowers_the_limit_and_undoes_earlier_decreases(instances, fields, says, rules):
     assert ticks(instances, 20, ready=4, rules=rules, count=20, **fields) == [20] * 20
     assert ticks(instances, 10, ready=4, rules=rules, count=20, **fields)[-1] == 20
     stands = remember(concurrency=ConcurrencyState(20, 4))
@@ -97,33 +97,33 @@ def test_missing_data_lower_nothing_and_bring_back_what_was_lowered(instances, f
     assert says in hold(plan, "limit").reason
 
 
-def test_a_limit_that_was_found_outlives_missing_data():
+def test_learned_limit_survives_missing_data():
     assert ticks(FOUR, 90, ready=4, rules=ADAPTIVE, count=40, metrics_problem="refused") == [90] * 40
 
 
-def test_an_outage_still_follows_pods_that_are_known_to_be_gone():
+def test_limit_follows_removed_pods_during_a_metrics_outage():
     dark = [instance(n, rate=None, cpu=None, latency=None) for n in "ab"]
     assert ticks(dark, 20, ready=4, metrics_problem="refused") == [10]
 
 
-def test_nothing_known_at_all_publishes_what_stands():
+def test_current_limit_is_republished_when_nothing_is_known():
     assert decide(STATIC, snapshot([], instances_complete=False), NOTHING)[0].publish.limit is None
     assert ticks([], 7, instances_complete=False) == [7]
 
 
-def test_without_redis_the_last_limit_counts():
+def test_last_limit_is_used_while_redis_is_unavailable():
     service = snapshot(FOUR, published=Unknown("down"))
     assert decide(STATIC, service, remember(concurrency=ConcurrencyState(12, 4)))[0].publish.limit == 15
 
 
-def test_the_reason_carries_the_numbers():
+def test_limit_change_reason_includes_latency_and_slo():
     memory = remember(concurrency=ConcurrencyState(20, 4, slow_periods=1))
     plan, _ = decide(STATIC, snapshot(SLOW, queue=queue(3, 20), published=published(20)), memory)
     assert plan.sentence() == "limit 20 -> 16 (p95 0.9 s is over the SLO 0.5 s)"
 
 
 @pytest.mark.parametrize("has_counters", [False, True], ids=["at each tick", "each second"])
-def test_where_a_lower_limit_would_not_help_it_says_so(has_counters):
+def test_hold_explains_why_the_limit_is_not_lowered_further(has_counters):
     view = Known(QueueView(9, 10, has_counters=has_counters))
     plan, _ = decide(ADAPTIVE, snapshot(SLOW, published=published(10), queue=view), remember())
     assert plan.publish.limit == 10
@@ -141,11 +141,11 @@ BUSY = {"rules": ADAPTIVE, "count": 9, "queue": queue(50, 400)}
         pytest.param({"extra": {Signal.MEMORY: 0.95}}, 20, id="not while memory is nearly full"),
     ],
 )
-def test_adaptive_without_counters_grows_while_the_limit_binds(more, expected):
+def test_adaptive_limit_without_counters_grows_while_it_is_saturated(more, expected):
     assert ticks([instance(n, **more) for n in "abcd"], 20, **BUSY)[-1] == expected
 
 
-def test_a_limit_that_is_moved_each_second_is_passed_on_with_its_reason():
+def test_tick_republishes_the_limiters_value_with_its_reason():
     said = Known(Published(1, 1, 17, limit_reason="the limit binds, and the SLO has room"))
     memory = remember(concurrency=ConcurrencyState(20, 4))
     service = snapshot(SLOW, published=said, queue=Known(QueueView(9, 17, has_counters=True)))
@@ -157,7 +157,7 @@ def test_a_limit_that_is_moved_each_second_is_passed_on_with_its_reason():
     assert decide(STATIC, service, memory)[0].publish.limit_carried is False
 
 
-def test_while_the_queue_cannot_be_read_nothing_is_lowered_and_no_old_limit_written_back():
+def test_unreadable_queue_neither_lowers_the_limit_nor_restores_an_old_one():
     unread = {"published": published(20), "queue": Unknown("refused")}
     assert ticks(SLOW, 20, ready=4, count=9, **unread) == [20] * 9
     plan, _ = decide(ADAPTIVE, snapshot(SLOW, **unread), remember(concurrency=ConcurrencyState(20, 4)))
@@ -165,11 +165,11 @@ def test_while_the_queue_cannot_be_read_nothing_is_lowered_and_no_old_limit_writ
 
 
 @pytest.mark.parametrize(("instances", "expected"), [(FOUR, 20), (FOUR * 3, 30), ([], None)])
-def test_the_default_is_published_beside_the_limit(instances, expected):
+def test_default_limit_is_published_with_the_limit(instances, expected):
     plan, _ = decide(STATIC, snapshot(instances), NOTHING)
     assert (plan.publish.default_limit, plan.publish.queue) == (expected, "model_requests")
 
 
-def test_the_default_is_that_of_the_instances_last_known():
+def test_default_limit_uses_the_last_known_instances():
     memory = remember(concurrency=ConcurrencyState(17, 3))
     assert decide(STATIC, snapshot([], instances_complete=False), memory)[0].publish.default_limit == 15

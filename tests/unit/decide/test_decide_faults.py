@@ -1,4 +1,4 @@
-"""Nothing falls for want of data, whatever fails, under the examples and under policies with less in them."""
+"""Missing data never lowers a bound or limit, for any fault, under the example policies and minimal ones."""
 
 from pathlib import Path
 
@@ -43,9 +43,9 @@ POLICIES = [
 
 
 @pytest.mark.parametrize("rules", POLICIES, ids=lambda rules: rules.metadata.name)
-def test_nothing_falls_for_want_of_data(rules):
+def test_no_fault_lowers_a_bound_or_limit(rules):
     assert {fault.name: fell for fault in faults(rules) if (fell := fallen(rules, fault))} == {}
 
 
-def test_with_whole_data_the_bounds_do_fall_so_that_there_is_something_to_hold():
+def test_bounds_do_fall_with_complete_data():
     assert fallen(policy("whole")) == {"minReplicas", "maxReplicas"}

@@ -1,4 +1,4 @@
-"""One signal of one instance goes missing, and everything else stays: nothing may become better for it."""
+"""When one signal of one instance goes missing, that instance never benefits from the gap."""
 
 from dataclasses import replace
 
@@ -57,7 +57,7 @@ def well(*names):
 
 
 @kinds
-def test_rates_that_are_not_known_make_no_backlog_greater(gap):
+def test_unknown_rates_do_not_inflate_the_backlog(gap):
     sizes, inside = {"a": 1, "b": 2, "c": 3}, {"a": 0.0, "b": 10.0, "c": 10.0}
     seen = [instance(n, rate=10.0 * size, extra={Signal.IN_FLIGHT: inside[n]}) for n, size in sizes.items()]
     plans, _ = play(ROUTED, [seen] * 10 + [[seen[0], *(without(s, Signal.RATE, gap) for s in seen[1:])]])
@@ -65,7 +65,7 @@ def test_rates_that_are_not_known_make_no_backlog_greater(gap):
 
 
 @kinds
-def test_missing_errors_pardon_no_penalty(gap):
+def test_missing_error_rate_does_not_lift_a_penalty(gap):
     seen = [sick(errors=0.6, rate=100.0), *well("b", "c")]
     # The policy's SLO lets it fail, so that no guard but capacity holds it down.
     lax = policy(routing={}, slo={"errors": "10%"})
@@ -79,7 +79,7 @@ def test_missing_errors_pardon_no_penalty(gap):
     ("signal", "value"), [(Signal.MEMORY, 0.99), (Signal.IN_FLIGHT, 600.0)], ids=["memory full", "piled up"]
 )
 @kinds
-def test_a_penalty_stays_while_what_it_rests_on_is_missing(signal, value, gap):
+def test_penalty_persists_while_its_signal_is_missing(signal, value, gap):
     extra = {Signal.IN_FLIGHT: 5.0, Signal.MEMORY: 0.5, signal: value}
     seen = [instance("a", extra=extra), *well("b", "c")]
     dark = [without(seen[0], signal, gap), *seen[1:]]
@@ -90,7 +90,7 @@ def test_a_penalty_stays_while_what_it_rests_on_is_missing(signal, value, gap):
 
 @kinds
 @pytest.mark.parametrize("signal", [Signal.ERRORS, Signal.LATENCY])
-def test_a_fault_is_neither_over_nor_enough_while_its_signal_is_missing(gap, signal):
+def test_missing_signal_neither_clears_a_fault_nor_triggers_ejection(gap, signal):
     seen = [sick(errors=0.9) if signal is Signal.ERRORS else sick(latency=2.0, errors=0.0), *well("b", "c")]
     dark = [without(seen[0], signal, gap), *seen[1:]]
     plans, _ = play(ROUTED, [seen, dark, dark, dark, seen])
@@ -99,7 +99,7 @@ def test_a_fault_is_neither_over_nor_enough_while_its_signal_is_missing(gap, sig
 
 
 @kinds
-def test_a_panic_outlasts_the_errors_that_made_it(gap):
+def test_panic_mode_persists_while_error_rates_are_missing(gap):
     seen = [*(instance(n, errors=0.9) for n in "abc"), *well("d", "e")]
     dark = [without(i, Signal.ERRORS, gap) for i in seen[:2]] + seen[2:]
     plans, _ = play(ROUTED, [seen] * 3 + [dark] * 3)
@@ -107,14 +107,14 @@ def test_a_panic_outlasts_the_errors_that_made_it(gap):
 
 
 @kinds
-def test_a_newcomer_without_what_the_others_tell_is_taken_for_the_usual(gap):
+def test_new_instance_with_missing_signals_gets_the_median_weight(gap):
     fails_fast = without(instance("a", rate=900.0, cpu=0.01), Signal.ERRORS, gap)
     plans, memory = play(ROUTED, [[fails_fast, *well("b", "c", "d")]] * 3)
     assert memory.instances["a"].capacity is None
     assert weights(plans[-1])["a"] == pytest.approx(0.25, rel=0.01)
 
 
-def test_a_fleet_that_tells_no_errors_is_measured_without_them():
+def test_capacity_is_measured_when_no_instance_reports_errors():
     seen = [without(i, Signal.ERRORS, Absent("no front end")) for i in [instance("a", rate=20.0), *well("b", "c")]]
     plan, memory = decide(ROUTED, snapshot(seen), NOTHING)
     assert memory.instances["a"].capacity == 40.0
@@ -129,7 +129,7 @@ def test_a_policy_without_an_error_signal_has_no_gap():
     assert not any("not known" in str(e.why) for e in plan.publish.endpoints)
 
 
-def test_no_requests_have_no_response_times_and_no_errors_and_that_is_no_gap():
+def test_idle_instance_without_latency_or_errors_is_not_a_data_gap():
     seen = well("a", "b")
     idle = [replace(i, signals={**i.signals, Signal.RATE: replace(i.signals[Signal.RATE], value=0.0)}) for i in seen]
     quiet = [without(without(i, Signal.ERRORS, Absent("idle")), Signal.LATENCY, Absent("idle")) for i in idle]
@@ -138,7 +138,7 @@ def test_no_requests_have_no_response_times_and_no_errors_and_that_is_no_gap():
 
 
 @kinds
-def test_an_instance_is_not_slow_while_it_is_not_known_how_full_it_is(gap):
+def test_slow_instance_is_not_ejected_while_its_utilisation_is_unknown(gap):
     seen = [sick(latency=2.0, errors=0.0), *well("b", "c")]
     dark = [without(i, Signal.CPU, gap) for i in seen]
     for last, ejected in ((seen, True), (dark, False)):
@@ -186,14 +186,14 @@ def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
 
 
 @pytest.mark.parametrize(("dark_ticks", "calm_lasts"), [(1, True), (6, False)])
-def test_only_a_gap_that_lasts_ends_a_calm(dark_ticks, calm_lasts):
+def test_only_a_lasting_data_gap_resets_the_scale_down_timer(dark_ticks, calm_lasts):
     seen = [instance(n, cpu=0.1) for n in "abcd"]
     dark = [without(seen[0], Signal.RATE, Stale(10.0, 90.0)), *seen[1:]]
     _, memory = play(whole_policy(), [seen] * 3 + [dark] * dark_ticks + [seen], hpa=hpa(6, 12), scale=scale(4))
     assert (memory.replicas.calm_since == 1000.0) is calm_lasts
 
 
-def test_the_limit_says_which_signal_keeps_it():
+def test_limit_hold_names_the_missing_signal():
     slow = [instance(n, latency=0.9) for n in "abc"]
     dark = [without(slow[0], Signal.ERRORS, Absent("x")), *slow[1:]]
     said = (15, dict.fromkeys("abc", 1 / 3))
@@ -224,7 +224,7 @@ an_instance = st.fixed_dictionaries(
     st.integers(1, 5),
     st.integers(0, 4),
 )
-def test_a_missing_signal_never_makes_anything_better(fleet, signal, gap, before, chosen):
+def test_missing_signal_never_raises_a_weight_or_lowers_a_bound(fleet, signal, gap, before, chosen):
     seen = [
         instance(
             name,

@@ -1,4 +1,4 @@
-"""decide() in a closed loop with a toy fleet: processor sharing in a few slots, an HPA that follows utilisation."""
+"""decide() in a closed loop with a simple processor-sharing fleet and an HPA that follows utilisation."""
 
 from dataclasses import dataclass, field, replace
 from math import ceil
@@ -89,14 +89,14 @@ def world(**fields):
     return Fleet(rules, **{"demand": 30.0, "speeds": dict.fromkeys("abcd", 5.0), **fields})
 
 
-def test_unequal_servers_get_unequal_shares_and_stay_there():
+def test_unequal_servers_converge_to_stable_unequal_weights():
     fleet = world(speeds={"a": 10.0, "b": 5.0, "c": 5.0}).run(30)
     assert fleet.shares == pytest.approx({"a": 0.5, "b": 0.25, "c": 0.25}, rel=0.02)
     fleet.plans.clear()
     assert {p.sentence() for p in fleet.run(50).plans} == {"no change"}
 
 
-def test_a_slowed_instance_is_relieved_and_comes_back():
+def test_slowed_instance_loses_weight_and_regains_it():
     fleet = world().run(10)
     fleet.speeds["a"] = 1.0
     fleet.run(12)
@@ -107,7 +107,7 @@ def test_a_slowed_instance_is_relieved_and_comes_back():
     assert fleet.shares == pytest.approx(dict.fromkeys("abcd", 0.25), rel=0.05)
 
 
-def test_double_load_lowers_the_limit_raises_min_and_all_comes_back():
+def test_doubled_load_lowers_the_limit_and_raises_min_replicas_reversibly():
     fleet = world().run(10)
     assert (fleet.limit, fleet.spec.min_replicas) == (16, 2)
     fleet.demand = 76.0
@@ -163,7 +163,7 @@ def test_a_restart_never_lowers_a_bound_earlier(at):
     assert first_lowering[1] >= first_lowering[0]
 
 
-def test_a_plan_that_is_never_carried_out_is_the_same_plan_again():
+def test_unapplied_plan_is_proposed_again_unchanged():
     fleet = world().run(10)
     frozen = replace(fleet, speeds=dict(fleet.speeds))
     frozen.demand, frozen.plans = 76.0, []

@@ -38,7 +38,7 @@ def service(at, rows):
 
 
 @given(ticks)
-def test_weights_are_shares_after_any_scrapes_at_any_times(story):
+def test_weights_stay_finite_and_non_negative_for_any_scrape_sequence(story):
     memory = PolicyState()
     for jump, rows in story:
         # The clock of the daemon itself may go back, too.
@@ -50,7 +50,7 @@ def test_weights_are_shares_after_any_scrapes_at_any_times(story):
 
 
 @given(ticks)
-def test_the_same_story_is_told_in_the_same_bytes(story):
+def test_identical_inputs_give_byte_identical_output(story):
     def told():
         memory, plans = PolicyState(), []
         for jump, rows in story:
@@ -62,7 +62,7 @@ def test_the_same_story_is_told_in_the_same_bytes(story):
 
 
 @given(odd, st.floats(0.0, 25.0))
-def test_one_odd_scrape_never_makes_an_instance_the_best(value, age):
+def test_one_anomalous_scrape_never_gives_an_instance_the_top_weight(value, age):
     usual = dict.fromkeys((Signal.RATE, Signal.LATENCY), (0.5, 1.0)) | {Signal.CPU: (0.5, 1.0)}
     memory = PolicyState()
     for tick in range(3):

@@ -1,4 +1,4 @@
-"""What must hold for every policy and every snapshot, however odd."""
+"""Properties of decide() that hold for every policy and snapshot."""
 
 import itertools
 from dataclasses import replace
@@ -156,7 +156,7 @@ def running(service):
 
 @many
 @given(worlds)
-def test_weights_are_shares_and_the_same_input_gives_the_same_plan(world):
+def test_weights_are_normalised_and_plans_are_deterministic(world):
     plan, memory = decide(*world)
     assert (plan, memory) == decide(*world)
     assert plan.sentence()
@@ -173,7 +173,7 @@ def test_weights_are_shares_and_the_same_input_gives_the_same_plan(world):
 
 @many
 @given(worlds)
-def test_the_floor_is_kept_unless_the_metrics_are_dark(world):
+def test_minimum_weight_holds_unless_metrics_are_missing(world):
     rules, service, _ = world
     plan, _ = decide(*world)
     if not plan.publish.endpoints or service.metrics_problem:
@@ -223,7 +223,7 @@ def test_hpa_writes_are_ordered_in_range_and_in_steps(world):
 
 @many
 @given(worlds, st.sampled_from(["metrics", "instances", "queue", "stale"]))
-def test_nothing_is_lowered_on_doubtful_data(world, fault):
+def test_nothing_is_lowered_on_unreliable_data(world, fault):
     rules, service, memory = world
     match fault:
         case "metrics":
@@ -253,7 +253,7 @@ def test_nothing_is_lowered_on_doubtful_data(world, fault):
 
 @many
 @given(policies(), snapshots())
-def test_a_fresh_memory_never_lowers_a_bound(rules, service):
+def test_empty_state_never_lowers_a_bound(rules, service):
     write = decide(rules, service, PolicyState())[0].hpa
     if write is not None and write.before is not None:
         assert write.after.min_replicas >= write.before.min_replicas
@@ -287,7 +287,7 @@ def test_renaming_permutes_the_weights(rows):
 
 @many
 @given(fleets, st.floats(1e4, 1e7))
-def test_the_scale_of_the_rates_does_not_matter_where_samples_are_plenty(rows, scale):
+def test_weights_do_not_depend_on_the_scale_of_rates_with_enough_samples(rows, scale):
     many, more = ([(r * s, c, e) for r, c, e in rows] for s in (1e4, scale))
     one = weights(decide(ROUTED, snapshot(fleet(many)), PolicyState())[0])
     assert weights(decide(ROUTED, snapshot(fleet(more)), PolicyState())[0]) == pytest.approx(one, abs=0.01)
@@ -295,7 +295,7 @@ def test_the_scale_of_the_rates_does_not_matter_where_samples_are_plenty(rows, s
 
 @many
 @given(fleets, st.floats(1e-3, 1e3))
-def test_the_scale_of_response_times_does_not_matter_below_the_threshold(rows, scale):
+def test_weights_do_not_depend_on_latency_scale_below_the_threshold(rows, scale):
     one, other = (
         weights(
             decide(policy(routing={}, slo={"latency": "1000s"}), snapshot(fleet(rows, latency=t)), PolicyState())[0]
@@ -323,7 +323,7 @@ def test_more_errors_never_raise_a_weight(rows, worse, lasting):
 
 @many
 @given(fleets)
-def test_no_data_is_neither_best_nor_nothing(rows):
+def test_instance_without_data_gets_neither_the_top_weight_nor_zero(rows):
     new = instance("new", rate=Absent("x"), cpu=None, latency=None, errors=None)
     plan, _ = decide(policy(routing={"floor": 0}), snapshot([*fleet(rows), new]), PolicyState())
     shares = weights(plan)
@@ -333,7 +333,7 @@ def test_no_data_is_neither_best_nor_nothing(rows):
 
 @many
 @given(fleets, st.integers(0, 6), st.floats(1.0, 1e6))
-def test_no_exporter_draws_more_than_the_largest_share(rows, wrong, factor):
+def test_no_instance_exceeds_the_maximum_share(rows, wrong, factor):
     seen = fleet(rows)
     liar = wrong % len(rows)
     seen[liar] = instance(NAMES[liar], rate=10 * rows[liar][0] * factor, cpu=rows[liar][1], errors=rows[liar][2])
@@ -342,7 +342,7 @@ def test_no_exporter_draws_more_than_the_largest_share(rows, wrong, factor):
     assert max(weights(plan).values()) <= 3 / (able + 2) + 1e-9
 
 
-def test_a_steady_world_changes_nothing_for_a_hundred_ticks():
+def test_steady_inputs_change_nothing_for_a_hundred_ticks():
     rules = policy(routing={}, concurrency={}, scaling={"scaleTargetRef": {"name": "m"}})
     memory, plans = PolicyState(), []
     for tick in range(120):

@@ -48,7 +48,7 @@ def plan_for(live, memory, instances=QUIET, replicas=7):
         pytest.param(set_by("argo", 2, adopted=False), {"at": 985.0}, SLOW, None, id="never handed over"),
     ],
 )
-def test_bounds_written_after_another_manager_set_them(live, memory, instances, expected):
+def test_bounds_set_by_another_manager_are_restored_only_as_far_as_needed(live, memory, instances, expected):
     write = plan_for(live, memory, instances).hpa
     assert (write and (write.after.min_replicas, write.after.max_replicas)) == expected
 

@@ -1,3 +1,5 @@
+"""Routing weights: capacity shares, slow start, outlier ejection, panic mode and outages."""
+
 from dataclasses import replace
 
 import pytest
@@ -49,11 +51,11 @@ def test_weights_follow_capacity_and_rank_by_weight_then_name():
         pytest.param([instance("a", cpu=None), instance("b", cpu=None)], None, id="none says anything"),
     ],
 )
-def test_readers_are_told_how_full_the_instances_are(fleet, utilisation):
+def test_ranking_publishes_fleet_utilisation(fleet, utilisation):
     assert run([fleet])[0].publish.utilisation == utilisation
 
 
-def test_no_instance_is_below_the_floor():
+def test_no_weight_is_below_the_routing_floor():
     plan = run([[instance("a", rate=1.0), *(instance(n, rate=1000) for n in "bcd")]])[0]
     assert row(plan, "a").weight == pytest.approx(0.025)
     assert row(plan, "a").why.endswith("at the minimum, routing.floor")
@@ -69,7 +71,7 @@ def test_no_instance_is_below_the_floor():
         pytest.param(3, {"maxShare": 0.1}, 1 / 3, id="never less than an equal share"),
     ],
 )
-def test_an_exporter_that_says_a_thousand_times_too_much_gets_no_more_than_max_share(count, rules, most):
+def test_wildly_inflated_metrics_give_no_more_than_max_share(count, rules, most):
     fleet = [instance("a", rate=10_000.0), *(instance(f"b{n}") for n in range(1, count))]
     plans = run([fleet] * 10, policy=policy(routing=rules))
     assert max(row(p, "a").weight for p in plans) == pytest.approx(most)
@@ -82,21 +84,21 @@ def test_an_exporter_that_says_a_thousand_times_too_much_gets_no_more_than_max_s
         pytest.param({"terminating": True}, [], id="terminating"),
     ],
 )
-def test_a_pod_that_may_not_serve_gets_nothing(fields, listed):
+def test_pod_that_cannot_serve_gets_no_weight(fields, listed):
     plans = run([[instance("a"), instance("b")], [instance("a"), instance("b", **fields)]])
     assert [(e.weight, e.state) for e in plans[1].publish.endpoints if e.instance == "b"] == listed
     assert row(plans[1], "a").weight == pytest.approx(1.0)
     assert not change(plans[1], "weight b").after
 
 
-def test_two_instances_with_one_address_change_no_ranking_and_are_named():
+def test_duplicate_address_holds_the_ranking_and_names_both_instances():
     alike = [instance("a"), replace(instance("b"), endpoint=instance("a").endpoint)]
     plan = run([alike])[0]
     assert plan.publish.endpoints is None
     assert hold(plan, "weights").reason.startswith("a and b have the address http://")
 
 
-def test_weights_are_where_they_belong_at_once():
+def test_weights_reach_their_target_in_one_tick():
     memory = remember(weights={"a": 0.5, "b": 0.5})
     plan = run([[instance("a", rate=70), instance("b", rate=30)]], memory=memory)[0]
     assert weights(plan) == pytest.approx({"a": 0.7, "b": 0.3})
@@ -116,7 +118,7 @@ FULL = {"cpu": 1.0, "rate": 40.0, "latency": 5.5, "extra": {Signal.IN_FLIGHT: 22
 IDLE = {"cpu": 0.1, "rate": 3.0, "latency": 0.1, "extra": {Signal.IN_FLIGHT: 0.0}}
 
 
-def test_a_new_instance_gets_its_whole_share_at_once_while_the_others_are_full():
+def test_slow_start_is_skipped_while_the_other_instances_are_saturated():
     old = [instance(n, **FULL) for n in "ab"]
     plans = run([old, old, *[[*old, *(instance(n, **IDLE) for n in "cd")]] * 8])
     for plan in plans[2:]:
@@ -125,7 +127,7 @@ def test_a_new_instance_gets_its_whole_share_at_once_while_the_others_are_full()
         assert not plan.holds
 
 
-def test_full_instances_stay_part_of_the_service_level_so_that_replicas_are_asked_for():
+def test_saturated_instances_count_towards_the_slo_and_raise_min_replicas():
     old, new = [instance(n, **FULL) for n in "ab"], [instance(n, **IDLE) for n in "cd"]
     fields = {"hpa": hpa(2, 10, current_replicas=4, desired_replicas=4), "scale": scale(4), "published": published(20)}
     plans = run([old, old, *[[*old, *new]] * 4], policy=whole_policy(), **fields)
@@ -141,13 +143,13 @@ def test_slow_start_begins_when_a_pod_begins_to_serve(back):
     assert row(plans[-1], "b").weight == pytest.approx(0.25)
 
 
-def test_no_instance_is_new_after_a_restart():
+def test_controller_restart_does_not_trigger_slow_start():
     plan = run([[instance("a"), instance("b")]])[0]
     assert "slow start" not in row(plan, "a").why
     assert weights(plan) == pytest.approx({"a": 0.5, "b": 0.5})
 
 
-def test_no_instance_is_new_when_the_first_tick_had_no_answer():
+def test_failed_first_tick_does_not_trigger_slow_start():
     unanswered = snapshot([], metrics_problem="no answer", instances_complete=False)
     _, memory = decide(ROUTED, unanswered, NOTHING)
     memory = decode_state(encode_state("models/m", memory), "models/m", 2000.0)  # `plan` and a restart go on from there
@@ -157,13 +159,13 @@ def test_no_instance_is_new_when_the_first_tick_had_no_answer():
     assert weights(plans[-1])["c"] == 0.0
 
 
-def test_full_memory_costs_weight():
+def test_high_memory_use_reduces_weight():
     plan = run([[instance("a", extra={Signal.MEMORY: 0.95}), instance("b", extra={Signal.MEMORY: 0.85})]])[0]
     assert weights(plan) == pytest.approx({"a": 0.75 / 1.75, "b": 1 / 1.75})
     assert row(plan, "a").why == "capacity 20/s; memory 95% full"
 
 
-def test_a_backlog_turns_requests_away():
+def test_backlog_reduces_weight():
     inside = {"a": 60.0, "b": 3.0, "c": 3.0}
     plan = run([[instance(n, extra={Signal.IN_FLIGHT: f}) for n, f in inside.items()]])[0]
     assert row(plan, "a").weight < 0.32
@@ -171,7 +173,7 @@ def test_a_backlog_turns_requests_away():
     assert row(plan, "b").weight == row(plan, "c").weight > 0.33
 
 
-def test_what_redis_holds_goes_before_memory():
+def test_weights_in_redis_take_precedence_over_local_state():
     service = snapshot(
         [instance("a"), instance("b")], published=published(weights={"a": 0.7, "b": 0.3}), metrics_problem="down"
     )
@@ -197,7 +199,7 @@ def test_a_slow_instance_is_ejected_after_a_while_and_comes_back_slowly():
     assert row(plans[-1], "a").weight == pytest.approx(1 / 3)
 
 
-def test_each_ejection_in_a_row_lasts_longer():
+def test_consecutive_ejections_last_longer():
     assert states(run([ONE_SLOW] * 20)) == "sse" + "eeee" + "ss" + "e" * 10 + "s"
 
 
@@ -213,7 +215,7 @@ def test_only_a_lasting_fault_ejects(between, expected):
     assert states(run([ONE_SLOW, between, between, ONE_SLOW, ONE_SLOW])) == expected
 
 
-def test_an_outage_neither_ejects_nor_brings_back():
+def test_metrics_outage_neither_ejects_nor_readmits():
     memory, seen = NOTHING, ""
     for tick in range(13):
         problem = None if tick < 3 else "down"
@@ -242,7 +244,7 @@ def test_an_outage_neither_ejects_nor_brings_back():
         ),
     ],
 )
-def test_no_instance_is_ejected(fleet):
+def test_no_instance_is_ejected_without_a_clear_outlier(fleet):
     assert states(run([fleet] * 6)) == "ssssss"
 
 
@@ -254,7 +256,7 @@ def test_at_most_half_are_ejected_the_failing_first():
 
 
 @pytest.mark.parametrize("bad", [2, 3], ids=["two of three", "all"])
-def test_more_than_half_failing_is_a_panic_and_all_are_equal(bad):
+def test_panic_mode_gives_equal_weights_when_more_than_half_fail(bad):
     fleet = [instance(n, rate=10 * (i + 1), errors=0.5 if i < bad else 0.0) for i, n in enumerate("abc")]
     plan = run([fleet] * 3)[-1]
     assert plan.publish.panic
@@ -273,14 +275,14 @@ def test_a_hung_instance_loses_its_share():
     assert weights(plans[-1])["a"] < 0.05
 
 
-def test_failing_fast_does_not_look_fast():
+def test_fast_failing_instance_is_ejected():
     sink = [instance("a", rate=1000, cpu=0.05, latency=0.005, errors=1.0), instance("b"), instance("c")]
     plans = run([sink] * 2)
     assert row(plans[0], "a").weight == pytest.approx(0.1 / 3)
     assert row(plans[1], "a").why == "ejected: errors 100%, over 10%; back in 75 s"
 
 
-def test_a_stale_instance_keeps_its_weight_and_says_so():
+def test_stale_instance_keeps_its_weight_and_is_marked_stale():
     usual = [instance("a", rate=30), instance("b")]
     dark = [instance("a", rate=Stale(30.0, 90.0), cpu=Stale(0.5, 90.0)), instance("b", rate=5)]
     plans = run([usual, dark, dark])
@@ -301,7 +303,7 @@ def test_a_metrics_outage_keeps_weights_and_drops_dead_pods():
     assert not again.changes
 
 
-def test_both_down_keeps_everybody_as_they_are():
+def test_endpoints_are_kept_when_prometheus_and_kubernetes_are_both_down():
     fleet = [instance("a", rate=30), instance("b"), instance("c", ready=False)]
     plan, memory = decide(ROUTED, snapshot(fleet), NOTHING)
     after, _ = decide(ROUTED, snapshot([], at=1015.0, metrics_problem="refused", instances_complete=False), memory)
@@ -317,7 +319,7 @@ def test_kubernetes_down_uses_remembered_addresses_and_readiness():
     assert weights(after) == pytest.approx(weights(plan))
 
 
-def test_an_address_that_nobody_remembers_holds_the_whole_ranking():
+def test_unknown_address_holds_the_whole_ranking():
     seen = [instance("a", endpoint=None, ready=None)]
     service = snapshot(seen, instances_complete=False, published=published(weights={"a": 0.5, "b": 0.5}))
     plan, after = decide(ROUTED, service, NOTHING)
@@ -341,14 +343,14 @@ def test_a_service_without_pods_gets_an_empty_ranking(ending):
         pytest.param([instance("a", ready=False)], {}, "no instance is ready", id="none is ready"),
     ],
 )
-def test_without_an_instance_to_rank_the_last_ranking_stands(instances, fields, reason):
+def test_last_ranking_is_kept_when_no_instance_can_be_ranked(instances, fields, reason):
     plan, after = decide(ROUTED, snapshot(instances, **fields), remember(weights={"a": 1.0}))
     assert plan.publish.endpoints is None
     assert reason in hold(plan, "weights").reason
     assert after.routing.weights == {"a": 1.0}
 
 
-def test_an_omitted_section_does_nothing():
+def test_omitted_policy_section_publishes_nothing():
     plan, _ = decide(policy(), snapshot([instance("a")]), NOTHING)
     assert (plan.publish, plan.hpa, plan.changes, plan.holds) == (None, None, (), ())
     plan, _ = decide(policy(concurrency={}), snapshot([instance("a")]), NOTHING)

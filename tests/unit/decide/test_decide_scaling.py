@@ -1,3 +1,5 @@
+"""Decisions on the HPA: creation, adoption, moving its bounds, and when it must be left alone."""
+
 import pytest
 from decide_world import NOTHING, change, hold, hpa, instance, policy, queue, remember, scale, snapshot, whole_policy
 
@@ -116,11 +118,11 @@ def test_an_absent_hpa_is_created_with_the_policys_numbers():
         pytest.param({"instances": SLOW, "hpa": hpa(2, 10, paused="out")}, PRESSED, None, id="paused out: no raising"),
     ],
 )
-def test_bounds(fields, memory, expected):
+def test_hpa_bounds_follow_load_within_the_policys_range(fields, memory, expected):
     assert bounds(tick(memory=remember(**memory), **fields)[0]) == expected
 
 
-def test_a_canary_gets_requests_and_is_no_replica():
+def test_canary_gets_traffic_but_does_not_count_as_a_replica():
     spec = policy(scaling=RULES, routing={})
     fields = {"hpa": hpa(5, 12), "scale": scale(4)}
     plan, after = decide(
@@ -131,7 +133,7 @@ def test_a_canary_gets_requests_and_is_no_replica():
     assert (bounds(plan), after.replicas) == (bounds(alone), before.replicas)
 
 
-def test_servers_that_were_never_within_the_slo_get_more_replicas_until_their_load_is_gone():
+def test_fleet_that_never_met_its_slo_scales_up_until_the_load_ends():
     """No load was seen that one of them answers within it, so it is given less than it has."""
     memory, arrived, found = NOTHING, 0.0, []
     spec = policy(
@@ -185,7 +187,7 @@ RESUME = "; to resume: kubectl annotate hpa h -n models trimtab/paused-"
         pytest.param({"hpa": hpa(1, 5, paused="1001")}, f"paused until 1001{RESUME}", id="paused until"),
     ],
 )
-def test_what_must_be_left_alone_is_held_with_the_reason(fields, says):
+def test_hpa_that_must_not_be_changed_is_held_with_a_reason(fields, says):
     plan, _ = tick(**fields)
     assert (plan.hpa, hold(plan, "hpa").reason) == (None, says)
 
@@ -199,7 +201,7 @@ def test_what_must_be_left_alone_is_held_with_the_reason(fields, says):
         pytest.param(hpa(6, 12, adopted=False), {}, None, id="not adopted"),
     ],
 )
-def test_a_workload_at_0_starts_again_with_the_policys_min(stands, rules, expected):
+def test_workload_long_at_zero_replicas_resets_to_the_policys_minimum(stands, rules, expected):
     rested, restarts = (remember(zero_since=since) for since in (600.0, 900.0))
     plan, _ = tick(memory=rested, rules=rules, hpa=stands, scale=scale(0), instances=())
     assert bounds(plan) == expected
@@ -239,7 +241,7 @@ NAMED = {"cpu": {"target": 70}, "memory": {"target": 80}}
         ),
     ],
 )
-def test_targets_of_an_hpa_that_was_there(targets, rules, fields, expected):
+def test_adopted_hpa_keeps_its_targets_unless_the_policy_sets_them(targets, rules, fields, expected):
     plan, _ = tick(hpa=hpa(targets=targets), rules=rules, **fields)
     assert (None if plan.hpa is None else plan.hpa.after.targets) == expected
     lacks = {name for name, rule in rules.items() if rule} - {target.name for target in targets}
@@ -248,7 +250,7 @@ def test_targets_of_an_hpa_that_was_there(targets, rules, fields, expected):
     assert bool(kept) is (bool(fields) and expected is None)
 
 
-def test_who_applies_the_hpa_on_the_server_is_told_before_the_next_apply_fails():
+def test_server_side_apply_conflict_is_reported_before_the_next_apply_fails():
     helm = ManagedFieldsEntry("helm", applies=True, fields=frozenset({"minReplicas", "maxReplicas"}))
     plan, _ = tick(hpa=hpa(adopted=False, managed_fields=(helm, ManagedFieldsEntry("kubectl", fields=helm.fields))))
     (why,) = [str(change.reason) for change in plan.changes if change.field == "hpa manager"]
@@ -266,7 +268,7 @@ def test_who_applies_the_hpa_on_the_server_is_told_before_the_next_apply_fails()
         pytest.param(hpa(), TARGETS, id="found: as it was"),
     ],
 )
-def test_cpu_and_memory_buy_no_replica_of_an_llm_server(found, after):
+def test_cpu_and_memory_do_not_scale_up_an_llm_server(found, after):
     rules = policy(
         signals={"preset": "vllm"}, scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 2, "maxReplicas": 20}
     )
@@ -276,7 +278,7 @@ def test_cpu_and_memory_buy_no_replica_of_an_llm_server(found, after):
     assert plan.hpa.after.min_replicas == 4, "demand does"
 
 
-def test_targets_of_an_hpa_that_trimtab_made_are_the_policys():
+def test_created_hpa_uses_the_policys_targets():
     assert tick(hpa=hpa(targets=CPU_60, created=True))[0].hpa.after.targets == TARGETS
     assert tick(hpa=hpa(created=True), rules={"memory": None})[0].hpa.after.targets == TARGETS[:1]
 
@@ -300,7 +302,7 @@ def test_bounds_that_the_policy_does_not_name_stay_as_they_were_found():
         pytest.param({"maxReplicas": {"from": 7, "to": 9}}, hpa(8, 8), (9, 9), id="or of its range"),
     ],
 )
-def test_a_plain_min_replicas_may_be_raised_to_the_most_replicas(rules, found, most):
+def test_fixed_min_replicas_may_be_raised_up_to_max_replicas(rules, found, most):
     scaled = whole_policy(scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 2, **rules})
     running = found.value.spec.max_replicas
     slow = [instance(f"i{n}", latency=0.9, cpu=0.9) for n in range(running)]
@@ -338,7 +340,7 @@ def test_a_deleted_hpa_is_not_created_again_whatever_its_name():
         ),
     ],
 )
-def test_an_hpa_that_a_person_deleted_and_made_anew(left, found, held):
+def test_manually_recreated_hpa_is_held_until_handed_over(left, found, held):
     anew = hpa(1, 5, uid="hpa-2", adopted=False, **found)
     published = Known(Published(1, 1, None, hpa=left))
     plan, _ = tick(SLOW, remember(**PRESSED), hpa=anew, scale=Known(ScaleView(4, 4, "u1")), published=published)
@@ -354,13 +356,13 @@ def test_an_hpa_that_a_person_deleted_and_made_anew(left, found, held):
         pytest.param(Unknown("no answer"), (6, 16), id="it was not known: the same HPA"),
     ],
 )
-def test_an_hpa_that_comes_anew_is_lowered_only_after_a_wait(before, expected):
+def test_recreated_hpa_is_lowered_only_after_a_delay(before, expected):
     _, memory = tick(hpa=before, memory=remember(**LONG, hpa_min=8, hpa_max=20))
     plan, _ = tick(hpa=hpa(8, 20), memory=memory, at=1015.0)
     assert bounds(plan) == expected
 
 
-def test_moves_are_timed_from_what_the_server_shows():
+def test_cooldowns_are_timed_from_changes_seen_on_the_live_hpa():
     _, memory = tick(SLOW, remember(**PRESSED))
     assert memory.replicas.min_changed_at is None
     plan, memory = tick(SLOW, memory, at=1015.0)
@@ -372,7 +374,7 @@ def test_moves_are_timed_from_what_the_server_shows():
     assert bounds(tick(SLOW, memory, at=1045.0, hpa=hpa(4, 10))[0]) == (6, 10)
 
 
-def test_what_the_rest_could_not_carry_is_not_lowered_and_says_so():
+def test_min_replicas_is_held_when_fewer_replicas_could_not_carry_the_load():
     plan, _ = tick(memory=remember(**LONG), hpa=hpa(3, 10))
     assert hold(plan, "minReplicas").reason == "the load needs 3 replicas; asked for 2; low load for 1000 s"
 
@@ -393,7 +395,7 @@ def test_what_the_rest_could_not_carry_is_not_lowered_and_says_so():
         ),
     ],
 )
-def test_before_any_decrease_the_rest_must_be_able_to_carry_the_load(instances, fields, expected, says):
+def test_scale_down_requires_the_remaining_replicas_to_carry_the_load(instances, fields, expected, says):
     plan, _ = tick(instances, remember(**LONG), **{"hpa": hpa(4, 12), **fields})
     assert (bounds(plan) or expected) == expected
     held = [str(h.reason) for h in plan.holds]
@@ -426,7 +428,7 @@ def test_a_floor_above_max_lifts_max_too(fields, rules, expected):
     assert bounds(plan) == expected
 
 
-def test_a_raise_that_may_not_go_on_says_so():
+def test_scale_up_at_the_policy_ceiling_is_reported_as_a_hold():
     plan, _ = tick(SLOW, remember(**PRESSED), hpa=hpa(6, 10))
     assert hold(plan, "minReplicas").reason.startswith(
         "already at 6, the policy's maximum; p95 0.9 s is over the SLO 0.5 s"

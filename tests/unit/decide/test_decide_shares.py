@@ -1,3 +1,5 @@
+"""The helpers that project weights onto bounds and distribute spare load."""
+
 from math import fsum
 
 import pytest
@@ -17,7 +19,7 @@ from trimtab_controller.decide.routing.controller import project_onto_bounds, wa
         pytest.param((3, 1), (0.9, 0.9), (1, 1), (0.5, 0.5), id="bounds that cannot be kept give way evenly"),
     ],
 )
-def test_project(targets, low, high, expected):
+def test_projection_clamps_shares_to_their_bounds(targets, low, high, expected):
     shares = project_onto_bounds(*(dict(zip("ab", row, strict=True)) for row in (targets, low, high)))
     assert tuple(shares[n] for n in "ab") == pytest.approx(expected)
 
@@ -26,7 +28,7 @@ rows = st.lists(st.tuples(st.floats(0.0, 1.0), st.floats(0.0, 1.0), st.floats(0.
 
 
 @given(rows)
-def test_bounds_that_can_be_kept_are_kept(rows):
+def test_projection_respects_all_feasible_bounds(rows):
     names = range(len(rows))
     low = {n: min(a, b) / len(rows) for n, (_, a, b) in zip(names, rows, strict=True)}
     high = {n: 1.0 / len(rows) + max(a, b) for n, (_, a, b) in zip(names, rows, strict=True)}
@@ -44,13 +46,13 @@ def test_bounds_that_can_be_kept_are_kept(rows):
         pytest.param((1, 1), (10, 0), 1e9, (5e8, 5e8), id="old data: by capacity"),
     ],
 )
-def test_fill(capacities, backlogs, amount, expected):
+def test_fill_distributes_the_amount_as_expected(capacities, backlogs, amount, expected):
     poured = water_fill(dict(zip("ab", capacities, strict=True)), dict(zip("ab", backlogs, strict=True)), amount)
     assert tuple(poured.values()) == pytest.approx(expected, rel=1e-6)
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 100.0), st.floats(0.0, 1000.0)), min_size=1, max_size=8), st.floats(0.1, 1e4))
-def test_all_is_poured_and_nothing_is_taken_away(rows, amount):
+def test_fill_distributes_everything_and_allocates_nothing_negative(rows, amount):
     poured = water_fill({n: c for n, (c, _) in enumerate(rows)}, {n: b for n, (_, b) in enumerate(rows)}, amount)
     assert fsum(poured.values()) == pytest.approx(amount, rel=1e-6)
     assert min(poured.values()) >= 0.0

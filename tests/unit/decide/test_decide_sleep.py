@@ -1,4 +1,4 @@
-"""When a service goes to sleep, and what wakes it: decided tick by tick."""
+"""Scale to zero, tick by tick: when an idle service sleeps and what wakes it."""
 
 from dataclasses import replace
 
@@ -47,7 +47,7 @@ def stopped(plans):
     return [place for place, plan in enumerate(plans) if plan.scale is not None and plan.scale.after == 0]
 
 
-def test_clients_hear_of_it_one_tick_before_the_servers_stop():
+def test_sleep_is_published_one_tick_before_the_replicas_stop():
     plans, _ = play(lambda _: quiet(), 900.0)
     last = int(IDLE_AFTER / INTERVAL)
     assert [plan.publish.asleep for plan in plans[last - 1 : last + 2]] == [False, True, True]
@@ -57,7 +57,7 @@ def test_clients_hear_of_it_one_tick_before_the_servers_stop():
     assert "scales to zero after 600 s" in hold(plans[4], "replicas").reason
 
 
-def test_what_cannot_be_stopped_is_open_again_soon():
+def test_sleep_flag_is_cleared_soon_if_scaling_to_zero_fails():
     """As where a Role forbids it: the replicas stay as they are."""
     plans, _ = play(lambda _: quiet(), 2.0 * IDLE_AFTER)
     last = int(IDLE_AFTER / INTERVAL)
@@ -65,7 +65,7 @@ def test_what_cannot_be_stopped_is_open_again_soon():
     assert [plan.publish.asleep for plan in plans[last : last + 6]] == [True] * 5 + [False]
 
 
-def test_clients_are_told_anew_after_a_gap_in_the_data():
+def test_sleep_is_announced_again_after_a_data_gap():
     """They were open meanwhile, and may have sent something."""
     gap = IDLE_AFTER + INTERVAL
     plans, _ = play(lambda t: quiet(callers=Unknown("no answer")) if t == gap else quiet(), 900.0)
@@ -88,7 +88,7 @@ BUSY = {"rate": 0.1, "latency": 0.1}
         pytest.param({"queue": queue(in_flight=1)}, id="a worker has one"),
     ],
 )
-def test_one_request_begins_the_time_anew_also_between_the_two_steps(use):
+def test_one_request_resets_the_idle_timer_even_after_sleep_is_announced(use):
     for at in (300.0, IDLE_AFTER + INTERVAL):
         plans, _ = play(lambda t, at=at: quiet(**use) if t == at else quiet(), 900.0)
         assert not [tick for tick in stopped(plans) if tick * INTERVAL < at + IDLE_AFTER]
@@ -109,7 +109,7 @@ DARK = Absent("no series answered")
         pytest.param({"rows": [], "ready_pods": 0}, id="no server is ready"),
     ],
 )
-def test_missing_data_is_not_zero(gap):
+def test_missing_data_does_not_count_as_idle(gap):
     plans, _ = play(lambda _: quiet(**gap), 1200.0)
     assert not stopped(plans)
     plans, _ = play(lambda t: quiet(**gap) if t == 300.0 else quiet(), 900.0)
@@ -129,7 +129,7 @@ def test_missing_data_is_not_zero(gap):
         pytest.param({"others": frozenset("a")}, False, id="a canary serves"),
     ],
 )
-def test_who_may_forbid_it(stands, sleeps):
+def test_service_sleeps_only_when_nothing_blocks_scale_to_zero(stands, sleeps):
     plans, _ = play(lambda _: quiet(**stands), 900.0)
     assert bool(stopped(plans)) == sleeps
     assert any(plan.publish.asleep for plan in plans) == sleeps
@@ -153,21 +153,21 @@ WAITS = {"callers": Known(Callers(wait=True))}
         pytest.param({**WAITS, "hpa": hpa(1, 4, annotations=MARK, paused="in")}, 1, id="paused in"),
     ],
 )
-def test_what_wakes_it(stands, after):
+def test_sleeping_service_wakes_only_on_a_wake_trigger(stands, after):
     (plan,), _ = play(lambda _: asleep(**stands), 0.0)
     assert (plan.scale and plan.scale.after) == after
     wakes = after is not None or stands == {} or ("callers" in stands and stands["callers"] != WAITS["callers"])
     assert plan.publish.asleep == wakes, "clients wait only where that is worth it"
 
 
-def test_while_it_wakes_the_ranking_is_told_anew_in_each_tick():
+def test_ranking_is_republished_every_tick_during_a_cold_start():
     """Redis may have lost it."""
     comes = [instance("a", ready=False, rate=None, cpu=None, latency=None, errors=None)]
     (plan,), _ = play(lambda _: quiet(rows=comes, ready_pods=0, published=Known(None)), 0.0)
     assert (plan.publish.endpoints, plan.publish.limit, plan.publish.asleep) == ((), 0, True)
 
 
-def test_without_idle_after_a_sleeper_is_woken_and_nobody_sleeps():
+def test_removing_idle_after_wakes_the_service_and_disables_sleep():
     plain = rules(idleAfter=None, minReplicas=1)
     (plan,), _ = play(lambda _: asleep(), 0.0, of=plain)
     assert plan.scale.after == 1
@@ -176,7 +176,7 @@ def test_without_idle_after_a_sleeper_is_woken_and_nobody_sleeps():
     assert memory.replicas.idle is None
 
 
-def test_who_starts_it_by_hand_has_the_last_word():
+def test_manual_scale_up_of_a_sleeping_service_is_respected():
     _, memory = play(lambda _: asleep(), 3600.0)
     awake = {"hpa": hpa(1, 4, annotations=MARK)}
     plans, _ = play(lambda _: quiet(**awake), 300.0, memory=memory, start=3615.0)
@@ -184,7 +184,7 @@ def test_who_starts_it_by_hand_has_the_last_word():
     assert plans[0].scale.before == plans[0].scale.after == 1, "only the mark goes"
 
 
-def test_a_schedule_keeps_it_awake_and_wakes_it():
+def test_schedule_prevents_sleep_and_wakes_the_service():
     day = [{"name": "day", "from": "00:00", "to": "24:00", "timezone": "UTC", "minReplicas": 2}]
     plans, _ = play(lambda _: quiet(), 1200.0, of=rules(schedules=day))
     assert not stopped(plans)
@@ -192,7 +192,7 @@ def test_a_schedule_keeps_it_awake_and_wakes_it():
     assert plan.scale.after == 2
 
 
-def test_a_new_leader_goes_on_where_the_old_one_was():
+def test_new_leader_continues_from_the_previous_sleep_state():
     _, memory = play(lambda _: quiet(), 300.0)
     plans, _ = play(lambda _: quiet(), 600.0, memory=memory, start=345.0)
     assert stopped(plans)[0] * INTERVAL + 345.0 <= IDLE_AFTER + 2 * INTERVAL
@@ -208,7 +208,7 @@ KEDA = {
 }
 
 
-def test_keda_gets_a_number():
+def test_keda_scales_to_zero_through_desired_replicas_not_direct_writes():
 
     theirs = {"hpa": hpa(0, 4, scaler=SCALED_OBJECT, idle_min_replicas=0, name="so")}
     of = policy(routing={}, concurrency={}, scaling=KEDA)
@@ -251,7 +251,7 @@ def test_a_sleep_that_is_undone_before_the_next_tick_restarts_idle_after():
         pytest.param(hpa(1, 4, annotations={**MARK, "trimtab/sleep-record": "[1"}), True, id="invalid record"),
     ],
 )
-def test_a_remembered_sleep_outlives_the_annotations_of_the_hpa(found, wakes):
+def test_stored_sleep_state_survives_loss_of_the_hpa_annotations(found, wakes):
     _, memory = play(lambda _: asleep(), 0.0)
     (plan,), _ = play(lambda _: asleep(hpa=found, **WAITS), 0.0, memory=memory, start=INTERVAL)
     assert (plan.scale is not None and plan.scale.after == 1) == wakes
@@ -279,7 +279,7 @@ def test_sleep_takes_back_a_raised_min_replica_count_in_one_write(fields, minimu
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
-def test_without_idle_after_the_number_that_keda_reads_is_never_zero(replicas):
+def test_desired_replicas_is_never_zero_without_idle_after(replicas):
     trigger = {"type": "prometheus", "metadata": {"query": "max(trimtab_desired_replicas)"}}
     reads = hpa(0, 4, scaler=SCALED_OBJECT, idle_min_replicas=0, name="so", metrics=(trigger,))
     of = policy(routing={}, scaling={"scaleTargetRef": KEDA["scaleTargetRef"]})

@@ -1,4 +1,4 @@
-"""The numbers of the example in docs/decisions.md are those that Trimtab decides."""
+"""The worked example in docs/decisions.md matches what Trimtab decides."""
 
 from pathlib import Path
 
@@ -24,7 +24,7 @@ def ticks(rules, *given):
     return plans
 
 
-def test_the_weights():
+def test_documented_weights_match_the_decision():
     *_, plan = ticks(policy(routing={}), *[(fleet(), {})] * 2)
     for name, weight in weights(plan).items():
         can = RATES[name] / 0.4
@@ -34,19 +34,19 @@ def test_the_weights():
         assert row in PAGE
 
 
-def test_the_weights_when_one_fails():
+def test_documented_weights_with_a_failing_instance_match_the_decision():
     *_, plan = ticks(policy(routing={}), *[(fleet(errors_of_c=0.3), {})] * 2)
     assert ", ".join(f"{name} {weight:.2f}" for name, weight in sorted(weights(plan).items())) in PAGE
 
 
-def test_the_limit_down_and_up():
+def test_documented_limit_changes_match_the_decision():
     slow = fleet(latency=0.9), {"published": published(limit=15), "queue": queue(40, 15)}
     good = fleet(latency=0.3), {"published": published(limit=12), "queue": queue(0, 12)}
     moves = [change for plan in ticks(policy(concurrency={}), *[slow] * 2, *[good] * 4) for change in plan.changes]
     assert [f"`{move.field} {move.before} -> {move.after}`" in PAGE for move in moves] == [True, True]
 
 
-def test_the_replicas():
+def test_documented_replica_counts_match_the_decision():
     stands = {"queue": queue(18_000), "hpa": hpa(3, 10), "scale": scale(3)}
     *_, plan = ticks(demand_policy(10), (fleet(), stands))
     (move,) = (c for c in plan.changes if c.field == "minReplicas")

@@ -1,4 +1,4 @@
-"""The floor from demand over hours, with chance in the arrivals and the real HPA algorithm below it."""
+"""The demand floor over hours of random arrivals, in a closed loop with the HPA model."""
 
 import pytest
 from fleet_world import FULL, Fleet
@@ -14,7 +14,7 @@ HOUR, BURST = 3600.0, 900.0
         pytest.param(2.0, 4, 12, id="2 requests/s, four times as many"),
     ],
 )
-def test_an_hour_after_a_burst_as_many_replicas_stand_as_before(rate, times, needed):
+def test_replica_count_returns_to_baseline_within_an_hour_of_a_burst(rate, times, needed):
     fleet = Fleet(rate / needed / FULL, needed)
     before = max(tick.low for tick in fleet.run(rate, HOUR)[-60:])
     burst = fleet.run(times * rate, BURST)

@@ -54,7 +54,7 @@ def test_a_server_without_output_tokens_is_scaled_by_its_requests(signals):
     assert {change.reason.code for plan in fleet.plans[20:] for change in plan.changes} == {Code.Demand}
 
 
-def test_a_gap_in_the_token_metrics_leaves_what_was_learned_in_tokens():
+def test_gap_in_token_metrics_preserves_the_learned_capacity():
     fleet = Fleet(4, TOKENS)
     fleet.run(12.0, ticks=20)
     learned = fleet.memory.replicas.capacity

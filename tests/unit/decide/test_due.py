@@ -1,4 +1,4 @@
-"""Replicas for work that can wait: none before its last safe moment, and from then on as many as do it in time."""
+"""Scaling for deferrable jobs: no replicas until the latest safe start, then enough to meet the deadline."""
 
 from dataclasses import replace
 
@@ -44,7 +44,7 @@ def wanted(*steps, used=0.0, takes=10.0, warm_up=60.0):
         pytest.param([(HOUR, 3000), (8 * HOUR, 100_000)], {}, 4, id="the step that needs most counts"),
     ],
 )
-def test_how_many_replicas_it_wants(steps, fields, replicas):
+def test_due_jobs_request_replicas_only_from_the_latest_safe_start(steps, fields, replicas):
     assert wanted(*steps, **fields) == replicas
 
 
@@ -56,7 +56,7 @@ def test_how_many_replicas_it_wants(steps, fields, replicas):
     warm_up=st.floats(10.0, 600.0),
 )
 @example(requests=10_000, hours=8.0, takes=20.0, warm_up=300.0)
-def test_it_is_done_in_time_and_for_hardly_more_than_it_takes(requests, hours, takes, warm_up):
+def test_due_jobs_finish_on_time_with_little_excess_capacity(requests, hours, takes, warm_up):
     left, now, replicas, ready_at, paid, seen = float(requests), 0.0, 0, [], 0.0, view([], RULES)
     answers = 10.0 / takes
     while left > 0.0 and now < 2 * hours * HOUR:
@@ -71,7 +71,7 @@ def test_it_is_done_in_time_and_for_hardly_more_than_it_takes(requests, hours, t
     assert paid <= 1.1 * requests / answers + replicas * (warm_up + 2 * TICK)
 
 
-def test_what_is_started_of_it_is_no_demand():
+def test_started_due_jobs_are_excluded_from_the_arrival_rate():
     """Else it would ask for the replicas that it fills."""
     came = None
     for tick in range(40):
@@ -81,7 +81,7 @@ def test_what_is_started_of_it_is_no_demand():
     assert arrival_rps(came) == pytest.approx(6.0, rel=0.02)
 
 
-def test_the_hpa_gets_them_and_what_will_be_late_is_told():
+def test_due_jobs_raise_the_hpa_minimum_and_deadline_misses_are_reported():
     rules = policy(concurrency={}, scaling={"scaleTargetRef": {"name": "m"}, "minReplicas": 1, "maxReplicas": 4})
     memory, plans = PolicyState(), []
     for tick in range(40):
@@ -94,7 +94,7 @@ def test_the_hpa_gets_them_and_what_will_be_late_is_told():
 
 
 @pytest.mark.parametrize(("hours", "replicas"), [(8.0, None), (0.5, 2), (0.01, 4)])
-def test_a_service_that_sleeps_goes_on_until_the_last_safe_moment(hours, replicas):
+def test_service_with_due_jobs_sleeps_until_the_latest_safe_start(hours, replicas):
     rules = {"scaleTargetRef": {"name": "m"}, "minReplicas": 0, "maxReplicas": 4, "idleAfter": "10m", "warmUp": "60s"}
     fields = {
         "hpa": hpa(1, 4, annotations={"trimtab/asleep": "2026-12-23T00:10:00Z"}),

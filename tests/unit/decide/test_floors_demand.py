@@ -1,4 +1,4 @@
-"""The floor from demand: what arrives and waits, over what a replica may serve."""
+"""The demand floor: arrival rate plus backlog, divided by the capacity of one replica."""
 
 import pytest
 from decide_world import change, hold, hpa, instance, policy, queue, scale, snapshot, view
@@ -53,29 +53,29 @@ def floors(rates):
         ),
     ],
 )
-def test_the_floor(instances, fields, expected):
+def test_demand_floor_is_load_divided_by_replica_capacity(instances, fields, expected):
     (found,), _ = run([(instances, fields)])
     assert (found.floor.replicas, found.missing) == (expected, "")
 
 
 @pytest.mark.parametrize(("in_flight", "expected"), [(10.0, 2), (0.3, 1)])
-def test_there_are_never_more_replicas_than_requests_in_flight(in_flight, expected):
+def test_demand_floor_never_exceeds_requests_in_flight(in_flight, expected):
     quiet = fleet(1.3, size=2, extra={Signal.IN_FLIGHT: in_flight})
     (found,), _ = run([(quiet, {})], answers=0.7)
     assert found.floor.replicas == expected
 
 
-def test_it_is_there_before_a_load_that_rises():
+def test_demand_floor_leads_a_rising_load():
     rising = floors([40.0 + 0.1 * TICK * n for n in range(40)])
     assert rising[-1] >= (40.0 + 0.1 * (TICK * 39 + 90.0)) / 16.0, "half of what will come in a warm-up"
 
 
-def test_what_waits_in_our_queue_counts_whole_as_no_server_has_seen_it():
+def test_request_queue_backlog_counts_fully_towards_demand():
     found, _ = run([(fleet(40.0), {})] * 40 + [(fleet(40.0), {"queue": queue(30000)})])
     assert found[-1].floor.replicas == 9, "(40 + 30,000 / 300) / 16"
 
 
-def test_what_a_burst_needed_is_kept_for_five_minutes():
+def test_demand_of_a_burst_is_stabilized_for_five_minutes():
     found, _ = run([(fleet(rate, size=30), {}) for rate in [40.0] * 240 + [400.0] * 12 + [40.0] * 60])
     assert found[251].floor.replicas >= 25
     assert [
@@ -86,7 +86,7 @@ def test_what_a_burst_needed_is_kept_for_five_minutes():
     ]
 
 
-def test_what_is_kept_follows_what_a_replica_is_seen_to_answer():
+def test_stabilized_demand_follows_updated_replica_capacity():
     """Far too many replicas are there at first, so each of them shows little."""
     busy = fleet(40.0, latency=0.4)
     before, known = run([(busy, {})] * 10, answers=4.0)
@@ -94,14 +94,14 @@ def test_what_is_kept_follows_what_a_replica_is_seen_to_answer():
     assert (before[-1].state.stabilized_replicas, after.state.stabilized_replicas) == (10, 3)
 
 
-def test_rates_that_come_back_after_a_gap_are_no_trend():
+def test_rates_recovering_after_a_gap_are_not_a_trend():
     """Prometheus restarts: for a minute, its rates cover only a part of their window."""
     gap = [(FLEET, {"metrics_problem": "down"})] * 24
     found, _ = run([(fleet(40.0), {})] * 240 + gap + [(fleet(rate), {}) for rate in (20.0, 27.0, 34.0, *[40.0] * 60)])
     assert max(asked.floor.replicas for asked in found[264:]) <= found[239].floor.replicas
 
 
-def test_without_traffic_it_is_gone():
+def test_demand_floor_drops_to_zero_without_traffic():
     assert floors([40.0] * 40 + [0.0] * 60)[-1] == 0
 
 
@@ -117,28 +117,28 @@ def test_without_traffic_it_is_gone():
         pytest.param([], {}, "no serving instance is known", id="none"),
     ],
 )
-def test_what_is_not_wholly_known_keeps_what_was_needed_and_is_said(instances, fields, missing):
+def test_incomplete_data_keeps_the_stabilized_demand_and_is_reported(instances, fields, missing):
     found, _ = run([(FLEET, {})] * 10 + [(instances, fields)] * 40)
     assert (found[-1].state.stabilized_replicas, found[-1].missing) == (found[9].state.stabilized_replicas, missing)
 
 
-def test_until_it_is_known_what_a_replica_serves_a_fleet_within_its_slo_is_right():
+def test_fleet_within_slo_keeps_its_size_while_capacity_is_unknown():
     (found,), _ = run([(FLEET, {})], answers=None)
     assert (found.floor.replicas, found.missing) == (len(FLEET), "")
 
 
-def test_until_it_is_known_what_a_replica_serves_a_slow_fleet_has_no_floor():
+def test_fleet_over_slo_has_no_demand_floor_while_capacity_is_unknown():
     (found,), _ = run([(fleet(40.0, latency=1.0), {})], answers=None)
     assert (found.floor, found.missing) == (None, "what one replica answers within the SLO")
 
 
-def test_a_service_without_traffic_needs_none_though_nothing_is_known_of_it():
+def test_idle_service_needs_no_replicas_even_with_unknown_capacity():
     idle = [instance(n, rate=0.0, cpu=0.01) for n in "abcd"]
     assert run([(idle, {})] * 2, answers=None)[0][-1].floor.replicas == 0
 
 
 @given(st.lists(st.floats(0.0, 1e15), min_size=1, max_size=60))
-def test_it_keeps_no_less_than_what_arrives_needs_and_no_more_than_was_needed_lately(rates):
+def test_stabilized_demand_lies_between_current_need_and_recent_peak(rates):
     highest = []
     for found in run([(fleet(rate), {}) for rate in rates])[0]:
         highest.append(found.floor.replicas)
@@ -161,14 +161,14 @@ def tick(memory, instances, at, low, **fields):
     return decide(rules(), snapshot(instances, at=at, **known), memory)
 
 
-def test_demand_raises_min_by_steps_though_pods_are_coming():
+def test_demand_raises_min_replicas_in_steps_despite_pending_pods():
     plan, _ = tick(PolicyState(), fleet(78.0), 1000.0, 2, scale=scale(12))
     assert plan.hpa.after.min_replicas == 6
     assert "arriving" in change(plan, "minReplicas").reason
     assert "needed" in change(plan, "minReplicas").reason
 
 
-def test_a_burst_that_is_over_raises_min_no_more():
+def test_finished_burst_stops_raising_min_replicas():
     memory, lows = PolicyState(), [2]
     for number, rate in enumerate([30.0] * 40 + [200.0] * 2 + [30.0] * 18):
         plan, memory = tick(memory, fleet(rate), 1000.0 + TICK * number, lows[-1])
@@ -176,13 +176,13 @@ def test_a_burst_that_is_over_raises_min_no_more():
     assert lows[40] < lows[46] == lows[-1] < 12
 
 
-def test_demand_beyond_the_ceiling_says_so():
+def test_demand_above_the_policy_ceiling_is_reported_as_a_hold():
     plan, _ = tick(PolicyState(), fleet(400.0, size=20), 1000.0, 12)
     assert plan.hpa is None
     assert hold(plan, "minReplicas").reason.startswith("already at 12, the policy's maximum; ")
 
 
-def test_min_follows_its_floor_down_to_the_last_replica():
+def test_min_replicas_follows_the_floor_down_to_one_replica():
     memory, low = PolicyState(), 8
     for number in range(300):
         plan, memory = tick(memory, fleet(40.0), 1000.0 + TICK * number, low)
@@ -200,6 +200,6 @@ def test_min_follows_its_floor_down_to_the_last_replica():
         pytest.param({"queue": Unknown("no answer")}, None, id="the queue does not answer"),
     ],
 )
-def test_keda_hears_of_who_waits_for_a_workload_at_0(fields, expected):
+def test_waiting_requests_raise_desired_replicas_for_keda_from_zero(fields, expected):
     plan, _ = decide(rules(), snapshot([], hpa=hpa(2, 20), scale=scale(0), ready_pods=0, **fields), PolicyState())
     assert plan.desired_replicas == expected

@@ -1,4 +1,4 @@
-"""Floors are about the fleet: in which order its instances are listed must not matter."""
+"""Floors do not depend on the order in which instances are listed."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""What must hold for every policy with floors, over whole runs against the model of the HPA."""
+"""Properties of floors over whole runs against the HPA model."""
 
 from dataclasses import replace
 
@@ -62,7 +62,7 @@ def broken(service, fault):
 
 
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
-def test_a_run_under_schedules_demand_and_faults(rules, at, loads, running):
+def test_bounds_stay_valid_under_schedules_demand_and_faults(rules, at, loads, running):
     scaling, memory, history = rules.spec.scaling, PolicyState(), History()
     low, high = scaling.min.floor, scaling.max.floor
     for load, fault in loads:
@@ -92,7 +92,7 @@ def test_a_run_under_schedules_demand_and_faults(rules, at, loads, running):
 
 
 @given(policies(), st.integers(0, 10 * 96).map(lambda q: START + 900.0 * q))
-def test_the_floor_of_schedules_never_goes_down_on_the_way_to_a_window(rules, at):
+def test_schedule_floor_never_falls_before_its_window_opens(rules, at):
     scaling = rules.spec.scaling
     only = [scaling.model_copy(update={"schedules": [s]}) for s in scaling.schedules]
     for one in only:

@@ -1,4 +1,4 @@
-"""The floor from schedules, alone and all the way through decide()."""
+"""The schedule floor, on its own and through decide()."""
 
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -65,16 +65,16 @@ def at_least(schedules, at, **fields):
         pytest.param([], "2026-05-05T12:00", None, id="no schedules"),
     ],
 )
-def test_the_floor_at_an_instant(schedules, at, expected):
+def test_schedule_floor_matches_the_windows_at_each_instant(schedules, at, expected):
     assert at_least(schedules, at) == expected
 
 
-def test_a_long_warm_up_begins_earlier():
+def test_longer_warm_up_starts_the_schedule_earlier():
     assert at_least([BERLIN], "2026-05-05T05:40", warmUp="20m") == (8, "schedule office")
     assert at_least([BERLIN], "2026-05-05T05:40") is None
 
 
-def test_the_reason_tells_the_schedule_and_the_time_left():
+def test_reason_names_the_schedule_and_the_time_until_it_opens():
     opening = schedule_floor(ruled(BERLIN).spec.scaling, utc("2026-05-05T05:58"), 15.0, 142.0)
     assert (
         str(opening.reason)

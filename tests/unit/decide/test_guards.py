@@ -1,4 +1,4 @@
-"""What one sync of the HPA's controller makes of the guarded bounds, with the faithful model as the oracle."""
+"""Guards on HPA bounds, checked against one sync of the HPA model."""
 
 import pytest
 from decide_world import policy
@@ -71,7 +71,7 @@ def test_within_one_sync_a_guarded_write_starts_no_more_than_a_step_and_stops_no
 
 
 @given(st.integers(0, 60), counts, counts)
-def test_the_rule_is_the_models(asked, one, other):
+def test_replicas_forced_by_bounds_matches_the_hpa_model(asked, one, other):
     low, high = sorted((one, other))
     found, _ = sync(Hpa((), low, high), SyncInputs(Replicas(asked, asked), (), ()), History(), at=1000.0)
     assert replicas_forced_by_bounds(low, high, asked) == found.desired
@@ -93,7 +93,7 @@ def test_the_rule_is_the_models(asked, one, other):
         pytest.param((2, 5), (2, 7), 9, 9, (2, 7), id="max below what runs: may rise"),
     ],
 )
-def test_writes_that_would_start_or_stop_pods_at_once(stands, wanted, asked, most, expected):
+def test_guards_limit_writes_that_would_start_or_stop_pods_at_once(stands, wanted, asked, most, expected):
     spec = {"scaleTargetRef": {"name": "m"}, "minReplicas": {"from": 1, "to": 40}, "maxReplicas": {"from": 1, "to": 40}}
     low, high = (Move(name, *pair) for name, pair in zip((MIN, MAX), zip(stands, wanted, strict=True), strict=True))
     low, high = guard_bounds(low, high, limits(policy(scaling=spec).spec.scaling, asked, most))

@@ -1,4 +1,4 @@
-"""What the HPA's conditions say of it, and what follows from that."""
+"""How the HPA's status conditions affect decisions and holds."""
 
 import pytest
 from decide_world import hpa, instance, remember, scale, snapshot, whole_policy
@@ -45,7 +45,7 @@ def condition(kind, reason, *, true=False):
         ),
     ],
 )
-def test_what_keeps_the_hpa_from_scaling_is_said(found, said):
+def test_condition_that_blocks_the_hpa_is_reported(found, said):
     (hold,) = [str(h.reason) for h in planned(rules(), conditions=(found,)).holds if h.field == "hpa"]
     assert said in hold
 
@@ -58,7 +58,7 @@ def test_what_keeps_the_hpa_from_scaling_is_said(found, said):
         pytest.param(condition("ScalingLimited", "TooFewReplicas", true=True), id="at its minimum: that is calm"),
     ],
 )
-def test_what_is_in_order_is_not_talked_about(found):
+def test_healthy_hpa_conditions_are_not_reported(found):
     assert [h for h in planned(rules(), conditions=(found,)).holds if h.field == "hpa"] == []
 
 
@@ -87,7 +87,7 @@ AT_MAX = condition("ScalingLimited", "TooManyReplicas", true=True)
         pytest.param(10, 10, {"created": True}, 10, id="by metrics that nobody has chosen"),
     ],
 )
-def test_inside_the_range_of_the_policy_the_hpas_own_wish_raises_its_most(most, running, fields, after):
+def test_hpa_limited_by_max_replicas_gets_a_higher_maximum_within_the_policy_range(most, running, fields, after):
     view = hpa(4, most, conditions=(AT_MAX,), limited_by_max=True, **fields)
     names = [f"i{n}" for n in range(running)]
     world = service(*(instance(name) for name in names), hpa=view, scale=scale(running))

@@ -1,4 +1,4 @@
-"""The limit of each second, in a closed loop with a queue in front of a fleet that serves `knee` requests at a time."""
+"""The per-second adaptive limit, in a closed loop with a queue and a fleet that serves `knee` requests at once."""
 
 from dataclasses import replace
 from math import ceil, log2, nan
@@ -48,7 +48,7 @@ class Queue:
         return [self.second(**more) for _ in range(n)]
 
 
-def test_it_finds_what_keeps_the_slo_and_stays_there():
+def test_limit_converges_to_a_value_that_meets_the_slo():
     queue = Queue()
     queue.seconds(60)
     settled = queue.seconds(120)
@@ -56,7 +56,7 @@ def test_it_finds_what_keeps_the_slo_and_stays_there():
     assert max(settled) <= 120  # at twice the knee a request takes 1 s
 
 
-def test_after_a_loss_of_capacity_it_is_back_within_the_slo():
+def test_limit_restores_the_slo_after_a_capacity_loss():
     queue = Queue()
     queue.seconds(60)
     queue.knee = 24.0
@@ -77,14 +77,14 @@ def test_after_a_loss_of_capacity_it_is_back_within_the_slo():
         pytest.param({"fleet": None}, 20, id="no tick yet"),
     ],
 )
-def test_where_it_ends(change, expected):
+def test_limit_settles_at_the_expected_value(change, expected):
     queue = Queue()
     for name, value in change.items():
         setattr(queue, name, value)
     assert queue.seconds(200)[-1] == expected
 
 
-def test_a_limit_that_was_lowered_comes_back_where_requests_always_take_nearly_as_long_as_the_slo():
+def test_lowered_limit_recovers_when_base_latency_is_close_to_the_slo():
     queue = Queue(base=0.85)
     queue.base = 1.8
     assert queue.seconds(60)[-1] == 10
@@ -92,12 +92,12 @@ def test_a_limit_that_was_lowered_comes_back_where_requests_always_take_nearly_a
     assert queue.seconds(60)[-1] == 20
 
 
-def test_a_lone_slow_request_does_not_take_the_limit_down():
+def test_single_slow_request_does_not_lower_the_limit():
     queue = Queue(demand=1, base=5.0)
     assert min(queue.seconds(100)) == 20
 
 
-def test_it_follows_ready_instances_at_once_and_keeps_the_limit_while_none_is_ready():
+def test_limit_follows_ready_instances_and_is_kept_while_none_is_ready():
     queue = Queue(limit=40, demand=5)
     queue.seconds(5)
     limits = []
@@ -107,12 +107,12 @@ def test_it_follows_ready_instances_at_once_and_keeps_the_limit_while_none_is_re
     assert limits == [20, 20, 20, 60]
 
 
-def test_attempts_that_time_out_do_not_make_the_others_look_quick():
+def test_timed_out_attempts_do_not_bias_latency_downwards():
     queue = Queue(base=0.1, knee=1e6)
     assert set(queue.seconds(60, change=lambda c: replace(c, failures=c.completions // 2))) == {20}
 
 
-def test_a_limit_binds_where_the_next_request_does_not_fit():
+def test_limit_counts_as_saturated_when_the_next_request_does_not_fit():
     """Each costs 3 of 5 slots: one is in flight, and the second one waits."""
     queue = Queue(limit=20, demand=12, base=0.1, knee=1e6)
     assert queue.seconds(60, change=lambda c: replace(c, inflight_seconds=c.slots_seconds / 9))[-1] > 20
@@ -127,20 +127,20 @@ def test_a_limit_binds_where_the_next_request_does_not_fit():
         pytest.param(lambda _: Counters(), id="no counters"),
     ],
 )
-def test_counters_that_say_nothing_move_nothing(change):
+def test_uninformative_counters_leave_the_limit_unchanged(change):
     queue = Queue()
     queue.seconds(60)
     stands = queue.limit
     assert queue.seconds(60, change=change) == [stands] * 60
 
 
-def test_a_limit_that_something_else_has_set_is_where_it_goes_on():
+def test_limiter_continues_from_an_externally_set_limit():
     queue = Queue(demand=5)
     queue.seconds(10)
     queue.limit = 33
     assert queue.seconds(20) == [33] * 20
 
 
-def test_a_restart_raises_a_limit_that_was_raised_before_by_small_steps():
+def test_previously_raised_limit_grows_in_small_steps_after_a_restart():
     queue = Queue(limit=100, knee=400.0)
     assert max(queue.seconds(4)) == 110

@@ -1,4 +1,4 @@
-"""The queue stands still while Kubernetes says that no server is ready, and goes on at once where it was."""
+"""The queue pauses while Kubernetes reports no ready server, and resumes at its previous limit."""
 
 import pytest
 from decide_world import hold, instance, policy, published, queue, remember, scale, snapshot
@@ -38,7 +38,7 @@ def tick(rules, instances, ready_pods, limit, before=(40, 4), **fields):
         pytest.param([], 3, 20, id="pods that match no series"),
     ],
 )
-def test_it_stands_only_where_kubernetes_says_so(rules, instances, ready_pods, expected):
+def test_queue_pauses_only_when_kubernetes_reports_no_ready_server(rules, instances, ready_pods, expected):
     complete = ready_pods is not None
     plan, _ = tick(rules, instances, ready_pods, 20, before=(20, 4), instances_complete=complete)
     assert plan.publish.limit == expected
@@ -57,20 +57,20 @@ def test_it_stands_only_where_kubernetes_says_so(rules, instances, ready_pods, e
         pytest.param(STATIC, [], 2, (20, 4), 10, id="ready, and not in Prometheus yet"),
     ],
 )
-def test_it_is_back_with_the_first_ready_server(rules, instances, ready_pods, before, expected):
+def test_limit_is_restored_with_the_first_ready_server(rules, instances, ready_pods, before, expected):
     plan, memory = tick(rules, instances, ready_pods, 0, before=before)
     assert (plan.publish.limit, plan.publish.limit_carried) == (expected, False)
     assert memory.concurrency.limit == expected
 
 
-def test_a_pause_that_nobody_confirms_is_not_prolonged():
+def test_unconfirmed_queue_pause_is_not_extended():
     plan, memory = tick(STATIC, [], None, 0, instances_complete=False, scale=Unknown("Kubernetes: refused"))
     assert (plan.publish.limit, plan.publish.limit_carried) == (0, True)
     assert hold(plan, "limit").reason == "whether a server is ready again is not known: Kubernetes: refused"
     assert memory.concurrency.limit == 40
 
 
-def test_it_says_why_and_tells_producers_that_nobody_knows_how_long():
+def test_queue_pause_reports_its_reason_and_no_retry_after():
     waits = {"queue": queue(7, 0), "scale": scale(4)}
     plan, _ = tick(STATIC, DOWN, 0, 20, **waits)
     assert plan.sentence().startswith("limit 20 -> 0 (no server is ready)")
@@ -82,7 +82,7 @@ def test_it_says_why_and_tells_producers_that_nobody_knows_how_long():
     assert (plan.sentence(), plan.overload) == ("no change", None)  # at 0 replicas by intent
 
 
-def test_each_second_nothing_is_learned_from_a_queue_that_stands():
+def test_limiter_learns_nothing_from_a_paused_queue():
     def second(limit, at, state):
         seen = counted(at=at, completions=100, slots_seconds=4000.0)
         return next_limit_move(ADAPTIVE, LimitView(limit, seen), LimitInputs(4), state, at)

@@ -1,4 +1,4 @@
-"""What is left when nothing more can be done: producers are told, and the limit has a default."""
+"""Overload reporting to producers when scaling is exhausted, and the default concurrency limit."""
 
 import pytest
 from decide_world import hpa, instance, policy, published, queue, remember, scale, snapshot, whole_policy
@@ -17,7 +17,7 @@ PRESSED = remember(at=AT - 15.0, pressure_since=AT - 15.0)
 WITHOUT_SCALING = policy(concurrency={})
 
 
-def test_an_ejected_instance_carries_nothing_when_the_minimum_is_lowered():
+def test_ejected_instance_counts_as_no_capacity_when_scaling_down():
     steps = {"replicas": 10, "lowerEvery": "10s"}
     rules = whole_policy(scaling={**WHOLE.spec.scaling.model_dump(exclude_unset=True, by_alias=True), "steps": steps})
     busy = [instance(n, rate=70.0, cpu=0.7) for n in "abcd"]  # 280 requests/s, of which one instance serves 80
@@ -51,7 +51,7 @@ def test_an_ejected_instance_carries_nothing_when_the_minimum_is_lowered():
         pytest.param(WITHOUT_SCALING, 200, {}, "the policy has no scaling section", id="no scaling"),
     ],
 )
-def test_when_nothing_is_left(rules, waiting, fields, words):
+def test_overload_is_reported_only_when_scaling_is_exhausted(rules, waiting, fields, words):
     plan, _ = decide(rules, snapshot(FOUR, queue=queue(waiting, 20), **fields), PRESSED)
     found = plan.overload
     assert (found is None) == (words is None)
@@ -72,7 +72,7 @@ def test_when_nothing_is_left(rules, waiting, fields, words):
         pytest.param([instance(n, rate=0.0) for n in "ab"], queue(200), None, id="nothing finishes"),
     ],
 )
-def test_the_retry_after_is_the_truth_or_nothing(instances, waiting, expected):
+def test_retry_after_is_accurate_or_omitted(instances, waiting, expected):
     plan, _ = decide(WHOLE, snapshot(instances, queue=waiting, **FULL), PRESSED)
     assert plan.overload.retry_after_seconds == expected
 
@@ -101,7 +101,7 @@ def test_overload_is_planned_and_published_only_once_demand_has_lasted():
         pytest.param(policy(routing={}), {}, 4, None, id="no limit"),
     ],
 )
-def test_the_limit_that_counts_when_nothing_sets_one(rules, fields, ready, expected):
+def test_default_limit_is_derived_from_the_policy(rules, fields, ready, expected):
     plan, _ = decide(rules, snapshot(FOUR[:ready], **fields), PolicyState())
     assert plan.publish.default_limit == expected
 

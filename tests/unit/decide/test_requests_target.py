@@ -82,12 +82,12 @@ def why(plan):
         ),
     ],
 )
-def test_the_target_moves_towards_what_one_replica_should_have_inside(stands, between, world, expected, held):
+def test_concurrency_target_moves_towards_the_learned_value(stands, between, world, expected, held):
     plan, _ = planned(stands, between, **world)
     assert (after(plan), why(plan)) == (expected, held)
 
 
-def test_it_is_left_as_it_is_for_a_while_at_first():
+def test_concurrency_target_is_not_changed_during_the_initial_cooldown():
     names = "ab"
     world = snapshot(
         [instance(n, extra={Signal.IN_FLIGHT: 30.0}) for n in names],
@@ -100,7 +100,7 @@ def test_it_is_left_as_it_is_for_a_while_at_first():
 
 
 @pytest.mark.parametrize("start", [6, 90], ids=["far too few", "far too many"])
-def test_it_finds_how_many_keep_the_slo_wherever_it_begins(start):
+def test_concurrency_target_converges_within_the_slo_from_any_start(start):
     """KEDA holds each replica at the target. ITL is 20 ms alone, and reaches the SLO of 40 ms at batch size 41."""
     rules = policy(
         slo={"latency": "8s"}, scaling={**RULES, "maxReplicas": 100, "requests": {"between": [4, 200]}, "warmUp": "60s"}

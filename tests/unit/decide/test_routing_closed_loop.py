@@ -42,7 +42,7 @@ def run(rate, speeds, shares, slots=None, **spec):
     ("rate", "speed", "least", "most"),
     [pytest.param(12.0, 1.0, 0.45, 0.55, id="equal"), pytest.param(6.0, 0.5, 0.28, 0.38, id="half as fast")],
 )
-def test_shares_follow_speed_and_not_traffic(rate, speed, least, most, concurrency):
+def test_weights_follow_server_speed_not_current_traffic(rate, speed, least, most, concurrency):
     """A server that begins with four fifths of the requests has its own share within two minutes, and keeps it."""
     spec = {} if concurrency is None else {"concurrency": concurrency}
     shares = run(rate, {"a": speed, "b": 1.0}, {"a": 0.8, "b": 0.2}, **spec)
@@ -54,7 +54,7 @@ def test_shares_follow_speed_and_not_traffic(rate, speed, least, most, concurren
 @pytest.mark.parametrize(
     "spec", [{}, {"concurrency": {"perInstance": 32}}, {"slots": 64}], ids=["no CPU", "perInstance", "CPU"]
 )
-def test_long_answers_do_not_send_the_requests_to_one_server_and_then_to_the_other(spec):
+def test_long_requests_do_not_make_weights_oscillate(spec):
     """Two equal servers whose answers take some 30 s."""
     shares = run(0.6, {"a": 0.05, "b": 0.05}, {"a": 0.5, "b": 0.5}, **spec)
     assert pstdev(shares[8:]) <= 0.15

@@ -1,4 +1,4 @@
-"""One state for all: a command, a standby and a restarted daemon decide what the running daemon decides."""
+"""Commands, standbys and restarted controllers share state, and so decide what the running controller decides."""
 
 import json
 import random
@@ -92,7 +92,7 @@ def plan(one):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_command_and_a_standby_decide_what_the_daemon_decides(seed):
+def test_command_and_standby_decide_the_same_as_the_leader(seed):
     world = World(seed)
     daemon, standby = loop(world), loop(world, leads=False)
     changed = 0
@@ -110,7 +110,7 @@ def test_a_command_and_a_standby_decide_what_the_daemon_decides(seed):
     "clock",
     [pytest.param([-40.0, 0.0], id="a tick came while it read"), pytest.param([-5.0, -5.0], id="its clock is behind")],
 )
-def test_a_command_goes_on_from_a_state_that_is_newer_than_its_start(clock):
+def test_command_uses_state_stored_after_it_started(clock):
     world = World(1)
     plan(loop(world))
     times = (world.at + seconds for seconds in clock)
@@ -119,7 +119,7 @@ def test_a_command_goes_on_from_a_state_that_is_newer_than_its_start(clock):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_daemon_that_was_killed_goes_on_as_if_it_had_not_been(seed):
+def test_killed_controller_resumes_with_identical_decisions(seed):
     def story(*kills):
         world = World(seed)
         daemon = loop(world)
@@ -131,7 +131,7 @@ def test_a_daemon_that_was_killed_goes_on_as_if_it_had_not_been(seed):
     assert list(story(20, 21, 50, 90)) == list(story())
 
 
-def test_without_redis_its_own_memory_goes_on():
+def test_controller_uses_its_in_memory_state_without_redis():
     def story(*, lost):
         world = World(1)
         daemon = loop(world)
@@ -143,7 +143,7 @@ def test_without_redis_its_own_memory_goes_on():
     assert list(story(lost=True)) == list(story(lost=False))
 
 
-def test_a_document_that_no_decision_can_use_counts_as_none():
+def test_unusable_state_document_is_ignored():
     world = World(1)
     plan(loop(world))
     document = json.loads(world.state)
@@ -156,7 +156,7 @@ def test_a_document_that_no_decision_can_use_counts_as_none():
     assert plan(loop(world, acts=False)) == without
 
 
-def test_a_leader_goes_by_what_it_remembers_itself():
+def test_leader_prefers_its_in_memory_state_to_redis():
     world = World(1)
     daemon = loop(world)
     plan(daemon)
@@ -175,7 +175,7 @@ def quiet():
     return world
 
 
-def test_a_time_in_which_no_daemon_ran_was_not_calm():
+def test_controller_downtime_does_not_count_towards_scale_down():
     world = quiet()
     daemon, ticks = loop(world), 0
     while world.hpa.min_replicas == 5:

@@ -75,7 +75,7 @@ def cpu_of(spec):
 
 
 @given(worlds)
-def test_a_write_is_ordered_bounded_and_steps_towards_the_range(world):
+def test_hpa_write_is_ordered_bounded_and_steps_towards_the_range(world):
     rules, service, _ = world
     plan, _ = decide(*world)
     if plan.hpa is None:
@@ -105,7 +105,7 @@ FAULTS = ["metrics", "queue", "stale"]
 
 
 @given(worlds, st.sampled_from(FAULTS))
-def test_no_input_that_is_not_fresh_lets_anything_down(world, fault):
+def test_stale_or_missing_input_lowers_nothing(world, fault):
     rules, service, memory = world
     assume(fault != "stale" or any(i.ready is not False and not i.terminating for i in service.instances))
     plan, _ = decide(rules, broken(service, fault), memory)
@@ -141,7 +141,7 @@ ticks = st.lists(
 
 
 @given(policies(), st.integers(0, 96).map(lambda q: START + 900.0 * q), ticks, st.integers(1, 20))
-def test_a_run_with_faults_and_restarts_against_the_model_of_the_hpa(rules, at, steps, running):
+def test_invariants_hold_with_faults_and_restarts_against_the_hpa_model(rules, at, steps, running):
     scaling, memory, history = rules.spec.scaling, PolicyState(), History()
     low, high, cpu, step = scaling.min.floor, scaling.max.floor, 70, scaling.steps.replicas
     restarted_at = -1e9
@@ -190,7 +190,7 @@ def test_a_run_with_faults_and_restarts_against_the_model_of_the_hpa(rules, at, 
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_faults_are_faults(fault):
+def test_generated_faults_change_the_snapshot(fault):
     """Check that each generated fault changes the snapshot; otherwise the properties above are vacuous."""
     service = broken(snapshot([instance("a")], hpa=Known(None), scale=scale(1)), fault)
     assert service != snapshot([instance("a")], hpa=Known(None), scale=scale(1))

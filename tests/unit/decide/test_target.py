@@ -1,4 +1,4 @@
-"""What one replica should be given: from how its tokens slow down with company, from what held, and from what broke."""
+"""Learned replica capacity: ITL regression on batch size, upward probing, and back-off after SLO violations."""
 
 import pytest
 from decide_world import instance, policy, view
@@ -37,18 +37,18 @@ def learned(fleets, before=None, start=1000.0, rules=RULES, *, helps=True):
     return before, target_rps_per_replica(before, seen)
 
 
-def test_the_target_is_where_a_token_takes_half_as_long_again():
+def test_capacity_target_is_where_itl_rises_by_half():
     """20 ms alone and 30 ms at 20 answers at once, which are 20 / 0.03 tokens/s."""
     _, found = learned([llm(company) for company in (12, 15, 18, 15) * 5])
     assert found == pytest.approx(20.0 / 0.030 / TOKENS, rel=0.01)
 
 
-def test_a_line_is_followed_a_little_at_a_time():
+def test_itl_regression_is_extrapolated_only_a_little_at_a_time():
     _, found = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 25])
     assert found == pytest.approx(1.25 * 3.0 / 0.0215 / TOKENS, rel=0.01)
 
 
-def test_longer_answers_change_what_it_answers_and_not_its_work():
+def test_longer_outputs_lower_request_capacity_but_not_token_throughput():
     state, _ = learned([llm(company) for company in (12, 15, 18, 15) * 5])
     longer = [
         instance(
@@ -64,7 +64,7 @@ def test_longer_answers_change_what_it_answers_and_not_its_work():
     assert found == pytest.approx(20.0 / 0.030 / TOKENS / 2.0, rel=0.05)
 
 
-def test_until_a_line_is_seen_what_is_served_within_the_slo_is_right():
+def test_observed_throughput_within_slo_is_used_until_a_regression_exists():
     _, found = learned([llm(12.0)] * 3)
     assert found == pytest.approx(12.0 / 0.026 / TOKENS, rel=0.02)
 
@@ -76,7 +76,7 @@ def test_until_a_line_is_seen_what_is_served_within_the_slo_is_right():
         pytest.param(1.5, 1.2, id="no farther than that"),
     ],
 )
-def test_while_the_slo_has_room_more_is_tried(ttft, more):
+def test_capacity_is_probed_upwards_while_the_slo_has_headroom(ttft, more):
     """These slow down by half with 4 answers already, and write 60 within the SLO."""
     fleets = [llm(company, rise=0.0025 if company < 10 else 0.0005) for company in (2, 3, 4, 3) * 5]
     state, before = learned(fleets)
@@ -86,13 +86,13 @@ def test_while_the_slo_has_room_more_is_tried(ttft, more):
     assert after == pytest.approx(more * served, rel=0.01)
 
 
-def test_where_nothing_tells_how_far_the_slo_is_little_more_is_tried():
+def test_probe_step_is_small_when_slo_headroom_is_unknown():
     fleet = llm(12.0, alone=0.005)
     _, after = learned([fleet] * 240)
     assert after == pytest.approx(1.15 * 12.0 / 0.011 / TOKENS, rel=0.01)
 
 
-def test_where_the_slo_broke_is_remembered():
+def test_throughput_that_violated_the_slo_is_remembered():
     state, before = learned([llm(company) for company in (12, 15, 18, 15) * 5])
     full = [llm(18.0, ttft=9.0), llm(17.9, ttft=9.0)] * 10
     state, after = learned(full, state, 1300.0)
@@ -103,7 +103,7 @@ def test_where_the_slo_broke_is_remembered():
     assert later == pytest.approx(after, rel=0.02)
 
 
-def test_what_a_replica_did_to_clear_a_backlog_is_not_tried_again():
+def test_throughput_while_draining_a_backlog_is_not_taken_as_safe():
     state, _ = learned([llm(6.0)] * 40)
     before = state.safe_throughput
     state, _ = learned([llm(30.0, ttft=9.0)] * 8, state, 1600.0, helps=False)
@@ -111,25 +111,25 @@ def test_what_a_replica_did_to_clear_a_backlog_is_not_tried_again():
     assert before <= state.safe_throughput <= 1.15 * 6.0 / 0.023
 
 
-def test_slow_for_another_reason_it_is_no_cliff():
+def test_slo_violation_unrelated_to_load_sets_no_ceiling():
     state, before = learned([llm(company) for company in (12, 15, 18, 15) * 5])
     _, after = learned([llm(6.0, ttft=9.0)] * 20, state, 1300.0, helps=False)
     assert after == pytest.approx(before, rel=0.05)
 
 
-def test_a_fleet_that_is_slow_with_ever_less_load_does_not_run_away():
+def test_slo_violations_at_falling_load_do_not_collapse_the_capacity():
     """Each new, empty replica would lower what one is seen to serve."""
     state, _ = learned([llm(12.0)] * 40)
     state, _ = learned([llm(12.0 / n, ttft=9.0) for n in range(1, 60)], state, 1600.0)
     assert state.throughput_ceiling >= 0.4 * 12.0 / 0.026
 
 
-def test_web_servers_are_filled_by_what_their_cpu_says():
+def test_web_server_capacity_is_derived_from_cpu_utilisation():
     _, found = learned([[instance(n, rate=10.0, cpu=0.4) for n in "ab"]] * 4, rules=policy())
     assert found == pytest.approx(0.7 * 25.0)
 
 
-def test_a_replica_whose_windows_are_not_full_yet_teaches_nothing():
+def test_replica_with_incomplete_rate_windows_is_not_learned_from():
     new = [
         instance(
             "new", rate=1.0, cpu=None, latency=9.0, ready_at=990.0, extra={Signal.TOKENS: 9.0, Signal.ITL_MEAN: 9.0}
@@ -140,13 +140,13 @@ def test_a_replica_whose_windows_are_not_full_yet_teaches_nothing():
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 1e4), st.floats(0.0, 1e3), st.floats(1e-4, 10.0)), min_size=1, max_size=40))
-def test_whatever_is_seen_it_is_a_number_or_not_known(seen):
+def test_learned_capacity_is_valid_or_unknown_for_any_input(seen):
     state, found = learned([llm(company, ttft=ttft, alone=alone) for company, ttft, alone in seen])
     assert found is None or 0.0 < found < 1e9
     assert state is None or state.throughput_ceiling is None or state.throughput_ceiling > 0.0
 
 
-def test_what_was_learned_without_tokens_holds_with_them():
+def test_capacity_learned_from_requests_carries_over_to_token_metrics():
     """Prometheus' history has answers/s only."""
     fleet = llm(15)
     plain = [instance(i.name, rate=i.signals[Signal.RATE].value, cpu=None, latency=0.4) for i in fleet]
@@ -168,23 +168,23 @@ def failing(served, errors):
         pytest.param(failing(5.0, 0.5), 1.15 * 10.0, id="it serves less: it is broken, and no replica would help"),
     ],
 )
-def test_requests_that_fail_are_no_work(then, expected):
+def test_failed_requests_do_not_count_as_throughput(then, expected):
     _, found = learned([failing(10.0, 0.0)] * 200 + [then] * 40, rules=policy())
     assert found == pytest.approx(expected, rel=0.01)
 
 
-def test_errors_far_below_what_a_replica_has_served_are_no_limit():
+def test_errors_far_below_proven_throughput_set_no_ceiling():
     day = [failing(3.0, 0.0)] * 200 + [failing(10.0, 0.0)] * 100 + [failing(4.0, 0.0)] * 20
     state, _ = learned(day + [failing(4.0, 0.2)] * 8, rules=policy())
     assert state.typical_throughput < 4.0
     assert (state.throughput_ceiling, state.safe_throughput) == (None, pytest.approx(11.5, rel=0.01))
 
 
-def test_while_more_requests_fail_than_may_no_more_is_tried():
+def test_probing_stops_while_the_error_slo_is_violated():
     assert learned([failing(10.0, 0.03)] * 40, rules=policy())[1] == pytest.approx(10.0)
 
 
-def test_errors_that_are_always_there_say_nothing_of_the_load():
+def test_constant_background_errors_do_not_lower_capacity():
     state, _ = learned([failing(10.0, 0.08)] * 240 * 24, rules=policy())
     assert target_rps_per_replica(state, view(failing(10.0, 0.08), policy())) >= 10.0
 
@@ -203,14 +203,14 @@ def waiting(company, *ttft):
         pytest.param((1.5, *[0.2] * 19), 1.15, id="at one of twenty"),
     ],
 )
-def test_where_requests_begin_to_wait_no_more_is_tried(ttft, times):
+def test_probing_stops_when_requests_start_to_queue(ttft, times):
     state, _ = learned([waiting(6.0, *[0.2] * len(ttft))] * 200 + [waiting(6.02, *ttft)] * 4)
     assert min(state.safe_throughput, state.throughput_ceiling or state.safe_throughput) == pytest.approx(
         times * 6.0 / 0.020, rel=0.01
     )
 
 
-def test_one_replica_at_which_requests_always_wait_does_not_take_the_target_down():
+def test_one_replica_that_always_queues_does_not_lower_capacity():
     state, _ = learned([waiting(6.0, 0.2, 0.2, 0.2, 0.2)] * 200)
     for hour in range(1, 25):
         company = 0.9 * min(state.safe_throughput, state.throughput_ceiling or state.safe_throughput) * 0.020
@@ -218,7 +218,7 @@ def test_one_replica_at_which_requests_always_wait_does_not_take_the_target_down
     assert company > 0.85 * 6.0
 
 
-def test_what_broke_the_slo_far_below_the_usual_work_is_soon_tried_again():
+def test_ceiling_far_below_typical_throughput_recovers_quickly():
     state, _ = learned([llm(20.0)] * 200 + [llm(8.0, ttft=9.0)] * 40)
     assert state.throughput_ceiling < 0.6 * state.typical_throughput
     for minute in range(60, 120):
@@ -229,14 +229,14 @@ def test_what_broke_the_slo_far_below_the_usual_work_is_soon_tried_again():
     assert state.throughput_ceiling > 0.95 * state.typical_throughput
 
 
-def test_a_fleet_that_was_never_within_its_slo_gets_a_target_as_soon_as_more_replicas_would_help():
+def test_fleet_never_within_slo_gets_a_capacity_once_more_replicas_would_help():
     state, found = learned([llm(20.0, ttft=9.0)] * 4, helps=False)
     assert found is None
     _, found = learned([llm(20.0, ttft=9.0)] * 4, state, start=1060.0)
     assert found == pytest.approx(0.85 * 20.0 / 0.030 / TOKENS)
 
 
-def test_the_target_does_not_rise_with_a_load_that_breaks_the_slo():
+def test_capacity_does_not_rise_with_load_that_violates_the_slo():
     state, before = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 20])
     _, after = learned([llm(company, ttft=9.0) for company in (4.0, 5.0, 6.0, 7.0)], state, start=2200.0)
     assert after <= before

@@ -1,4 +1,4 @@
-"""A daemon with more policies than one tick carries."""
+"""The tick budget: scheduling when there are more policies than fit into one tick."""
 
 from itertools import pairwise
 
@@ -38,7 +38,7 @@ def play(load, ticks, *, carries, policies=POLICIES, slow=(), busy=0.9):
     return turns
 
 
-def test_it_is_said_at_once_and_nobody_is_forgotten():
+def test_exceeded_tick_budget_is_reported_at_once_and_no_policy_starves():
     load = TickBudget()
     assert str(load) == ""
     play(load, 1, carries=40)
@@ -50,20 +50,20 @@ def test_it_is_said_at_once_and_nobody_is_forgotten():
     assert max(gaps) <= 5
 
 
-def test_who_is_over_its_slo_goes_first():
+def test_policies_violating_their_slo_are_evaluated_first():
     slow = {one.key for one in POLICIES[90:]}
     turns = play(TickBudget(), 40, carries=40, slow=slow)
     assert min(len(turns[key]) for key in slow) > max(len(of) for key, of in turns.items() if key not in slow)
 
 
-def test_all_are_carried_again_once_there_is_time():
+def test_all_policies_are_evaluated_again_once_the_budget_allows():
     load = TickBudget()
     play(load, 5, carries=40)
     play(load, 10, carries=400)
     assert (load.most, load.late) == (None, 0)
 
 
-def test_a_tick_that_waited_for_others_was_not_too_large():
+def test_time_spent_waiting_on_dependencies_does_not_shrink_the_budget():
     load = TickBudget()
     play(load, 3, carries=40, busy=0.01)
     assert load.most is None

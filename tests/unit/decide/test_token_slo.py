@@ -1,4 +1,4 @@
-"""An SLO on tokens steers what one on whole answers does: the limit, replicas and ejection."""
+"""TTFT and ITL SLOs drive the limit, replicas and ejection in the same way as a latency SLO."""
 
 import pytest
 from decide_world import NOTHING, hpa, instance, policy, published, queue, scale, snapshot, view, weights
@@ -38,7 +38,7 @@ def after(slo, fleet, ticks=12):
         pytest.param({"ttft": "2s", "latency": "10s"}, {}, "2 x the SLO", id="a response time that is promised too"),
     ],
 )
-def test_the_worst_of_what_is_promised_lowers_the_limit(slo, times, why):
+def test_worst_slo_component_lowers_the_limit(slo, times, why):
     plan = after(slo, [server(name, **times) for name in "abc"])
     (reason,) = [str(c.reason) for c in plan.changes if c.field == "limit"] or [None]
     assert (plan.publish.limit < 15) == (why is not None)
@@ -66,7 +66,7 @@ NONE = Absent("no series of x")
         pytest.param({}, [instance("a", errors=None)], [], id="what is not promised"),
     ],
 )
-def test_a_promise_that_cannot_be_measured_is_a_hold_and_nothing_is_lowered(slo, fleet, held):
+def test_unmeasurable_slo_causes_a_hold_and_lowers_nothing(slo, fleet, held):
     made = policy(signals={"preset": "vllm"}, slo=slo)
     plan, _ = decide(made, snapshot(fleet), NOTHING)
     assert [hold.field for hold in plan.holds] == held
@@ -75,7 +75,7 @@ def test_a_promise_that_cannot_be_measured_is_a_hold_and_nothing_is_lowered(slo,
 
 
 @pytest.mark.parametrize(("times", "ejected"), [({"ttft": 5.0}, True), ({"itl": 0.045}, False)], ids=["slow", "kept"])
-def test_an_instance_whose_tokens_alone_take_far_too_long_is_ejected(times, ejected):
+def test_instance_with_itl_far_above_the_slo_is_ejected(times, ejected):
     fleet = [*(server(name) for name in "abcd"), server("e", **times)]
     memory = NOTHING
     for tick in range(12):

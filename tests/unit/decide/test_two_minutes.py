@@ -43,7 +43,7 @@ def observed(at, died_at, stands, gone=None, ready=None):
 @pytest.mark.parametrize(
     "gone", [Absent("no series answered"), Invalid("not a finite number: nan")], ids=["absent", "nan"]
 )
-def test_nothing_drops_in_two_minutes_of_silence(gone, ready):
+def test_nothing_is_lowered_while_a_target_is_down_for_two_minutes(gone, ready):
     memory, stands, history = PolicyState(), None, []
     for at in range(0, 60 + DEAD_SECONDS + 1, INTERVAL):
         plan, memory = decide(POLICY, observed(AT + at, AT + 60, stands, gone, ready), memory)

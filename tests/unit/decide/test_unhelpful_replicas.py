@@ -1,4 +1,4 @@
-"""What more replicas would not cure is no reason for them."""
+"""SLO violations that more replicas would not fix do not cause scaling up."""
 
 import pytest
 from decide_world import hold, hpa, instance, policy, remember, scale, snapshot
@@ -24,7 +24,7 @@ PRESSED = remember(at=985.0, pressure_since=985.0, hpa_seen_at=0.0)
         ),
     ],
 )
-def test_what_is_no_demand_is_held_and_said(instances, says):
+def test_slo_violation_unrelated_to_load_is_held_with_a_reason(instances, says):
     plan, _ = decide(policy(scaling=RULES), snapshot(instances, hpa=hpa(2, 20), scale=scale(4)), PRESSED)
     assert plan.hpa is None
     assert says in hold(plan, "minReplicas").reason

@@ -1,4 +1,4 @@
-"""How long pods take to serve: what is learned from them, and what is done with it."""
+"""Pod warm-up time: how it is learned and how it affects scaling."""
 
 import pytest
 from decide_world import change, hold, hpa, instance, policy, remember, scale, snapshot, view
@@ -50,11 +50,11 @@ def seen(*ticks):
         ),
     ],
 )
-def test_what_a_pod_teaches(ticks, expected):
+def test_warm_up_time_is_learned_from_pod_creation_and_readiness(ticks, expected):
     assert {p.uid.removeprefix("uid-"): p.seconds for p in seen(*ticks)} == expected
 
 
-def test_only_the_newest_pods_are_kept_and_none_comes_back():
+def test_only_the_newest_warm_up_samples_are_kept():
     old = [pod(f"o{n:02}", 10.0 * n, 10.0 * n + 50.0) for n in range(MAX_STARTUP_SAMPLES)]
     new = [pod(f"n{n:02}", 1000.0 + n, 1090.0 + n) for n in range(MAX_STARTUP_SAMPLES)]
     assert {p.uid for p in seen(old, [*old, *new], [*old, *new])} == {p.uid for p in new}
@@ -76,7 +76,7 @@ def warmed(*seconds):
         pytest.param(None, warmed(*[100.0] * 9, 9000.0), 100.0, id="a probe that flapped"),
     ],
 )
-def test_the_time_that_counts(given_seconds, pods, expected):
+def test_warm_up_time_combines_the_configured_and_observed_values(given_seconds, pods, expected):
     assert warm_up_seconds(given_seconds, pods) == expected
 
 
@@ -102,7 +102,7 @@ def stuck(pods, first="x"):
         pytest.param([], {"scale": scale(2, 4)}, PendingReplicas(2), id="they exist, though not asked for"),
     ],
 )
-def test_which_are_coming(pods, fields, expected):
+def test_pending_replicas_are_counted_from_pod_state(pods, fields, expected):
     serving = [instance("a"), instance("b")]
     assert pending_replicas(view([*serving, *pods], **{"scale": scale(4), **fields}), 100.0) == expected
 
@@ -119,7 +119,7 @@ PRESSED = remember(at=985.0, pressure_since=985.0, hpa_seen_at=0.0, warm_ups=war
         pytest.param(800.0, True, id="two stuck ones are none"),
     ],
 )
-def test_a_raise_waits_for_pods_on_their_way_but_not_for_stuck_ones(created, raised):
+def test_scale_up_waits_for_starting_pods_but_not_for_stuck_ones(created, raised):
     late = [pod(n, created) for n in "xy"]
     plan, _ = decide(policy(scaling=SCALING), snapshot([*SLOW, *late], hpa=hpa(), scale=scale(6)), PRESSED)
     if raised:
@@ -129,7 +129,7 @@ def test_a_raise_waits_for_pods_on_their_way_but_not_for_stuck_ones(created, rai
         assert hold(plan, "minReplicas").reason.startswith("2 replicas are still starting")
 
 
-def test_a_learned_warm_up_leads_a_schedule():
+def test_schedule_starts_early_by_the_learned_warm_up():
     window = {"name": "w", "from": "00:10", "to": "01:00", "timezone": "UTC", "minReplicas": 4}
     rules = policy(scaling={**SCALING, "schedules": [window]})
     at = 86400.0 + 600.0 - 100.0
@@ -147,7 +147,7 @@ def test_a_learned_warm_up_leads_a_schedule():
         max_size=6,
     )
 )
-def test_whatever_pods_say_a_warm_up_stays_a_sane_time(rows):
+def test_warm_up_time_stays_bounded_for_any_pod_timestamps(rows):
     known = seen(*([pod(name, created, ready) for name, created, ready in row] for row in rows))
     assert len(known) <= MAX_STARTUP_SAMPLES
     assert 0.0 <= warm_up_seconds(None, known) <= 6 * 3600.0
