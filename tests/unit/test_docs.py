@@ -1,4 +1,4 @@
-"""The pages that repeat what the code says must say it as the code does."""
+"""Documentation that repeats facts from the code must match the code."""
 
 import re
 from dataclasses import fields
@@ -22,7 +22,7 @@ def settings_table():
     return "\n".join(rows)
 
 
-def test_the_settings_table_is_the_settings():
+def test_settings_table_matches_the_settings():
     page = (ROOT / "docs" / "operate.md").read_text()
     table = page.partition("tests/unit/test_docs.py -->\n")[2].partition("\n<!-- end -->")[0]
     assert table == settings_table()
@@ -76,12 +76,12 @@ def test_the_policies_on_the_pages_are_valid(text):
 
 
 @pytest.mark.parametrize("page", [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")], ids=lambda page: page.name)
-def test_every_link_between_pages_leads_somewhere(page):
+def test_every_link_between_pages_resolves(page):
     targets = re.findall(r"\]\(([^)#: ]+)(?:#[^)]*)?\)", page.read_text())
     assert [target for target in targets if not (page.parent / target).exists()] == []
 
 
-def test_the_files_that_developers_are_sent_to_are_there():
+def test_files_referenced_by_the_developer_docs_exist():
     named = re.findall(
         r"`((?:controller|tests|manifests|policies|trimtab|lab)/[\w./-]+)`", (ROOT / "docs" / "develop.md").read_text()
     )

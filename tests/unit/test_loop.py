@@ -1,4 +1,4 @@
-"""The loop with everything around it faked: one part's failure stays its own."""
+"""The control loop with fake dependencies: a failure in one part does not spread."""
 
 import pytest
 
@@ -131,7 +131,7 @@ def test_a_bug_in_one_policys_decision_holds_that_policy_and_no_other(decides):
     assert turn.count("failed") == 1
 
 
-def test_a_bug_leaves_the_memory_as_it_was(decides):
+def test_exception_in_a_decision_leaves_the_state_unchanged(decides):
     turn = Turn()
     turn.tick(ONE)
     remembered = turn.loop.states[ONE.key]
@@ -160,7 +160,7 @@ def test_a_standby_acts_on_nothing_and_still_decides():
 
 
 @pytest.mark.usefixtures("decides")
-def test_a_policy_of_another_replicas_share_is_decided_and_not_acted_on():
+def test_policy_of_another_shard_is_decided_but_not_applied():
     turn = Turn(fence=Fence(3, lambda: True, covers=lambda policy: policy == TWO.key))
     report = turn.tick(ONE, TWO)
     assert turn.actor.acted == [[TWO.key]]
@@ -169,7 +169,7 @@ def test_a_policy_of_another_replicas_share_is_decided_and_not_acted_on():
 
 
 @pytest.mark.usefixtures("decides")
-def test_a_dry_run_has_nobody_to_act():
+def test_dry_run_applies_nothing():
     report = Turn(actor=False).tick(ONE)
     assert (report.outcomes, report.acted) == ((), frozenset())
 
@@ -182,7 +182,7 @@ def test_observing_may_take_half_of_the_tick():
 
 
 @pytest.mark.usefixtures("decides")
-def test_what_is_remembered_of_a_policy_that_is_gone_is_dropped():
+def test_state_of_a_removed_policy_is_dropped():
     turn = Turn()
     turn.tick(ONE, TWO)
     turn.loop.retain_only([TWO.key])
@@ -203,7 +203,7 @@ def told(turn, *reports):
     return [fields["sentence"] for fields in turn.log.events("decision")]
 
 
-def test_a_hold_is_told_when_it_begins_and_when_it_ends():
+def test_hold_is_logged_when_it_begins_and_ends():
     held = Plan(ONE.key, AT, holds=(Hold("limit", Code.MissingData(what="1 s")),))
     still = Plan(ONE.key, AT, holds=(Hold("limit", Code.MissingData(what="2 s")),))
     over = Plan(ONE.key, AT)
@@ -213,7 +213,7 @@ def test_a_hold_is_told_when_it_begins_and_when_it_ends():
     ]
 
 
-def test_a_change_that_cannot_be_made_is_told_once():
+def test_unappliable_change_is_logged_once():
     plan = Plan(ONE.key, AT, changes=(Change("maxReplicas", 10, 11, Code.BelowRange(floor=11)),))
     failed = (Outcome(ONE.key, "hpa", Result.FAILED, "403 Forbidden", "Kubernetes"),)
     turn = Turn()
@@ -223,12 +223,12 @@ def test_a_change_that_cannot_be_made_is_told_once():
     assert problem == {"system": "Kubernetes", "policy": "models/one", "message": line}
 
 
-def test_each_new_change_is_told():
+def test_each_new_change_is_logged():
     plans = [Plan(ONE.key, AT, changes=(Change("limit", n, n + 1, Code.LimitReached()),)) for n in range(3)]
     assert len(told(Turn(), *map(report_of, plans))) == 3
 
 
-def test_a_failure_of_ten_policies_is_one_line():
+def test_failure_of_ten_policies_is_logged_as_one_line():
     plan = Plan(ONE.key, AT)
     failed = tuple(Outcome(f"models/{n}", "publish", Result.FAILED, "refused", "Redis") for n in range(10))
     turn = Turn()
@@ -236,7 +236,7 @@ def test_a_failure_of_ten_policies_is_one_line():
     assert [p["message"] for p in turn.log.events("problem")] == ["Redis: refused"]
 
 
-def test_many_policies_that_fail_alike_have_one_line_though_others_are_served():
+def test_identical_failures_are_logged_once_while_other_policies_succeed():
     plan = Plan(ONE.key, AT)
     failed = tuple(Outcome(f"models/{n}", "publish", Result.FAILED, "no time left", "Redis") for n in range(30))
     of_all = Outcome("", "state", Result.FAILED, "no time left", "Redis")
@@ -260,7 +260,7 @@ def sampled(sample, ready=True):
     ],
     ids=["nan", "absent"],
 )
-def test_an_instance_that_stops_reporting_is_told_once_and_so_is_its_return(sample, says):
+def test_silent_instance_and_its_recovery_are_each_logged_once(sample, says):
     turn = Turn()
     told(turn, sampled(Fresh(1.0, 0.0)), *[sampled(sample)] * 3, sampled(Fresh(1.0, 0.0)))
     (problem,) = turn.log.events("problem")
@@ -269,19 +269,19 @@ def test_an_instance_that_stops_reporting_is_told_once_and_so_is_its_return(samp
     assert len(turn.log.events("recovered")) == 1
 
 
-def test_one_look_without_samples_is_no_news():
+def test_single_tick_without_samples_is_not_logged():
     turn = Turn()
     told(turn, *[sampled(Fresh(1.0, 0.0)), sampled(Absent("a missed scrape"))] * 3)
     assert turn.log.events("problem") == []
 
 
-def test_an_instance_that_never_reported_or_is_not_ready_is_no_news():
+def test_unready_or_never_reporting_instance_is_not_logged():
     turn = Turn()
     told(turn, sampled(Absent("none")), sampled(Fresh(1.0, 0.0)), *[sampled(Absent("none"), ready=False)] * 3)
     assert turn.log.events("problem") == []
 
 
-def test_a_policys_own_trouble_is_no_outage_of_the_system_and_hides_none():
+def test_policy_problem_neither_counts_as_nor_hides_a_system_outage():
     turn = Turn()
     own = Problem("Prometheus", "signal cpu: parse error", policy=ONE.key)
     plan = Plan(ONE.key, AT)
@@ -316,7 +316,7 @@ class Recalls:
         return found
 
 
-def test_a_policy_of_which_nothing_was_learned_begins_with_its_past():
+def test_policy_without_learned_state_is_warm_started_from_history():
     turn, policy = Turn(), make_policy("one", scaling={"scaleTargetRef": {"name": "one"}})
     turn.loop.warm_start = recalls = Recalls()
     for _ in range(3):
@@ -327,7 +327,7 @@ def test_a_policy_of_which_nothing_was_learned_begins_with_its_past():
     assert recalls.begun == [policy.key]
 
 
-def test_a_standby_leaves_the_past_to_the_leader():
+def test_standby_does_not_warm_start():
     turn = Turn(fence=None)
     turn.loop.warm_start = recalls = Recalls()
     turn.tick(make_policy("one", scaling={"scaleTargetRef": {"name": "one"}}))

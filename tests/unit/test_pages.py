@@ -37,21 +37,21 @@ def test_every_link_leads_to_a_heading_that_is_there(page):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_no_command_hides_outside_of_a_block_for_commands(page):
+def test_no_command_appears_outside_a_shell_block(page):
     """Only these are run by a test."""
     programs = r"^(?: {4}|\$ )(?:make|trimtab|kubectl|helm|pip|redis-cli) "
     text = BLOCK.sub(lambda block: "" if block[1] else block[2], page.read_text())
     assert re.findall(programs, text, re.MULTILINE) == []
 
 
-def test_make_knows_its_words_on_the_pages():
+def test_documented_make_targets_exist():
     words = {command.split()[1] for page in PAGES for command in shown(page) if command.startswith("make ")}
     assert {"demo", "test"} < words
     subprocess.run(["make", "--dry-run", *words], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
 
 
 @pytest.mark.parametrize("start", NOT_RUN)
-def test_each_exception_is_for_a_command_on_a_page(start):
+def test_each_exemption_matches_a_documented_command(start):
     assert any(re.match(start, command) for page in PAGES for command in shown(page))
 
 
@@ -63,7 +63,7 @@ def snippets():
 
 
 @pytest.mark.parametrize("source", list(snippets()))
-def test_what_a_snippet_imports_exists(source):
+def test_snippet_imports_exist(source):
     for node in ast.walk(ast.parse(source)):
         modules = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
         modules += [node.module] if isinstance(node, ast.ImportFrom) else []
@@ -86,7 +86,7 @@ def parts_of_policies():
 
 
 @pytest.mark.parametrize(("field", "section"), list(parts_of_policies()))
-def test_a_part_of_a_policy_is_valid_in_a_policy(field, section):
+def test_policy_fragments_in_the_docs_are_valid(field, section):
     target = {"scaleTargetRef": {"name": "llm"}, "minReplicas": 2}
     part = yaml.safe_load(section)
     spec = {"instances": {"selector": {"service": "llm"}}, "signals": {"preset": "vllm"}}

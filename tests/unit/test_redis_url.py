@@ -1,4 +1,4 @@
-"""How people write where their Redis is."""
+"""Parsing Redis URLs, and the advice given for Redis errors."""
 
 import re
 
@@ -30,7 +30,7 @@ from trimtab._redis_topology import RedisTopology, describe_error
         ("redis+socket:///run/redis.sock", [], "", "unix:///run/redis.sock"),
     ],
 )
-def test_each_usual_form_is_understood(url, hosts, master, read):
+def test_common_redis_url_forms_are_parsed(url, hosts, master, read):
     place = RedisTopology(url)
     assert (list(place.hosts), place.master, place.url) == (hosts, master, read)
 
@@ -38,7 +38,7 @@ def test_each_usual_form_is_understood(url, hosts, master, read):
 @pytest.mark.parametrize(
     "url", ["http://r", "r:6379", "redis://r:port", "redis://r:0", "redis://a:b:1", "redis://r?db=x"]
 )
-def test_what_is_no_url_of_a_redis_is_refused_at_once(url):
+def test_invalid_redis_url_is_rejected_at_once(url):
     with pytest.raises(ValueError, match=r"one of these forms|not a valid HOST:PORT|'db'"):
         RedisTopology(url)
 
@@ -52,5 +52,5 @@ def test_what_is_no_url_of_a_redis_is_refused_at_once(url):
         (exceptions.ConnectionError("Error 111 connecting to r:1.\nrefused"), "^Error 111 connecting to r:1. refused$"),
     ],
 )
-def test_what_redis_says_is_told_with_what_to_do(error, said):
+def test_redis_errors_are_reported_with_advice(error, said):
     assert re.search(said, describe_error(error))

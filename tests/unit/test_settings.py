@@ -1,3 +1,5 @@
+"""Controller settings from flags, environment variables and secret files."""
+
 from dataclasses import asdict, replace
 
 import pytest
@@ -52,7 +54,7 @@ def test_a_wrong_value_is_one_line_that_names_the_setting(name, value, says):
     assert "secret" not in message
 
 
-def test_variables_that_kubernetes_makes_from_a_service_named_trimtab_are_no_settings():
+def test_kubernetes_service_link_variables_are_ignored():
     links = {
         "TRIMTAB_SERVICE_HOST": "10.0.0.1",
         "TRIMTAB_PORT": "tcp://10.0.0.1:8080",
@@ -61,7 +63,7 @@ def test_variables_that_kubernetes_makes_from_a_service_named_trimtab_are_no_set
     assert Settings.load({}, links) == Settings()
 
 
-def test_credentials_leave_the_urls_at_once():
+def test_credentials_are_stripped_from_urls_on_load():
     settings = Settings(redis_url="redis://user:s%2Fcret@host:6379/0", prometheus_url="http://u:secret@p:9090")
     assert (settings.redis_url, settings.redis_url.secrets["password"]) == ("redis://host:6379/0", "s/cret")
     assert settings.prometheus_url.secrets == {"username": "u", "password": "secret"}
@@ -71,7 +73,7 @@ def test_credentials_leave_the_urls_at_once():
 
 
 @pytest.mark.parametrize("option", ["password", "ssl_password"])
-def test_an_option_of_a_url_may_be_a_secret(option):
+def test_secret_url_options_are_stripped(option):
     url = Url(f"redis://host/0?db=3&{option}=secret")
     assert (url, dict(url.secrets)) == ("redis://host/0?db=3", {option: "secret"})
 
@@ -83,7 +85,7 @@ def test_a_secret_is_read_without_its_newline_and_a_missing_one_is_one_line(tmp_
         read_secret(str(tmp_path / "gone"), "prometheus_token_file")
 
 
-def test_a_secret_of_two_lines_is_refused_and_not_told(tmp_path):
+def test_multi_line_secret_is_rejected_without_being_printed(tmp_path):
     (tmp_path / "token").write_text("hunter2\nhunter2")
     with pytest.raises(ConfigError, match="more than one line") as caught:
         read_secret(str(tmp_path / "token"), "prometheus_token_file")

@@ -1,4 +1,4 @@
-"""Who undoes what we write is noticed, named and left in peace; a person who does so once is not."""
+"""Back-off when another manager repeatedly reverts Trimtab's writes. A single revert does not trigger it."""
 
 import pytest
 
@@ -41,20 +41,20 @@ def undone(fights, clock, times, by=("kubectl-replace",), every=60.0):
     return said
 
 
-def test_once_is_a_change_of_mind_and_twice_is_a_fight(fights, clock):
+def test_second_revert_triggers_backoff_but_the_first_does_not(fights, clock):
     once, twice = undone(fights, clock, 2)
     assert once is None
     assert "kubectl-replace changed minReplicas back again" in twice
 
 
-def test_it_is_looked_at_once_however_often_one_looks(fights, clock):
+def test_one_revert_is_counted_once_however_often_it_is_observed(fights, clock):
     undone(fights, clock, 1)
     for _ in range(50):
         clock.advance(15.0)
         assert fights.backoff_reason(live(2, "kubectl-replace")) is None
 
 
-def test_the_quiet_time_is_long_and_grows(fights, clock):
+def test_backoff_grows_up_to_an_hour(fights, clock):
     waits = []
     undone(fights, clock, 1)
     for _ in range(4):
@@ -68,11 +68,11 @@ def test_the_quiet_time_is_long_and_grows(fights, clock):
     assert max(waits) <= 3600.0
 
 
-def test_twice_within_two_hours_is_no_fight(fights, clock):
+def test_reverts_over_an_hour_apart_trigger_no_backoff(fights, clock):
     assert undone(fights, clock, 4, every=3700.0) == [None] * 4
 
 
-def test_another_replica_of_our_own_is_no_enemy_and_another_installation_is_one(fights, clock):
+def test_another_installation_counts_as_a_conflict_but_another_replica_does_not(fights, clock):
     assert undone(fights, clock, 4, by=("trimtab",)) == [None] * 4
     other = live(2, "trimtab", installation="there")
     for _ in range(2):
@@ -81,12 +81,12 @@ def test_another_replica_of_our_own_is_no_enemy_and_another_installation_is_one(
     assert "Trimtab in there changed minReplicas back" in said
 
 
-def test_what_was_never_written_or_still_stands_is_no_fight(fights):
+def test_unwritten_or_intact_values_are_not_conflicts(fights):
     assert fights.backoff_reason(live(2, "kubectl")) is None
     fights.record_write(live(4, "trimtab"))
     assert fights.backoff_reason(live(4, "trimtab")) is None
 
 
-def test_a_hand_over_by_a_person_ends_it(fights, clock):
+def test_manual_handover_ends_the_backoff(fights, clock):
     undone(fights, clock, 2)
     assert fights.backoff_reason(live(2, "kubectl-replace", policy="")) is None

@@ -1,4 +1,4 @@
-"""What is said of a BullMQ that does not read the limit."""
+"""Reporting of BullMQ versions that ignore the global concurrency limit."""
 
 import pytest
 
@@ -23,6 +23,6 @@ class Client(dict):
         ({}, "is the name right?"),
     ],
 )
-def test_an_old_bullmq_is_named(meta, says):
+def test_outdated_bullmq_version_is_reported(meta, says):
     _, detail = write_limit(Client(meta), Output(kind="bullmq", queue="q"), 7)
     assert says in detail

@@ -1,3 +1,5 @@
+"""The format of the ranking document, which is the contract between controller and clients."""
+
 import json
 import subprocess
 import sys
@@ -44,7 +46,7 @@ def document_of(ranking):
 
 
 @given(rankings)
-def test_what_is_written_is_what_is_read(ranking):
+def test_ranking_document_round_trips(ranking):
     text = document_of(ranking)
     assert parse_ranking(text) == parse_ranking(text.encode()) == ranking
     assert document_of(parse_ranking(text)) == text
@@ -81,13 +83,13 @@ GOOD = json.loads(
 )
 
 
-def test_unknown_fields_are_for_newer_readers():
+def test_unknown_ranking_fields_are_ignored():
     newer = {**GOOD, "shiny": 1, "endpoints": [{**GOOD["endpoints"][0], "zone": "b"}]}
     assert parse_ranking(json.dumps(newer)) == parse_ranking(json.dumps(GOOD))
 
 
 @pytest.mark.parametrize("release", EARLIER)
-def test_clients_of_earlier_releases_read_what_is_written_today(release):
+def test_clients_of_earlier_releases_read_the_current_ranking(release):
     newest = Ranking(
         "a/b", 7, 1.0, 60.0, 4, False, (Endpoint("http://x", "x", 1, 1.0, "serving"),), 1.5, True, 9.0, 0.8
     )
@@ -125,11 +127,11 @@ def test_clients_of_earlier_releases_read_what_is_written_today(release):
         (json.dumps({**GOOD, "endpoints": [{**GOOD["endpoints"][0], "endpoint": None}]}), "endpoint is not a string"),
     ],
 )
-def test_what_is_no_document_says_why(text, words):
+def test_invalid_ranking_is_rejected_with_a_reason(text, words):
     with pytest.raises(InvalidDocument, match=words):
         parse_ranking(text)
 
 
-def test_a_number_that_is_none_is_never_written():
+def test_non_finite_number_is_never_written():
     with pytest.raises(ValueError, match="JSON compliant"):
         document_of(Ranking("a/b", 1, float("nan"), 60.0, None, False, ()))

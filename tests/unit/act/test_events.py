@@ -31,7 +31,7 @@ def test_each_adopted_hpa_has_its_event_in_a_fleet_of_any_size():
     assert len(set(of)) == 201
 
 
-def test_a_long_name_is_cut_where_the_server_takes_it():
+def test_long_event_name_is_truncated_to_the_api_limit():
     kube = Kube()
     posted(EventRecorder(kube, "trimtab"), "a" * 199 + "-b", ADOPTED, "adopted")
     assert "-." not in kube.events[0]["metadata"]["name"]

@@ -1,4 +1,4 @@
-"""What the daemon writes as a ranking is JSON that every language reads."""
+"""Published rankings are strict JSON, without NaN or infinities."""
 
 import json
 import math
@@ -20,5 +20,5 @@ def test_a_number_that_is_not_finite_is_refused(latency):
         document("a", latency)
 
 
-def test_an_instance_may_have_the_name_of_such_a_number():
+def test_instance_may_be_named_like_a_non_finite_number():
     assert json.loads(document("NaN-Infinity", 0.5))["endpoints"][0]["instance"] == "NaN-Infinity"

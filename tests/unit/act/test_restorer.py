@@ -1,4 +1,4 @@
-"""When a policy counts as gone, which HPAs are then given back, and when the API server is asked at all."""
+"""Restoring HPAs after their policy is removed, and when that calls the API server."""
 
 import pytest
 import structlog
@@ -86,7 +86,7 @@ class Bench:
 OTHER = policy("other")
 
 
-def test_a_policy_that_goes_counts_as_gone_after_a_minute_and_one_that_is_back_in_time_never_went():
+def test_policy_counts_as_removed_only_after_a_minute_of_absence():
     bench = Bench(live())
     bench.run(100)
     bench.restorer.changed([OTHER])
@@ -108,14 +108,14 @@ def test_a_policy_that_goes_counts_as_gone_after_a_minute_and_one_that_is_back_i
         pytest.param([policy(mode="observe"), OTHER], [], id="it only observes: its HPA stays as it is"),
     ],
 )
-def test_what_counts_as_gone(then, given):
+def test_hpa_is_restored_only_when_its_policy_no_longer_manages_it(then, given):
     bench = Bench(live())
     bench.restorer.changed(then)
     assert [how for _, how in bench.run(200)] == given
 
 
 @pytest.mark.parametrize(("named", "given"), [("web-scaler", []), ("another", ["gone"])], ids=["steered", "gone"])
-def test_a_scaled_object_counts_by_its_own_name(named, given):
+def test_scaled_object_is_matched_by_its_own_name(named, given):
     steers = policy(workload=named, kind="ScaledObject")
     bench = Bench({**live(name="web-scaler"), "kind": "ScaledObject"}, first=[steers])
     assert [how for _, how in bench.run(100)] == given
@@ -131,24 +131,24 @@ def test_a_scaled_object_counts_by_its_own_name(named, given):
         pytest.param(live(), 0, id="steered"),
     ],
 )
-def test_at_the_start_what_an_earlier_run_left_is_found(item, given):
+def test_hpas_left_by_an_earlier_run_are_found_at_startup(item, given):
     assert len(Bench(item).run(100)) == given
 
 
 @pytest.mark.parametrize("stopped", ["models/web", ""], ids=["its own file", "one that does not tell its policies"])
-def test_a_policy_that_a_fault_has_stopped_is_not_gone(stopped):
+def test_invalid_policy_does_not_count_as_removed(stopped):
     bench = Bench(live())
     bench.restorer.changed([OTHER], frozenset({stopped}))
     assert bench.run(200) == []
 
 
-def test_without_an_installation_nothing_is_known_to_be_ours():
+def test_nothing_is_restored_without_an_installation_id():
     bench = Bench(live("models/gone"), installation="")
     assert bench.run(200) == []
     assert bench.asked == []
 
 
-def test_nothing_is_asked_once_all_is_given_back_nor_while_another_replica_leads():
+def test_no_api_calls_once_all_is_restored_or_while_on_standby():
     bench = Bench()
     bench.run(200)
     assert bench.asked == ["models", "trimtab"]
@@ -158,12 +158,12 @@ def test_nothing_is_asked_once_all_is_given_back_nor_while_another_replica_leads
     assert len(bench.asked) == 4
 
 
-def test_what_a_policy_of_another_replicas_share_left_is_given_back_there():
+def test_hpa_is_restored_by_the_replica_that_owns_its_shard():
     bench = Bench(live("models/gone"))
     assert bench.run(200, Fence(1, lambda: True, covers=lambda policy: policy != "models/gone")) == []
 
 
-def test_what_is_refused_or_not_answered_is_tried_again_and_a_denied_namespace_is_not_ours():
+def test_failed_restore_is_retried_and_forbidden_namespaces_are_skipped():
     bench = Bench(live("models/gone"))
     bench.result = Result.REFUSED
     with structlog.testing.capture_logs() as logs:

@@ -1,4 +1,4 @@
-"""Which of many scalers Trimtab is compared with, and the traces that all of them see."""
+"""Selection of the baseline scaler in the scaling benchmark, and its load traces."""
 
 import pytest
 
@@ -23,15 +23,15 @@ FOUND = {
         pytest.param(0.3, "cheap", id="whatever is cheaper and better"),
     ],
 )
-def test_the_cheapest_that_misses_no_more(share, name):
+def test_baseline_is_the_cheapest_scaler_with_no_more_slo_violations(share, name):
     assert cheapest_within(FOUND, share) == name
 
 
-def test_there_may_be_none():
+def test_no_baseline_is_chosen_if_none_qualifies():
     assert cheapest_within({"cheap": FOUND["cheap"]}, 0.05) is None
 
 
-def test_a_trace_is_made_of_its_seed():
+def test_trace_is_determined_by_its_seed():
     first, again, other = (synthetic.make_trace(f"{synthetic.PREFIX}noise:{s}") for s in (1, 1, 2))
     assert first == again
     assert first.rate != other.rate
@@ -46,7 +46,7 @@ def test_a_trace_is_made_of_its_seed():
         pytest.param("t_s,req_per_s\n0,0\n600,0\n\n", (0.0, 0.0), id="no traffic at all"),
     ],
 )
-def test_a_trace_is_read_and_linear_in_between(tmp_path, text, rates):
+def test_trace_is_loaded_and_interpolated_linearly(tmp_path, text, rates):
     path = tmp_path / "trace"
     path.write_text(text)
     trace = read_trace(path, 1.0)
@@ -64,14 +64,14 @@ def test_requests_are_counted_by_the_minute(tmp_path):
 
 
 @pytest.mark.parametrize("shape", synthetic.SHAPES)
-def test_each_shape_fills_an_hour(shape):
+def test_each_trace_shape_covers_an_hour(shape):
     trace = synthetic.make_trace(f"{synthetic.PREFIX}{shape}:3")
     assert isinstance(trace, Trace)
     assert trace.seconds == 3600.0
     assert min(trace.rate) > 0.0
 
 
-def test_a_trace_is_cut_after_its_hours(tmp_path):
+def test_trace_is_truncated_to_the_requested_hours(tmp_path):
     path = tmp_path / "trace"
     path.write_text("t_s,req_per_s\n" + "".join(f"{600 * n},100\n" for n in range(500)))
     assert read_trace(path, 2.0).seconds == 7200.0

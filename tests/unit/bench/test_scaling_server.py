@@ -1,4 +1,4 @@
-"""The simulated servers: no request is lost, and each kind is full where it should be."""
+"""The simulated model servers lose no request and saturate at the expected load."""
 
 import random
 
@@ -24,7 +24,7 @@ def loaded(kind, rate, seconds, seed=1):
 
 
 @pytest.mark.parametrize("name", PROFILES)
-def test_it_keeps_the_slo_below_its_knee_and_not_above(name):
+def test_server_meets_the_slo_below_its_knee_and_not_above(name):
     kind, shares = PROFILES[name], []
     for part in (0.7, 1.3):
         server, before, missed = loaded(
@@ -35,7 +35,7 @@ def test_it_keeps_the_slo_below_its_knee_and_not_above(name):
 
 
 @pytest.mark.parametrize("name", [name for name in PROFILES if name != "refusing"])
-def test_whatever_comes_is_answered_whole(name):
+def test_every_request_is_served_completely(name):
     kind, rng = PROFILES[name], random.Random(1)
     server, tokens = Server(kind, 0.0), 0.0
     for n in range(300):
@@ -61,11 +61,11 @@ def test_whatever_comes_is_answered_whole(name):
         pytest.param("computing", 40, 0.0289, id="between two that were measured"),
     ],
 )
-def test_a_token_takes_as_long_as_measured(name, answers, seconds):
+def test_simulated_itl_matches_the_measurements(name, answers, seconds):
     assert PROFILES[name].step_seconds[answers] == pytest.approx(seconds)
 
 
-def test_until_the_next_event_it_need_not_be_brought_up_to_date():
+def test_server_needs_no_update_between_events():
     server = Server(PROFILES["slots"], 0.0)
     server.submit(Request(0.0, 100.0, 50.0, 50.0))
     server.advance_to(0.001)

@@ -1,4 +1,4 @@
-"""The backtest's world: replicas, scrapes and what Prometheus makes of them."""
+"""The scaling benchmark's simulated service: replicas, scrapes and Prometheus queries."""
 
 from dataclasses import replace
 
@@ -37,7 +37,7 @@ def test_rates_add_up_to_what_was_served(every):
     assert sum(fresh_value(i.signal(Signal.RATE)) for i in found) == pytest.approx(4.0, rel=0.1)
 
 
-def test_a_new_replica_is_dark_until_its_second_scrape():
+def test_new_replica_has_no_metrics_until_its_second_scrape():
     seeing = served(2, 60.0, every=30.0, more=1)
     assert [len(pod.scrapes) for pod in seeing.pods] == [2, 2, 1]
     found = observe_instances(seeing, Signals(preset="vllm", window="2m", freshFor="150s"), KIND)
@@ -50,7 +50,7 @@ def test_a_quantile_lies_in_its_bucket():
     assert histogram_quantile(0.95, (1.0, 2.0, 4.0), (5, 0, 0, 0), (5, 0, 0, 3)) == 4.0
 
 
-def test_the_youngest_replica_goes_first_and_finishes_what_it_has():
+def test_newest_replica_is_removed_first_and_drains_its_requests():
     service = Service(KIND, 15.0, 1)
     service.resize(3, 0.0, 0.0)
     first = service.pods[0]
@@ -59,7 +59,7 @@ def test_the_youngest_replica_goes_first_and_finishes_what_it_has():
     assert len(service.terminated) == 2
 
 
-def test_requests_come_as_the_trace_says_and_the_same_for_all():
+def test_arrivals_follow_the_trace_and_are_identical_for_all_scalers():
     trace = replace(FLAT, scale=2.0)
     ones = [r.at for r in generate_requests(trace, KIND, 1)]
     assert (
@@ -69,14 +69,14 @@ def test_requests_come_as_the_trace_says_and_the_same_for_all():
 
 
 @pytest.mark.parametrize("scaler", [Keda("running", 12.0), Oracle(FLAT, 2.0)], ids=["KEDA", "oracle"])
-def test_scalers_come_to_what_is_needed(scaler):
+def test_scalers_converge_to_the_needed_replicas(scaler):
     done = simulate_scaling(FLAT, KIND, scaler, initial_replicas=4)
     assert done.replicas[-1] == pytest.approx(4, abs=1)
     assert done.violation_ratio < 0.05
 
 
 @pytest.mark.parametrize("fleet", ["cache", "computing", "room", "answers"])
-def test_trimtab_buys_nothing_for_a_fleet_within_its_slo_before_it_knows_a_replica(fleet):
+def test_trimtab_adds_no_replicas_within_slo_while_capacity_is_unknown(fleet):
     kind = PROFILES[fleet]
     steady = Trace("steady", [0.0, 135.0], [6.0 * kind.knee[0]] * 2)
     assert set(simulate_scaling(steady, kind, Trimtab(kind), initial_replicas=13).replicas) == {13}
@@ -94,7 +94,7 @@ def test_replicas_that_never_served_are_counted(replicas, unused):
     assert Outcome(replicas=replicas).wasted_starts == unused
 
 
-def test_trimtab_keeps_enough_of_servers_that_refuse_requests_before_they_get_slow():
+def test_trimtab_provisions_enough_for_servers_that_shed_load_before_slowing():
     kind = PROFILES["refusing"]
     done = simulate_scaling(
         Trace("steady", [0.0, 1800.0], [6.0 * kind.knee[0]] * 2), kind, Trimtab(kind), initial_replicas=8

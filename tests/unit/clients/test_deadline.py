@@ -1,3 +1,5 @@
+"""Per-call timeouts derived from the tick's deadline."""
+
 from trimtab_controller.clients.deadline import MIN_TIMEOUT_SECONDS, Deadline
 
 

@@ -1,4 +1,4 @@
-"""The document of what is remembered: it comes back whole, or counts as none."""
+"""The stored state document is either decoded in full or ignored."""
 
 import json
 from dataclasses import replace
@@ -37,7 +37,7 @@ def remembered(**fields):
     return changed(memory={**json.loads(TEXT)["memory"], **fields})
 
 
-def test_it_comes_back_as_it_was():
+def test_state_round_trips():
     assert decode_state(TEXT, KEY, AT) == MEMORY
 
 
@@ -60,7 +60,7 @@ def test_it_comes_back_as_it_was():
         ),
     ],
 )
-def test_what_is_no_such_document_counts_as_none(text):
+def test_invalid_state_document_is_ignored(text):
     assert decode_state(text, KEY, AT) is None
 
 
@@ -71,12 +71,12 @@ def test_what_is_no_such_document_counts_as_none(text):
         pytest.param({"target": {"at": AT, "unheard": 1}}, id="of a later version"),
     ],
 )
-def test_what_another_version_has_learned_of_replicas_begins_anew(learned):
+def test_replica_state_of_another_version_is_reset(learned):
     replicas = {**json.loads(TEXT)["memory"]["replicas"], "calm_since": AT, **learned}
     found = decode_state(remembered(replicas=replicas), KEY, AT)
     assert found == replace(MEMORY, replicas=ReplicasState(calm_since=AT))
 
 
-def test_one_that_is_too_large_is_not_written():
+def test_oversized_state_is_not_written():
     many = read_only({"x" * 200 + str(n): ONE for n in range(MAX_BYTES // 200)})
     assert encode_state(KEY, replace(MEMORY, instances=many)) == ""

@@ -1,4 +1,4 @@
-"""Which service a scraped server belongs to, and what the policy for it says."""
+"""Discovery of model servers from scraped metrics, and the policy that `init` generates for each."""
 
 import re
 
@@ -58,7 +58,7 @@ def told_by(name):
 
 
 @pytest.mark.parametrize("name", KNOWN)
-def test_a_server_is_known_by_the_metrics_that_its_preset_requires(name):
+def test_server_is_detected_by_its_presets_required_metrics(name):
     (target,) = find_model_servers(exporting(*told_by(name)))
     assert target.preset.name == name
 
@@ -66,31 +66,31 @@ def test_a_server_is_known_by_the_metrics_that_its_preset_requires(name):
 @pytest.mark.parametrize(
     ("special", "general"), [("vllm", "fastapi"), ("triton-trtllm", "triton"), ("dynamo", "vllm"), ("tei", "fastapi")]
 )
-def test_of_several_that_fit_the_one_that_says_most_of_the_server(special, general):
+def test_most_specific_matching_preset_wins(special, general):
     (target,) = find_model_servers(exporting(*told_by(special), *told_by(general)))
     assert target.preset.name == special
 
 
-def test_what_has_a_part_of_the_metrics_is_no_such_server():
+def test_partial_metric_match_is_not_detected_as_a_server():
     assert find_model_servers(exporting("vllm:num_requests_running")) == []
 
 
-def test_any_web_service_is_no_fastapi_server():
+def test_generic_web_service_is_not_detected_as_fastapi():
     assert find_model_servers(exporting("http_request_duration_seconds_count")) == []
 
 
-def test_a_server_is_known_by_native_histograms_too():
+def test_server_is_detected_from_native_histograms():
     (target,) = find_model_servers(exporting("vllm:num_requests_running", "vllm:e2e_request_latency_seconds"))
     assert target.preset.name == "vllm"
 
 
-def test_a_service_is_one_whatever_workloads_are_behind_it():
+def test_service_with_several_workloads_is_discovered_once():
     targets = pods("a", "b", service="llm")
     selector = {"namespace": "models", "service": "llm"}
     assert found(targets, {"a": "stable", "b": "canary"}) == ({"llm": (selector, 2)}, [])
 
 
-def test_pods_that_two_services_lead_to_count_once():
+def test_pods_behind_two_services_count_once():
     targets = pods("a", "b", service="llm") + pods("a", service="llm-canary")
     assert found(targets)[0] == {"llm": ({"namespace": "models", "service": "llm"}, 2)}
 
@@ -130,13 +130,13 @@ def test_the_window_holds_four_scrapes(every, window):
         ("tgi", 1e4, "600s"),
     ],
 )
-def test_the_slo_is_a_round_time_above_what_the_service_does(preset, slow, latency):
+def test_suggested_slo_is_a_round_value_above_the_observed_latency(preset, slow, latency):
     (target,) = pods("a", service="llm", preset=preset)
     service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", slow, None, ())
     assert yaml.safe_load(templates.render_policy(service))["spec"]["slo"] == {"latency": latency}
 
 
-def test_a_server_of_llms_promises_what_is_measured_of_tokens():
+def test_llm_server_gets_slos_for_its_measured_token_latencies():
     (target,) = pods("a", service="llm")
     tokens = {Signal.TTFT: 0.6, Signal.ITL: 0.021}
     service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", 4.8, None, (), tokens)
@@ -154,7 +154,7 @@ def test_a_server_of_llms_promises_what_is_measured_of_tokens():
     ],
     ids=["pods", "several on one machine", "metrics on a port of their own"],
 )
-def test_clients_reach_a_server_where_it_answers(preset, instances, endpoint):
+def test_generated_endpoint_points_at_the_serving_address(preset, instances, endpoint):
     targets = [ModelServer(load_preset(preset), {"job": "model", "instance": name}, 15.0) for name in instances]
     ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
     assert service.endpoint == endpoint
@@ -182,7 +182,7 @@ def test_pods_that_only_dynamos_frontend_reaches_are_left_out_with_the_reason():
     assert "Dynamo's frontend" in why
 
 
-def test_two_services_of_one_name_are_called_by_their_jobs():
+def test_services_with_the_same_name_are_named_after_their_jobs():
     targets = [t for job in ("prefill", "decode") for t in pods(job, job=f"llm-d/{job}-podmonitor", container="vllm")]
     assert found(targets)[0].keys() == {"prefill-podmonitor", "decode-podmonitor"}
 
@@ -240,7 +240,7 @@ class Kube:
         pytest.param(("fastapi", 80), {"ports": [("web", 80)]}, ["web"], 80, id="FastAPI on 80"),
     ],
 )
-def test_the_address_has_the_port_that_answers_and_not_the_one_that_is_scraped(server, has, service, port):
+def test_endpoint_uses_the_serving_port_not_the_metrics_port(server, has, service, port):
     preset, scraped_port = server
     cluster = read_cluster(Kube(pod(**has), service), ["models"], Deadline.after(5, VirtualClock()))
     targets = pods("llm-0", preset=preset, service="llm", instance=f"10.0.0.1:{scraped_port}")
@@ -248,7 +248,7 @@ def test_the_address_has_the_port_that_answers_and_not_the_one_that_is_scraped(s
     assert service.endpoint == f"http://{{pod_ip}}:{port}"
 
 
-def test_a_server_that_is_also_scraped_through_its_sidecar_is_one():
+def test_server_also_scraped_through_its_sidecar_counts_once():
     targets = [t for port in (8000, 15020) for t in pods("llm-0", service="llm", instance=f"10.0.0.1:{port}")]
     ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
     assert (service.key, service.endpoint, service.instances) == ("pod", "http://{pod_ip}:8000", 1)
@@ -269,7 +269,7 @@ def test_each_rank_of_a_pod_is_an_instance():
     ],
     ids=lambda value: value[0] if isinstance(value, tuple) else "",
 )
-def test_the_autoscaler_is_found_whatever_it_scales(one, target):
+def test_autoscaler_is_found_for_any_workload_kind(one, target):
     cluster = read_cluster(Kube(one, target=target), ["models"], Deadline.after(5, VirtualClock()))
     ((service,), _) = group_into_services(pods("llm-0", service="llm"), cluster, nothing)
     assert service.scaler.name == "llm"

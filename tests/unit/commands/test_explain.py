@@ -21,12 +21,12 @@ def run(settings, capsys, *, at=None, as_json=False, policy="model-service"):
     return json.loads(out) if as_json else out
 
 
-def test_the_text_for_people(settings, capsys):
+def test_explain_text_matches_the_golden_file(settings, capsys):
     found = run(settings, capsys, at="14:00:20")
     assert found == GOLDEN.read_text()
 
 
-def test_a_narrow_page_has_a_block_per_instance(settings, capsys):
+def test_narrow_terminal_gets_one_block_per_instance(settings, capsys):
     shown = run(settings, capsys, as_json=True)
     lines = format_explanation(shown, Style(width=60)).splitlines()
     assert "  b" in lines
@@ -45,7 +45,7 @@ def test_a_narrow_page_has_a_block_per_instance(settings, capsys):
         pytest.param((6, 10), None, "", id="replicas are not known"),
     ],
 )
-def test_what_the_bounds_do_by_themselves_is_said(settings, capsys, bounds, asked, words):
+def test_explain_describes_the_effect_of_the_bounds(settings, capsys, bounds, asked, words):
     shown = run(settings, capsys, as_json=True)
     sets = dict(zip(("minReplicas", "maxReplicas"), bounds, strict=True))
     row = {"before": 4, "asked": 4, "held": "", "reason": ""}
@@ -59,7 +59,7 @@ def test_what_the_bounds_do_by_themselves_is_said(settings, capsys, bounds, aske
     assert line.partition("these bounds ")[2] == words
 
 
-def test_the_last_record_says_what_is_missing(settings, capsys):
+def test_last_record_reports_missing_signals(settings, capsys):
     out = run(settings, capsys)
     assert "from the journal, 270 s ago" not in out
     assert "absent: no series answered" in out
@@ -78,7 +78,7 @@ def test_json_holds_every_step_as_a_number(settings, capsys):
     assert {p["field"] for p in shown["record"]["proposals"]} == {"limit", "minReplicas", "maxReplicas"}
 
 
-def test_what_changed_since_is_summed_up(settings, capsys):
+def test_changes_since_a_given_time_are_summarised(settings, capsys):
     shown = run(settings, capsys, at="14:00:00", as_json=True)
     moved = {change["field"]: change for change in shown["since"]}
     assert moved["weight c"]["times"] >= 1
@@ -96,7 +96,7 @@ def test_what_changed_since_is_summed_up(settings, capsys):
         pytest.param(KEY, "25:00", ConfigError, "--at '25:00': invalid time", id="no clock time"),
     ],
 )
-def test_one_clear_line_says_what_is_wrong(settings, policy, at, error, words):
+def test_explain_errors_are_one_clear_line(settings, policy, at, error, words):
     with pytest.raises(error, match=words.replace("(", r"\(")):
         explain(settings, policy, at=at, as_json=False, now=NOW)
 
@@ -107,7 +107,7 @@ def test_without_a_journal_there_is_nothing_to_explain(settings):
 
 
 @pytest.mark.parametrize("state", ["missing", "empty"])
-def test_a_journal_without_records_says_so(settings, tmp_path, state):
+def test_empty_journal_is_reported(settings, tmp_path, state):
     folder = tmp_path / "other"
     if state == "empty":
         folder.mkdir()
@@ -130,12 +130,12 @@ def test_a_journal_without_records_says_so(settings, tmp_path, state):
         ("2026-11-27T14:05", NOW.timestamp()),
     ],
 )
-def test_times_as_people_write_them(words, expected):
+def test_common_time_formats_are_parsed(words, expected):
     assert parse_time(words, NOW) == expected
 
 
 @pytest.mark.parametrize(
     ("seconds", "words"), [(-1.0, "0 s"), (12.0, "12 s"), (300.0, "5 min"), (7200.0, "2 h"), (200000.0, "2 days")]
 )
-def test_ages_in_words(seconds, words):
+def test_ages_are_formatted_readably(seconds, words):
     assert format_age(seconds) == words

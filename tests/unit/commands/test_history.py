@@ -1,4 +1,4 @@
-"""The file of `replay --save`: what Prometheus has forgotten since stays in it."""
+"""The history file of `replay --save` retains data that Prometheus has since dropped."""
 
 from math import isnan, nan
 
@@ -10,12 +10,12 @@ def rates(begins, *values):
     return MetricHistory("models/llm", begins, {Column.RATE: list(values)})
 
 
-def test_a_minute_that_is_forgotten_later_stays_known():
+def test_saved_minute_survives_prometheus_retention():
     whole = merge_histories("models/llm", [rates(60, 1.0, 2.0, 3.0), rates(120, nan, 4.0, 5.0)])
     assert list(whole.column(Column.RATE)) == [1.0, 2.0, 4.0, 5.0]
 
 
-def test_a_file_gives_back_what_was_kept_and_passes_over_half_a_line(tmp_path):
+def test_history_file_round_trips_and_skips_a_truncated_line(tmp_path):
     path = tmp_path / "history"
     HistoryFile(path).add("a", rates(60, 1.0, nan, 3.0))
     with path.open("a") as file:

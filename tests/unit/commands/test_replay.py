@@ -1,4 +1,4 @@
-"""`replay`: the journal's inputs under the policy as it is now."""
+"""`replay --journal` runs recorded inputs through the current policy."""
 
 import json
 from dataclasses import replace
@@ -26,12 +26,12 @@ def edit(settings, before, now):
     path.write_text(text.replace(before, now))
 
 
-def test_the_same_policy_decides_the_same(settings, capsys):
+def test_unchanged_policy_replays_without_differences(settings, capsys):
     shown = replayed(settings, capsys)
     assert (shown["records"], shown["replayed"], shown["differ"]) == (3, 3, [])
 
 
-def test_an_edited_policy_shows_which_numbers_would_be_others(settings, capsys):
+def test_edited_policy_shows_which_decisions_would_differ(settings, capsys):
     edit(settings, "concurrency: {}", "concurrency: {perInstance: 9}")
     edit(settings, "routing: {}", "routing: {floor: 100%}")
     shown = replayed(settings, capsys)
@@ -46,7 +46,7 @@ def test_an_edited_policy_shows_which_numbers_would_be_others(settings, capsys):
     assert "other numbers in 2 of them: limit 2 times, weight 6 times" in text
 
 
-def test_a_record_becomes_the_snapshot_that_made_it(settings):
+def test_journal_record_decodes_to_its_original_snapshot(settings):
     records = records_after(Path(settings.journal), KEY, 0.0)
     snapshot = snapshot_of(records[-1])
     b = next(i for i in snapshot.instances if i.name == "b")
@@ -72,12 +72,12 @@ def test_a_record_becomes_the_snapshot_that_made_it(settings):
         pytest.param({}, "soon", ConfigError, "invalid time", id="no time"),
     ],
 )
-def test_one_clear_line_says_what_is_wrong(settings, more, since, error, words):
+def test_replay_errors_are_one_clear_line(settings, more, since, error, words):
     with pytest.raises(error, match=words):
         replay_journal(replace(settings, **more), KEY, since=since, as_json=False, now=NOW)
 
 
-def test_a_policy_that_only_the_journal_knows_cannot_decide(settings, tmp_path):
+def test_policy_that_exists_only_in_the_journal_cannot_be_replayed(settings, tmp_path):
     (tmp_path / "none").mkdir()
     (Path(settings.policies) / "model-service.yaml").replace(tmp_path / "none" / "x.txt")
     empty = Settings(policies=str(tmp_path / "none"), journal=settings.journal)

@@ -45,7 +45,7 @@ spec:
         ),
     ],
 )
-def test_one_number_is_changed(tmp_path, before, after):
+def test_write_changes_only_the_suggested_value(tmp_path, before, after):
     path = tmp_path / "llm.yaml"
     path.write_text(HEAD + before)
     item = PolicyStore(tmp_path).load().loaded[0]
@@ -62,7 +62,7 @@ def test_a_policy_without_a_file_is_not_written(tmp_path):
         apply_suggestion(item.source, SuggestedChange("minReplicas", 6, 2, Run((), ())))
 
 
-def test_the_page_loads_nothing_and_takes_text_as_text():
+def test_html_report_is_self_contained_and_escapes_text():
     history = Timeline(
         60, (2.0,) * 300, (2.0,) * 300, (5.0,) * 300, (0.5,) * 300, (), (), (), (), (), (), (True,) * 300
     )

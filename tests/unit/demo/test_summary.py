@@ -1,3 +1,5 @@
+"""The demo's summary and verdict."""
+
 import json
 
 import pytest
@@ -40,7 +42,7 @@ def tally(trimtab=0.2, round_robin=0.9, changes=(LIMIT, BOUND, WEIGHT), late=0.0
         ),
     ],
 )
-def test_the_verdict_names_what_was_not_seen(given, failing):
+def test_verdict_names_the_expected_events_that_did_not_occur(given, failing):
     result = summary.as_json(tally(**given), script.PHASES, "real")
     assert [check["name"] for check in result["checks"] if not check["ok"]] == failing
     assert result["ok"] is (not failing)
@@ -50,7 +52,7 @@ def test_the_verdict_names_what_was_not_seen(given, failing):
     ] == failing
 
 
-def test_no_requests_at_all_is_no_success():
+def test_run_without_requests_fails():
     assert not summary.as_json(Tally(changes=[LIMIT, BOUND]), script.PHASES, "real")["ok"]
 
 
@@ -67,7 +69,7 @@ def test_the_summary_is_json_and_judges_all_phases_but_the_warm_up():
     }
 
 
-def test_people_see_each_decision_with_time_and_reason_and_a_caution_when_late():
+def test_text_summary_lists_decisions_with_time_reason_and_lateness_warning():
     text = "\n".join(summary.lines(tally(), script.PHASES, "real"))
     assert "  +20s limit 32 -> 25 (p95 0.8 s is over the SLO 0.6 s)" in text
     assert "  +22s weights abcde 0.25 -> 0.4 (capacity 33/s)" in text
@@ -75,7 +77,7 @@ def test_people_see_each_decision_with_time_and_reason_and_a_caution_when_late()
     assert "CAUTION" in "\n".join(summary.lines(tally(late=0.05), script.PHASES, "real"))
 
 
-def test_the_policy_is_one():
+def test_demo_policy_is_valid():
     policy = LoadPolicy.model_validate(yaml.safe_load(script.policy_text(8123)))
     assert policy.key == script.POLICY
     assert policy.spec.instances.endpoint == "http://{pod_ip}:8123"
@@ -85,7 +87,7 @@ def test_the_policy_is_one():
     assert policy.spec.signals.window >= 4
 
 
-def test_the_load_asks_for_what_the_story_tells():
+def test_generated_load_matches_the_demo_script():
     speeds = script.SPEEDS[: script.REPLICAS]
     capacity = sum(make.capacity() for make in script.MAKES[: script.REPLICAS])
     slowed = capacity - script.MAKES[script.SLOWED].capacity() * (1 - 1 / script.SLOWDOWN)

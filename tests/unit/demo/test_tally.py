@@ -1,3 +1,5 @@
+"""The demo's statistics on requests and decisions."""
+
 import json
 
 import pytest
@@ -11,7 +13,7 @@ FINITE = st.floats(0, 1e6)
 
 
 @given(st.lists(FINITE, min_size=1), st.sampled_from([0.5, 0.95, 0.99]))
-def test_a_percentile_is_the_smallest_value_that_its_share_does_not_exceed(values, share):
+def test_percentile_uses_the_nearest_rank(values, share):
     ordered = sorted(values)
     found = percentile(ordered, share)
     assert found in values
@@ -19,7 +21,7 @@ def test_a_percentile_is_the_smallest_value_that_its_share_does_not_exceed(value
     assert sum(value < found for value in values) < share * len(values)
 
 
-def test_nothing_has_no_percentiles():
+def test_empty_sample_has_no_percentiles():
     assert spread([]) == Spread(0, None, None, None)
 
 
@@ -28,7 +30,7 @@ def row(**fields):
     return {"kind": "request", "late": 0.001, "waited": 0.0, **usual, **fields}
 
 
-def test_requests_are_told_apart_by_side_phase_and_time():
+def test_requests_are_grouped_by_side_phase_and_time():
     tally = Tally()
     for one in (
         row(seconds=0.1, due=1.0),
@@ -51,7 +53,7 @@ def test_requests_are_told_apart_by_side_phase_and_time():
     assert (count, mean) == (1, 0.3)
 
 
-def test_decisions_are_read_from_the_log_and_the_rest_is_passed_over():
+def test_decisions_are_parsed_from_the_log_and_other_lines_skipped():
     tally = Tally()
     change = {"field": "limit", "before": 32, "after": 25, "reason": "p95 is over"}
     tally.take_record({"event": "started"})
@@ -75,7 +77,7 @@ def test_decisions_are_read_from_the_log_and_the_rest_is_passed_over():
         pytest.param("weight limit", 0.1, 0.2, False, False, id="a pod named so"),
     ],
 )
-def test_what_counts_as_a_move(field, before, after, limit, bounds):
+def test_changes_are_classified_as_limit_or_bounds_moves(field, before, after, limit, bounds):
     change = Change(0.0, field, before, after, "why")
     assert (change.moves_limit, change.moves_bounds) == (limit, bounds)
 

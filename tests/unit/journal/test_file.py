@@ -1,3 +1,5 @@
+"""Journal files: appending, rotation, retention and write failures."""
+
 import json
 from pathlib import Path
 
@@ -27,19 +29,19 @@ def test_the_oldest_days_are_dropped(tmp_path):
     assert not (tmp_path / "1970-01-01.jsonl").exists()
 
 
-def test_a_vanished_folder_costs_the_record_and_says_so(tmp_path):
+def test_missing_folder_drops_the_record_and_reports_it(tmp_path):
     journal = Journal(tmp_path / "j")
     (tmp_path / "j").rmdir()
     assert journal.write(0.0, {}) == f"{tmp_path / 'j'}: No such file or directory"
 
 
-def test_a_folder_that_cannot_be_made_is_a_wrong_setting(tmp_path):
+def test_uncreatable_folder_is_a_configuration_error(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="--journal"):
         Journal(tmp_path / "file" / "j")
 
 
-def test_a_day_is_kept_in_parts_and_the_oldest_go(tmp_path, monkeypatch):
+def test_day_is_split_into_parts_and_the_oldest_are_deleted(tmp_path, monkeypatch):
     monkeypatch.setattr(file_module, "PART_BYTES", 1000)
     monkeypatch.setattr(file_module, "KEEP_BYTES", 5000)
     journal = Journal(tmp_path)
@@ -66,7 +68,7 @@ def test_parts_are_ordered_by_number_not_by_name(tmp_path):
 
 
 @pytest.mark.parametrize("torn", [b'{"at": 1.0, "poli', b"\x00\xff\xfe", b"[]\n", b'{"at": "now"}\n'])
-def test_a_torn_line_is_skipped_and_nothing_is_glued_to_it(tmp_path, torn):
+def test_truncated_line_is_skipped_and_does_not_corrupt_the_next(tmp_path, torn):
     Journal(tmp_path).write(DAY, {"n": 1})
     (part,) = list_parts(tmp_path)
     with part.open("ab") as file:
@@ -76,7 +78,7 @@ def test_a_torn_line_is_skipped_and_nothing_is_glued_to_it(tmp_path, torn):
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")
-def test_a_full_disk_costs_the_record_and_says_so(tmp_path):
+def test_full_disk_drops_the_record_and_reports_it(tmp_path):
     journal = Journal(tmp_path)
     (tmp_path / "1970-01-02.jsonl").symlink_to("/dev/full")
     assert journal.write(DAY, {}) == f"{tmp_path}: No space left on device"

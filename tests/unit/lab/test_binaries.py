@@ -1,4 +1,4 @@
-"""Where the control plane's programs are looked for, and what is said when they are not there."""
+"""Lookup of the control plane binaries, and the errors when they are missing."""
 
 import pytest
 
@@ -30,7 +30,7 @@ def look(tmp_path, source, **environ):
     return find_binaries({"XDG_CACHE_HOME": str(tmp_path / "cache"), **environ}, source)
 
 
-def test_the_cache_folder_of_these_versions(tmp_path, source):
+def test_binaries_are_found_in_the_cache_folder_of_the_pinned_versions(tmp_path, source):
     fill(cache(tmp_path, "kubernetes-1.99.0-etcd-3.4.16-helm-4.2.0"))
     fill(cache(tmp_path))
     found = look(tmp_path, source)
@@ -47,14 +47,14 @@ def test_an_incomplete_cache_does_not_count(tmp_path, source):
     assert look(tmp_path, source) == "no kube-apiserver found; run `make cluster`"
 
 
-def test_without_sources_the_newest_complete_folder(tmp_path):
+def test_newest_complete_folder_is_used_without_sources(tmp_path):
     for version in ("1.9.0", "1.34.3"):
         fill(cache(tmp_path, f"kubernetes-{version}-etcd-3.4.16-helm-4.2.0"))
     fill(cache(tmp_path, "kubernetes-1.40.0-etcd-3.4.16-helm-4.2.0"), WHOLE[:2])
     assert look(tmp_path, tmp_path / "nowhere").folder.name == "kubernetes-1.34.3-etcd-3.4.16-helm-4.2.0"
 
 
-def test_envtest_assets_come_first_and_say_what_they_lack(tmp_path, source):
+def test_envtest_assets_take_precedence_and_report_missing_binaries(tmp_path, source):
     fill(cache(tmp_path))
     assets = fill(tmp_path / "assets", WHOLE[:3])
     found = look(tmp_path, source, KUBEBUILDER_ASSETS=str(assets))
@@ -63,7 +63,7 @@ def test_envtest_assets_come_first_and_say_what_they_lack(tmp_path, source):
     assert "make cluster" in found.note
 
 
-def test_wrong_envtest_assets_are_an_answer_not_a_fallback(tmp_path, source):
+def test_invalid_envtest_assets_are_an_error_without_fallback(tmp_path, source):
     fill(cache(tmp_path))
     assets = fill(tmp_path / "assets", ["etcd"])
     reason = look(tmp_path, source, KUBEBUILDER_ASSETS=str(assets))

@@ -1,3 +1,5 @@
+"""The lab's load generator: arrival plans and admission."""
+
 import asyncio
 from collections import Counter
 from itertools import pairwise
@@ -24,14 +26,14 @@ def test_the_same_seed_gives_the_same_arrivals_at_about_the_rate():
     assert sum(a.work for a in first) / len(first) == pytest.approx(1.0, abs=0.05)
 
 
-def test_a_plan_survives_its_file(tmp_path):
+def test_load_plan_round_trips_through_its_file(tmp_path):
     plan = Plan(PHASES, {ROUND_ROBIN: "a.json", TRIMTAB: "b.json"}, "redis://localhost", "models/demo", seed=3)
     plan.write(tmp_path / "plan.json")
     assert Plan.read(tmp_path / "plan.json") == plan
 
 
 @given(st.lists(st.one_of(st.integers(0, 5), st.sampled_from(["enter", "leave", "give up"])), max_size=40))
-def test_no_more_than_the_limit_are_admitted_and_none_is_forgotten(steps):
+def test_admission_respects_the_limit_and_loses_no_request(steps):
     async def play():
         gate = Gate()
         gate.change(2)

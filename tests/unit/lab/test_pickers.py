@@ -1,3 +1,5 @@
+"""The lab's baseline load balancers."""
+
 from collections import Counter
 
 import pytest
@@ -17,7 +19,7 @@ def test_round_robin_takes_turns():
 
 
 @pytest.mark.parametrize("picker", [RoundRobin, LeastInFlight])
-def test_nowhere_to_go_is_said(picker):
+def test_picking_without_endpoints_raises(picker):
     side = picker(["a", "b"])
     with pytest.raises(NoEndpoints, match="every endpoint is excluded"):
         side.pick(exclude=["a", "b"])
@@ -26,7 +28,7 @@ def test_nowhere_to_go_is_said(picker):
         side.pick()
 
 
-def test_the_least_busy_is_taken_and_equals_share():
+def test_least_busy_endpoint_is_picked_and_ties_are_spread():
     side = LeastInFlight(NAMES, seed=1)
     first = [side.pick() for _ in NAMES]
     assert sorted(claim.endpoint for claim in first) == list(NAMES)
@@ -42,7 +44,7 @@ def test_the_least_busy_is_taken_and_equals_share():
 
 
 @given(st.lists(st.one_of(st.just("pick"), st.integers(0, 9)), max_size=40))
-def test_what_is_open_is_counted_once_and_never_uneven_by_more_than_was_released(steps):
+def test_in_flight_requests_are_counted_once_and_stay_balanced(steps):
     side = LeastInFlight(NAMES)
     claims = []
     for step in steps:

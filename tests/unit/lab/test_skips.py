@@ -1,4 +1,4 @@
-"""The run's last lines name what was skipped; NO_SKIPS=1 allows none."""
+"""The test summary lists skipped tests, and NO_SKIPS=1 turns them into failures."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def run(pytester, monkeypatch):
     return start
 
 
-def test_skips_are_the_last_line(run):
+def test_skips_are_listed_on_the_last_line(run):
     result = run("0")
     result.assert_outcomes(skipped=2, xfailed=1)
     assert result.outlines[-1] == "SKIPPED cluster tests: no kube-apiserver found; run `make cluster` (2 tests)"

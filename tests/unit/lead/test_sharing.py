@@ -125,7 +125,7 @@ def turn(fleet, chance):
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_never_two_act_on_a_policy_and_in_the_end_one_does(seed):
+def test_policy_never_has_two_owners_and_eventually_has_one(seed):
     chance = random.Random(seed)
     fleet = Fleet()
     fleet.add()
@@ -154,7 +154,7 @@ def three():
     return fleet
 
 
-def test_one_that_comes_or_goes_moves_only_its_own_share(three):
+def test_joining_or_leaving_replica_moves_only_its_own_shard(three):
     before, new = three.led(), three.add()
     three.settle()
     after = three.led()
@@ -164,7 +164,7 @@ def test_one_that_comes_or_goes_moves_only_its_own_share(three):
     assert three.led() == before
 
 
-def test_one_that_was_taken_for_dead_acts_on_nothing_before_its_next_tick(three):
+def test_replica_presumed_dead_does_not_act_before_its_next_tick(three):
     before = three.led()
     (silent,) = before[POLICIES[0]]
     leader = three.replicas.pop(silent)
@@ -178,7 +178,7 @@ def test_one_that_was_taken_for_dead_acts_on_nothing_before_its_next_tick(three)
     assert three.led() == before
 
 
-def test_a_lease_that_somebody_deletes_comes_back_with_all_who_share_it(three):
+def test_deleted_lease_is_recreated_with_all_members(three):
     before = three.led()
     three.api.lease = None
     three.settle()
@@ -188,16 +188,16 @@ def test_a_lease_that_somebody_deletes_comes_back_with_all_who_share_it(three):
 @pytest.mark.parametrize(
     "text", ["", "{", "[]", "{}", '{"a": 1}', '{"a": [1, 2]}', '{"a": [5, 4, 1]}', '{"a": [1, 9, 1]}']
 )
-def test_a_table_that_nobody_has_written_so_is_none(text):
+def test_malformed_shard_table_is_ignored(text):
     assert ShardTable.read(7, text) is None
 
 
-def test_a_table_is_read_as_it_was_written():
+def test_shard_table_round_trips():
     shares = ShardTable(7, {"a": ShardRow(1, 7, 3), "b": ShardRow(6, 6, 1)})
     assert ShardTable.read(7, str(shares)) == shares
 
 
-def test_more_replicas_than_policies_stand_by_and_know_who_leads():
+def test_surplus_replicas_stand_by_and_know_the_leader():
     fleet = Fleet()
     names = [fleet.add() for _ in range(3)]
     fleet.settle()

@@ -1,3 +1,5 @@
+"""Leadership of a single replica without leader election."""
+
 from trimtab_controller.election.protocol import Leader
 from trimtab_controller.election.single import SingleLeader
 from trimtab_controller.model.fence import ANY_EPOCH

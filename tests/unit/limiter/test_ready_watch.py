@@ -1,4 +1,4 @@
-"""When Kubernetes is asked between two ticks, and what makes a tick now."""
+"""When readiness is polled between ticks, and what triggers an immediate tick."""
 
 import pytest
 from support.counted import counted
@@ -51,7 +51,7 @@ def view(limit, done=0, failed=0, waiting=0):
         pytest.param(2, [view(10), Unknown("refused")], 0, 0, False, id="Redis is away"),
     ],
 )
-def test_when_a_tick_is_made_now(told, views, now, asks, hurries):
+def test_readiness_change_triggers_an_immediate_tick(told, views, now, asks, hurries):
     policy, asked, hurried = make(), [], []
     watch = ReadyWatch(lambda ps, _: asked.append(ps) or {p.key: now for p in ps}, hurried.append)
     watch.on_snapshot([policy], Snapshot(1.0, {policy.key: ServiceSnapshot(policy.key, 1.0, (), ready_pods=told)}))
@@ -60,7 +60,7 @@ def test_when_a_tick_is_made_now(told, views, now, asks, hurries):
     assert (len(asked), bool(hurried)) == (asks, hurries)
 
 
-def test_what_waits_in_a_queue_of_others_is_not_counted_so_it_may():
+def test_external_queue_is_assumed_to_have_waiting_requests():
     policy, hurried = make(output={"kind": "bullmq", "queue": "q"}), []
     watch = ReadyWatch(lambda ps, _: {p.key: 1 for p in ps}, hurried.append)
     watch.turn([policy], {policy.key: view(0)}, Deadline.after(5.0, VirtualClock()))
@@ -78,7 +78,7 @@ def test_what_waits_in_a_queue_of_others_is_not_counted_so_it_may():
         pytest.param((False, 2), 1, True, 2, True, id="clients have just been told to wait"),
     ],
 )
-def test_who_wakes_a_service_that_sleeps(last, told_to_wait, waits, ready, hurries):
+def test_waiting_requests_trigger_a_tick_for_a_sleeping_service(last, told_to_wait, waits, ready, hurries):
     policy, hurried = sleeper(), []
     idle = IdleState(0.0, 0.0, told_to_wait) if told_to_wait else None
     watch = ReadyWatch(
@@ -95,6 +95,6 @@ def test_who_wakes_a_service_that_sleeps(last, told_to_wait, waits, ready, hurri
     assert hurried == ([{policy.key}] if hurries else [])
 
 
-def test_a_policy_that_only_observes_stops_no_queue():
+def test_observe_mode_never_pauses_a_queue():
     assert enforces_limit(make())
     assert not enforces_limit(make(mode="observe"))

@@ -115,7 +115,7 @@ def series(given):
     ]
 
 
-def test_promtool_finds_the_rules_sound(promtool, tmp_path):
+def test_promtool_accepts_the_alert_rules(promtool, tmp_path):
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(GROUPS))
     done = promtool("check", "rules", "rules.yaml")
     assert done.returncode == 0, done.stderr
@@ -153,13 +153,13 @@ def test_every_metric_in_an_alert_is_exported():
         assert set(re.findall(r"trimtab_\w+", rule["expr"])) <= exported
 
 
-def test_every_alert_leads_to_its_part_of_the_runbook():
+def test_every_alert_links_to_its_runbook_section():
     page = (ROOT / "docs/alerts.md").read_text()
     assert re.findall("^## (.+)", page, re.MULTILINE) == list(RULES)
     for name, rule in RULES.items():
         assert rule["annotations"]["runbook_url"] == f"docs/alerts.md#{name.lower()}"
 
 
-def test_what_is_as_wanted_or_only_waits_is_no_alert():
+def test_intended_and_transient_holds_do_not_alert():
     left_out = re.search(r'reason!~"([^"]*)"', RULES["TrimtabHeld"]["expr"])[1]
     assert set(left_out.split("|")) == {code.name for code in AS_WANTED | WAITING}

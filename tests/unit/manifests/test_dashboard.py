@@ -1,4 +1,4 @@
-"""The Grafana dashboard asks only for what the daemon exports."""
+"""The Grafana dashboard queries only metrics that the controller exports."""
 
 import json
 import re
@@ -44,7 +44,7 @@ def test_each_query_names_series_and_labels_that_exist(query, legend):
     assert set(re.findall(r"{{(\w+)}}", legend)) <= grouped
 
 
-def test_the_policies_to_choose_from_are_those_with_samples():
+def test_policy_selector_lists_the_policies_with_samples():
     (policy,) = (v for v in DASHBOARD["templating"]["list"] if v["name"] == "policy")
     name, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", policy["query"]["query"]).groups()
     assert label in exported()[name]
@@ -58,7 +58,7 @@ def test_promtool_can_read_each_query(promtool, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-def test_no_two_panels_cover_each_other():
+def test_no_two_panels_overlap():
     cells = [
         (x, y)
         for at in (panel["gridPos"] for panel in DASHBOARD["panels"])

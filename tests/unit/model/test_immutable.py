@@ -22,7 +22,7 @@ class Frozen:
         pytest.param(Frozen(1), {"number": 2}, id="any other dataclass"),
     ],
 )
-def test_a_copy_has_the_changes_and_the_value_stays(value, changes):
+def test_replace_returns_a_changed_copy_and_keeps_the_original(value, changes):
     before = dataclasses.asdict(value)
     assert replace(value, **changes) == dataclasses.replace(value, **changes) != value
     assert dataclasses.asdict(value) == before

@@ -1,3 +1,5 @@
+"""Classification of metric samples as fresh, stale or absent."""
+
 import math
 
 import pytest
@@ -37,19 +39,19 @@ from trimtab_controller.model.sample import (
         pytest.param(1.0, -math.inf, Invalid, id="from a clock that is broken"),
     ],
 )
-def test_a_value_is_judged_by_its_finiteness_and_age(value, age, kind):
+def test_sample_is_classified_by_finiteness_and_age(value, age, kind):
     assert isinstance(classify_sample(value, age, fresh_for_seconds=60.0), kind)
 
 
 @pytest.mark.parametrize("value", [5e-324, -0.0, 1e-13])
-def test_less_than_anything_measurable_is_zero(value):
+def test_negligible_value_is_rounded_to_zero(value):
     assert math.copysign(1.0, classify_sample(value, 0.0, fresh_for_seconds=60.0).value) == 1.0
     assert classify_sample(value, 0.0, fresh_for_seconds=60.0).value == 0.0
 
 
 @pytest.mark.parametrize("fresh", [True, False])
 @pytest.mark.parametrize("signals", [(), (Signal.RATE, Signal.CPU)])
-def test_samples_of_one_age_are_as_if_made_one_by_one(signals, fresh):
+def test_batch_classification_equals_individual_classification(signals, fresh):
     samples = Samples(signals, (2.0, 0.5)[: len(signals)], 7.0, fresh=fresh)
     one_by_one = {signal: samples[signal] for signal in signals}
     assert dict(samples) == one_by_one
@@ -66,7 +68,7 @@ def test_samples_of_one_age_are_as_if_made_one_by_one(signals, fresh):
 
 
 @given(st.floats(), st.floats(allow_nan=False))
-def test_what_may_be_acted_on_is_always_finite(value, age):
+def test_usable_sample_is_always_finite(value, age):
     sample = classify_sample(value, age, fresh_for_seconds=60.0)
     for number in (fresh_value(sample), last_value(sample)):
         assert number is None or math.isfinite(number)
@@ -81,5 +83,5 @@ def test_what_may_be_acted_on_is_always_finite(value, age):
         (Invalid("not a finite number: nan"), "invalid (not a finite number: nan)"),
     ],
 )
-def test_each_kind_says_what_it_is(sample, words):
+def test_each_sample_kind_has_a_description(sample, words):
     assert describe_sample(sample, " s") == words

@@ -1,4 +1,4 @@
-"""What was not written is a hold and no change, whatever stopped it."""
+"""A change that was not written is reported as a hold, whatever prevented it."""
 
 import pytest
 
@@ -21,7 +21,7 @@ PLAN = Plan("models/web", 1.0, changes=(LIMIT, BOUND))
         pytest.param("event", Result.FAILED, {"limit", "minReplicas"}, [], id="only the Event failed"),
     ],
 )
-def test_what_came_true(actuator, result, changes, codes):
+def test_unapplied_changes_become_holds(actuator, result, changes, codes):
     other = Outcome("models/other", "hpa", Result.REFUSED, "not this policy's")
     (plan,) = apply_outcomes([PLAN], [other, Outcome("models/web", actuator, result, "why")])
     assert {change.field for change in plan.changes} == changes

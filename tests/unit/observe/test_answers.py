@@ -1,4 +1,4 @@
-"""However a server writes its JSON, the same labels and numbers are read from it."""
+"""Parsing Prometheus responses gives the same labels and values for any JSON formatting."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read(body, known):
 
 
 @given(SERIES)
-def test_each_form_reads_alike(series):
+def test_all_json_formattings_parse_identically(series):
     expected = [labels for labels, _ in series], [str(float(number)) for _, number in series], ["one"]
     known = LabelCache(dict)
     for how in ({"separators": (",", ":")}, {"separators": (",", ":"), "ensure_ascii": False}, {"indent": 1}):
@@ -39,7 +39,7 @@ def test_each_form_reads_alike(series):
         assert read(written(series[::-1], **how), known)[0] == expected[0][::-1]
 
 
-def test_a_label_set_is_read_once():
+def test_label_set_is_parsed_once():
     seen = []
     known = LabelCache(lambda labels: seen.append(labels) or labels["pod"])
     for number in ("1", "2"):
@@ -62,7 +62,7 @@ def test_a_label_set_is_read_once():
         pytest.param(b"]}]}", b"]", ValueError, id="torn"),
     ],
 )
-def test_what_is_no_vector_is_refused(part, broken, error):
+def test_non_vector_response_is_rejected(part, broken, error):
     body = written([({"pod": "a"}, "1"), ({"pod": "b"}, "2")], separators=(",", ":"))
     assert part in body
     with pytest.raises(error):

@@ -1,3 +1,5 @@
+"""Diagnosis of why a signal has no data."""
+
 from __future__ import annotations
 
 import pytest
@@ -7,7 +9,7 @@ from trimtab_controller.observe.prometheus_response import QueryResult
 
 
 @pytest.mark.parametrize(("scrapes", "said"), [(1, True), (4, False)])
-def test_a_window_shorter_than_two_scrapes_is_named_as_such(policy, scrapes, said):
+def test_window_shorter_than_two_scrapes_is_diagnosed(policy, scrapes, said):
     """Where the store does not tell how far they are apart."""
 
     def ask(query):

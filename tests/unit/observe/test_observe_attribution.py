@@ -1,3 +1,5 @@
+"""Matching Prometheus series to policies and instances, and classifying their samples."""
+
 from __future__ import annotations
 
 import math
@@ -71,19 +73,19 @@ def judge(policy, metrics, name="p1"):
         pytest.param(0.0, 5.0, Fresh, id="zero"),
     ],
 )
-def test_judging(policy, value, age, kind):
+def test_sample_is_classified_by_value_and_age(policy, value, age, kind):
     made = policy(signals=LATENCY)
     assert isinstance(judge(made, metrics_of({Signal.LATENCY: value}, age))[Signal.LATENCY], kind)
 
 
-def test_an_unknown_age_is_stale_however_long_samples_stay_fresh(policy):
+def test_sample_of_unknown_age_is_stale_for_any_freshness_limit(policy):
     made = policy(signals={**LATENCY, "freshFor": "1h"})
     sample = judge(made, metrics_of({Signal.LATENCY: 1.0}, None))[Signal.LATENCY]
     assert isinstance(sample, Stale)
     assert sample.age_seconds > 3600
 
 
-def test_no_up_series_at_all_counts_as_new(policy):
+def test_samples_count_as_fresh_without_any_up_series(policy):
     made = policy(signals=LATENCY)
     metrics = metrics_of({Signal.LATENCY: 1.0}, None)
     metrics.age_unknown = True
@@ -105,7 +107,7 @@ def test_a_mean_over_no_requests_is_idle(policy, rate, age, expected):
     assert ("idle" in sample.reason) == (expected is Absent)
 
 
-def test_two_series_for_one_instance_are_no_number(policy):
+def test_two_series_for_one_instance_give_no_value(policy):
     made = policy(signals=LATENCY)
     (question, *_) = batch_queries(signal_queries_for(made, None))
     into = {made.key: metrics_of({})}
@@ -148,7 +150,7 @@ def test_series_go_to_the_policy_whose_labels_they_carry(policy):
     assert into[a.key].problem == into[b.key].problem == "partial answer: one store did not answer"
 
 
-def test_pod_series_join_by_namespace_and_name_and_make_no_instance(policy):
+def test_pod_series_join_by_namespace_and_name_and_create_no_instance(policy):
     made = policy(signals={**CPU, **RATE})
     into = {made.key: PolicyMetrics()}
     wants = signal_queries_for(made, None)
@@ -176,7 +178,7 @@ def test_a_plain_query_keeps_out_series_of_another_service(policy):
     assert into[made.key].values[Signal.RATE] == {"p1": 1.0}
 
 
-def test_the_younger_generations_labels_make_the_endpoint(policy):
+def test_endpoint_uses_the_labels_of_the_newest_series(policy):
     made = policy(key="pod", endpoint="http://{pod_ip}:{port}", signals=RATE)
     into = {made.key: PolicyMetrics()}
     wants = signal_queries_for(made, None)
@@ -187,7 +189,7 @@ def test_the_younger_generations_labels_make_the_endpoint(policy):
     assert instance.endpoint == "http://10.0.0.2:80"
 
 
-def test_of_several_addresses_the_same_one_leads_there_and_the_others_are_named(policy):
+def test_instance_with_several_addresses_gets_a_stable_one_and_a_warning(policy):
     made = policy(key="pod", endpoint="http://{instance}", signals=RATE)
     wants = signal_queries_for(made, None)
     question = batch_queries(wants)[-1]
@@ -202,7 +204,7 @@ def test_of_several_addresses_the_same_one_leads_there_and_the_others_are_named(
         )
 
 
-def test_what_does_not_rest_on_a_missing_metric_is_read(policy):
+def test_signals_independent_of_a_missing_metric_are_still_read(policy):
     made = policy(signals={"preset": "vllm"})
     metrics = metrics_of({Signal.RATE: 0.0, Signal.QUEUE: 3.0, Signal.ERRORS: 0.0})
     metrics.missing = ("vllm:e2e_request_latency_seconds_count",)
@@ -234,7 +236,7 @@ def test_a_server_that_was_never_used_may_sleep(policy, scaling, broken, expecte
     assert rate == expected if isinstance(expected, Fresh) else isinstance(rate, expected)
 
 
-def test_a_query_of_ones_own_must_say_0_itself(policy):
+def test_custom_query_must_return_zero_explicitly(policy):
     made = policy(signals=RATE, scaling=SLEEPS)
     assert isinstance(judge(made, metrics_of({}))[Signal.RATE], Absent)
 
@@ -277,13 +279,13 @@ def seen(*names):
         ),
     ],
 )
-def test_which_instances_there_are(policy, key, names, kube, expected):
+def test_instances_are_built_from_series_and_pods(policy, key, names, kube, expected):
     made = policy(key=key, signals=RATE)
     found = build_instances(made, signal_queries_for(made, None), seen(*names), kube, AT)
     assert [instance.name for instance in found] == expected
 
 
-def test_pods_say_what_series_cannot(policy):
+def test_pods_supply_fields_that_series_lack(policy):
     made = policy(endpoint="http://{pod_ip}:8000", signals=RATE)
     kube = KubeView(
         pods=Known(
@@ -324,7 +326,7 @@ def test_by_address_matches_the_whole_address(policy):
         pytest.param(KubeView(pods=Known(())), "partial", False, id="namespace and partial"),
     ],
 )
-def test_when_the_list_is_complete(policy, kube, problem, expected):
+def test_instance_list_is_complete_only_when_its_sources_answered(policy, kube, problem, expected):
     metrics = seen("p1")
     metrics.problem = problem
     assert is_instance_list_complete(policy(signals=RATE), metrics, kube) is expected
@@ -340,7 +342,7 @@ def test_a_service_may_have_no_instances(policy):
     )
 
 
-def test_without_kubernetes_an_empty_answer_proves_nobody_gone(policy):
+def test_empty_response_without_kubernetes_removes_no_instance(policy):
     assert is_instance_list_complete(policy(signals=RATE), PolicyMetrics(), KubeView()) is False
 
 
@@ -372,5 +374,5 @@ def test_a_target_that_does_not_answer_is_an_instance_without_samples(policy):
         pytest.param("http://{pod_ip}:1", {"pod_ip": "http://h"}, "", id="a URL inside one"),
     ],
 )
-def test_endpoints(template, found, expected):
+def test_endpoint_template_is_rendered_from_labels(template, found, expected):
     assert render_endpoint(template, found, None) == expected

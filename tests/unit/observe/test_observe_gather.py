@@ -1,3 +1,5 @@
+"""The observer reads Prometheus, Kubernetes and Redis, and isolates their failures."""
+
 from __future__ import annotations
 
 import threading
@@ -69,13 +71,13 @@ def observer(clock, kube=None, store=None):
     return Observer(NOWHERE, kube=kube, redis=store or FakeRedis(), clock=clock)
 
 
-def test_no_policies_ask_nobody(clock):
+def test_no_policies_cause_no_calls(clock):
     kube = FakeKube()
     assert observer(clock, kube).observe([], AT, Deadline.after(5, clock)).services == {}
     assert kube.calls == 0
 
 
-def test_each_system_fails_alone_and_says_one_line(policy, clock):
+def test_each_system_fails_independently_with_a_one_line_problem(policy, clock):
     kube = FakeKube(Unreachable("Kubernetes", "connection refused"))
     store = FakeRedis(redis.ConnectionError("Error 111\nconnecting"))
     snapshot = observer(clock, kube, store).observe(
@@ -104,7 +106,7 @@ def test_prometheus_down_keeps_the_pods(policy, clock):
 
 
 @pytest.mark.parametrize("who", ["kube", "redis"])
-def test_a_reader_that_hangs_is_left_behind_once_and_recovers(policy, who, clock):
+def test_hanging_reader_is_abandoned_once_and_recovers(policy, who, clock):
     kube, store = FakeKube(), FakeRedis()
     stuck = kube if who == "kube" else store
     watching = observer(clock, kube, store)
@@ -126,7 +128,7 @@ def test_a_reader_that_hangs_is_left_behind_once_and_recovers(policy, who, clock
     assert isinstance(reading(), Known)
 
 
-def test_without_kubernetes_series_are_the_instances(policy, clock):
+def test_instances_come_from_series_without_kubernetes(policy, clock):
     snapshot = observer(clock).observe([policy(scaling=SCALING)], AT, Deadline.after(5, clock))
     service = snapshot.services["models/svc"]
     assert "switched off" in service.hpa.reason

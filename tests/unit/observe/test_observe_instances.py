@@ -1,4 +1,4 @@
-"""Which instances there are, and where clients may be sent: labels are claims, pods are facts."""
+"""Instance discovery and endpoint validation: pods are trusted, metric labels are not."""
 
 import pytest
 
@@ -43,24 +43,24 @@ def seen(policy, pods, *labels, **instances):
         pytest.param("10.0.0.1.evil.example:80", {}, id="a name that begins like a pod"),
     ],
 )
-def test_an_instance_by_address_must_be_a_pod(policy, instance, expected):
+def test_instance_keyed_by_address_must_match_a_pod(policy, instance, expected):
     found, left = seen(policy, PODS, {"instance": instance}, key="instance", endpoint="http://{instance}")
     assert found == expected
     assert (left is None) == bool(expected)
 
 
-def test_a_label_cannot_lead_away_from_a_pod(policy):
+def test_label_cannot_redirect_an_endpoint_away_from_its_pod(policy):
     own, foreign = {"pod": "p1", "instance": "10.0.0.1:80"}, {"pod": "p2", "instance": "evil.example:80"}
     found, _ = seen(policy, PODS, own, foreign, endpoint="http://{instance}")
     assert found == {"p1": "http://10.0.0.1:80", "p2": None}
 
 
-def test_while_kubernetes_is_away_no_address_is_new(policy):
+def test_no_new_address_is_accepted_while_kubernetes_is_down(policy):
     found, _ = seen(policy, Unknown("away"), {"instance": "10.0.0.1:80"}, key="instance", endpoint="http://{instance}")
     assert found == {"10.0.0.1:80": None}
 
 
-def test_names_made_of_the_pods_are_the_policys_own(policy):
+def test_endpoint_may_be_a_dns_name_built_from_the_pod_name(policy):
     found, _ = seen(policy, PODS, {"pod": "p1"}, endpoint="http://{pod}.svc:80")
     assert found == {"p1": "http://p1.svc:80"}
 
@@ -79,7 +79,7 @@ SCALED = {"scaling": {"scaleTargetRef": {"name": "embed"}}, "routing": {}}
         pytest.param(10.0, {**ALL, "routing": {}}, False, id="all pods are served"),
     ],
 )
-def test_pods_that_may_be_another_services_are_named(policy, age, spec, told):
+def test_pods_that_may_belong_to_another_service_are_reported(policy, age, spec, told):
     metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: {"p1": AT - 5.0, "canary-1": AT - age}})
     said = warn_unrouted_pods(policy(**spec), metrics, KubeView(pods=PODS, selected=True), AT)
     assert (said is not None) == told
@@ -100,7 +100,7 @@ def found_beside(policy, own, pods, *more, **models):
     return named if named is None else [each.name for each in named]
 
 
-def test_what_a_policy_scales_is_known_when_kubernetes_does_not_answer(policy):
+def test_scale_target_is_remembered_while_kubernetes_is_down(policy):
     made, silent = policy("a", **SCALED), KubeView(pods=Unknown("timed out"), selected=True)
     named = {("models", "Deployment/embed")}
     assert scaled_workloads(made, silent) == named
@@ -115,7 +115,7 @@ def test_what_a_policy_scales_is_known_when_kubernetes_does_not_answer(policy):
 THREE = Known((pod("main", "10.0.0.1"), pod("canary", "10.0.0.2"), pod("job", "10.0.0.3")))
 
 
-def test_a_canary_is_known_by_its_address_too(policy):
+def test_canary_is_also_matched_by_address(policy):
     made = policy("a", key="instance", **SCALED)
     metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: {"10.0.0.1:8000": AT, "10.0.0.2:8000": AT}})
     view = KubeView(pods=Known((pod("main", "10.0.0.1"),)), selected=True)
@@ -137,5 +137,5 @@ def test_a_canary_is_known_by_its_address_too(policy):
         pytest.param(Unknown("403"), (), {"main": "m", "canary": "m"}, None, id="Kubernetes does not say"),
     ],
 )
-def test_pods_of_other_workloads_behind_the_same_service(policy, pods, others, models, expected):
+def test_canary_pods_are_found_behind_the_same_service(policy, pods, others, models, expected):
     assert found_beside(policy, ["main"], pods, *others, **models) == expected

@@ -1,3 +1,5 @@
+"""Reading HPAs, ScaledObjects, workloads and pods from Kubernetes."""
+
 from __future__ import annotations
 
 from itertools import count
@@ -75,7 +77,7 @@ def view_of(policy, item, *others):
     return read(made, answers={HPAS: {"items": [item, *others]}})[1][made.key].hpa
 
 
-def test_an_hpa_is_read_whole(policy):
+def test_all_hpa_fields_are_parsed(policy):
     external = {"type": "External", "external": {"metric": {"name": "q"}}}
     item = hpa(
         metadata={
@@ -105,7 +107,7 @@ def test_an_hpa_is_read_whole(policy):
         pytest.param({"trimtab/policy": "models/svc"}, "Update", id="our name, but no apply"),
     ],
 )
-def test_an_hpa_without_our_mark_or_our_apply_is_to_be_adopted(policy, annotations, operation):
+def test_hpa_without_trimtabs_annotation_or_apply_needs_adoption(policy, annotations, operation):
     fields = [{"manager": "trimtab", "operation": operation}]
     item = hpa(metadata={"annotations": annotations, "managedFields": fields})
     assert view_of(policy, item).value.adopted is False
@@ -160,11 +162,11 @@ def steered_as(name, kind="ScaledObject", by="KEDA"):
         pytest.param({"annotations": {"trimtab/policy": "models/svc"}}, None, id="this policy"),
     ],
 )
-def test_who_owns_an_hpa(policy, metadata, expected):
+def test_foreign_hpa_owner_is_detected(policy, metadata, expected):
     assert view_of(policy, hpa(metadata=metadata)).value.foreign_owner == expected
 
 
-def test_a_second_hpa_on_the_target_is_a_rival(policy):
+def test_second_hpa_on_the_target_is_reported_as_a_rival(policy):
     keda = hpa("keda-hpa-svc", metadata={"labels": {"scaledobject.keda.sh/name": "svc"}})
     assert (
         view_of(policy, hpa(), keda).value.foreign_owner == f"HPA keda-hpa-svc on the same target ({steered_as('svc')})"
@@ -191,11 +193,11 @@ def test_the_hpa_is_found_by_the_workload(policy, items, found):
     assert (view.name, view.spec.target_name) == found
 
 
-def test_no_hpa_is_an_answer(policy):
+def test_absent_hpa_is_known_to_be_absent(policy):
     assert view_of(policy, hpa("other", target="other")) == Known(None)
 
 
-def test_what_scales_a_workload_without_an_hpa_keeps_it_alone(policy):
+def test_workload_with_a_non_hpa_autoscaler_is_left_to_it(policy):
     item = {"kind": "ScaledObject", "metadata": {"name": "so", "resourceVersion": "1"}}
     item["spec"] = {"scaleTargetRef": {"name": "svc"}, "triggers": []}
     made = policy(scaling=SCALING)
@@ -212,7 +214,7 @@ def test_no_hpa_is_made_where_kserve_would_overwrite_it(policy):
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_a_kind_that_may_not_be_listed_matters_only_where_the_server_knows_it(policy, known):
+def test_forbidden_kind_matters_only_if_the_server_serves_it(policy, known):
     made = policy(scaling=SCALING)
     api = {} if known else NotFound("Kubernetes", "the server could not find the requested resource")
     answers = {SCALED_OBJECTS: Denied("Kubernetes", "may not list scaledobjects"), "/apis/keda.sh/v1alpha1": api}
@@ -220,7 +222,7 @@ def test_a_kind_that_may_not_be_listed_matters_only_where_the_server_knows_it(po
     assert isinstance(view, Unknown) if known else view == Known(None)
 
 
-def test_pods_are_read(policy):
+def test_pod_fields_are_parsed(policy):
     made = policy(scaling=SCALING)
     ready = {"type": "Ready", "status": "True"}
     items = [
@@ -283,7 +285,7 @@ RUNNING = {"containerStatuses": [{"name": "model", "restartCount": 0}]}
         pytest.param({}, None, id="no status"),
     ],
 )
-def test_how_long_a_pod_took_to_warm_up(policy, status, ready_at):
+def test_pod_creation_and_ready_times_are_parsed(policy, status, ready_at):
     made = policy(scaling=SCALING)
     item = {"metadata": {"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"}, "status": status}
     (pod,) = read(made, answers={PODS: {"items": [item]}})[1][made.key].pods.value
@@ -297,14 +299,14 @@ def test_calls_are_shared_by_policies(policy):
     assert len(views) == 10
 
 
-def test_what_needs_no_kubernetes_asks_nothing(policy):
+def test_policy_that_needs_no_kubernetes_makes_no_calls(policy):
     made = policy(endpoint="http://{instance}")
     kube, views, _ = read(made)
     assert kube.asked == []
     assert (views[made.key].hpa, views[made.key].pods) == (NotAsked(), NotAsked())
 
 
-def test_pods_come_in_pages_as_a_namespace_may_have_thousands(policy):
+def test_pods_are_listed_with_pagination(policy):
     class Paged(RecordedKube):
         def get(self, path, *, query=None, deadline):
             super().get(path, query=query, deadline=deadline)
@@ -325,7 +327,7 @@ def test_an_endpoint_with_pod_ip_lists_the_namespace(policy):
     assert views[made.key].pods == Known(())
 
 
-def test_no_target_is_an_answer_and_its_pods_are_unknown(policy):
+def test_absent_target_is_known_absent_and_its_pods_are_unknown(policy):
     made = policy(scaling=SCALING)
     _, views, problems = read(made, answers={SCALE: NotFound("Kubernetes", "no such object")})
     assert views[made.key].scale == Known(None)
@@ -333,13 +335,13 @@ def test_no_target_is_an_answer_and_its_pods_are_unknown(policy):
     assert problems == []
 
 
-def test_scale_of_zero_is_left_out_by_the_server(policy):
+def test_omitted_scale_replicas_mean_zero(policy):
     made = policy(scaling=SCALING)
     _, views, _ = read(made, answers={SCALE: {"spec": {}, "status": {"replicas": 0, "selector": "app=svc"}}})
     assert views[made.key].scale == Known(ScaleView(0, 0))
 
 
-def test_one_refusal_leaves_the_rest(policy):
+def test_one_forbidden_call_does_not_affect_other_reads(policy):
     made = policy(scaling=SCALING)
     _, views, problems = read(made, answers={HPAS: Denied("Kubernetes", "may not list horizontalpodautoscalers")})
     assert isinstance(views[made.key].hpa, Unknown)
@@ -349,7 +351,7 @@ def test_one_refusal_leaves_the_rest(policy):
     ]
 
 
-def test_when_time_is_short_each_policy_is_read_in_some_tick(policy):
+def test_every_policy_is_eventually_read_under_a_short_deadline(policy):
     targets = [f"svc-{i}" for i in range(4)]
     policies = [policy(name, scaling={"scaleTargetRef": {"name": name}}) for name in targets]
     answers = {SCALE.replace("svc", name): scale() for name in targets}
@@ -362,7 +364,7 @@ def test_when_time_is_short_each_policy_is_read_in_some_tick(policy):
     assert len(read_once) == 4
 
 
-def test_an_outage_is_asked_once(policy):
+def test_unreachable_api_server_is_called_once_per_tick(policy):
     policies = [policy(f"p{i}", scaling=SCALING) for i in range(3)]
     kube, views, problems = read(*policies, answers={HPAS: Unreachable("Kubernetes", "connection refused")})
     assert len(kube.asked) == 1
@@ -370,7 +372,7 @@ def test_an_outage_is_asked_once(policy):
     assert [(problem, problem.partial) for problem in problems] == [("Kubernetes: connection refused", False)]
 
 
-def test_rubbish_is_unknown(policy):
+def test_malformed_response_is_unknown(policy):
     made = policy(scaling=SCALING)
     _, views, problems = read(made, answers={HPAS: {"kind": "Status"}})
     assert isinstance(views[made.key].hpa, Unknown)
@@ -389,7 +391,7 @@ def test_rubbish_is_unknown(policy):
     ],
     ids=str,
 )
-def test_an_hpa_of_other_types_than_the_api_gives_is_unknown_to_its_own_policy_only(policy, odd):
+def test_mistyped_hpa_is_unknown_to_its_own_policy_only(policy, odd):
     theirs, ours = (
         policy("theirs", scaling={**SCALING, "scaleTargetRef": {"name": "other"}}),
         policy("ours", scaling=SCALING),
@@ -399,7 +401,7 @@ def test_an_hpa_of_other_types_than_the_api_gives_is_unknown_to_its_own_policy_o
     assert views[ours.key].hpa.value.spec.max_replicas == 10
 
 
-def test_a_list_of_another_kind_is_no_word_that_there_is_no_hpa(policy):
+def test_list_of_the_wrong_kind_does_not_prove_the_hpa_absent(policy):
     made = policy(scaling=SCALING)
     _, views, _ = read(made, answers={HPAS: {"kind": "PodList", "items": []}})
     assert isinstance(views[made.key].hpa, Unknown)
@@ -446,7 +448,7 @@ def test_a_scaled_object_has_its_own_bounds_and_the_status_of_its_hpa(policy, it
     assert view.foreign_owner is None
 
 
-def test_a_scaled_object_that_is_not_there(policy):
+def test_absent_scaled_object_is_known_to_be_absent(policy):
     gone = read_keda(policy)
     assert (gone.hpa, gone.scale) == (Known(None), Known(None))
 
@@ -461,7 +463,7 @@ SERVED = {
 }
 
 
-def test_anything_with_a_scale_subresource_is_found_by_the_servers_own_discovery(policy):
+def test_any_kind_with_a_scale_subresource_is_found_by_api_discovery(policy):
     made = policy(scaling={"scaleTargetRef": {"kind": "LeaderWorkerSet", "name": "svc"}})
     spec = {"scaleTargetRef": {"apiVersion": LWS.removeprefix("/apis/"), "kind": "LeaderWorkerSet", "name": "svc"}}
     found = {
@@ -479,7 +481,7 @@ def test_anything_with_a_scale_subresource_is_found_by_the_servers_own_discovery
 @pytest.mark.parametrize(
     "answer", [NotFound("Kubernetes", "none"), Denied("Kubernetes", "no"), {"resources": []}], ids=str
 )
-def test_where_a_workload_cannot_be_read_its_hpa_says_how_many_run_and_weights_go_on(policy, answer):
+def test_unreadable_workload_falls_back_to_the_hpas_replica_count(policy, answer):
     made = policy(scaling=KEDA)
     rollout = {"scaleTargetRef": {"apiVersion": "argoproj.io/v1alpha1", "kind": "Rollout", "name": "svc"}}
     run = hpa("keda-hpa-so", status={"currentReplicas": 4, "desiredReplicas": 5})
@@ -499,13 +501,13 @@ def test_where_a_workload_cannot_be_read_its_hpa_says_how_many_run_and_weights_g
         ("autoscaling.keda.sh/paused-replicas", "3", True),
     ],
 )
-def test_keda_is_paused_where_keda_says_so(policy, mark, value, paused):
+def test_keda_pause_annotations_are_detected(policy, mark, value, paused):
     view = read_keda(policy, scaled_object(marks={mark: value})).hpa.value
     assert (view.paused is not None) is paused
 
 
 @pytest.mark.parametrize(("ready", "low", "told"), [("False", 8, True), ("False", 1, False), ("True", 8, False)])
-def test_bounds_that_keda_does_not_pass_on_are_told(policy, ready, low, told):
+def test_bounds_that_keda_does_not_propagate_are_reported(policy, ready, low, told):
     item = scaled_object(minReplicaCount=low, maxReplicaCount=10)
     item["status"]["conditions"] = [{"type": "Ready", "status": ready, "message": "error creating kafka scaler"}]
     made = hpa("keda-hpa-so", spec={"minReplicas": 1})

@@ -1,3 +1,5 @@
+"""Building, escaping and batching PromQL queries."""
+
 from __future__ import annotations
 
 import re
@@ -65,7 +67,7 @@ def test_a_merged_matcher_matches_exactly_its_values(values, other):
         pytest.param('"} or vector(1) or {l="', r'l="\"} or vector(1) or {l=\""', id="injection"),
     ],
 )
-def test_one_value_is_an_equality(value, expected):
+def test_single_value_uses_an_equality_matcher(value, expected):
     assert matcher("l", [value]) == expected
 
 
@@ -81,7 +83,7 @@ def test_many_values_are_sorted_and_escaped():
         pytest.param(0.0, "1ms", id="none"),
     ],
 )
-def test_durations(seconds, text):
+def test_durations_are_formatted_for_promql(seconds, text):
     assert duration(seconds) == text
 
 
@@ -92,7 +94,7 @@ def ask(*policies):
     )
 
 
-def test_a_signal_that_is_null_is_not_asked_for(policy):
+def test_null_signal_is_not_queried(policy):
     asked = ask(policy("a", signals={"preset": "fastapi", "cpu": None}))
     assert Signal.CPU not in {want.measurement for question in asked for want in question.signal_queries}
     assert len(asked) == len(load_preset("fastapi").queries.keys() - DEMAND_SIGNALS) + 1
@@ -112,7 +114,7 @@ def test_placeholders_are_filled(policy):
     )
 
 
-def test_the_endpoints_labels_are_asked_for_with_the_age_and_the_targets_only(policy):
+def test_endpoint_labels_appear_only_in_the_age_and_target_queries(policy):
     signals = {"rate": {"query": "sum by ($by) (x{$selector})"}}
     rate, targets, age = ask(
         policy("a", selector={"job": "j"}, key="instance", endpoint="http://{host}:{port}", signals=signals)
@@ -121,7 +123,7 @@ def test_the_endpoints_labels_are_asked_for_with_the_age_and_the_targets_only(po
     assert all("by (host, instance, job, port)" in query for query in (targets.query, age.query))
 
 
-def test_targets_are_asked_for_where_kubernetes_does_not_list_the_pods(policy):
+def test_targets_are_queried_when_kubernetes_does_not_list_the_pods(policy):
     scaled = policy("a", scaling={"scaleTargetRef": {"kind": "Deployment", "name": "a"}})
     asked = [[question.signal_queries[0].measurement for question in ask(p)] for p in (policy("a"), scaled)]
     assert [ScrapeInfo.TARGET in what for what in asked] == [True, False]
@@ -136,14 +138,14 @@ def test_targets_are_asked_for_where_kubernetes_does_not_list_the_pods(policy):
         pytest.param({}, {"selector": {"job": "x"}}, False, id="other label names"),
     ],
 )
-def test_what_shares_a_query(policy, first, second, shared):
+def test_compatible_policies_share_a_query(policy, first, second, shared):
     signals = {"latencyQuantile": {"query": "histogram_quantile($quantile, sum by ($by, le) (rate(b{$selector}[1m])))"}}
     asked = ask(policy("a", signals=signals, **first), policy("b", signals=signals, **second))
     quantiles = [question for question in asked if "histogram" in question.query]
     assert len(quantiles) == (1 if shared else 2)
 
 
-def test_the_window_parts_only_the_queries_that_use_it(policy):
+def test_different_windows_split_only_the_queries_that_use_them(policy):
     signals = {
         "queue": {"query": "sum by ($by) (q{$selector})"},
         "rate": {"query": "sum by ($by) (rate(r{$selector}[$window]))"},
@@ -163,7 +165,7 @@ def test_a_query_without_by_is_shared_when_its_text_is_identical(policy):
     assert [len(q.signal_queries) for q in apart] == [1, 1]
 
 
-def test_pod_queries_know_namespaces_only(policy):
+def test_pod_queries_select_by_namespace_only(policy):
     signals = {"cpu": {"query": CPU}}
     asked = [q for q in ask(*(policy(n, signals=signals) for n in "ab")) if q.join is Join.PODS]
     assert [q.query for q in asked] == [
@@ -191,14 +193,14 @@ JOINED = (
         pytest.param({"job": "x"}, '{a!="",}', id="any namespace"),
     ],
 )
-def test_a_query_that_joins_pods_by_itself_is_handed_back_by_its_labels(policy, selector, pods):
+def test_query_with_its_own_pod_join_is_attributed_by_its_labels(policy, selector, pods):
     asked = ask(policy("a", selector=selector, signals={"cpu": {"query": JOINED}}))
     (joined,) = [q for q in asked if "group_left" in q.query]
     assert joined.join is Join.SELECTOR
     assert pods in joined.query
 
 
-def test_long_matchers_are_split_and_nobody_is_lost(policy):
+def test_long_matchers_are_split_without_losing_a_policy(policy):
     policies = [policy(f"{'x' * 200}{i}", selector={"service": f"{'y' * 200}{i}"}) for i in range(60)]
     asked = ask(*policies)
     assert all(len(question.query) <= MATCHERS_MAX_CHARS for question in asked)
@@ -222,7 +224,7 @@ def test_last_seen_covers_the_rate_window_twice(policy):
         pytest.param("fastapi", {"scaleTargetRef": {"name": "api"}}, False, id="scaled by CPU"),
     ],
 )
-def test_what_demand_needs_is_asked_for_where_it_scales(policy, preset, scaling, asked):
+def test_demand_signals_are_queried_only_for_policies_that_scale(policy, preset, scaling, asked):
     made = policy(signals={"preset": preset}, **({"scaling": scaling} if scaling else {}))
     wanted = {want.measurement for want in signal_queries_for(made, load_preset(preset))}
     assert (Signal.TOKENS in wanted) is asked

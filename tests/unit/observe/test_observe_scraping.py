@@ -1,3 +1,5 @@
+"""Adapting queries to the scrape setup: duplicate scrapes, native histograms and scrape intervals."""
+
 from __future__ import annotations
 
 import pytest
@@ -31,7 +33,7 @@ JOBS = ("job", "service")
         pytest.param("max by ($by) (x{$selector})", "max by ($by) (x{$selector})", id="the largest counts once anyway"),
     ],
 )
-def test_a_sum_takes_each_series_once(query, asked):
+def test_sum_counts_duplicate_scrapes_once(query, asked):
     assert deduplicate_scrapes(query, JOBS) == asked
     assert deduplicate_scrapes(query, ()) == query
 
@@ -53,11 +55,11 @@ def test_a_sum_takes_each_series_once(query, asked):
         ),
     ],
 )
-def test_in_which_labels_two_scrapes_of_one_process_differ(policy, labels, key, selector, differ):
+def test_labels_that_distinguish_duplicate_scrapes_are_detected(policy, labels, key, selector, differ):
     assert duplicate_scrape_labels(policy(key=key, selector=selector), labels) == differ
 
 
-def test_a_hundred_labels_leave_a_query_short(policy):
+def test_query_stays_short_with_a_hundred_labels(policy):
     differ = duplicate_scrape_labels(
         policy(), [*(f"app_kubernetes_io_part_{n}" for n in range(100)), "service", "job", "pod"]
     )
@@ -89,7 +91,7 @@ def test_a_hundred_labels_leave_a_query_short(policy):
         ),
     ],
 )
-def test_native_histograms(query, asked):
+def test_queries_are_rewritten_for_native_histograms(query, asked):
     assert use_native_histograms(query, frozenset({"x"})) == asked
 
 
@@ -103,7 +105,7 @@ def test_native_histograms(query, asked):
         pytest.param(60, 240, 150, id="once a minute"),
     ],
 )
-def test_window_and_age_follow_the_scrapes(policy, every, window, fresh_for):
+def test_window_and_freshness_follow_the_scrape_interval(policy, every, window, fresh_for):
     made = adapt_to_scrape_interval(policy(), every)
     assert (made.spec.signals.window, made.spec.signals.freshFor) == (window, fresh_for)
     assert made.key == policy().key

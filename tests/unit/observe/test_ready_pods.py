@@ -1,4 +1,4 @@
-"""Whose pods are a policy's, and how many of them can take a request."""
+"""Which pods belong to a policy, and how many of them are ready."""
 
 import pytest
 
@@ -45,7 +45,7 @@ def instances(*names):
     return [Instance(name, None, {}, pod=name) for name in names]
 
 
-def test_without_scaling_the_series_name_the_workload_and_it_is_remembered(plain):
+def test_workload_is_inferred_from_series_and_remembered_without_scaling(plain):
     kube, ready = Kube(), ReadyPods()
 
     def tick(*pods, series=()):
@@ -69,7 +69,7 @@ def test_without_scaling_the_series_name_the_workload_and_it_is_remembered(plain
     ("workload", "next_name", "expected"),
     [("StatefulSet/svc", "svc-1", 1), ("StatefulSet/other", "other-0", 0), ("", "another", 0)],
 )
-def test_pods_of_other_workloads_are_not_its_own(plain, workload, next_name, expected):
+def test_pods_of_other_workloads_are_excluded(plain, workload, next_name, expected):
     kube, ready = Kube(), ReadyPods()
     kube.pods = [pod("svc-0", "StatefulSet/svc", ready=False), pod(next_name, workload)]
     view = read_kubernetes(kube, [plain], Deadline.after(5, VirtualClock()))[0][KEY]
@@ -88,7 +88,7 @@ def test_between_two_ticks_no_hpa_is_read(policy):
     assert ReadyPods().read(Strict(), [scaled], Deadline.after(5, VirtualClock())) == {KEY: 1}
 
 
-def test_not_known_is_not_zero():
+def test_unknown_ready_count_is_not_zero():
     ready = ReadyPods()
     assert ready.count(KEY, KubeView(pods=Unknown("refused"), selected=True)) is None
     assert ready.count(KEY, KubeView()) is None

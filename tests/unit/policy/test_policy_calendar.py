@@ -1,3 +1,5 @@
+"""Schedule windows across weekdays, time zones and daylight saving changes."""
+
 from datetime import UTC, datetime
 from itertools import pairwise
 
@@ -154,7 +156,7 @@ def found(since, until, start, end, timezone, *, days=WEEKDAYS, dates=()):
         ),
     ],
 )
-def test_a_window_in_utc(since, start, end, timezone, expected):
+def test_local_window_is_converted_to_utc(since, start, end, timezone, expected):
     assert expected in found(since, since, start, end, timezone)
 
 
@@ -167,7 +169,7 @@ def test_a_window_in_utc(since, start, end, timezone, expected):
         pytest.param((), ["2027-05-07"], [], id="another year"),
     ],
 )
-def test_which_days(days, dates, expected):
+def test_window_opens_only_on_the_listed_days(days, dates, expected):
     rows = found("2026-05-04T00:00", "2026-05-10T00:00", "08:00", "20:00", "UTC", days=days, dates=dates)
     assert [opens[:5] for opens, _ in rows] == expected
 
@@ -179,7 +181,7 @@ def test_an_overnight_window_belongs_to_the_day_it_opens_on():
 
 
 @pytest.mark.parametrize("at", ["2026-05-08T06:00", "2026-05-07T21:00"], ids=["closed on the instant", "before"])
-def test_a_window_ends_on_its_minute(at):
+def test_window_end_is_exclusive(at):
     assert found(at, at, "22:00", "06:00", "UTC", days=["thu"]) == []
 
 
@@ -203,7 +205,7 @@ def test_unknown_zones_are_refused(name, says):
     assert says in str(refused.value)
 
 
-def test_a_day_that_never_was_is_refused():
+def test_nonexistent_date_is_refused():
     with pytest.raises(ValueError, match="not a valid date"):
         validate_date("2026-02-30")
 
@@ -215,7 +217,7 @@ times = st.integers(0, 24 * 60 - 1).map(lambda m: f"{m // 60:02}:{m % 60:02}")
 
 
 @given(zones, times, times, st.integers(0, 3 * 365).map(lambda d: utc("2025-01-01T00:00") + d * DAY))
-def test_every_day_has_one_window_about_as_long_as_its_clock_says(timezone, start, end, since):
+def test_every_day_has_one_window_of_about_its_nominal_length(timezone, start, end, since):
     rows = schedule_windows(
         days=WEEKDAYS, dates=(), start=start, end=end, timezone=timezone, since=since, until=since + 7 * DAY
     )

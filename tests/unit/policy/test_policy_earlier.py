@@ -58,14 +58,14 @@ def told(warnings):
 
 
 @pytest.mark.parametrize("file", sorted(EARLIER.glob("*/*.yaml")), ids=lambda file: f"{file.parent.name}-{file.name}")
-def test_each_shipped_policy_is_in_force(file):
+def test_each_policy_of_an_earlier_release_still_loads(file):
     found = load_paths([file])
     assert found.faults == ()
     assert len(found.policies) == (file.name != "budgets.yaml")
     assert told(found.warnings) == (WARNINGS[file.name] if file.parent.name == "c0f410a" else [])
 
 
-def test_bounds_are_where_they_were():
+def test_migration_preserves_the_bounds():
     found = load_paths([EARLIER / "c0f410a"])
     bounds = {p.policy.metadata.name: (p.policy.spec.scaling.min, p.policy.spec.scaling.max) for p in found.policies}
     assert bounds["llm"] == (Bound(2, 4), Bound(10, 16))
@@ -112,7 +112,7 @@ RANGES = "scaleTargetRef: {name: w}, minReplicas: {from: 2, to: 4}, maxReplicas:
         ),
     ],
 )
-def test_the_rest_of_a_scaling_section_means_the_same(old, today, warning):
+def test_migration_preserves_the_rest_of_the_scaling_section(old, today, warning):
     spec, warnings = loaded(f"scaling: {{{OLD}, {old}}}")
     assert spec.scaling == loaded(f"scaling: {{{RANGES}{', ' if today else ''}{today}}}")[0].scaling
     _, known = loaded(f"scaling: {{{OLD}}}")
@@ -155,7 +155,7 @@ def test_the_rest_of_a_scaling_section_means_the_same(old, today, warning):
         pytest.param("slo: {quantile: .9, errors: .02}", "slo: {quantile: 0.9, errors: 2%}", None, id="leading point"),
     ],
 )
-def test_other_sections_mean_the_same(old, today, warning):
+def test_migration_preserves_the_other_sections(old, today, warning):
     spec, warnings = loaded(old)
     assert spec == loaded(today or "slo: {}")[0]
     assert [said.startswith(warning or "?") for said in warnings] == ([] if warning is None else [True]), warnings
@@ -169,13 +169,13 @@ def test_a_floor_of_0_is_left_to_an_hpa_that_has_it():
     assert any("`minReplicas: {from: 1, to: 4}`" in said and "scale to zero" in said for said in warnings)
 
 
-def test_an_old_name_beside_the_new_one_does_not_count():
+def test_deprecated_field_is_ignored_beside_its_replacement():
     spec, warnings = loaded("routing: {after: 60s, ejectAfter: 10s}")
     assert spec.routing.ejectAfter == 10.0
     assert warnings == ["routing.after: leave it out; `ejectAfter` stands beside it, and counts"]
 
 
-def test_an_empty_signal_is_the_presets():
+def test_empty_signal_falls_back_to_the_preset():
     policy = yaml.safe_load((EARLIER / "c0f410a" / "triton.yaml").read_text())
     text = yaml.safe_dump(policy).replace("preset: triton", "preset: triton\n    cpu:")
     found = load_files([PolicyFile("p.yaml", text.encode())])
@@ -204,7 +204,7 @@ spec:
 """
 
 
-def test_merges_are_read_and_own_fields_win():
+def test_yaml_merge_keys_are_applied_and_own_fields_win():
     found = load_files([PolicyFile("p.yaml", MERGED.encode())])
     assert found.faults == ()
     slo = found.policies[1].policy.spec.slo
@@ -212,13 +212,13 @@ def test_merges_are_read_and_own_fields_win():
     assert told(found.warnings) == ["16 slo.<<: write the fields of `<<` here; YAML 1.2 has no merges"]
 
 
-def test_merges_of_merges_end():
+def test_nested_yaml_merges_are_bounded():
     lines = ["a0: &a0 {x: 1}", *(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 9)}]}}" for n in range(1, 12))]
     (fault,) = load_files([PolicyFile("p.yaml", "\n".join(lines).encode())]).faults
     assert "more than" in fault.message
 
 
-def test_a_fault_in_an_old_field_is_told_once_at_its_line():
+def test_error_in_a_deprecated_field_is_reported_once_at_its_line():
     policy = yaml.safe_load((EARLIER / "c0f410a" / "vllm.yaml").read_text())
     policy["spec"]["scaling"]["min"] = {"floor": 9, "ceiling": 4}
     text = yaml.safe_dump(policy)

@@ -1,4 +1,4 @@
-"""The policies that users start from."""
+"""The example policies are valid, separately and together."""
 
 from pathlib import Path
 
@@ -12,13 +12,13 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize("name", ["fastapi", "generic", "triton", "vllm"])
-def test_examples_stand_alone(name):
+def test_each_example_loads_on_its_own(name):
     path = ROOT / "policies" / f"{name}.yaml"
     assert load_paths([path]).faults == ()
     assert path.read_text().startswith("# yaml-language-server: $schema=./policy.schema.json\n")
 
 
-def test_examples_stand_together_with_the_defaults_that_users_asked_for():
+def test_examples_load_together_with_the_expected_defaults():
     loaded = {item.policy.metadata.name: item.policy for item in load_strict(read_folder(ROOT / "policies"))}
     assert len(loaded) == 4
     spec = loaded["model-service"].spec

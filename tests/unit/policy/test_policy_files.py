@@ -1,4 +1,4 @@
-"""Which files are read, and what the system says when one cannot be."""
+"""Which policy files are read, and the errors for unreadable ones."""
 
 import os
 
@@ -18,7 +18,7 @@ spec:
 """
 
 
-def test_folders(tmp_path):
+def test_policy_folders_are_scanned_and_unreadable_entries_reported(tmp_path):
     with pytest.raises(
         PolicyError, match=r"missing: there is no such folder; name another one with --policies=FOLDER$"
     ):

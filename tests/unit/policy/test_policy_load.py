@@ -1,4 +1,4 @@
-"""Loading: every fault of every file in one pass, each with its place, in plain words."""
+"""Policy loading reports every error of every file in one pass, each with its location."""
 
 from pathlib import Path
 
@@ -63,7 +63,7 @@ def with_spec(*lines: str) -> str:
     return MINIMAL + "".join(f"  {line}\n" for line in lines)
 
 
-def test_many_faults_in_one_pass_each_on_its_line():
+def test_all_errors_are_reported_in_one_pass_with_their_lines():
     assert faults_of(TEN_FAULTS) == [
         (
             "p.yaml:4: metadata.name: must be lower-case letters, digits, `-` and `.`, such as "
@@ -217,7 +217,7 @@ def test_many_faults_in_one_pass_each_on_its_line():
         ),
     ],
 )
-def test_faults_in_plain_words(text, fault):
+def test_invalid_policy_gets_a_readable_error(text, fault):
     found = faults_of(text)
     assert any(fault in line for line in found), found
 
@@ -244,7 +244,7 @@ def test_faults_in_plain_words(text, fault):
         ("http://a b:1", False),
     ],
 )
-def test_endpoints(endpoint, ok):
+def test_endpoint_templates_are_validated(endpoint, ok):
     text = MINIMAL.replace("{selector: {service: a}}", f"{{selector: {{service: a}}, endpoint: '{endpoint}'}}")
     assert (faults_of(text) == []) is ok
 
@@ -280,7 +280,7 @@ def test_null_leaves_an_hpa_metric_out():
         ("minReplicas: {from: 2, to: 20}", (2, 20), (20, 20)),
     ],
 )
-def test_how_far_the_bounds_may_be_moved(given, least, most):
+def test_bounds_are_parsed_into_floor_and_ceiling(given, least, most):
     text = with_spec(f"scaling: {{scaleTargetRef: {{apiVersion: apps/v1, kind: Deployment, name: t}}, {given}}}")
     (loaded,) = load_strict([PolicyFile("p.yaml", text.encode())])
     rules = loaded.policy.spec.scaling
@@ -326,7 +326,7 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
         pytest.param(SCALED.replace("namespace: models", "namespace: other"), [], id="another-namespace"),
     ],
 )
-def test_policies_that_would_fight(second, faults):
+def test_conflicting_policies_are_rejected(second, faults):
     try:
         load_strict([PolicyFile("a.yaml", SCALED.encode()), PolicyFile("b.yaml", second.encode())])
         found = []
@@ -335,7 +335,7 @@ def test_policies_that_would_fight(second, faults):
     assert found == faults
 
 
-def test_several_documents_are_several_policies_with_lines_of_their_own():
+def test_multi_document_file_gives_policies_with_their_own_line_numbers():
     text = MINIMAL + "---\n" + MINIMAL.replace("name: a", "name: b") + "---\n" + MINIMAL.replace("name: a", "name: C")
     assert faults_of(text) == [
         "p.yaml:17: metadata.name: must be lower-case letters, digits, `-` and `.`, such as model-service; not C"

@@ -1,4 +1,4 @@
-"""Schedules that people paste from KEDA, cronhpa and other clocks: each is refused with what to write."""
+"""Schedules pasted from KEDA, cronhpa and similar tools are rejected with the correct syntax."""
 
 import pytest
 from pydantic import ValidationError
@@ -38,5 +38,5 @@ def said(**schedule):
     ],
     ids=str,
 )
-def test_what_was_pasted_is_refused_with_what_to_write(typed, write):
+def test_foreign_schedule_syntax_is_rejected_with_a_suggestion(typed, write):
     assert write in said(**typed)

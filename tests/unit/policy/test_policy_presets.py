@@ -1,4 +1,4 @@
-"""Presets: every query is parsed, and the main ones are evaluated, by Prometheus' own tool."""
+"""promtool parses every preset query and evaluates the main ones."""
 
 import re
 from pathlib import Path
@@ -29,7 +29,7 @@ def sample(query, pod, value):
     return {"labels": f'{{namespace="models",pod="{pod}"{service}}}', "value": value}
 
 
-def test_every_row_of_the_table_is_there():
+def test_all_expected_presets_exist():
     assert set(preset_names()) == {
         "bentoml",
         "bentoml-legacy",
@@ -68,7 +68,7 @@ def test_every_row_of_the_table_is_there():
 
 
 @pytest.mark.parametrize("name", preset_names())
-def test_presets_are_whole(name):
+def test_preset_definitions_are_complete_and_consistent(name):
     preset = load_preset(name)
     assert preset.summary
     assert preset.source
@@ -383,7 +383,7 @@ def unit(name, world, check):
 
 
 @needs_promtool
-def test_values_by_prometheus_itself(tmp_path):
+def test_preset_queries_give_the_expected_values_in_promtool(tmp_path):
     """An instance that never failed reads 0 errors; an idle one has no latency (NaN, which `>= 0` drops), not zero."""
     tests = []
     for name, signal, expected in EXPECTED:
@@ -436,7 +436,7 @@ MEASURED = {
 
 @needs_promtool
 @pytest.mark.parametrize("name", sorted(file.stem for file in CAPTURED.iterdir()))
-def test_what_a_real_server_printed(tmp_path, name):
+def test_preset_queries_give_the_expected_values_on_recorded_metrics(tmp_path, name):
     """Three answers and a failure every 15 s; health checks are no requests."""
     queries = load_preset(name).queries
     expected = {
@@ -477,5 +477,5 @@ def test_an_unknown_preset_is_a_key_error():
         load_preset("../fastapi")
 
 
-def test_the_page_of_presets_is_in_step():
+def test_presets_page_is_up_to_date():
     assert (ROOT / "docs/presets.md").read_text() == presets_page()

@@ -1,4 +1,4 @@
-"""The preset kubernetes beside a request rate: no CPU figure while it covers other seconds than the rate does.
+"""The `kubernetes` preset reports no CPU while it covers a different time span than the request rate.
 
 Capacity is rate ÷ utilisation. If the CPU query saw only half of the usage behind a full request rate, the instance
 would be rated at twice its capacity and be overloaded.
@@ -156,13 +156,13 @@ def ask(tmp_path):
 
 @needs_promtool
 @pytest.mark.parametrize(("life", "expected"), LIVES.values(), ids=LIVES)
-def test_cpu_is_whole_or_absent(ask, life, expected):
+def test_cpu_usage_is_complete_or_absent(ask, life, expected):
     ask(life, [(f"round({CPU}, 0.001)", at, number) for at, number in expected.items()])
 
 
 @needs_promtool
 @pytest.mark.parametrize("life", [life for life, _ in LIVES.values()], ids=LIVES)
-def test_no_capacity_ever_reads_too_high(ask, life):
+def test_capacity_is_never_overestimated(ask, life):
     """Every 5 s of the whole life; and there is a last one, so that silence does not pass.
 
     A seventh is what one interval of scrapes, in which nobody sees that the server is not there, makes of two minutes.
@@ -192,7 +192,7 @@ WHOLE_RATE = f"(({RATE}) + ({EARLIER_RATE})) / 2"
 
 @needs_promtool
 @pytest.mark.parametrize("kubelet_every", [15, 30])
-def test_a_rate_over_the_time_of_the_cpu_is_off_by_a_sixth_at_most_while_the_load_doubles(ask, kubelet_every):
+def test_rate_aligned_to_the_cpu_window_errs_by_at_most_a_sixth_while_load_doubles(ask, kubelet_every):
     """A sixth is what the kubelet's scrapes are apart; the rate of the window alone reads over a third too much."""
     since = f"[{UNTIL - 300}s:5s]"
     capacities = {"window": f"(({RATE}) / ({CPU}))", "whole": f"(({WHOLE_RATE}) / ({CPU}))"}

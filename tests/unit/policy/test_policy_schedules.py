@@ -1,4 +1,4 @@
-"""Faults of schedules, as `trimtab validate` words them."""
+"""Validation of schedules, and its error messages."""
 
 import json
 
@@ -46,7 +46,7 @@ def faults(*schedules, **scaling):
         pytest.param({"minReplicas": 6}, id="at the ceiling"),
     ],
 )
-def test_what_loads(change):
+def test_valid_schedules_load(change):
     assert faults({**GOOD, **change}) == []
 
 
@@ -69,11 +69,11 @@ def test_what_loads(change):
         pytest.param({"minReplicas": 0}, ".schedules[0].minReplicas", "must be at least 1", id="nothing"),
     ],
 )
-def test_faults(change, field, says):
+def test_invalid_schedule_is_reported_with_field_and_message(change, field, says):
     assert [(where, says in message) for where, message in faults({**GOOD, **change})] == [(field, True)]
 
 
-def test_two_of_one_name():
+def test_duplicate_schedule_names_are_rejected():
     assert faults(GOOD, {**GOOD, "to": "21:00"}) == [("", "two schedules are named office")]
 
 

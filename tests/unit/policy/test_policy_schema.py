@@ -1,4 +1,4 @@
-"""Durations and ratios, the JSON Schema, and the page about policies: all in step with the models."""
+"""Durations and ratios, and consistency of the JSON Schema and the policy reference with the models."""
 
 import json
 import re
@@ -24,37 +24,37 @@ SCHEMA = policy_schema()
     ("text", "seconds"),
     [("500ms", 0.5), ("15s", 15), ("1m30s", 90), ("2h", 7200), ("1.5m", 90), (" 7d ", 604800), ("0s", 0)],
 )
-def test_durations(text, seconds):
+def test_valid_durations_are_parsed(text, seconds):
     assert duration_seconds(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(
     "value", [15, 1.5, True, None, [], "", "15", "s", "1 x", "-1s", "1M", "١s", "9" * 400 + "s", "1s,2s"]
 )
-def test_what_is_no_duration(value):
+def test_invalid_durations_are_rejected(value):
     with pytest.raises(ValueError, match=r"duration|longer than a year"):
         duration_seconds(value)
 
 
 @given(st.integers(min_value=0, max_value=86_400_000))
-def test_durations_read_back(milliseconds):
+def test_durations_round_trip(milliseconds):
     assert duration_seconds(duration_text(milliseconds / 1000)) == pytest.approx(milliseconds / 1000)
 
 
 @pytest.mark.parametrize(
     ("value", "expected"), [("1%", 0.01), (0.01, 0.01), (0, 0.0), (1, 1.0), ("100%", 1.0), ("0.5%", 0.005)]
 )
-def test_ratios(value, expected):
+def test_valid_ratios_are_parsed(value, expected):
     assert ratio(value) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("value", [1.01, -0.1, "101%", "5", "%", True, None, float("nan"), float("inf")])
-def test_what_is_no_ratio(value):
+def test_invalid_ratios_are_rejected(value):
     with pytest.raises(ValueError, match="a ratio"):
         ratio(value)
 
 
-def test_the_committed_schema_is_in_step():
+def test_committed_schema_is_up_to_date():
     assert (ROOT / "policies/policy.schema.json").read_text() == policy_schema_text()
 
 
@@ -68,7 +68,7 @@ def walk(node):
             yield from walk(item)
 
 
-def test_the_schema_keeps_to_draft_seven():
+def test_schema_conforms_to_draft_7():
     assert SCHEMA["$schema"] == "http://json-schema.org/draft-07/schema#"
     for node in walk(SCHEMA):
         assert not node.keys() & {"$defs", "prefixItems", "unevaluatedProperties", "dependentRequired", "minContains"}
@@ -188,7 +188,7 @@ def test_the_schema_and_the_models_agree(value, good):
     assert loaded is good
 
 
-def test_policies_cannot_be_changed():
+def test_policies_are_immutable():
     slo = schema.Slo()
     with pytest.raises(ValidationError):
         slo.quantile = 0.5
@@ -197,7 +197,7 @@ def test_policies_cannot_be_changed():
 PAGE = (ROOT / "docs/policies.md").read_text()
 
 
-def test_the_page_names_every_field():
+def test_policy_reference_lists_every_field():
     models = [m for m in vars(schema).values() if isinstance(m, type) and issubclass(m, BaseModel)]
     fields = {info.alias or name for model in models for name, info in model.model_fields.items()} - {"query"}
     missing = {name for name in fields if not re.search(rf"\b{name}\b", PAGE)}
@@ -209,7 +209,7 @@ def test_the_page_names_every_field():
     [(schema.Slo, "slo"), (schema.Routing, "routing"), (schema.Signals, "signals"), (schema.Steps, "scaling")],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_page_tells_the_default_durations(section, heading):
+def test_policy_reference_states_the_default_durations(section, heading):
     table = PAGE.split(f"### spec.{heading}\n")[1].split("\n#")[0]
     checked = 0
     for line in table.splitlines():

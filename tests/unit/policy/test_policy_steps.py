@@ -1,4 +1,4 @@
-"""How far a bound may move at a time."""
+"""The maximum step by which a bound may move."""
 
 import pytest
 from hypothesis import given
@@ -20,7 +20,7 @@ from trimtab_controller.policy.scaling import Steps
         pytest.param({"percent": 0}, 200, 2, id="no percent"),
     ],
 )
-def test_the_largest_step(steps, bound, step):
+def test_step_size_follows_the_policy_and_the_current_bound(steps, bound, step):
     assert Steps(**steps).of(bound) == step
 
 
@@ -32,7 +32,7 @@ given_steps = st.builds(
 
 
 @given(given_steps, st.integers(0, 100_000))
-def test_one_step_from_below_reaches_it(steps, bound):
+def test_one_step_below_a_bound_reaches_it_in_one_step(steps, bound):
     below = steps.one_step_below(bound)
     assert below >= 0
     assert below < bound or bound == 0

@@ -40,7 +40,7 @@ def publish(mount: Path, version: str, **contents: str):
             link.symlink_to(f"..data/{stem}.yaml")
 
 
-def test_the_first_load_of_a_bad_set_raises(tmp_path):
+def test_first_load_of_invalid_policies_raises(tmp_path):
     write(tmp_path, a="apiVersion: trimtab/v1\n")
     with pytest.raises(PolicyError):
         PolicyStore(tmp_path).load()
@@ -75,7 +75,7 @@ def test_the_last_good_version_is_kept_and_the_fault_stays_known(tmp_path):
     assert (names(healed), healed.changed, healed.faults) == (["one"], True, ())
 
 
-def test_a_bad_file_holds_back_no_other_one(tmp_path):
+def test_invalid_file_does_not_block_other_files(tmp_path):
     write(tmp_path, a=POLICY.format(name="one"), c=POLICY.format(name="three"))
     store = PolicyStore(tmp_path)
     store.load()
@@ -106,7 +106,7 @@ def restarted(store, folder):
     return other
 
 
-def test_no_policy_takes_what_another_one_has(tmp_path):
+def test_policy_cannot_claim_another_policys_resources(tmp_path):
     write(tmp_path, b=scaled("b", "x"), c=scaled("c", "y"))
     store = PolicyStore(tmp_path)
     assert workloads(store) == {"b": "x", "c": "y"}
@@ -132,7 +132,7 @@ def test_no_policy_takes_what_another_one_has(tmp_path):
         pytest.param('[1, ["a.yaml"], ["a.yaml", "x", {}], ["a.yaml", 1, {"kind": "LoadPolicy"}]]', id="no policies"),
     ],
 )
-def test_what_is_recalled_counts_as_nothing_unless_it_is_good(tmp_path, text):
+def test_invalid_policy_backup_is_ignored(tmp_path, text):
     write(tmp_path, a="[", b=POLICY.format(name="b"))
     store = PolicyStore(tmp_path)
     store.refresh()
@@ -140,7 +140,7 @@ def test_what_is_recalled_counts_as_nothing_unless_it_is_good(tmp_path, text):
     assert names(store.refresh()) == ["b"]
 
 
-def test_what_is_recalled_counts_only_where_a_file_is_faulty(tmp_path):
+def test_policy_backup_is_used_only_for_an_invalid_file(tmp_path):
     write(tmp_path, a=POLICY.format(name="a"), b=POLICY.format(name="b"), c=POLICY.format(name="c"))
     store = PolicyStore(tmp_path)
     store.refresh()
@@ -149,7 +149,7 @@ def test_what_is_recalled_counts_only_where_a_file_is_faulty(tmp_path):
     assert names(restarted(store, tmp_path).refresh()) == ["a", "b"]
 
 
-def test_a_folder_that_vanishes_is_a_fault_and_comes_back(tmp_path):
+def test_missing_folder_is_an_error_and_recovers(tmp_path):
     folder = tmp_path / "policies"
     folder.mkdir()
     write(folder, a=POLICY.format(name="one"))
@@ -165,7 +165,7 @@ def test_a_folder_that_vanishes_is_a_fault_and_comes_back(tmp_path):
     assert (names(back), back.faults) == (["one"], ())
 
 
-def test_a_swap_of_a_config_map_is_seen(tmp_path):
+def test_configmap_symlink_swap_is_detected(tmp_path):
     publish(tmp_path, "2024_1", a=POLICY.format(name="one"))
     store = PolicyStore(tmp_path)
     first = store.load()

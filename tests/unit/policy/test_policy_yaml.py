@@ -1,4 +1,4 @@
-"""The reader: words and numbers as YAML 1.2 has them, each fault with its line, and nothing ever raises."""
+"""The strict YAML 1.2 reader reports each error with its line, and never raises."""
 
 import string
 
@@ -47,13 +47,13 @@ def messages(text):
         pytest.param('a: "\\UFFFFFFFF"', "not valid YAML", id="absurd-escape"),
     ],
 )
-def test_surprises_are_faults(text, message):
+def test_ambiguous_yaml_constructs_are_errors(text, message):
     found = messages(text)
     assert any(message in line for line in found), found
     assert all("\n" not in line for line in found)
 
 
-def test_a_laugh_a_thousandfold_is_cut_short():
+def test_billion_laughs_expansion_is_bounded():
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 30)]
     assert "more than 20000 values" in messages("\n".join(lines))[0]
@@ -84,7 +84,7 @@ def test_plain_values_are_read(text, expected):
     assert values(text) == expected
 
 
-def test_lines_follow_fields_and_items():
+def test_line_numbers_are_tracked_for_fields_and_items():
     (document,), _ = read_documents(b"a:\n  b: 1\n  c:\n    - x\n    - y\n", "f.yaml")
     assert document.line_of(("a", "b")) == 2
     assert document.line_of(("a", "c", 1)) == 5
@@ -92,7 +92,7 @@ def test_lines_follow_fields_and_items():
     assert document.line_of(("nowhere",)) == 1
 
 
-def test_nothing_behind_a_colon_is_told_from_null():
+def test_empty_value_is_distinguished_from_null():
     (document,), _ = read_documents(b"a:\nb: null\n", "f.yaml")
     assert document.empty == {("a",)}
 
@@ -122,7 +122,7 @@ yaml_like = st.text(
 @example(b"a: !!float")
 @example(b"=: =")
 @example(b'"\\x"')
-def test_nothing_raises(data):
+def test_yaml_reader_never_raises(data):
     documents, faults = read_documents(data, "f.yaml")
     for fault in faults:
         assert fault.line >= 1

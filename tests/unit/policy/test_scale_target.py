@@ -1,4 +1,4 @@
-"""What a policy may scale, as people type it."""
+"""Parsing and validation of `scaleTargetRef`."""
 
 import pytest
 from pydantic import ValidationError
@@ -35,6 +35,6 @@ def test_a_workload_is_named_as_in_an_hpa(typed, kind, api):
         ("Widget", "write the apiVersion of Widget too"),
     ],
 )
-def test_what_cannot_be_scaled_says_what_to_write(kind, says):
+def test_unscalable_target_is_rejected_with_a_suggestion(kind, says):
     with pytest.raises(ValidationError, match=says):
         ScaleTarget(kind=kind, name="llm")

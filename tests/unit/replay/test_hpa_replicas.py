@@ -1,3 +1,5 @@
+"""The HPA model's replica calculation from per-pod and single-value metrics."""
+
 import pytest
 
 from trimtab_controller.hpa_model.replica_calculator import (
@@ -77,7 +79,7 @@ def ask(metric, rows, current=None, **fields):
         ),
     ],
 )
-def test_replicas_from_a_metric_of_each_pod(metric, rows, current, expected):
+def test_replicas_are_calculated_from_a_per_pod_metric(metric, rows, current, expected):
     assert ask(metric, rows, current) == expected
 
 
@@ -101,7 +103,7 @@ def test_replicas_from_a_metric_of_each_pod(metric, rows, current, expected):
         pytest.param({"ready": None}, NOW, False, id="no condition yet"),
     ],
 )
-def test_which_cpu_numbers_count(fields, metric_at, counts):
+def test_cpu_samples_of_starting_pods_are_filtered_as_in_kubernetes(fields, metric_at, counts):
     pods = [Pod("a"), Pod("b", **fields)]
     read = {"a": PodMetric(2100), "b": PodMetric(2100, metric_at, 30.0)}
     assert propose(CPU70, read, pods, Replicas(2, 2), at=NOW) == (6 if counts else 3)
@@ -120,12 +122,12 @@ def test_which_cpu_numbers_count(fields, metric_at, counts):
         pytest.param(AverageValue(10_000), 15_000, (0, 0), 2, id="average: shared by nobody"),
     ],
 )
-def test_replicas_from_one_value(metric, value, replicas, expected):
+def test_replicas_are_calculated_from_a_single_value_metric(metric, value, replicas, expected):
     pods = [Pod(f"p{i}") for i in range(replicas[0])]
     assert propose(metric, value, pods, Replicas(*replicas), at=NOW) == expected
 
 
-def test_only_ready_pods_carry_a_value():
+def test_value_metric_counts_only_ready_pods():
     pods = [Pod("a"), Pod("b", ready=False), Pod("c", phase="Pending", ready=None)]
     assert propose(Value(100), 300, pods, Replicas(3, 3), at=NOW) == 3
 
@@ -138,7 +140,7 @@ def test_only_ready_pods_carry_a_value():
         pytest.param([(900, PENDING)], "no metrics for targeted pods", id="none ready"),
     ],
 )
-def test_what_cannot_be_said_fails(rows, says):
+def test_uncomputable_metric_fails_with_a_reason(rows, says):
     found = ask(CPU70, rows, 2)
     assert isinstance(found, Failed)
     assert says in found.reason
@@ -152,7 +154,7 @@ def test_what_cannot_be_said_fails(rows, says):
         pytest.param(Tolerance(0.0, 0.0), 5, id="none"),
     ],
 )
-def test_tolerance_per_direction(tolerance, expected):
+def test_tolerance_applies_per_direction(tolerance, expected):
     assert ask(CPU70, [(840,)] * 4, tolerance=tolerance) == expected
 
 
@@ -167,6 +169,6 @@ def test_tolerance_per_direction(tolerance, expected):
         pytest.param([0, 0], 0, id="none"),
     ],
 )
-def test_several_metrics(proposals, expected):
+def test_several_metrics_combine_as_in_kubernetes(proposals, expected):
     found = combine(proposals, 4)
     assert (found.reason if isinstance(found, Failed) else found) == expected

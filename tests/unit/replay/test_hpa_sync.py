@@ -1,3 +1,5 @@
+"""One sync of the HPA model: behavior, bounds and status conditions."""
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -78,7 +80,7 @@ def simple(least=2, most=10, behavior=None):
         pytest.param(Behavior(), 10, [10] * 21, [10] * 20 + [2], id="down waits with the controller's window"),
     ],
 )
-def test_a_run(behavior, start, percents, expected):
+def test_replica_sequence_follows_the_hpa_behavior(behavior, start, percents, expected):
     # 1 replica is below min and is put right without a metric.
     assert run(simple(behavior=behavior), start, percents) == expected
 
@@ -92,14 +94,14 @@ def test_a_run(behavior, start, percents, expected):
         pytest.param(2, 5, 5, 75, 5, id="max at what runs: nothing"),
     ],
 )
-def test_bounds_beyond_what_runs_act_at_once(least, most, current, percent, expected):
+def test_bounds_outside_the_current_replicas_apply_at_once(least, most, current, percent, expected):
     hpa = simple(least, most, Behavior(up=SLOW, down=SLOW))
     done, _ = sync(hpa, look(current, percent), History(), at=0.0)
     assert done.desired == replicas_forced_by_bounds(least, most, current) == expected
     assert done.bypassed == (expected != current)
 
 
-def test_what_the_bounds_did_counts_towards_the_rate():
+def test_scaling_forced_by_bounds_counts_towards_the_rate_limit():
     slow = Behavior(up=Direction((RatePolicy("Pods", 4, 60.0),), 0.0))
     history = History()
     done, history = sync(simple(6, 20, slow), look(2, 150), history, at=0.0)
@@ -121,7 +123,7 @@ def test_what_the_bounds_did_counts_towards_the_rate():
         pytest.param(4, None, ("Failed", "", "", False), id="no metric"),
     ],
 )
-def test_conditions(current, percent, expected):
+def test_sync_sets_the_expected_conditions(current, percent, expected):
     done, _ = sync(simple(), look(current, percent), History(), at=0.0)
     assert (done.active, done.able, done.limited, done.is_limited) == expected
 
@@ -133,7 +135,7 @@ def test_a_failed_metric_allows_up_and_forbids_down():
     assert (up.desired, down.desired, down.error) == (8, 4, "1 of 2 metrics: adapter")
 
 
-def test_a_fleet_put_to_sleep_by_the_hpa_wakes_and_one_switched_off_does_not():
+def test_hpa_scales_up_from_its_own_zero_but_not_from_a_manual_zero():
     gate = Controller(scale_to_zero=True, timing=Timing(downscale_stabilization=0.0))
     hpa = Hpa((AverageValue(1000),), 0, 10)
 
@@ -169,7 +171,7 @@ sides = st.builds(
     st.integers(1, 40),
     st.lists(st.none() | st.integers(0, 500), min_size=1, max_size=30),
 )
-def test_after_one_sync_the_bounds_hold_whatever_comes(bounds, behavior, start, percents):
+def test_bounds_hold_after_one_sync_for_any_input(bounds, behavior, start, percents):
     hpa = simple(bounds[0], sum(bounds), behavior)
     for count in run(hpa, start, percents):
         assert hpa.min_replicas <= count <= hpa.max_replicas

@@ -1,4 +1,4 @@
-"""What replay makes of a history whose truth is known."""
+"""Backtests on synthetic histories whose true capacity is known."""
 
 from math import isnan, nan
 
@@ -30,32 +30,32 @@ SLO = policy().spec.slo
         pytest.param({"ran": lambda minute: 4 if minute % 1440 < 700 else 7, "peak": 20.0}, 3.5, id="scaled"),
     ],
 )
-def test_the_capacity_of_a_replica_is_found_where_the_limit_was_met(given, serves):
+def test_replica_capacity_is_found_where_the_fleet_saturated(given, serves):
     found = fit_capacity(build_timeline(past(**given), SLO))
     assert found.reached
     assert found.per_second == pytest.approx(serves, rel=0.05)
 
 
-def test_figures_that_lag_behind_a_quick_load_make_no_replica_smaller():
+def test_lagging_metrics_under_fast_load_do_not_reduce_the_capacity_estimate():
     world = past(ran=lambda minute: 5 if minute // 10 % 2 else 9)
     world.columns["ttft"][:] = [nan, *world.columns["ttft"][:-1]]
     assert fit_capacity(build_timeline(world, SLO)).per_second > 0.85 * 3.5
 
 
-def test_a_limit_that_was_never_met_is_no_limit():
+def test_no_capacity_limit_is_inferred_without_saturation():
     found = fit_capacity(build_timeline(past(peak=12.0), SLO))
     assert not found.reached
     assert 1.7 < found.per_second <= 2.1, "the most that was served for ten minutes"
 
 
-def test_bad_minutes_that_do_not_answer_to_the_load_are_no_limit():
+def test_slo_violations_uncorrelated_with_load_imply_no_capacity_limit():
     world = past(peak=12.0)
     for minute in range(0, 2880, 60):
         world.columns["ttft"][minute] = 9.0
     assert not fit_capacity(build_timeline(world, SLO)).reached
 
 
-def test_what_broke_the_slo_for_another_reason_is_not_said_to_be_cured():
+def test_violations_unrelated_to_load_are_not_claimed_as_fixed():
     world = past(days=0.5, ran=3, peak=9.0)
     for minute in range(0, 720, 20):
         world.columns["ttft"][minute] = 9.0
@@ -68,7 +68,7 @@ def test_what_broke_the_slo_for_another_reason_is_not_said_to_be_cured():
     )
 
 
-def test_nor_is_it_where_a_limit_was_met_too():
+def test_unrelated_violations_are_not_claimed_as_fixed_when_saturation_also_occurred():
     world, nights = past(), [*range(20, 300, 20), *range(1460, 1740, 20)]
     for minute in nights:
         world.columns["ttft"][minute] = 9.0
@@ -77,7 +77,7 @@ def test_nor_is_it_where_a_limit_was_met_too():
     assert all(verdict.runs["policy"].over[minute] in {1.0, None} for minute in nights)
 
 
-def test_fewer_replicas_than_were_seen_break_the_slo_sooner_and_more_of_them_no_later():
+def test_slo_violations_are_monotonic_in_the_replica_count():
     capacity = Capacity(10.0, reached=True, spread=0.04, observed_replicas=4.0)
     one, two, four, nine = (breach_probabilities(capacity, [9.0 * count], [count])[0] for count in (1.0, 2.0, 4.0, 9.0))
     assert one == pytest.approx(0.5)
@@ -85,7 +85,7 @@ def test_fewer_replicas_than_were_seen_break_the_slo_sooner_and_more_of_them_no_
     assert fit_capacity(build_timeline(past(ran=5), SLO)).observed_replicas == 5
 
 
-def test_a_load_that_many_replicas_served_is_not_promised_of_few():
+def test_per_replica_load_of_a_large_fleet_is_not_assumed_for_a_small_one():
     capacity = fit_capacity(build_timeline(past(peak=12.0, ran=6), SLO))
     one, two, six, nine = (
         breach_probabilities(capacity, [capacity.rps_at_half_breach * count], [count])[0]
@@ -102,7 +102,7 @@ def test_a_load_that_many_replicas_served_is_not_promised_of_few():
         pytest.param(nan, 0.87, id="not counted"),
     ],
 )
-def test_one_replica_alone_needs_more_room_the_fewer_requests_it_has_at_a_time(inside, share):
+def test_single_replica_needs_more_headroom_at_lower_concurrency(inside, share):
     world = past(peak=12.0, ran=6)
     world.columns[Column.IN_FLIGHT][:] = [inside] * 2880
     capacity = fit_capacity(build_timeline(world, SLO))
@@ -110,7 +110,7 @@ def test_one_replica_alone_needs_more_room_the_fewer_requests_it_has_at_a_time(i
 
 
 @pytest.mark.parametrize("name", ["policy", "fixed"])
-def test_nor_does_any_scaler_save_by_it(name):
+def test_no_scaler_saves_replicas_by_exceeding_proven_capacity(name):
     verdict = run_backtest(policy(minReplicas=1), past(days=0.6, ran=16, peak=12.0))
     run, load, capacity = verdict.runs[name], verdict.history.load, verdict.capacity
     assert min(run.replicas) < 8
@@ -125,13 +125,13 @@ def test_nor_does_any_scaler_save_by_it(name):
 @pytest.mark.parametrize(
     ("least", "doubts"), [pytest.param(1, True, id="near the limit"), pytest.param(12, False, id="with much room")]
 )
-def test_it_is_told_where_the_bad_minutes_depend_on_a_limit_that_was_found_just_right(least, doubts):
+def test_report_warns_when_results_are_sensitive_to_the_capacity_estimate(least, doubts):
     verdict = run_backtest(policy(minReplicas=least), past(days=0.7))
     assert verdict.capacity.reached
     assert ("if it is so much less" in as_text(verdict, None)) is doubts
 
 
-def test_what_ends_after_a_long_queue_did_not_come_then():
+def test_completions_after_a_long_queue_are_not_counted_as_arrivals_then():
     """4 requests/s come all the time. The servers answer 16/s while they have a queue, and of what they had begun."""
     world = past(days=0.1, tokens=lambda _: (nan, nan))
     world.columns["rate"][:] = [16.0 if 50 < minute <= 61 else 10.0 if minute == 62 else 4.0 for minute in range(144)]
@@ -148,7 +148,7 @@ def test_load_is_counted_in_tokens_where_the_server_counts_them():
     assert trust.right >= 0.95 * trust.minutes
 
 
-def test_how_long_a_new_replica_takes_is_seen():
+def test_warm_up_time_is_measured_from_history():
     world = past(ran=lambda minute: 3 + minute // 100 % 3)
     for minute in range(2880):
         if minute >= 4:
@@ -165,7 +165,7 @@ def test_a_policy_saves_at_night_and_keeps_the_slo():
     assert min(ours.replicas) <= 5
 
 
-def test_outside_of_what_was_seen_nothing_is_promised():
+def test_no_claim_is_made_outside_the_observed_load_range():
     verdict = run_backtest(policy(), past(days=0.6, ran=8, peak=12.0))
     ours, most = verdict.runs["policy"], verdict.capacity.per_second
     each = [load / count for load, count in zip(verdict.history.load, ours.replicas, strict=True)]
@@ -182,14 +182,14 @@ def test_outside_of_what_was_seen_nothing_is_promised():
         pytest.param("ttft", "nothing tells whether the SLO held", id="no response times"),
     ],
 )
-def test_a_history_that_cannot_tell_is_refused(column, words):
+def test_insufficient_history_is_rejected(column, words):
     world = past(days=0.1)
     world.columns[column][:] = [float("nan")] * 144
     with pytest.raises(ValueError, match=words):
         run_backtest(policy(), world)
 
 
-def test_means_are_not_taken_for_the_slowest_requests():
+def test_mean_latency_is_not_treated_as_a_tail_quantile():
     given, world = policy(), past(days=0.2)
     slo = Slo.model_validate({"latency": "2s"})
     world.columns["latency"][:] = world.columns["ttft"]
@@ -198,7 +198,7 @@ def test_means_are_not_taken_for_the_slowest_requests():
     assert "more than 5% of the requests may miss it" in verdict.notes[0]
 
 
-def test_gaps_are_told_and_long_ones_cost_nothing():
+def test_gaps_are_reported_and_long_ones_add_no_cost():
     verdict = run_backtest(policy(), past(days=0.5, gap=range(300, 600)))
     assert verdict.covered == pytest.approx(420 / 720)
     assert verdict.runs["ran"].hours == pytest.approx(6 * (420 + 10) / 60, rel=0.002)
@@ -206,7 +206,7 @@ def test_gaps_are_told_and_long_ones_cost_nothing():
     assert any("have no figures" in note for note in verdict.notes)
 
 
-def test_a_history_is_cut_by_time():
+def test_history_is_sliced_by_time():
     world = past(days=0.1)
     part = world.between(BEGINS + 600, BEGINS + 1200)
     assert (part.begins, part.ends, part.minutes) == (BEGINS + 600, BEGINS + 1200, 11)
@@ -262,7 +262,7 @@ def adapted(kind, name, **target):
         pytest.param(adapted("External", "vllm:num_requests_running", averageValue="10000m"), id="HPA, External"),
     ],
 )
-def test_what_scales_llm_servers_as_a_rule_is_played(metric):
+def test_common_llm_autoscaler_metrics_are_simulated(metric):
     """Each of them lets ten run in a replica, or two come a second: so each needs half of the load in replicas."""
     world = past(days=0.5, ran=5, peak=16.0)
     world.columns["waiting"][:] = [0.0] * 720
@@ -292,13 +292,13 @@ def test_what_scales_llm_servers_as_a_rule_is_played(metric):
         pytest.param(hpa(keda("sum(vllm:num_requests_waiting)")), "by waiting requests", id="no queue in the history"),
     ],
 )
-def test_what_is_not_played_is_named(found, words):
+def test_unsimulated_hpa_metrics_are_reported(found, words):
     verdict = run_backtest(policy(), past(days=0.1, ran=8), found)
     assert "hpa" not in verdict.runs
     assert any(words in note and "does not tell" in note for note in verdict.notes), verdict.notes
 
 
-def test_an_hpa_keeps_its_behavior():
+def test_simulated_hpa_keeps_its_behavior():
     world = past(days=0.5, ran=8, peak=24.0)
     world.columns["cpuUsed"][:] = [load / 8 / 3.5 for load in world.columns["rate"]]
     slow = {"scaleDown": {"selectPolicy": "Disabled"}}
@@ -314,7 +314,7 @@ def test_an_hpa_keeps_its_behavior():
         pytest.param({"minReplicas": 1}, {"ran": 8, "peak": 24.0}, None, id="nothing better"),
     ],
 )
-def test_the_change_that_brings_most_is_suggested(scaling, world, field):
+def test_most_beneficial_change_is_suggested(scaling, world, field):
     made = policy(**scaling)
     verdict = run_backtest(made, past(days=0.6, **world))
     change = suggest(made, verdict)
@@ -335,7 +335,7 @@ def refusing(world, serves=3.5):
     return world
 
 
-def test_requests_that_were_refused_are_over_the_slo_and_part_of_the_load():
+def test_rejected_requests_count_as_slo_violations_and_as_load():
     verdict = run_backtest(policy(), refusing(past(days=1.0, peak=36.0)))
     assert verdict.capacity.reached
     assert verdict.capacity.per_second == pytest.approx(3.5, rel=0.1)
@@ -346,7 +346,7 @@ def test_requests_that_were_refused_are_over_the_slo_and_part_of_the_load():
 
 
 @pytest.mark.parametrize("missing", [("promptTokens",), ("answerTokens",), ("promptTokens", "answerTokens")], ids=str)
-def test_tokens_that_were_counted_for_a_part_of_the_time_change_no_load(missing):
+def test_partial_token_metrics_do_not_change_the_load(missing):
     world = past(days=0.5)
     for column in missing:
         world.columns[column][:500] = [nan] * 500
@@ -363,7 +363,7 @@ def test_tokens_that_were_counted_for_a_part_of_the_time_change_no_load(missing)
         pytest.param(range(100, 300), 0.5, [True] * 200, id="unless it breaks the SLO by itself"),
     ],
 )
-def test_a_part_of_the_slo_that_has_no_figures_was_not_kept(without, pace, over):
+def test_slo_component_without_data_does_not_count_as_met(without, pace, over):
     world = past(days=0.25, peak=12.0)
     world.columns["pace"][:] = [pace] * world.minutes
     for minute in without:
@@ -372,7 +372,7 @@ def test_a_part_of_the_slo_that_has_no_figures_was_not_kept(without, pace, over)
     assert [None if isnan(found[minute]) else found[minute] > 1.0 for minute in without] == over
 
 
-def test_a_part_of_the_slo_that_never_had_figures_is_named():
+def test_slo_component_that_never_had_data_is_reported():
     given = policy()
     given = given.model_copy(update={"spec": given.spec.model_copy(update={"slo": Slo(ttft="2s", itl="100ms")})})
     notes = run_backtest(given, past(days=0.25)).notes

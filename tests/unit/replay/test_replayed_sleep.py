@@ -1,4 +1,4 @@
-"""What sleep would have saved, on minutes whose answer is known."""
+"""Backtested savings from scale to zero, on histories with known results."""
 
 from math import nan
 
@@ -42,16 +42,16 @@ def test_sleep_is_counted_by_the_minute(loads, expected):
     assert slept(loads) == expected
 
 
-def test_an_open_schedule_keeps_it_awake():
+def test_open_schedule_prevents_sleep():
     day = {"name": "day", "from": "00:00", "to": "24:00", "timezone": "UTC", "minReplicas": 2}
     assert slept([0.0] * 60, schedules=[day]) == (0, 0, 0)
 
 
-def test_a_long_answer_keeps_a_service_awake():
+def test_long_running_request_prevents_sleep():
     assert slept([0.0] * 60, inside=[1.0] * 60) == (0, 0, 0)
 
 
-def test_the_verdict_tells_it():
+def test_report_includes_the_savings_from_scale_to_zero():
     world = past(days=1.0)
     for minute in range(600):  # nobody asks at night
         for column in (Column.RATE, Column.IN_FLIGHT, Column.PROMPT, Column.ANSWER):

@@ -1,4 +1,4 @@
-"""Histories in which an autoscaler ran: replicas come late, and go often."""
+"""Backtests on histories with an active autoscaler, in which replicas start late and stop often."""
 
 import random
 from math import nan
@@ -41,7 +41,7 @@ def waves(loads, replicas, slow):
         ),
     ],
 )
-def test_bad_minutes_of_another_load_make_no_replica_smaller(loads, replicas, slow):
+def test_violations_under_a_different_load_do_not_reduce_the_capacity_estimate(loads, replicas, slow):
     found = fit_capacity(waves(loads, replicas, slow))
     assert found.reached
     assert found.rps_at_half_breach == pytest.approx(SERVES, rel=0.03)
@@ -56,7 +56,7 @@ def test_bad_minutes_of_another_load_make_no_replica_smaller(loads, replicas, sl
         pytest.param([5, 5, 3, 3], [nan] * 4, [5, 5, 3, 3], id="a saved day that does not tell"),
     ],
 )
-def test_a_replica_counts_until_it_goes(running, last_round, ran):
+def test_replica_is_counted_until_it_is_removed(running, last_round, ran):
     world = past(days=4 / 1440)
     world.columns["running"][:] = world.columns["serving"][:] = running
     world.columns["lastRound"][:] = last_round
@@ -64,7 +64,7 @@ def test_a_replica_counts_until_it_goes(running, last_round, ran):
     assert list(history.actual_replicas) == list(history.ready) == ran
 
 
-def test_of_many_that_start_together_the_usual_one_tells_how_long_it_takes():
+def test_warm_up_of_replicas_started_together_is_the_typical_one():
     world = past(days=8 / 1440)
     world.columns["running"][:] = [2, 12, 12, 12, 12, 12, 12, 12]
     world.columns["serving"][:] = [2, 2, 2, 3, 10, 11, 11, 12]

@@ -1,4 +1,4 @@
-"""What makes a decision news."""
+"""Which tick results are logged and journalled."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ from trimtab_controller.report.tick_reporter import JOURNAL_REPEAT_SECONDS, Tick
         pytest.param(Code.Cooldown(seconds=12.0), Code.Cooldown(seconds=2.0), 0, id="the next step is not due yet"),
     ],
 )
-def test_a_hold_is_told_again_when_its_reason_is_another(first, second, told):
+def test_hold_is_logged_again_when_its_reason_changes(first, second, told):
     with structlog.testing.capture_logs() as logs:
         reporter = TickReporter(
             log=structlog.get_logger(),
@@ -75,7 +75,7 @@ def test_ready_means_that_every_system_in_use_has_answered_once(problems, ready)
     assert [entry["event"] for entry in logs] == ["problem"] * bool(problems)
 
 
-def test_the_journal_keeps_what_is_news_with_its_detail_and_what_lasts_once_in_a_while():
+def test_journal_records_changes_in_detail_and_steady_state_periodically():
     kept = []
     reporter = explainer_with(keep=lambda at, record: kept.append((at, record)))
     held = Plan("models/web", 1.0, holds=(Hold("minReplicas", Code.Paused(why="x")),))

@@ -1,3 +1,5 @@
+"""Liveness and readiness of the controller."""
+
 from trimtab_controller.report.health import Health
 
 

@@ -1,3 +1,5 @@
+"""The controller's HTTP server: routes, and slow or malformed clients."""
+
 import contextlib
 import http.client
 import resource
@@ -43,7 +45,7 @@ def ask(server, path, method="GET"):
         connection.close()
 
 
-def test_routes(server):
+def test_http_routes_return_the_expected_responses(server):
     assert ask(server, "/healthz")[0] == 200
     assert ask(server, "/readyz") == (503, "the first tick has not ended\n")
     status, text = ask(server, "/metrics")
@@ -53,7 +55,7 @@ def test_routes(server):
     assert ask(server, "/healthz", "HEAD") == (200, "")
 
 
-def test_a_taken_port_is_one_line(server):
+def test_port_in_use_is_a_one_line_error(server):
     with pytest.raises(TrimtabError, match=rf"cannot listen on 127.0.0.1:{server.port}: Address already in use"):
         HttpServer(("127.0.0.1", server.port), Metrics(), Health(15.0), RecentTicks())
 
@@ -81,7 +83,7 @@ def test_a_thousand_slow_connections_cost_no_thread_and_a_probe_is_answered(serv
             connection.close()
 
 
-def test_a_request_that_only_drips_is_cut_after_exactly_five_seconds(server, clock):
+def test_slow_request_is_closed_after_exactly_five_seconds(server, clock):
     instant = 2**-10
     with slow(server) as connection:
         ask(server, "/healthz")  # a complete request lets the server catch up with what came before it
@@ -105,7 +107,7 @@ def test_a_request_that_only_drips_is_cut_after_exactly_five_seconds(server, clo
     ],
     ids=["long header", "long body", "no HTTP"],
 )
-def test_what_is_no_request_for_us_ends_its_own_connection_only(server, request_bytes, capfd):
+def test_malformed_request_closes_only_its_own_connection(server, request_bytes, capfd):
     address = ("127.0.0.1", server.port)
     with socket.create_connection(address) as connection, contextlib.suppress(ConnectionError):
         connection.sendall(request_bytes)

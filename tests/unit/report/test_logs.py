@@ -1,3 +1,5 @@
+"""JSON and text log formats."""
+
 import io
 import json
 import logging
@@ -18,7 +20,7 @@ def _restore():
     structlog.reset_defaults()
 
 
-def test_json_is_one_object_a_line_with_the_first_keys_first():
+def test_json_log_is_one_object_per_line_with_leading_keys_first():
     stream = io.StringIO()
     configure("json", "info", stream)
     log = structlog.get_logger("trimtab")
@@ -30,7 +32,7 @@ def test_json_is_one_object_a_line_with_the_first_keys_first():
     assert (second["level"], second["event"]) == ("warning", "from elsewhere")
 
 
-def test_a_traceback_stays_in_its_line():
+def test_traceback_stays_within_one_json_line():
     stream = io.StringIO()
     configure("json", "info", stream)
     structlog.get_logger("trimtab").error("bug", exc_info=ValueError("x"))
@@ -38,7 +40,7 @@ def test_a_traceback_stays_in_its_line():
     assert "ValueError: x" in json.loads(line)["exception"]
 
 
-def test_text_for_people_has_no_colours_off_a_terminal():
+def test_text_log_has_no_colours_without_a_terminal():
     stream = io.StringIO()
     configure("console", "info", stream)
     structlog.get_logger("trimtab").info("started", version="1")
@@ -46,7 +48,7 @@ def test_text_for_people_has_no_colours_off_a_terminal():
     assert "version=1" in stream.getvalue()
 
 
-def test_on_a_terminal_a_decision_is_its_sentence():
+def test_terminal_log_shows_a_decision_as_one_sentence():
     stream = io.StringIO()
     configure("console", "info", stream)
     change = {"field": "limit", "before": 8, "after": 6}

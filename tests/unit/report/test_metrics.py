@@ -1,3 +1,5 @@
+"""The controller's Prometheus metrics."""
+
 from dataclasses import replace
 
 from prometheus_client import generate_latest
@@ -55,7 +57,7 @@ def told(metrics, services, plans, acted):
     return metrics.render().decode()
 
 
-def test_the_text_is_as_prometheus_client_writes_it():
+def test_exposition_matches_prometheus_client():
     metrics = Metrics()
     odd = 'a"b\\c\nd é'
     metrics.policy_faults.labels(odd, "a.yaml").set(1e300)
@@ -95,7 +97,7 @@ def test_bounds_limit_samples_and_holds_are_exported():
     assert "trimtab_held{" not in told(metrics, service_of("a"), [plan_of("a")], ACTED)
 
 
-def test_what_is_only_observed_is_what_would_be_set_and_no_change():
+def test_observe_mode_exports_proposed_values_and_counts_no_change():
     metrics = Metrics()
     plan = replace(plan_of("a", limit=12), changes=(Change("limit", 10, 12, Code.LimitReached()),))
     text = told(metrics, service_of("a"), [plan], ())
@@ -120,7 +122,7 @@ def test_a_policy_that_is_not_due_keeps_its_series_and_one_that_is_gone_loses_th
     assert 'trimtab_endpoint_weight_ratio{instance="a",policy="models/a"} 1.0' in text
 
 
-def test_a_large_fleet_has_the_series_of_its_heaviest_endpoints_and_counts_all():
+def test_large_fleet_exports_only_its_heaviest_endpoints_and_counts_all():
     names = [f"i{number:04}" for number in range(MAX_ENDPOINT_SERIES + 50)]
     metrics = Metrics()
     text = told(metrics, service_of(), [plan_of(*names)], ACTED)
@@ -128,7 +130,7 @@ def test_a_large_fleet_has_the_series_of_its_heaviest_endpoints_and_counts_all()
     assert f'trimtab_endpoints{{policy="models/a",state="serving"}} {len(names)}.0' in text
 
 
-def test_the_ranking_in_redis_says_when_it_expires_whoever_wrote_it():
+def test_ranking_expiry_is_exported_whoever_published_it():
     metrics = Metrics()
     said = Known(Published(1, 1, 10, {"a": 1.0}, published_at=1000.0))
     series = 'trimtab_ranking_expires_timestamp_seconds{policy="models/a"} 1060.0'
@@ -141,7 +143,7 @@ def test_the_ranking_in_redis_says_when_it_expires_whoever_wrote_it():
         assert (series in told(metrics, {"models/a": service}, [plan_of("a")], acted)) == stands
 
 
-def test_a_system_that_nobody_asks_is_neither_up_nor_down():
+def test_unused_system_is_neither_up_nor_down():
     metrics = Metrics()
     assert 'trimtab_dependency_up{system="Redis"} 0.0' in metrics.render().decode()
     metrics.dependencies(["Prometheus", "Redis"], ["Redis"], 5.0)

@@ -1,3 +1,5 @@
+"""Deduplicated logging of problems and recoveries."""
+
 import pytest
 
 from trimtab_controller.model.problem import Problem
@@ -19,7 +21,7 @@ def log():
     return Log()
 
 
-def test_an_outage_is_one_line_however_many_ticks_it_lasts_and_its_end_is_another(log):
+def test_outage_and_recovery_are_each_logged_once(log):
     problems = ProblemLog(log)
     for at in range(0, 300, 15):
         problems.report([Problem("Prometheus", f"refused by port {at}")], float(at))
@@ -28,7 +30,7 @@ def test_an_outage_is_one_line_however_many_ticks_it_lasts_and_its_end_is_anothe
     assert log.lines[1][1] == {"system": "Prometheus", "after_seconds": 300.0}
 
 
-def test_two_systems_are_two_lines(log):
+def test_outages_of_two_systems_are_logged_separately(log):
     problems = ProblemLog(log)
     problems.report([Problem("Redis", "timed out"), Problem("Prometheus", "refused")], 0.0)
     problems.report([Problem("Prometheus", "refused")], 15.0)
@@ -37,7 +39,7 @@ def test_two_systems_are_two_lines(log):
     ]  # fmt: skip
 
 
-def test_a_long_outage_is_said_again_after_a_while(log):
+def test_long_outage_is_logged_again_periodically(log):
     problems = ProblemLog(log)
     problems.report([Problem("Redis", "timed out")], 0.0)
     problems.report([Problem("Redis", "timed out")], REMIND_AFTER_SECONDS - 1)
@@ -45,7 +47,7 @@ def test_a_long_outage_is_said_again_after_a_while(log):
     assert [fields.get("for_seconds") for _, fields in log.lines] == [None, 600]
 
 
-def test_the_trouble_of_a_policy_that_was_not_looked_at_goes_on(log):
+def test_problem_of_a_policy_that_was_not_evaluated_persists(log):
     problems, trouble = ProblemLog(log), Problem("Prometheus", "no series", policy="models/slow")
     for at in range(0, 300, 15):
         slow = at % 60 == 0
@@ -55,7 +57,7 @@ def test_the_trouble_of_a_policy_that_was_not_looked_at_goes_on(log):
     assert [event for event, _ in log.lines] == ["problem", "recovered"]
 
 
-def test_what_another_replica_tells_from_now_on_is_no_recovery(log):
+def test_policy_moving_to_another_replica_is_not_logged_as_recovery(log):
     problems = ProblemLog(log)
     problems.report([Problem("Prometheus", "no series", policy="models/web"), Problem("Redis", "timed out")], 0.0)
     problems.retain_only({"models/llm"})

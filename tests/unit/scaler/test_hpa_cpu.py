@@ -1,4 +1,4 @@
-"""The HPA's own figure of the CPU in use, while it has one."""
+"""Parsing the CPU utilisation from an HPA's status."""
 
 import pytest
 
@@ -29,7 +29,7 @@ MEMORY = {"type": "Resource", "resource": {"name": "memory", "current": {"averag
         pytest.param({}, None, id="new"),
     ],
 )
-def test_the_cpu_percent(status, expected):
+def test_cpu_percent_is_parsed_from_hpa_status(status, expected):
     raw = {
         "metadata": {"name": "h", "namespace": "models", "resourceVersion": "1"},
         "spec": {"scaleTargetRef": {"kind": "Deployment", "name": "m"}, "maxReplicas": 10},

@@ -1,3 +1,5 @@
+"""Building the patches that create, adopt, update and release an HPA."""
+
 import json
 import re
 
@@ -48,7 +50,7 @@ def make_write(minimum=2, maximum=10, before=BEFORE, targets=TARGETS):
     return HpaWrite("models", "hpa", before, HpaSpec("Deployment", "svc", minimum, maximum, targets), "because")
 
 
-def test_metrics_of_others_go_back_as_they_are_and_in_their_place():
+def test_foreign_metrics_are_preserved_in_order():
     live = make_live()
     body = patch.apply_body(make_write(targets=(ResourceTarget("cpu", 60), ResourceTarget("memory", 80))), POLICY, live)
     assert body["spec"]["metrics"] == [resource("cpu", 60), QUEUE_METRIC, resource("memory", 80)]
@@ -93,7 +95,7 @@ def test_an_adopted_hpa_keeps_the_bounds_that_it_was_found_with():
     )
 
 
-def test_what_we_created_stays_labelled_and_gets_no_original():
+def test_created_hpa_keeps_its_label_and_records_no_original():
     live = make_live(metadata__labels={"app.kubernetes.io/managed-by": "trimtab"})
     metadata = patch.apply_body(make_write(minimum=3), POLICY, live)["metadata"]
     assert metadata["labels"] == {"app.kubernetes.io/managed-by": "trimtab"}
@@ -177,7 +179,7 @@ def test_what_we_created_stays_labelled_and_gets_no_original():
         ),
     ],
 )
-def test_objections(live, write, words):
+def test_unsafe_write_is_refused_with_a_reason(live, write, words):
     assert re.search(words, patch.write_objection(live, write, NOW) or "")
 
 
@@ -199,7 +201,7 @@ def test_objections(live, write, words):
         pytest.param(None, make_write(before=None), id="create"),
     ],
 )
-def test_no_objection(live, write):
+def test_safe_write_is_not_refused(live, write):
     assert patch.write_objection(live, write, NOW) is None
 
 
@@ -223,7 +225,7 @@ OWNED = {"f:spec": {"f:minReplicas": {}, "f:metrics": {}}, "f:metadata": {"f:ann
         pytest.param({"fieldsV1": None}, "minReplicas", False, id="an entry without fields"),
     ],
 )
-def test_what_our_last_apply_still_owns(entry, field, expected):
+def test_field_ownership_of_the_last_apply_is_detected(entry, field, expected):
     ours = {"manager": "trimtab", "operation": "Apply", "fieldsV1": OWNED}
     live = make_live(metadata__managedFields=[{"manager": "helm", "operation": "Update"}, {**ours, **entry}])
     assert owns(live, field) is expected
@@ -253,7 +255,7 @@ def removed(operations):
         ),
     ],
 )
-def test_letting_go_takes_our_marks_and_our_entry_and_nothing_else(managers, last):
+def test_release_removes_only_trimtabs_annotations_and_managed_fields(managers, last):
     live = make_live(metadata__annotations=MARKS, metadata__managedFields=managers)
     operations = give_back.release_patch(live, renamed=False)
     assert operations[0] == {"op": "test", "path": "/metadata/resourceVersion", "value": "41"}
@@ -262,13 +264,13 @@ def test_letting_go_takes_our_marks_and_our_entry_and_nothing_else(managers, las
     assert all(o["path"].startswith("/metadata/") for o in operations)
 
 
-def test_what_we_created_loses_its_label_too():
+def test_release_of_a_created_hpa_also_removes_its_label():
     label = {"app.kubernetes.io/managed-by": "trimtab"}
     live = make_live(metadata__annotations=MARKS, metadata__labels=label, metadata__managedFields=[OURS])
     assert "app.kubernetes.io/managed-by" in removed(give_back.release_patch(live, renamed=False))
 
 
-def test_under_a_renamed_policy_it_keeps_what_it_was_found_with():
+def test_renamed_policy_keeps_the_recorded_original_bounds():
     live = make_live(metadata__annotations=MARKS, metadata__managedFields=[OURS])
     operations = give_back.release_patch(live, renamed=True)
     assert removed(operations) == {"trimtab/policy"}
@@ -312,7 +314,7 @@ BOTH = ("minReplicas", "maxReplicas")
         pytest.param(left_over(*BOTH, minReplicas="two"), {}, id="what it was is not known"),
     ],
 )
-def test_the_bounds_that_go_back_start_and_stop_nothing_beyond_the_owners_own(live, bounds):
+def test_restored_bounds_force_no_scaling_beyond_the_original_ones(live, bounds):
     operations, words = give_back.restore_patch(live)
     sent = {o["path"].removeprefix("/spec/"): o["value"] for o in operations if o["op"] == "add"}
     assert sent == bounds

@@ -1,4 +1,4 @@
-"""Whose value of a bound or of the targets must stay."""
+"""Field ownership: which manager's bounds and targets must be preserved."""
 
 import json
 from dataclasses import replace
@@ -74,7 +74,7 @@ REST = ALL[1:]
         ),
     ],
 )
-def test_the_manager_that_holds_the_hpa(raw, holder):
+def test_manager_that_holds_the_hpa_is_identified(raw, holder):
     found = parse_autoscaler(raw).holder
     assert (None if found is None else (found.manager, found.field, found.by_hand)) == holder
     assert found is None or found.since == "2026-12-17T06:30:00Z"
@@ -105,11 +105,11 @@ ARGO = entry("argocd-controller", *ALL, "scaleTargetRef")
         ),
     ],
 )
-def test_fields_that_trimtab_applies(raw, named, fields):
+def test_trimtab_applies_only_the_expected_fields(raw, named, fields):
     assert applied_fields(raw, *named) == fields
 
 
-def test_a_program_may_hold_the_fields_that_the_policy_does_not_move():
+def test_another_manager_may_own_fields_that_the_policy_does_not_move():
     view = parse_autoscaler(live(ours("minReplicas"), entry("argocd-controller", *REST)))
     assert restricted_to(view, ["minReplicas"]).holder is None
     assert restricted_to(view, ["minReplicas", "maxReplicas"]).holder.field == "maxReplicas"

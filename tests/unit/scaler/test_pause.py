@@ -1,3 +1,5 @@
+"""Parsing the pause annotation."""
+
 from datetime import UTC, datetime
 
 import pytest
@@ -30,14 +32,14 @@ NOW = 1_790_000_000.0
         ("tomorrow", True, True),
     ],
 )
-def test_pause(text, lowering, raising):
+def test_pause_annotation_blocks_the_expected_directions(text, lowering, raising):
     pause = parse_pause(text, NOW)
     assert (pause.lowering, pause.raising) == (lowering, raising)
     assert bool(pause.why) == (lowering or raising)
 
 
 @given(st.datetimes(min_value=datetime(1970, 1, 2), max_value=datetime(2200, 1, 1)))  # noqa: DTZ001
-def test_instants_are_those_of_the_calendar(moment):
+def test_pause_expiry_is_parsed_as_a_calendar_time(moment):
     moment = moment.replace(microsecond=0, tzinfo=UTC)
     text = moment.isoformat()
     assert parse_pause(text, moment.timestamp() - 1).raising

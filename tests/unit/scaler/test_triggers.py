@@ -1,4 +1,4 @@
-"""Which metrics and triggers have a target of requests for each replica, and how it is written."""
+"""Reading and writing per-replica request targets in HPA metrics and KEDA triggers."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def external(name, kind="External", **target):
         pytest.param(external("queue_depth"), None, id="a queue"),
     ],
 )
-def test_a_target_of_requests(metric, count):
+def test_request_target_is_read_and_rewritten_in_place(metric, count):
     found = movable_target(metric)
     assert found == (None if count is None else ResourceTarget("requests", count))
     if found is not None:
