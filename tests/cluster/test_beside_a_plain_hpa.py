@@ -8,7 +8,7 @@ from twin import STEERED, STEPS, Counted, compared, hpa_writes, killed, never_fe
 from trimtab_controller.clients.deadline import Deadline
 
 
-def test_a_spike_and_its_decay(twin):
+def test_managed_hpa_keeps_at_least_the_plain_hpas_pods_through_a_spike(twin):
     world = twin.world
     with world.daemon() as daemon, Counted(twin) as history:
         twin.run(daemon, 1.0, lambda: "trimtab/policy" in world.hpa()["metadata"].get("annotations", {}))
@@ -21,7 +21,7 @@ def test_a_spike_and_its_decay(twin):
     assert killed(plain) >= 6
 
 
-def test_a_daemon_that_dies_on_the_way_up_and_one_that_goes_on(twin):
+def test_scale_up_continues_across_a_controller_crash_and_restart(twin):
     world = twin.world
     with Counted(twin) as history:
         with world.daemon() as daemon:
@@ -40,7 +40,7 @@ def test_a_daemon_that_dies_on_the_way_up_and_one_that_goes_on(twin):
     assert killed(steered) == 0
 
 
-def test_a_policy_that_goes_while_its_pods_are_needed(twin):
+def test_removing_a_policy_under_load_stops_no_needed_pods(twin):
     world = twin.world
     (world.policies / "other.yaml").write_text((world.policies / "web.yaml").read_text().replace("web", "other"))
     with world.daemon() as daemon, Counted(twin) as history:
@@ -65,7 +65,7 @@ def local(at):
     return time.strftime("%H:%M", time.gmtime(at))
 
 
-def test_the_edge_of_a_schedule(twin):
+def test_schedule_raises_the_managed_hpa_in_steps_before_its_window_opens(twin):
     world = twin.world
     now = world.clock.time()
     opens_in = 120 + 60 - now % 60  # on a full minute, two to three from now
@@ -89,7 +89,7 @@ def test_the_edge_of_a_schedule(twin):
     assert killed(steered) == 5
 
 
-def test_no_write_in_a_hundred_ticks_of_peace(twin):
+def test_steady_load_causes_no_write_in_a_hundred_ticks(twin):
     world = twin.world
     world.policy(
         least=(2, 8),

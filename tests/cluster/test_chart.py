@@ -1,4 +1,4 @@
-"""The Helm chart gives the same objects as kustomize, and a real API server takes them."""
+"""The Helm chart renders the same objects as kustomize, and a real API server accepts them."""
 
 import os
 import re
@@ -114,7 +114,7 @@ def test_the_chart_and_kustomize_give_the_same_objects(helm, kustomize, kustomiz
     assert chart == objects(kustomize(**kustomization))
 
 
-def test_the_gateway_uses_the_redis_of_the_daemon(helm):
+def test_gateway_uses_the_controllers_redis(helm):
     url = "redis://controller@redis.models:6379/0"
     values = {"components": ["redis-password", "gateway"], "env": {"TRIMTAB_REDIS_URL": url}}
     chart = objects(helm("template", "trimtab", CHART, **values))
@@ -127,7 +127,7 @@ def test_the_gateway_uses_the_redis_of_the_daemon(helm):
         assert {"name": volume, "secret": {"secretName": "trimtab-redis"}} in pod["volumes"]
 
 
-def test_other_namespaces_get_the_role_and_name_the_controllers_own(helm, namespace):
+def test_other_namespaces_get_a_role_bound_to_the_controllers_service_account(helm, namespace):
     chart = objects(helm("template", "trimtab", CHART, namespaces=["models"]))
     role = yaml.safe_load((ROOT / "manifests" / "managed-namespace" / "role.yaml").read_text().partition("---")[0])
     assert chart["Role", "models", "trimtab"]["rules"] == role["rules"]
@@ -165,9 +165,7 @@ def test_the_quick_start_installs_a_gateway_for_its_policy(helm, tmp_path):
     assert {"name": "TRIMTAB_REDIS_URL", "value": "redis://redis.models:6379/0"} in picker["env"]
 
 
-def test_it_is_installed_on_a_namespace_with_pod_security_restricted_and_leaves_nothing(
-    scaling_cluster, namespace, helm
-):
+def test_chart_installs_under_restricted_pod_security_and_uninstalls_cleanly(scaling_cluster, namespace, helm):
     def everything():
         kinds = "deploy,pods,svc,sa,cm,role,rolebinding,pdb,networkpolicy,secret"
         return set(scaling_cluster.kubectl("-n", namespace, "get", kinds, "-o", "name").split())

@@ -1,4 +1,4 @@
-"""The control plane itself: numbers that tests set, and faults that they make."""
+"""The test control plane itself: its metrics API and fault injection."""
 
 import pytest
 import requests
@@ -33,7 +33,7 @@ class TestMetrics:
         items = api.get(f"{ROOT}/namespaces/{namespace}/pods", **params)["items"]
         return {item["metadata"]["name"]: item["containers"][0]["usage"] for item in items}
 
-    def test_are_what_the_test_says_and_absent_otherwise(self, cluster, api, namespace, pods):
+    def test_pod_metrics_are_the_configured_values_or_absent(self, cluster, api, namespace, pods):
         names = sorted(pod["metadata"]["name"] for pod in pods)
         assert self.listed(api, namespace) == {}
         cluster.metrics.set(namespace, names[0], 0.25, 2**20)
@@ -43,16 +43,16 @@ class TestMetrics:
             api.get(f"{ROOT}/namespaces/{namespace}/pods/{names[1]}")
         assert caught.value.status == 404
 
-    def test_may_be_functions_and_patterns(self, cluster, api, namespace):
+    def test_pod_metrics_accept_functions_and_patterns(self, cluster, api, namespace):
         cluster.metrics.set(namespace, "*", lambda pod: None if pod.startswith("other") else 1.0)
         assert {usage["cpu"] for usage in self.listed(api, namespace).values()} == {"1000000000n"}
         assert len(self.listed(api, namespace)) == 1
 
-    def test_honour_label_selectors(self, cluster, api, namespace):
+    def test_pod_metrics_honour_label_selectors(self, cluster, api, namespace):
         cluster.metrics.set(namespace, "*", 1.0)
         assert [name[:4] for name in self.listed(api, namespace, labelSelector="app=web")] == ["web-"]
 
-    def test_are_served_to_the_front_proxy_only(self, cluster, api):
+    def test_pod_metrics_are_served_only_to_the_front_proxy(self, cluster, api):
         port = api.get("/api/v1/namespaces/kube-system/services/metrics-server")["spec"]["ports"][0]["port"]
         with pytest.raises(requests.ConnectionError):
             requests.get(f"https://localhost:{port}{ROOT}", verify=cluster.ca_file, timeout=PATIENCE_SECONDS)
@@ -88,7 +88,7 @@ class TestFaults:
         assert api.get(f"/api/v1/namespaces/{namespace}")["metadata"]["name"] == namespace
 
 
-def test_a_program_that_fails_is_named_with_its_last_words(tmp_path):
+def test_failed_program_is_reported_with_its_last_output(tmp_path):
     processes = Processes(tmp_path)
     try:
         processes.start("etcd", ["/bin/sh", "-c", "echo cannot bind; exit 3"])

@@ -69,7 +69,7 @@ def test_a_kubeconfig_of_a_service_account_has_its_rights_only(cluster, namespac
     assert "no" in cluster.kubectl("auth", "can-i", "delete", "hpa", kubeconfig=kubeconfig, check=False)
 
 
-def test_nobody_is_let_in_without_credentials(cluster):
+def test_request_without_credentials_is_unauthorized(cluster):
     stranger = KubeApi(cluster.server, ca=cluster.ca_file)
     try:
         with pytest.raises(ApiError) as caught:
@@ -89,7 +89,7 @@ def test_kubectl_apply_owns_what_it_sent_until_forced(kubectl, api, paths):
     assert ("kubectl-client-side-apply", "Update") in managers(taken)
 
 
-def test_kubectl_apply_of_the_old_manifest_takes_the_bounds_back_in_silence(kubectl, api, paths):
+def test_kubectl_apply_of_the_old_manifest_silently_reverts_the_bounds(kubectl, api, paths):
     kubectl("apply", body=hpa())
     api.apply(f"{paths.hpas}/web", hpa(least=4, most=12), "trimtab", force="true")
     kubectl("apply", body=hpa())
@@ -97,7 +97,7 @@ def test_kubectl_apply_of_the_old_manifest_takes_the_bounds_back_in_silence(kube
     assert (spec["minReplicas"], spec["maxReplicas"]) == (2, 10)
 
 
-def test_kubectl_server_side_apply_is_refused_with_our_name(kubectl, api, paths):
+def test_kubectl_server_side_apply_conflicts_and_names_trimtab(kubectl, api, paths):
     api.apply(f"{paths.hpas}/web", hpa(least=4), "trimtab")
     assert "trimtab" in kubectl("apply", "--server-side", body=hpa(), check=False)
     assert api.get(f"{paths.hpas}/web")["spec"]["minReplicas"] == 4

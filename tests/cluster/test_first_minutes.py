@@ -134,7 +134,7 @@ OF_THEIR_OWN |= {f"docs/quickstart-{of}.md" for of in ("vllm", "fastapi", "vllm.
 """Pages that have another test for their commands, or another place in this one."""
 
 
-def test_every_command_of_the_pages_from_the_first_to_the_last(scaling_cluster, namespace, fleet, tmp_path):
+def test_every_documented_getting_started_command_succeeds(scaling_cluster, namespace, fleet, tmp_path):
     api, (redis, prometheus) = scaling_cluster.api(), fleet.values()
     before = objects(api, namespace)
     here = {
@@ -183,7 +183,7 @@ def test_every_command_of_the_pages_from_the_first_to_the_last(scaling_cluster, 
     assert objects(api, namespace) == before
 
 
-def test_helm_and_kustomize_install_it_as_the_page_says(scaling_cluster, namespace, tmp_path, helm_program):
+def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespace, tmp_path, helm_program):
     here = {"models": namespace, "^helm ": f"{helm_program} ", "^(kubectl diff .*)": r"\1 || test $? = 1"}
     person = Person(scaling_cluster, tmp_path / "clone", here)
     overlay = person.folder / "manifests/overlays/single-namespace/kustomization.yaml"
@@ -203,7 +203,7 @@ def test_helm_and_kustomize_install_it_as_the_page_says(scaling_cluster, namespa
         pytest.param(("default", ""), "registry:5000/trimtab", id="default"),
     ],
 )
-def test_rights_in_every_namespace_that_has_services(cluster, namespace, tmp_path, places, image):
+def test_rbac_is_granted_in_every_namespace_with_services(cluster, namespace, tmp_path, places, image):
     home, other = (place or namespace for place in places)
     shutil.copytree(ROOT / "manifests", tmp_path / "manifests")
     shutil.copytree(ROOT / "policies", tmp_path / "policies")
@@ -231,7 +231,7 @@ def test_rights_in_every_namespace_that_has_services(cluster, namespace, tmp_pat
     assert {"name": "TRIMTAB_REDIS_URL", "value": urls["TRIMTAB_REDIS_URL"]} in container["env"]
 
 
-def test_the_way_to_a_prometheus_that_only_the_cluster_reaches(cluster, namespace):
+def test_in_cluster_prometheus_is_reachable_as_documented(cluster, namespace):
     cluster.kubectl("-n", namespace, "apply", "-f", "-", stdin=json.dumps(service("prometheus-operated", 9090)))
     done = trimtab("init", "--prometheus-url=http://127.0.0.1:1", f"--kubeconfig={cluster.kubeconfig}")
     assert done.returncode == 1

@@ -1,4 +1,4 @@
-"""What the real HPA controller does, which Trimtab's rails rest on."""
+"""The behaviour of the real HPA controller that Trimtab's guards rely on."""
 
 import pytest
 from support.eventually import eventually
@@ -54,7 +54,7 @@ def settle(api, paths):
 
 
 @pytest.mark.usefixtures("web")
-def test_load_takes_the_fleet_to_the_maximum_and_quiet_to_the_minimum(api, paths, use):
+def test_hpa_scales_to_the_maximum_under_load_and_to_the_minimum_when_idle(api, paths, use):
     api.apply(f"{paths.hpas}/web", hpa(), "trimtab")
     settle(api, paths)
     assert replicas(api, paths) == 2
@@ -66,7 +66,7 @@ def test_load_takes_the_fleet_to_the_maximum_and_quiet_to_the_minimum(api, paths
 
 
 @pytest.mark.usefixtures("web")
-def test_memory_alone_scales_too(api, paths, use):
+def test_hpa_scales_on_memory_alone(api, paths, use):
     api.apply(f"{paths.hpas}/web", hpa(most=5), "trimtab")
     use(0.1, memory=1.6)
     eventually(lambda: ready(api, paths) == 4)
@@ -82,7 +82,7 @@ def test_raising_the_minimum_starts_pods_though_there_is_no_load(api, paths):
 
 
 @pytest.mark.usefixtures("web")
-def test_lowering_the_maximum_kills_busy_pods_without_a_word(api, paths, use):
+def test_lowering_the_maximum_terminates_busy_pods_immediately(api, paths, use):
     use(1.5)
     api.apply(f"{paths.hpas}/web", hpa(most=6), "trimtab")
     eventually(lambda: ready(api, paths) == 6)

@@ -1,4 +1,4 @@
-"""Who owns which field of a steered HPA: what others write beside us stays."""
+"""Field ownership on a managed HPA: fields written by other managers are preserved."""
 
 import json
 
@@ -6,7 +6,7 @@ from acceptance_world import done, holds, outcome_of
 from support.objects import deployment, hpa
 
 
-def test_what_others_write_beside_us_stays(steered, daemon):
+def test_fields_of_other_managers_are_preserved(steered, daemon):
     steered.kubectl("apply", body=hpa())
     daemon.tick_until(done("hpa"))
     external = {"metric": {"name": "queue"}, "target": {"type": "Value", "value": "30"}}
@@ -28,7 +28,7 @@ def test_what_others_write_beside_us_stays(steered, daemon):
     assert live["spec"]["metrics"][2]["external"] == external
 
 
-def test_an_hpa_that_is_blind_is_not_lowered_and_it_is_said(steered, daemon):
+def test_hpa_without_metrics_is_not_lowered_and_is_reported(steered, daemon):
     steered.backlog(9)
     daemon.tick_until(lambda _: steered.bounds()[0] == 4)
     steered.cluster.metrics.clear(steered.namespace)
@@ -59,7 +59,7 @@ def test_hpas_of_two_workloads_with_the_same_labels_are_left_alone(steered, daem
     assert steered.bounds() == stood
 
 
-def test_two_hpas_on_the_same_pods_are_both_left_alone_and_it_is_said(steered, daemon):
+def test_two_hpas_on_the_same_pods_are_left_alone_and_reported(steered, daemon):
     daemon.tick_until(done("hpa"))
     other = hpa(name="other")
     other["spec"]["scaleTargetRef"]["name"] = "web"

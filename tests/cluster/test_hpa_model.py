@@ -218,7 +218,7 @@ def agree(first, found):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_model_does_what_the_controller_does(fleets, name):
+def test_hpa_model_matches_the_real_controller(fleets, name):
     case = CASES[name]
     expected, first = modelled(case)
     assert expected == case.sizes, "the model"

@@ -1,9 +1,9 @@
-"""The warm-up time, from pods that a real API server created and a kubelet made ready."""
+"""Learning the warm-up time from pods on a real API server."""
 
 from trimtab_controller.decide.replicas.warmup import warm_up_seconds
 
 
-def test_the_pods_that_run_teach_it_and_a_restart_loses_nothing(world):
+def test_warm_up_is_learned_from_running_pods_and_survives_a_restart(world):
     world.policy()
     world.deploy(replicas=4)
     found = []

@@ -41,7 +41,7 @@ def replicas(history):
 
 
 @pytest.mark.parametrize("reserve", [by_keda, by_an_owner, by_a_pause])
-def test_what_is_left_alone_scales_as_if_nobody_were_there(twin, reserve):
+def test_foreign_or_paused_hpa_scales_like_an_unmanaged_one(twin, reserve):
     world = twin.world
     words = reserve(world)
     before = hpa_writes(world)
@@ -68,7 +68,7 @@ class PutBack:
         return self._daemon.tick()
 
 
-def test_what_is_put_back_each_minute_stops_nothing_that_the_plain_one_keeps(twin):
+def test_hpa_reverted_each_minute_keeps_at_least_the_plain_hpas_pods(twin):
     world = twin.world
     theirs = hpa(STEERED, least=2, most=10, memory=None)
     with world.daemon() as daemon, Counted(twin) as history:

@@ -1,4 +1,4 @@
-"""The manifests on a real API server: valid to the last field, and admitted by Pod Security "restricted"."""
+"""The manifests pass strict validation and "restricted" Pod Security on a real API server."""
 
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -39,26 +39,26 @@ DRY_RUN = ("apply", "--dry-run=server", "--validate=strict")
 
 
 @pytest.mark.parametrize("folder", ["base", "managed-namespace"])
-def test_folders_that_take_their_namespace_from_the_command_line(kubectl, folder):
+def test_namespace_free_folders_apply_to_the_given_namespace(kubectl, folder):
     told = kubectl(*DRY_RUN, "-k", str(ROOT / "manifests" / folder))
     assert "rolebinding.rbac.authorization.k8s.io/trimtab created (server dry run)" in told
 
 
 @pytest.mark.parametrize("more", ["", ELECTION, GUARDED], ids=["overlay", "with leader election", "with all guards"])
-def test_the_overlay(kubectl, namespace, tmp_path, more):
+def test_overlay_applies_with_its_components(kubectl, namespace, tmp_path, more):
     told = kubectl(*DRY_RUN, "-k", str(overlay_for(tmp_path, namespace, more)))
     assert "deployment.apps/trimtab created (server dry run)" in told
     assert ("rolebinding.rbac.authorization.k8s.io/trimtab-leader-election created" in told) == bool(more)
 
 
-def test_a_field_that_does_not_exist_would_be_told(kubectl, rendered):
+def test_unknown_manifest_field_is_rejected(kubectl, rendered):
     deployment = rendered()["Deployment", "trimtab"]
     deployment["spec"]["template"]["spec"]["containers"][0]["readynessProbe"] = {}
     told = kubectl(*DRY_RUN, "-f", "-", stdin=yaml.safe_dump(deployment), check=False)
     assert 'unknown field "spec.template.spec.containers[0].readynessProbe"' in told
 
 
-def test_labels_probes_and_one_writer_at_a_time(rendered):
+def test_deployment_has_labels_probes_and_a_single_writer(rendered):
     objects = rendered()
     deployment, service = objects["Deployment", "trimtab"], objects["Service", "trimtab"]
     pod = deployment["spec"]["template"]
@@ -75,7 +75,7 @@ def test_labels_probes_and_one_writer_at_a_time(rendered):
     assert not [kind for kind, _ in objects if kind.startswith("Cluster")]
 
 
-def test_leader_election_makes_two_of_them(rendered):
+def test_leader_election_component_runs_two_replicas(rendered):
     deployment = rendered(ELECTION)["Deployment", "trimtab"]
     assert deployment["spec"]["replicas"] == 2
     assert deployment["spec"]["strategy"]["type"] == "RollingUpdate"
@@ -83,7 +83,7 @@ def test_leader_election_makes_two_of_them(rendered):
     assert env["TRIMTAB_LEADER_ELECTION"] == "true"
 
 
-def test_shares_make_three_that_act(rendered):
+def test_sharding_component_runs_three_active_replicas(rendered):
     deployment = rendered("components: [../../components/leader-election, ../../components/shares]")[
         "Deployment", "trimtab"
     ]
@@ -104,7 +104,7 @@ def test_two_replicas_are_spread_and_not_evicted_together(rendered):
         assert selector["matchLabels"].items() <= pod["metadata"]["labels"].items()
 
 
-def test_the_network_policy_lets_through_what_the_settings_name(rendered):
+def test_network_policy_allows_the_configured_destinations(rendered):
     objects = rendered(GUARDED)
     policy, pod = objects["NetworkPolicy", "trimtab"]["spec"], objects["Deployment", "trimtab"]["spec"]["template"]
     assert policy["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
@@ -127,7 +127,7 @@ def test_every_setting_of_the_deployment_exists(rendered):
     assert str(Path(settings.redis_password_file).parent) in mounts
 
 
-def test_the_configmap_is_the_folder_and_loads_as_it_is_mounted(rendered, tmp_path):
+def test_configmap_matches_the_policy_folder_and_loads_when_mounted(rendered, tmp_path):
     data = rendered()["ConfigMap", "trimtab-policies"]["data"]
     files = {path.name: path.read_text() for path in (ROOT / "policies").glob("*.yaml") if path.stem != "kustomization"}
     assert data == files

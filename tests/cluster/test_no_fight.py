@@ -50,7 +50,7 @@ def check_phase(history, looks):
     assert all(count <= 1 for count in turned.values()), (turned, numbers(history), [limit for limit, _ in looks])
 
 
-def test_a_spike_a_plateau_and_a_decay_turn_nothing_more_than_once(world):
+def test_spike_plateau_and_decay_cause_no_oscillation(world):
     policy(world)
     world.deploy()
     with Fleet(world, default_limit=SLOTS) as fleet, world.daemon() as daemon:
@@ -87,7 +87,7 @@ def alone(world):
     return found
 
 
-def test_killed_at_the_worst_moment_of_each_phase_it_is_no_worse_than_the_hpa_alone(world):
+def test_controller_killed_in_any_phase_is_no_worse_than_the_hpa_alone(world):
     policy(world)
     world.deploy()
     needed = min(alone(world), ENOUGH)

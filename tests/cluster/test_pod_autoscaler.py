@@ -1,4 +1,4 @@
-"""AIBrix's PodAutoscaler is steered as an HPA is, whether it makes an HPA or sets the replicas itself."""
+"""AIBrix's PodAutoscaler is managed like an HPA, whether it creates an HPA or sets the replicas itself."""
 
 import pytest
 from acceptance_world import holds
@@ -26,7 +26,7 @@ def ticks(daemon, aibrix, condition):
 
 
 @pytest.mark.parametrize("strategy", ["APA", "HPA"])
-def test_its_bounds_follow_the_load_and_go_back_with_the_policy(steered, aibrix, strategy):
+def test_pod_autoscaler_bounds_follow_load_and_are_restored_on_policy_removal(steered, aibrix, strategy):
     world = steered
     world.policy(least=(1, 6), most=(4, 8), scaleTargetRef=REFERENCE)
     world.policy("other", least=(1, 2), most=(3, 4))
@@ -51,7 +51,9 @@ def test_its_bounds_follow_the_load_and_go_back_with_the_policy(steered, aibrix,
         pytest.param(REFERENCE, {"roleName": "decode"}, "a part of Deployment web", id="one role of its workload"),
     ],
 )
-def test_what_it_scales_gets_no_hpa_and_a_part_of_a_workload_is_left_to_it(steered, aibrix, reference, narrowed, says):
+def test_workload_of_a_pod_autoscaler_gets_no_hpa_and_sub_targets_are_left_alone(
+    steered, aibrix, reference, narrowed, says
+):
     more = {"subTargetSelector": narrowed} if narrowed else {}
     steered.kubectl("apply", body=pod_autoscaler(minReplicas=2, maxReplicas=4, **more))
     steered.policy(least=(1, 6), most=(4, 8), scaleTargetRef=reference)

@@ -31,7 +31,7 @@ def bounds_and_replicas(history):
     return rows
 
 
-def test_room_is_made_in_steps_filled_by_the_hpa_and_taken_back_with_no_pod_killed_by_a_bound(world):
+def test_bounds_ramp_up_and_down_in_steps_without_terminating_pods(world):
     world.policy(least=(2, 3), most=(3, 5), steps=QUICK)
     world.deploy()
     with History(world.cluster, world.paths.hpas, world.paths.deployments) as history:

@@ -138,7 +138,7 @@ def all_written():
     return condition
 
 
-def test_the_roles_are_enough_for_everything_the_daemon_does(governed):
+def test_roles_permit_everything_the_controller_does(governed):
     world = governed.world
     theirs = hpa("db")
     theirs["spec"]["scaleTargetRef"]["kind"] = KINDS["db"]
@@ -189,7 +189,7 @@ REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch" and grant
 
 
 @pytest.mark.parametrize(("role", "group", "resource", "verb"), REQUIRED_GRANTS, ids=lambda value: value or "core")
-def test_without_any_one_of_them_something_fails_and_is_said(governed, role, group, resource, verb):
+def test_removing_any_verb_causes_a_reported_failure(governed, role, group, resource, verb):
     name = "trimtab-controller" if resource == "leases" else ""
     rules = rules_of(role)
     eventually(lambda: governed.may(group, resource, verb, name))
@@ -220,7 +220,7 @@ def test_without_any_one_of_them_something_fails_and_is_said(governed, role, gro
     ],
     ids=" ".join,
 )
-def test_nothing_else_is_allowed(cluster, installed, question):
+def test_roles_grant_nothing_beyond_the_needed_verbs(cluster, installed, question):
     namespace, kubeconfig = installed
     scope = () if "-n" in question else ("-n", namespace)
     answer = cluster.kubectl("auth", "can-i", *question, *scope, kubeconfig=kubeconfig, check=False)
@@ -244,7 +244,7 @@ def test_the_account_is_bound_in_its_namespace_only(cluster, installed):
     assert sorted(naming) == [(namespace, role) for role in sorted(ROLES)]
 
 
-def test_without_watch_the_daemon_polls_each_kind_and_names_the_missing_verb(governed):
+def test_without_watch_the_controller_polls_and_names_the_missing_verb(governed):
     watched = [(group, resource) for _, group, resource, verb in grants() if verb == "watch"]
     assert {resource for _, resource in watched} == {"horizontalpodautoscalers", "scaledobjects", "podautoscalers"}
     rules = rules_of("trimtab")
@@ -269,7 +269,7 @@ def test_a_managed_namespace_gets_the_same_rights():
     assert documents[0]["rules"] == rules_of("trimtab")
 
 
-def test_with_known_names_these_hpas_may_be_applied_and_no_others(cluster, namespace, tmp_path):
+def test_resource_names_restrict_which_hpas_may_be_applied(cluster, namespace, tmp_path):
     overlay = overlay_for(tmp_path, namespace, "components: [../../components/known-names]")
     component = overlay.parents[1] / "components" / "known-names" / "kustomization.yaml"
     component.write_text(component.read_text().replace("model-service", "web"))

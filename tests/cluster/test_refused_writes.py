@@ -1,4 +1,4 @@
-"""Another manager holds the HPA's fields: said once, everywhere the same, with a command that hands them back."""
+"""When another manager owns the HPA's fields, this is reported once and consistently, with a handover command."""
 
 import json
 import re
@@ -34,7 +34,7 @@ def by_helm(world, body):
 
 
 @pytest.mark.parametrize("deploys", [by_apply, by_server_side_apply, by_helm])
-def test_the_same_manifest_applied_again_as_every_ci_does_is_no_reason_to_stop(steered, daemon, deploys):
+def test_reapplying_the_same_manifest_does_not_stop_management(steered, daemon, deploys):
     manifest = hpa(least=3, most=12)
     deploys(steered, manifest)
     steered.backlog(9)
@@ -105,7 +105,7 @@ def test_a_sufficient_floor_from_another_manager_stays_and_is_reported_everywher
         daemon.tick_until(lambda _: world.bounds()[0] == 6)  # the policy's ceiling
 
 
-def test_an_hpa_that_a_program_keeps_is_not_touched_until_a_person_hands_it_over(steered, daemon):
+def test_hpa_owned_by_another_tool_is_untouched_until_handed_over(steered, daemon):
     steered.api.apply(f"{steered.paths.hpas}/web", hpa(least=2, most=30), "argocd-controller")
     spec = steered.hpa()["spec"]
     steered.backlog(9)
@@ -120,7 +120,7 @@ def test_an_hpa_that_a_program_keeps_is_not_touched_until_a_person_hands_it_over
     assert steered.hpa()["metadata"]["annotations"]["trimtab/policy"] == steered.key()
 
 
-def test_looking_writes_nothing(steered, tmp_path):
+def test_read_only_commands_write_nothing(steered, tmp_path):
     journal = tmp_path / "journal"
     settings = {"journal": str(journal)}
     assert steered.key() in steered.output_of(plan, settings)

@@ -1,4 +1,4 @@
-"""A policy goes: its HPA goes back to what it was found with, in one write, and no manager holds it any more."""
+"""When a policy is removed, its HPA is restored to its original spec in one write and released."""
 
 import json
 
@@ -56,7 +56,7 @@ def removes(world, name="web"):
     (world.policies / f"{name}.yaml").unlink()
 
 
-def test_back_to_what_it_was_in_one_write_and_no_pod_is_stopped_by_a_bound(steered):
+def test_hpa_is_restored_in_one_write_without_stopping_pods(steered):
     world = steered
     with world.daemon() as daemon, History(world.cluster, world.paths.hpas, world.paths.deployments) as history:
         world.backlog(9)
@@ -84,7 +84,7 @@ def test_back_to_what_it_was_in_one_write_and_no_pod_is_stopped_by_a_bound(steer
     assert world.bounds() == (4, 9)
 
 
-def test_a_broken_file_and_an_emptied_folder_take_nothing_away(steered):
+def test_broken_file_or_empty_folder_does_not_release_the_hpa(steered):
     world = steered
     with world.daemon() as daemon:
         world.backlog(9)
@@ -105,7 +105,7 @@ def test_a_broken_file_and_an_emptied_folder_take_nothing_away(steered):
         assert daemon.app.store.current.faults == ()
 
 
-def test_a_fault_in_another_policy_does_not_keep_the_hpa_of_one_that_was_removed(steered):
+def test_invalid_policy_does_not_block_restoring_a_removed_one(steered):
     world = steered
     with world.daemon() as daemon:
         world.backlog(9)
@@ -117,7 +117,7 @@ def test_a_fault_in_another_policy_does_not_keep_the_hpa_of_one_that_was_removed
         assert world.key("other") in {policy.key for policy in daemon.app.store.policies}
 
 
-def test_after_a_restart_what_an_earlier_run_left_is_given_back_and_what_others_steer_is_not(steered):
+def test_restart_restores_orphaned_hpas_but_not_those_of_other_installations(steered):
     world = steered
     with world.daemon() as daemon:
         world.backlog(9)
@@ -137,7 +137,7 @@ def test_after_a_restart_what_an_earlier_run_left_is_given_back_and_what_others_
         assert world.bounds()[0] == 3
 
 
-def test_what_was_created_stays_as_it_is_and_is_nobodys(world):
+def test_created_hpa_is_released_unchanged(world):
     world.policy("other", least=(1, 2), most=(3, 4))
     world.policy()
     world.deploy()
@@ -151,7 +151,7 @@ def test_what_was_created_stays_as_it_is_and_is_nobodys(world):
     assert "app.kubernetes.io/managed-by" not in (live["metadata"].get("labels") or {})
 
 
-def test_a_renamed_policy_takes_over_where_the_old_one_was(steered):
+def test_renamed_policy_takes_over_the_hpa_in_place(steered):
     world = steered
     with world.daemon() as daemon:
         world.backlog(9)
@@ -169,7 +169,7 @@ def test_a_renamed_policy_takes_over_where_the_old_one_was(steered):
     assert (original["minReplicas"], original["maxReplicas"]) == (3, 6)
 
 
-def test_a_paused_one_waits(steered):
+def test_paused_hpa_is_not_restored_until_unpaused(steered):
     world = steered
     with world.daemon() as daemon:
         world.backlog(9)

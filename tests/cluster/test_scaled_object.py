@@ -1,4 +1,4 @@
-"""KEDA's ScaledObject is steered as an HPA is: its two bounds, and nothing else of it."""
+"""A KEDA ScaledObject is managed like an HPA, leaving the fields that the policy does not name."""
 
 import json
 import time
@@ -73,7 +73,7 @@ def ticks(daemon, keda, condition):
     return daemon.tick_until(turn)
 
 
-def test_its_bounds_follow_the_load_and_go_back_with_the_policy(steered, keda):
+def test_scaled_object_bounds_follow_load_and_are_restored_on_policy_removal(steered, keda):
     world, theirs = steered, {"pollingInterval": 5, "minReplicaCount": 2, "maxReplicaCount": 4}
     keda.apply(**theirs)
     before = keda.live()["spec"]
@@ -99,7 +99,7 @@ def test_its_bounds_follow_the_load_and_go_back_with_the_policy(steered, keda):
     assert not any(mark.startswith("trimtab/") for mark in keda.live()["metadata"]["annotations"])
 
 
-def test_its_minimum_follows_a_schedule(steered, keda):
+def test_scaled_object_minimum_follows_a_schedule(steered, keda):
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
     opens, closes = (time.strftime("%H:%M", time.gmtime(steered.clock.time() + seconds)) for seconds in (-3600, 3600))
     office = {"name": "office", "from": opens, "to": closes, "timezone": "UTC", "minReplicas": 5}
@@ -125,7 +125,7 @@ CRON = {
 }
 
 
-def test_the_target_on_running_requests_moves_if_the_policy_says_so_and_goes_back(steered, keda):
+def test_concurrency_target_moves_when_enabled_and_is_restored(steered, keda):
     """Each replica answers 10 requests a second, which stay for 2 s."""
     world, inside = steered, {"inFlight": {"query": "20 * max by ($by) (up{$selector})"}}
     signals, theirs = {**SIGNALS, **inside}, {"minReplicaCount": 2, "maxReplicaCount": 8}
@@ -162,7 +162,7 @@ def owned(live):
     return {name.removeprefix("f:") for entry in entries for name in entry["fieldsV1"].get("f:spec", {})}
 
 
-def test_uninstall_gives_it_back_too(steered, keda):
+def test_uninstall_restores_the_scaled_object(steered, keda):
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
     with steered.daemon() as daemon:
         steered.backlog(9)
@@ -191,7 +191,7 @@ def by_a_pause_of_keda(world):
 
 
 @pytest.mark.parametrize("speaks", [by_hand, by_a_pause, by_a_pause_of_keda])
-def test_a_person_has_the_last_word_and_is_told_how_to_hand_it_back(steered, keda, speaks):
+def test_manual_edit_is_respected_and_the_handover_command_is_shown(steered, keda, speaks):
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
     with steered.daemon() as daemon:
         steered.backlog(9)
@@ -208,7 +208,7 @@ def test_a_person_has_the_last_word_and_is_told_how_to_hand_it_back(steered, ked
         ticks(daemon, keda, lambda _: keda.bounds()[0] == 6)
 
 
-def test_scale_to_zero_stays_and_load_raises_the_minimum_for_a_while(steered, keda):
+def test_scale_to_zero_is_preserved_and_load_raises_the_minimum_temporarily(steered, keda):
     keda.apply()  # no bounds: 0 and 100
     steered.exporter.set((0.1, 0.0, 0))
     with steered.daemon() as daemon:
@@ -249,7 +249,7 @@ def test_the_minimum_stays_above_the_replicas_of_an_idle_workload(steered, keda)
         ),
     ],
 )
-def test_a_policy_that_names_another_thing_is_told_what_to_write(steered, keda, reference, message):
+def test_policy_naming_the_wrong_target_gets_a_suggested_fix(steered, keda, reference, message):
     keda.apply(minReplicaCount=2, maxReplicaCount=8)
     steered.policy(least=(1, 6), most=(4, 8), scaleTargetRef=reference)
     before = keda.live()["metadata"]["resourceVersion"]

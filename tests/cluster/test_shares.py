@@ -133,7 +133,7 @@ def assert_one_writer(witness):
 
 @pytest.mark.realtime
 @pytest.mark.timeout(600 + 60 * KILLS)
-def test_each_policy_is_acted_on_by_exactly_one_while_daemons_are_killed(fleet, witness):
+def test_each_policy_has_exactly_one_owner_while_controllers_are_killed(fleet, witness):
     chance, waits = random.Random(1), []
     for number in range(3):
         fleet.start(f"trimtab-{number}")

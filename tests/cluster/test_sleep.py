@@ -1,4 +1,4 @@
-"""To zero and back on a real control plane: a service that nobody uses sleeps, and wakes for who waits."""
+"""Scale to zero and wake-up on a real control plane."""
 
 import time
 
@@ -61,7 +61,7 @@ def sleeps(world, daemon):
     eventually(lambda: world.ready() == 0)
 
 
-def test_one_cycle(lonely):
+def test_idle_service_scales_to_zero_and_wakes_on_demand(lonely):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
         assert ranking(lonely).asleep
@@ -82,7 +82,7 @@ def test_one_cycle(lonely):
 
 
 @pytest.mark.realtime
-def test_a_wake_waits_for_no_tick(realtime_world):
+def test_wake_up_does_not_wait_for_the_next_tick(realtime_world):
     """Each second the daemon looks who waits, and whether a server is ready: the next tick is far away here."""
     lonely = without_users(realtime_world)
     with Daemon(lonely.folder, *lonely.flags()) as daemon:
@@ -121,7 +121,7 @@ def paused(world):
         pytest.param(paused, id="the HPA is paused"),
     ],
 )
-def test_a_persons_word_stands(lonely, word):
+def test_manual_override_keeps_a_service_at_zero_despite_waiting_requests(lonely, word):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
         word(lonely)
@@ -226,7 +226,7 @@ def test_switching_to_observe_wakes_the_service_even_after_a_restart(lonely, hpa
     assert not marked(lonely)
 
 
-def test_what_was_at_0_stays_there_and_what_is_started_by_hand_stays_awake(lonely):
+def test_manual_zero_stays_at_zero_and_manual_start_stays_awake(lonely):
     scaled(0)(lonely)
     with lonely.daemon() as daemon:
         waits(lonely)
@@ -245,7 +245,7 @@ def test_what_was_at_0_stays_there_and_what_is_started_by_hand_stays_awake(lonel
 
 
 @pytest.mark.parametrize("write", [1, 2, 3], ids=["marked", "stopped", "started"])
-def test_a_daemon_that_is_killed_after_any_write_leaves_nobody_asleep(lonely, monkeypatch, write):
+def test_controller_killed_after_any_write_leaves_no_service_stuck_at_zero(lonely, monkeypatch, write):
     """The fourth one takes the mark away, and ends the cycle."""
     with lonely.daemon() as daemon:
         daemon.tick_until(lambda _: lonely.hpa() is not None)
@@ -270,7 +270,7 @@ def test_a_daemon_that_is_killed_after_any_write_leaves_nobody_asleep(lonely, mo
         daemon.tick_until(lambda _: lonely.replicas() > 0 and not marked(lonely) and ranking(lonely).endpoints)
 
 
-def test_a_policy_that_goes_leaves_nobody_asleep(lonely):
+def test_removing_the_policy_wakes_a_sleeping_service(lonely):
     lonely.policy("other", least=(1, 2), most=(3, 4))
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
@@ -281,7 +281,7 @@ def test_a_policy_that_goes_leaves_nobody_asleep(lonely):
 
 
 @pytest.mark.parametrize("hpa_is_replaced", [False, True])
-def test_uninstall_leaves_nobody_asleep(lonely, hpa_is_replaced):
+def test_uninstall_wakes_a_sleeping_service(lonely, hpa_is_replaced):
     with lonely.daemon() as daemon:
         sleeps(lonely, daemon)
         daemon.app.last_good.write(daemon.app.store)

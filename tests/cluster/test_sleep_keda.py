@@ -1,4 +1,4 @@
-"""KEDA stops and starts a service by `trimtab_desired_replicas`."""
+"""KEDA scales a service to zero and back by `trimtab_desired_replicas`."""
 
 import pytest
 from keda_world import REFERENCE, KedaDriver
@@ -18,7 +18,7 @@ def keda(world):
         yield driver
 
 
-def test_it_sleeps_when_nobody_asks_and_wakes_for_who_waits(world, keda):
+def test_keda_scales_to_zero_when_idle_and_wakes_for_waiting_requests(world, keda):
     keda.poll_until(lambda replicas: replicas and keda.seen[-1])
     assert world.replicas() == 2, "somebody uses it"
     world.exporter.set(QUIET)

@@ -1,4 +1,4 @@
-"""The daemon and one HPA on a real API server: created, adopted, stepped, left alone, paused, taken away."""
+"""The lifecycle of a managed HPA on a real API server: creation, adoption, stepping, pausing and removal."""
 
 import itertools
 import json
@@ -25,7 +25,7 @@ def rich_hpa(least=3, most=12, cpu=60):
     return body
 
 
-def test_created_when_absent(steered, daemon):
+def test_hpa_is_created_when_absent(steered, daemon):
     report = daemon.tick_until(done("hpa"))
     made = steered.hpa()
     assert [o.detail for o in outcome_of(report, "hpa", Result.DONE)] == [
@@ -60,7 +60,7 @@ def by_create(world, body):
         pytest.param(by_create, 70, id="kubectl create, as in the policy"),
     ],
 )
-def test_adopted_with_the_bounds_it_has_and_then_stepped(steered, daemon, made, cpu):
+def test_hpa_is_adopted_with_its_bounds_and_then_moved_in_steps(steered, daemon, made, cpu):
     made(steered, rich_hpa(cpu=cpu))
     steered.backlog(9)
     daemon.tick_until(lambda _: steered.bounds()[0] >= 5)
@@ -121,7 +121,7 @@ def with_other_target(_world, body):
 
 
 @pytest.mark.parametrize("foreign", [with_owner, with_keda_label, with_other_policy, with_other_target])
-def test_a_foreign_one_is_left_alone_and_told_of(steered, daemon, foreign):
+def test_foreign_hpa_is_left_alone_and_reported(steered, daemon, foreign):
     body = hpa(least=1, most=3)
     message = foreign(steered, body)
     steered.kubectl("create", body=body)
@@ -151,7 +151,7 @@ def instant(seconds):
         ("an hour ago", "", (True, None)),
     ],
 )
-def test_a_pause_is_kept(steered, daemon, word, message, moves):
+def test_paused_hpa_is_not_changed(steered, daemon, word, message, moves):
     raises, lowers = moves
     steered.backlog(9)
     daemon.tick_until(lambda _: steered.bounds()[0] == 4)

@@ -58,7 +58,7 @@ def test_an_adopted_hpa_keeps_the_bounds_that_the_policy_does_not_name(steered, 
 
 
 @pytest.mark.parametrize("theirs", [None, hpa(least=2, most=12)], ids=["created by Trimtab", "applied by a person"])
-def test_a_deleted_hpa_stays_deleted_until_a_person_wants_it_back(steered, theirs):
+def test_deleted_hpa_is_not_recreated_until_requested(steered, theirs):
     if theirs:
         steered.kubectl("apply", body=theirs)
     with steered.daemon() as daemon:
@@ -81,7 +81,7 @@ def test_a_deleted_hpa_stays_deleted_until_a_person_wants_it_back(steered, their
 
 
 @pytest.mark.parametrize("theirs", [None, hpa(least=2, most=12)], ids=["created by Trimtab", "applied by a person"])
-def test_an_hpa_that_a_person_made_anew_is_that_persons_word(steered, theirs):
+def test_manually_recreated_hpa_is_respected(steered, theirs):
     if theirs:
         steered.kubectl("apply", body=theirs)
     with steered.daemon() as daemon:
@@ -99,7 +99,7 @@ def test_an_hpa_that_a_person_made_anew_is_that_persons_word(steered, theirs):
         daemon.tick_until(lambda _: steered.bounds()[0] > 3)
 
 
-def test_the_same_manifest_after_a_deletion_is_adopted_as_at_first(steered, daemon):
+def test_reapplied_manifest_after_a_deletion_is_adopted_again(steered, daemon):
     theirs = hpa(least=2, most=12)
     steered.kubectl("apply", body=theirs)
     steered.backlog(30)
@@ -121,7 +121,7 @@ def test_a_new_workload_of_the_same_name_gets_an_hpa_of_its_own(steered, daemon)
     daemon.tick_until(lambda _: steered.hpa() is not None)
 
 
-def test_a_created_hpa_begins_with_what_runs_and_goes_down_in_steps(world):
+def test_created_hpa_starts_at_the_running_replicas_and_steps_down(world):
     world.policy(least=(2, 6), most=(10, 20))
     world.deploy(replicas=7)
     world.cluster.metrics.set(world.namespace, "*", 0.1, 0.1 * 2**30)

@@ -47,7 +47,7 @@ def used(world):
     return before
 
 
-def test_the_cluster_is_as_it_was_found(world, used, uninstall):
+def test_uninstall_restores_the_original_cluster_state(world, used, uninstall):
     done = uninstall()
     assert (done.returncode, done.stderr) == (0, "")
     assert "HPA web: policy" in done.stdout
@@ -96,7 +96,7 @@ def test_a_removed_policy_keeps_its_replicas_once_the_original_bounds_are_droppe
 
 
 @pytest.mark.usefixtures("used")
-def test_requests_that_wait_stay_until_a_flag_says_otherwise(world, uninstall):
+def test_uninstall_keeps_queued_requests_by_default(world, uninstall):
     world.backlog(3)
     assert f"trimtab:{{{world.key()}}}:queue:web_jobs holds requests or results, and stays" in uninstall().stdout
     queue = Keys(world.key()).queue("web_jobs")
@@ -104,14 +104,14 @@ def test_requests_that_wait_stay_until_a_flag_says_otherwise(world, uninstall):
 
 
 @pytest.mark.usefixtures("used")
-def test_requests_go_too_when_a_flag_says_so(world, uninstall):
+def test_uninstall_deletes_queued_requests_when_asked(world, uninstall):
     world.backlog(3)
     assert uninstall("--queues").returncode == 0
     assert not keys(world)
 
 
 @pytest.mark.usefixtures("used")
-def test_what_others_have_in_redis_stays(world, uninstall):
+def test_uninstall_keeps_unrelated_redis_keys(world, uninstall):
     policy = yaml.safe_load((world.policies / "web.yaml").read_text())
     policy["metadata"]["namespace"] = "elsewhere"
     others = {
@@ -126,7 +126,7 @@ def test_what_others_have_in_redis_stays(world, uninstall):
 
 
 @pytest.mark.usefixtures("used")
-def test_a_paused_hpa_stays_as_it_is_and_the_command_says_what_to_type(world, uninstall):
+def test_uninstall_skips_a_paused_hpa_and_prints_the_command_to_run(world, uninstall):
     world.kubectl("annotate", "hpa", "web", "trimtab/paused=true")
     stood = world.bounds()
     done = uninstall()
@@ -140,7 +140,7 @@ def test_a_paused_hpa_stays_as_it_is_and_the_command_says_what_to_type(world, un
 
 
 @pytest.mark.usefixtures("used")
-def test_it_does_nothing_beside_a_daemon_that_runs(world, uninstall):
+def test_uninstall_refuses_while_a_controller_is_running(world, uninstall):
     stood = world.bounds()
     pod = {"metadata": {"name": "trimtab-1", "labels": {"app.kubernetes.io/name": "trimtab"}}}
     world.api.post(world.paths.pods, {**pod, "spec": {"containers": [{"name": "main", "image": "none"}]}})
