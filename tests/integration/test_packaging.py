@@ -1,4 +1,4 @@
-"""What is shipped: the image's recipe, the two locks, and the wheel."""
+"""The shipped artifacts: the Dockerfile, the two lock files and the wheel."""
 
 import json
 import os
@@ -53,19 +53,19 @@ def shipped():
 
 
 class TestDockerfile:
-    def test_has_two_stages_on_the_same_interpreter(self):
+    def test_image_has_two_stages_on_the_same_interpreter(self):
         assert of("ARG") == ["PYTHON=python:3.13-slim"]
         assert [rest.split()[0] for rest in of("FROM")] == ["${PYTHON}"] * 2
         assert "3.13" in (ROOT / "pyproject.toml").read_text()
 
-    def test_runs_as_a_user_that_is_a_number_and_not_root(self):
+    def test_image_runs_as_a_numeric_non_root_user(self):
         (user,) = of("USER", 1)
         assert all(part.isdigit() and int(part) > 0 for part in user.split(":"))
         manifest = yaml.safe_load((ROOT / "manifests" / "base" / "deployment.yaml").read_text())
         context = manifest["spec"]["template"]["spec"]["securityContext"]
         assert user == f"{context['runAsUser']}:{context['runAsGroup']}"
 
-    def test_needs_no_shell_when_it_runs(self):
+    def test_image_needs_no_shell_at_run_time(self):
         (entry,), (command,) = of("ENTRYPOINT", 1), of("CMD", 1)
         assert json.loads(entry) == ["/opt/trimtab/bin/python", "-m", "controller"]  # exec form, or this is no JSON
         assert json.loads(command) == ["run"]
@@ -75,7 +75,7 @@ class TestDockerfile:
         assert "command" not in container
         assert not [probe for probe in container if probe.endswith("Probe") and "exec" in container[probe]]
 
-    def test_copies_what_exists_and_is_let_through(self):
+    def test_copied_paths_exist_and_are_not_dockerignored(self):
         tops, files = shipped()
         assert {"hack/constraints/image.txt", "pyproject.toml", "controller", "trimtab"} <= set(tops)
         for top in tops:
@@ -83,12 +83,12 @@ class TestDockerfile:
         assert len(files) > 100
         assert not [file for file in files if ignored(file)]
 
-    def test_leaves_out_what_is_not_needed(self):
+    def test_unneeded_files_are_dockerignored(self):
         assert all(
             ignored(path) for path in (".git/HEAD", ".venv/bin/python", "controller/__pycache__/x.pyc", "tests/a.py")
         )
 
-    def test_takes_packages_by_hash_and_ours_without_resolving(self):
+    def test_dependencies_are_installed_by_hash_and_trimtab_without_resolving(self):
         installs = [
             c.strip() for rest in of("RUN", 0) for c in rest.split("&&") if "pip install" in c or "pip wheel" in c
         ]
@@ -167,7 +167,7 @@ def image(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.realtime
-def test_the_recipe_of_the_image_builds_the_daemon(image, tmp_path):
+def test_dockerfile_steps_build_the_controller(image, tmp_path):
     python = str(image / "opt" / "trimtab" / "bin" / "python")
     assert run(python, "-m", "controller", "version", cwd=tmp_path).stdout.startswith("trimtab ")
     command = str(image / "opt" / "trimtab" / "bin" / "trimtab")
@@ -179,7 +179,7 @@ def test_the_recipe_of_the_image_builds_the_daemon(image, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.realtime
-def test_the_daemons_wheel_holds_the_client_library_and_all_data(image):
+def test_controller_wheel_contains_the_client_library_and_all_data(image):
     (wheel,) = (image / "wheels").glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     _, files = shipped()
@@ -221,7 +221,7 @@ def library(python, cwd):
 
 @pytest.mark.integration
 @pytest.mark.realtime
-def test_the_daemon_is_installed_from_git_and_the_client_beside_it_changes_nothing(image, repository, tmp_path):
+def test_controller_installs_from_git_and_coexists_with_the_client_library(image, repository, tmp_path):
     env = tmp_path / "env"  # all that the daemon needs is there, but for what is ours
     shutil.copytree(image / "opt" / "trimtab", env, symlinks=True, copy_function=os.link)
     python, pip = env / "bin" / "python", ("pip", "--python", str(env))

@@ -1,4 +1,4 @@
-"""What the scripted API server takes for granted: the real one's conflicts, locks, Events and Leases."""
+"""Checks the scripted API server's assumptions against a real one: conflicts, locking, Events and Leases."""
 
 import json
 
@@ -75,7 +75,7 @@ def kubectl(cluster, namespace):
     return run
 
 
-def test_created_stepped_and_then_left_as_it_is(step, live):
+def test_hpa_is_created_stepped_and_not_rewritten_when_unchanged(step, live):
     assert step(None, 2)[0] == [("hpa", "done"), ("event", "done")]
     assert step(2, 4)[0] == [("hpa", "done"), ("event", "done")]
     made = live()
@@ -89,7 +89,7 @@ def test_created_stepped_and_then_left_as_it_is(step, live):
     assert "must be greater than or equal to `minReplicas`" in detail
 
 
-def test_adopted_taken_back_left_alone_and_handed_over(step, live, kubectl):
+def test_hpa_is_adopted_reverted_left_alone_and_handed_over(step, live, kubectl):
     kubectl("apply", "-f", "-", body=hpa())
     assert step(2, 4)[0][0] == ("hpa", "done")
     assert json.loads(live()["metadata"]["annotations"]["trimtab/original"])["minReplicas"] == 2

@@ -1,3 +1,5 @@
+"""The actor applies a tick's plans to Redis and Kubernetes, and isolates their failures."""
+
 import copy
 import re
 import socket
@@ -133,7 +135,7 @@ def results(outcomes):
     return [(outcome.policy.rpartition("/")[2], outcome.actuator, outcome.result.value) for outcome in outcomes]
 
 
-def test_everything_of_a_tick_is_carried_out_in_order(actor, api, hpas, redis):
+def test_all_writes_of_a_tick_are_applied_in_order(actor, api, hpas, redis):
     outcomes = act(actor, make_task("a"), make_task("b"))
     assert results(outcomes) == [
         ("a", "publish", "done"),
@@ -168,7 +170,7 @@ def test_an_absent_hpa_is_created(actor, api, hpas):
 
 
 @pytest.mark.usefixtures("hpas")
-def test_what_is_already_so_is_not_written_again(actor, api):
+def test_up_to_date_hpa_is_not_rewritten(actor, api):
     act(actor, make_task(publish=False))
     again = act(actor, make_task(before=AFTER, publish=False))
     assert results(again) == [("svc", "hpa", "unchanged")]
@@ -182,7 +184,7 @@ def test_nothing_is_written_for_a_policy_that_only_observes(actor, api, redis):
     assert redis.keys("*") == []
 
 
-def test_first_adoption_takes_the_fields_of_a_person_once(actor, api, hpas):
+def test_first_adoption_takes_over_manually_set_fields_once(actor, api, hpas):
     script_after_get(api, field_conflict("kubectl-client-side-apply", "helm"))
     outcomes = act(actor, make_task(publish=False))
     assert results(outcomes)[0] == ("svc", "hpa", "done")
@@ -202,7 +204,7 @@ def script_after_get(api, *answers):
     api.handler = handler
 
 
-def test_an_hpa_that_another_manager_took_since_it_was_read_is_not_written_and_told_once(actor, api, hpas):
+def test_hpa_taken_by_another_manager_since_the_read_is_skipped_and_reported_once(actor, api, hpas):
     owned = {"f:spec": {"f:minReplicas": {}}}
     hpas.hpas["svc-hpa"]["metadata"]["managedFields"] = [{"manager": "argocd-controller", "fieldsV1": owned}]
     assert results(act(actor, make_task(publish=False))) == [("svc", "hpa", "refused"), ("svc", "event", "done")]
@@ -243,7 +245,7 @@ def test_a_forbidden_namespace_does_not_stop_the_next_policy(actor, api):
 
 
 @pytest.mark.usefixtures("hpas")
-def test_a_dead_api_server_is_asked_once_per_tick(actor, api, clock):
+def test_unreachable_api_server_is_called_once_per_tick(actor, api, clock):
     api.handler = lambda _request: Answer(how="hang")
     outcomes = act(actor, *[make_task(name) for name in ("a", "b", "c")])
     assert results(outcomes) == [
@@ -256,7 +258,7 @@ def test_a_dead_api_server_is_asked_once_per_tick(actor, api, clock):
 
 
 @pytest.mark.parametrize("broken", [refusal(500, "failed calling webhook"), Answer(how="hang")], ids=["500", "hang"])
-def test_an_hpa_whose_webhook_is_down_stops_no_other_one_for_long(actor, api, hpas, clock, broken):
+def test_hpa_with_a_failing_webhook_does_not_block_the_others_for_long(actor, api, hpas, clock, broken):
     down = {"a-hpa", "b-hpa", "c-hpa"}  # as when the API server itself is down
     api.handler = lambda r: broken if r.method == "PATCH" and r.path.rpartition("/")[2] in down else hpas(r)
     tasks = [make_task(name, publish=False) for name in ("a", "b", "c")]
@@ -269,7 +271,7 @@ def test_an_hpa_whose_webhook_is_down_stops_no_other_one_for_long(actor, api, hp
 
 
 @pytest.mark.usefixtures("hpas")
-def test_a_hanging_redis_is_asked_once_and_takes_nothing_from_kubernetes(kube, clock, monkeypatch):
+def test_hanging_redis_is_called_once_and_does_not_delay_kubernetes_writes(kube, clock, monkeypatch):
     sockets = SocketTimeouts(clock, monkeypatch)
     with socket.socket() as hung:
         hung.bind(("127.0.0.1", 0))
@@ -290,7 +292,7 @@ def test_a_hanging_redis_is_asked_once_and_takes_nothing_from_kubernetes(kube, c
 
 
 @pytest.mark.usefixtures("hpas")
-def test_losing_the_lead_half_way_stops_every_write(actor, api, redis):
+def test_losing_leadership_mid_tick_stops_all_writes(actor, api, redis):
     outcomes = act(actor, make_task("a"), make_task("b"), fence=Fence(1, lambda: False))
     assert {(outcome.actuator, outcome.result) for outcome in outcomes} == {
         ("publish", Result.REFUSED),
@@ -301,7 +303,7 @@ def test_losing_the_lead_half_way_stops_every_write(actor, api, redis):
 
 
 @pytest.mark.usefixtures("hpas")
-def test_the_lead_is_asked_for_again_right_before_the_apply(actor, api):
+def test_leadership_is_rechecked_right_before_the_apply(actor, api):
     def valid():
         return not api.requests  # lost while the HPA was being read
 
@@ -333,7 +335,7 @@ def test_a_deadline_that_has_passed_writes_nothing(actor, api, redis):
 
 
 @pytest.mark.usefixtures("hpas")
-def test_a_bug_in_one_effect_is_told_and_contained(actor):
+def test_exception_in_one_write_is_reported_and_contained(actor):
     broken = make_task("a", hpa=False)
     object.__setattr__(broken[1].publish, "valid_for_seconds", float("nan"))
     outcomes = act(actor, broken, make_task("b", hpa=False))
@@ -345,7 +347,7 @@ def held(reason, field="minReplicas"):
     return Hold(field, reason, actuator=Actuator.HPA)
 
 
-def test_a_held_hpa_is_told_once_whatever_its_numbers(actor, hpas):
+def test_held_hpa_emits_one_event_even_if_its_numbers_change(actor, hpas):
     for seconds in (30, 31):
         holds = (held(Code.MissingData(what=f"{seconds} s")), Hold("weights", Code.NoInstance(what="ready")))
         act(actor, make_task(publish=False, hpa=False, holds=holds))
@@ -362,12 +364,12 @@ def test_a_held_hpa_is_told_once_whatever_its_numbers(actor, hpas):
         pytest.param(Code.Refused(message="x"), ["Warning"], id="refused"),
     ],
 )
-def test_how_loud_a_hold_is(actor, hpas, reason, types):
+def test_event_type_matches_the_severity_of_the_hold(actor, hpas, reason, types):
     act(actor, make_task(publish=False, hpa=False, holds=(held(reason),)))
     assert [event["type"] for event in hpas.events] == types
 
 
-def test_events_are_a_trickle(actor, hpas):
+def test_events_are_rate_limited(actor, hpas):
     for number in range(30):
         act(actor, make_task(publish=False, hpa=False, holds=(held(Code.Paused(why="x"), field=f"field {number}"),)))
     assert 1 <= len(hpas.events) <= 11

@@ -66,7 +66,7 @@ def compete(api, clock):
 
 
 @pytest.mark.parametrize("how", ["hang", "close", "drip_body"])
-def test_an_api_server_in_trouble_ends_the_right_to_act_and_returns_it(store, compete, clock, how):
+def test_api_server_outage_suspends_leadership_until_recovery(store, compete, clock, how):
     leader = compete("a")
     fence = leader.fence()
     store.how = how

@@ -98,7 +98,7 @@ class Loop:
         return self.loop.turn([self.policy], Deadline.after(PATIENCE_SECONDS, self.clock))
 
 
-def test_the_limit_alone_is_written_and_expires(redis, binary, policy, keys):
+def test_limiter_writes_only_the_limit_and_with_a_ttl(redis, binary, policy, keys):
     publish(redis, policy, tick(20))
     before = redis.hget(keys.fence, "seq")
     assert LimitWriter(binary).write(move(policy, 20, 25), leads()).result is Result.DONE
@@ -108,7 +108,7 @@ def test_the_limit_alone_is_written_and_expires(redis, binary, policy, keys):
     assert redis.hget(keys.queue("q").counters, "default_limit") == "20"
 
 
-def test_a_newer_word_is_never_overwritten(redis, binary, policy, keys):
+def test_newer_limit_is_never_overwritten(redis, binary, policy, keys):
     publish(redis, policy, tick(20))
     writer = LimitWriter(binary)
     assert writer.write(move(policy, 20, 25), leads()).result is Result.DONE
@@ -136,12 +136,12 @@ def test_a_replica_that_does_not_lead_writes_nothing(redis, binary, policy, keys
     assert redis.get(keys.limit) == "20"
 
 
-def test_a_limit_that_is_gone_is_not_brought_back(redis, binary, policy, keys):
+def test_expired_limit_is_not_recreated(redis, binary, policy, keys):
     assert LimitWriter(binary).write(move(policy, 20, 25), leads()).result is Result.REFUSED
     assert redis.get(keys.limit) is None
 
 
-def test_the_queues_counts_are_read_exactly(redis, binary, policy, queue):
+def test_queue_counters_are_read_exactly(redis, binary, policy, queue):
     assert read_counters(binary, [policy])[policy.key].value.counted is False
     works(queue, 5)
     queue.enqueue(b"x")
@@ -153,7 +153,7 @@ def test_the_queues_counts_are_read_exactly(redis, binary, policy, queue):
     assert sum(view.queue.counters.service.values()) == 5
 
 
-def test_what_cannot_be_read_is_not_known(redis, binary, policy, keys):
+def test_unreadable_counters_are_unknown(redis, binary, policy, keys):
     redis.set(keys.limit, "much")
     assert isinstance(read_counters(binary, [policy])[policy.key], Unknown)
     redis.set(keys.limit, "5")
@@ -166,7 +166,7 @@ def test_what_cannot_be_read_is_not_known(redis, binary, policy, keys):
     assert "larger than any queue" in read_counters(binary, [policy])[policy.key].reason
 
 
-def test_when_the_limit_expires_the_published_default_holds_not_the_workers_own(redis, policy, keys, queue):
+def test_expired_limit_falls_back_to_the_published_default_not_the_workers(redis, policy, keys, queue):
     publish(redis, policy, tick(1, default=8, valid_for=60.0))
     assert queue.inspect().limit == 1
     redis.delete(keys.limit)  # as its expiry does
@@ -177,14 +177,14 @@ def test_when_the_limit_expires_the_published_default_holds_not_the_workers_own(
 
 
 @pytest.mark.parametrize("stored", ["-1", "many", ""])
-def test_a_default_that_makes_no_sense_is_not_unlimited(redis, keys, queue, stored):
+def test_invalid_default_limit_does_not_mean_unlimited(redis, keys, queue, stored):
     redis.hset(keys.queue("q").counters, "default_limit", stored)
     for _ in range(5):
         queue.enqueue(b"x")
     assert len(queue.take(5)) == 3
 
 
-def test_a_restart_goes_on_without_a_jump(redis, binary, policy, keys, queue):
+def test_limit_continues_without_a_jump_after_a_restart(redis, binary, policy, keys, queue):
     publish(redis, policy, tick(20))
     works(queue, 3)
     redis.set(keys.limit, "57", px=60_000)
@@ -195,7 +195,7 @@ def test_a_restart_goes_on_without_a_jump(redis, binary, policy, keys, queue):
     assert redis.get(keys.limit) == "57"  # one request at a time: the limit does not bind
 
 
-def test_the_limit_follows_the_ready_instances_within_a_turn(redis, binary, policy, keys, queue):
+def test_limit_follows_ready_instances_within_one_limiter_run(redis, binary, policy, keys, queue):
     publish(redis, policy, tick(20))
     works(queue, 3)
     loop = Loop(binary, policy)
@@ -205,7 +205,7 @@ def test_the_limit_follows_the_ready_instances_within_a_turn(redis, binary, poli
     assert redis.get(keys.limit) == "10"
 
 
-def test_a_tick_passes_on_the_limit_and_says_why_it_moved(redis, binary, policy, queue):
+def test_tick_republishes_the_limit_with_the_reason_for_its_change(redis, binary, policy, queue):
     publish(redis, policy, tick(20))
     assert read_redis(redis, [policy])[0][policy.key].queue.value.has_counters is False
     works(queue, 3)
@@ -216,7 +216,7 @@ def test_a_tick_passes_on_the_limit_and_says_why_it_moved(redis, binary, policy,
     assert seen.queue.value.has_counters is True
 
 
-def test_without_redis_a_turn_moves_nothing_and_says_why(redis_settings, policy):
+def test_limiter_changes_nothing_without_redis_and_reports_why(redis_settings, policy):
     client = connect(replace(redis_settings, redis_url="redis://127.0.0.1:1/0"), text=False)
     report = Loop(client, policy).turn()
     assert report.moves == ()
@@ -224,7 +224,7 @@ def test_without_redis_a_turn_moves_nothing_and_says_why(redis_settings, policy)
     client.close()
 
 
-def test_what_only_the_watch_of_the_servers_needs_is_told_by_the_tick_alone(redis, binary, policy, keys):
+def test_limiter_leaves_problems_of_a_readiness_only_policy_to_the_tick(redis, binary, policy, keys):
     redis.set(keys.limit, "much")
     loop = Loop(binary, policy)
     assert "much" in loop.turn().problems[0]
@@ -261,7 +261,7 @@ def test_a_policy_that_is_not_adaptive_or_only_observed_is_left_alone(redis, bin
     assert redis.get(keys.limit) == "20"
 
 
-def test_of_many_idle_queues_some_are_read_each_second_and_all_that_work(binary, policy, redis_port, monkeypatch):
+def test_idle_queues_are_polled_in_rotation_and_active_ones_every_second(binary, policy, redis_port, monkeypatch):
     monkeypatch.setattr("trimtab_controller.limiter.loop.MAX_IDLE_READS", 2)
     names = [f"{policy.metadata.name}-{n}" for n in range(6)]
     named = [policy.metadata.model_copy(update={"name": name}) for name in names]

@@ -1,3 +1,5 @@
+"""Publishing rankings and limits to a real Redis: atomicity, fencing and failover."""
+
 import random
 import threading
 from dataclasses import replace
@@ -69,12 +71,12 @@ def test_an_empty_ranking_leaves_no_endpoint(redis):
     assert parse_ranking(redis.get(KEYS.ranking)).endpoints == ()
 
 
-def test_more_endpoints_than_lua_can_unpack_at_once(redis):
+def test_publish_handles_more_endpoints_than_lua_can_unpack(redis):
     publish(redis, make_publish(*[1 / 5000] * 5000))
     assert redis.zcard(KEYS.weights) == 5000
 
 
-def test_without_endpoints_the_ranking_stands_and_lives_on(redis):
+def test_publish_without_endpoints_keeps_the_ranking_and_renews_its_ttl(redis):
     publish(redis, make_publish(0.7, 0.3, valid_for=5.0))
     before = redis.get(KEYS.ranking)
     publish(redis, Publish(None, 12, panic=False, valid_for_seconds=60.0))
@@ -91,7 +93,7 @@ def test_without_a_limit_the_limit_is_not_touched(redis):
     assert redis.pttl(KEYS.limit) == 5_000
 
 
-def test_another_replica_goes_on_from_the_stored_seq(redis):
+def test_another_replica_continues_from_the_stored_seq(redis):
     first, second = Publisher(redis), Publisher(redis)
     for _ in range(3):
         first.publish(POLICY, make_publish(1.0), at=1.0, fence=leads(1))
@@ -110,14 +112,14 @@ def test_a_replica_without_election_follows_and_precedes_those_with_one(redis):
     assert stored(redis) == {"epoch": "7", "seq": "3"}
 
 
-def test_a_fence_that_no_longer_holds_writes_nothing(redis):
+def test_outdated_fence_writes_nothing(redis):
     with pytest.raises(LostLease):
         Publisher(redis).publish(POLICY, make_publish(1.0), at=1.0, fence=Fence(1, lambda: False))
     assert redis.keys("*") == []
 
 
 @pytest.mark.parametrize("accident", ["flushall", "script_flush"])
-def test_a_redis_that_forgot_everything_is_filled_again(redis, accident):
+def test_flushed_redis_is_repopulated(redis, accident):
     publisher = Publisher(redis)
     publisher.publish(POLICY, make_publish(1.0), at=1.0, fence=leads())
     getattr(redis, accident)()
@@ -173,7 +175,7 @@ FORGED = (
 @pytest.mark.parametrize("keeps", [False, True], ids=["new ranking", "ranking to stay"])
 @pytest.mark.parametrize("epoch", [ANY_EPOCH, 3])
 @pytest.mark.parametrize("ahead", [False, True], ids=["alone", "sent ahead"])
-def test_what_something_else_wrote_is_replaced_by_the_next_publish_and_told(redis, key, forge, keeps, epoch, *, ahead):
+def test_foreign_value_is_replaced_by_the_next_publish_and_reported(redis, key, forge, keeps, epoch, *, ahead):
     publisher = Publisher(redis)
     publisher.publish(POLICY, make_publish(0.7, 0.3), at=1.0, fence=leads(epoch))
     assert not publisher.foreign[POLICY]
@@ -192,7 +194,7 @@ def test_what_something_else_wrote_is_replaced_by_the_next_publish_and_told(redi
 @pytest.mark.parametrize(
     "accident", [lambda _redis: None, lambda redis: redis.script_flush()], ids=["none", "no script"]
 )
-def test_many_are_published_in_one_round_trip_and_each_is_judged_alone(redis, accident):
+def test_policies_are_published_in_one_round_trip_and_fail_independently(redis, accident):
     publisher, what = Publisher(redis), make_publish(1.0)
     redis.hset(Keys("models/b").fence, mapping={"epoch": 9, "seq": 5})
     publisher.publish("models/first", what, at=1.0, fence=leads())  # the script is known by now
@@ -204,7 +206,7 @@ def test_many_are_published_in_one_round_trip_and_each_is_judged_alone(redis, ac
     assert publisher.publish("models/c", what, at=1.0, fence=leads()) == 1
 
 
-def test_a_publish_whose_reply_was_lost_is_nothing_foreign(redis):
+def test_publish_with_a_lost_reply_is_not_reported_as_foreign(redis):
     publisher, what = Publisher(redis), make_publish(1.0)
     publisher.publish(POLICY, what, at=1.0, fence=leads())
     for _ in range(2):
@@ -213,7 +215,7 @@ def test_a_publish_whose_reply_was_lost_is_nothing_foreign(redis):
     assert not publisher.foreign[POLICY]
 
 
-def test_an_epoch_that_no_leader_has_locks_the_leader_out_for_half_a_minute_only(redis, clock):
+def test_bogus_epoch_locks_the_leader_out_for_only_thirty_seconds(redis, clock):
     publisher = Publisher(redis, clock)
     publisher.publish(POLICY, make_publish(1.0), at=1.0, fence=leads(3))
     redis.hset(KEYS.fence, "epoch", 9)
@@ -226,7 +228,7 @@ def test_an_epoch_that_no_leader_has_locks_the_leader_out_for_half_a_minute_only
     assert stored(redis) == {"epoch": "3", "seq": "2"}
 
 
-def test_a_replica_that_leads_anew_is_patient_anew(redis, clock):
+def test_regaining_leadership_restarts_the_wait_on_a_higher_epoch(redis, clock):
     publisher = Publisher(redis, clock)
     redis.hset(KEYS.fence, "epoch", 9)
     for epoch in (3, 5):
@@ -235,7 +237,7 @@ def test_a_replica_that_leads_anew_is_patient_anew(redis, clock):
         clock.advance(100.0)
 
 
-def test_another_leaders_ranking_is_nothing_foreign(redis):
+def test_another_leaders_ranking_is_not_reported_as_foreign(redis):
     first, second = Publisher(redis), Publisher(redis)
     for epoch, publisher in enumerate([first, second, first, Publisher(redis)], start=1):
         publisher.publish(POLICY, make_publish(1.0), at=float(epoch), fence=leads(epoch))
@@ -330,7 +332,7 @@ def test_of_many_writers_the_newest_epoch_wins_and_seq_only_grows(redis, redis_s
     [(12.34, "12.3"), (None, "unknown"), (0.0, "0.0")],
     ids=["known", "not known", "nothing waits"],
 )
-def test_overload_is_told_to_producers_and_taken_back(redis, seconds, stored):
+def test_overload_is_published_and_cleared(redis, seconds, stored):
     told = replace(make_publish(1.0), overload=Overload("everything runs", seconds))
     publish(redis, told)
     assert redis.get(KEYS.overloaded) == stored

@@ -1,4 +1,4 @@
-"""The limit in a real BullMQ queue: its workers keep to it, and follow it."""
+"""The limit is written to a real BullMQ queue, whose workers respect and follow it."""
 
 import asyncio
 import contextlib
@@ -116,7 +116,7 @@ def test_bullmq_workers_keep_to_the_limit_and_follow_it(server, writer):
     asyncio.run(scenario())
 
 
-def test_bullmq_is_written_only_when_it_differs_also_when_somebody_changed_it(server, writer):
+def test_bullmq_limit_is_written_only_when_it_differs(server, writer):
     policy = make_policy(**BULLMQ)
     first = write(writer, policy, 5)
     assert first.result is Result.DONE
@@ -129,7 +129,7 @@ def test_bullmq_is_written_only_when_it_differs_also_when_somebody_changed_it(se
         assert redis.hgetall("bull:inference:meta") == {"concurrency": "5", "opts.maxLenEvents": "10000"}
 
 
-def test_bullmq_in_another_redis_with_another_prefix(tmp_path, writer):
+def test_bullmq_can_use_another_redis_and_prefix(tmp_path, writer):
     secret = tmp_path / "url"
     with RedisServer(tmp_path / "other") as other, other.client() as admin:
         admin.config_set("requirepass", "pw")
@@ -175,7 +175,7 @@ def test_the_limit_is_published_and_then_written_to_the_queue(server, actor):
     assert act(actor, plan(make_policy(**BULLMQ)))[0][1] == ("svc", "output", Result.UNCHANGED)
 
 
-def test_a_redis_that_no_policy_names_any_more_is_let_go(tmp_path, actor):
+def test_connection_to_an_unused_redis_is_closed(tmp_path, actor):
     with RedisServer(tmp_path / "theirs") as theirs, theirs.client() as look:
         act(actor, plan(make_policy(**BULLMQ, url=theirs.url)))
         assert len(look.client_list()) == 2
@@ -232,7 +232,7 @@ def leave(actor, policies, *, valid=lambda: True):
         pytest.param(None, 20, None, id="it was never told one"),
     ],
 )
-def test_on_a_stop_no_queue_is_left_below_the_default(server, actor, limit, default, stays):
+def test_shutdown_leaves_no_queue_below_the_default_limit(server, actor, limit, default, stays):
     policies = told(actor, plan(make_policy(**BULLMQ), limit, default))
     found = leave(actor, policies)
     assert found == ([Result.DONE] if stays == default else [])
@@ -241,7 +241,7 @@ def test_on_a_stop_no_queue_is_left_below_the_default(server, actor, limit, defa
     assert held == (None if stays is None else str(stays).encode())
 
 
-def test_on_a_stop_the_last_default_that_was_known_counts(server, actor):
+def test_shutdown_uses_the_last_known_default_limit(server, actor):
     policy = make_policy(**BULLMQ)
     told(actor, plan(policy, 3, 20))
     told(actor, plan(policy, 2, None))
@@ -250,7 +250,7 @@ def test_on_a_stop_the_last_default_that_was_known_counts(server, actor):
         assert redis.hget("bull:inference:meta", "concurrency") == b"20"
 
 
-def test_on_a_stop_nothing_is_written_without_the_lead_nor_for_a_policy_that_is_gone(server, actor):
+def test_shutdown_writes_nothing_as_standby_or_for_a_removed_policy(server, actor):
     policies = told(actor, plan(make_policy(**BULLMQ), 1, 20))
     assert leave(actor, []) == []
     assert leave(actor, policies, valid=lambda: False) == [Result.REFUSED]
@@ -258,7 +258,7 @@ def test_on_a_stop_nothing_is_written_without_the_lead_nor_for_a_policy_that_is_
         assert redis.hget("bull:inference:meta", "concurrency") == b"1"
 
 
-def test_on_a_stop_a_queue_that_is_down_keeps_no_other_waiting(actor):
+def test_unreachable_queue_does_not_delay_the_others_at_shutdown(actor):
     down = make_policy("down", **BULLMQ, url=f"redis://127.0.0.1:{free_port()}/0")
     policies = told(actor, plan(down, 1, 20), plan(make_policy("well", **BULLMQ), 1, 20))
     assert leave(actor, policies) == [Result.FAILED, Result.DONE]

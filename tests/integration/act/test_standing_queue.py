@@ -92,7 +92,7 @@ def world(request, tmp_path, emulator):
 
 
 @pytest.mark.realtime  # the controller must stop the queue before a job has used up its attempts
-def test_what_waits_is_served_when_a_server_is_back_and_nothing_has_died(world):
+def test_queued_requests_are_served_without_dead_letters_once_a_server_is_ready(world):
     stop = threading.Event()
     with RequestQueue(KEY, redis=world.redis.url, backoff_seconds=2.0) as queue:
         worker = threading.Thread(target=queue.work, args=(world.handle,), kwargs={"threads": 4, "stop": stop})

@@ -1,4 +1,4 @@
-"""What a user gets wrong before the daemon runs: one line per fault on stderr, exit 2 (or 1 for a taken port)."""
+"""Invalid CLI input gives one line per error on stderr and exit code 2, or 1 for a port in use."""
 
 import json
 import os
@@ -61,28 +61,28 @@ def run(command, folder):
     return once
 
 
-def test_an_empty_folder_is_one_line(folder, run):
+def test_empty_folder_is_a_one_line_error(folder, run):
     done = run()
     (line,) = lines(done)
     assert done.returncode == 2
     assert str(folder) in line
 
 
-def test_a_missing_folder_is_one_line(tmp_path, run):
+def test_missing_folder_is_a_one_line_error(tmp_path, run):
     done = run(policies=tmp_path / "gone")
     (line,) = lines(done)
     assert done.returncode == 2
     assert "gone" in line
 
 
-def test_a_dangling_link_is_one_line(folder, run):
+def test_dangling_link_is_a_one_line_error(folder, run):
     (folder / "gone.yaml").symlink_to(folder / "nowhere")
     done = run()
     (line,) = lines(done)
     assert (done.returncode, "gone.yaml" in line) == (2, True)
 
 
-def test_a_file_that_may_not_be_read_is_one_line(folder, command):
+def test_unreadable_file_is_a_one_line_error(folder, command):
     (folder / "chat.yaml").write_text(yaml.safe_dump(GOOD))
     if os.geteuid() == 0:  # may read everything, but for this
         (folder / "secret.yaml").symlink_to("/proc/self/mem")
@@ -95,7 +95,7 @@ def test_a_file_that_may_not_be_read_is_one_line(folder, command):
 
 
 @pytest.mark.parametrize("how", ["validate", "run"])
-def test_ten_faults_of_one_file_come_in_one_pass(folder, command, run, how):
+def test_ten_errors_in_one_file_are_reported_together(folder, command, run, how):
     (folder / "bad.yaml").write_text(TEN_FAULTS)
     done = command("validate", folder) if how == "validate" else run()
     found = lines(done)
@@ -114,7 +114,7 @@ def test_ten_faults_of_one_file_come_in_one_pass(folder, command, run, how):
         assert any(f": {field}: " in line for line in found), field
 
 
-def test_two_policies_on_one_workload_are_named_both(folder, command):
+def test_two_policies_on_one_workload_are_both_named(folder, command):
     for name in ("chat", "image"):
         (folder / f"{name}.yaml").write_text(yaml.safe_dump(scaling(name)))
     done = command("validate", folder)
@@ -123,7 +123,7 @@ def test_two_policies_on_one_workload_are_named_both(folder, command):
     assert any("shared" in line and "chat" in line for line in found)
 
 
-def test_an_unknown_preset_is_told_with_what_was_meant(folder, run):
+def test_unknown_preset_gets_a_suggestion(folder, run):
     policy = {**GOOD, "spec": {**GOOD["spec"], "signals": {"preset": "fastappi"}}}
     (folder / "chat.yaml").write_text(yaml.safe_dump(policy))
     done = run()
@@ -131,7 +131,7 @@ def test_an_unknown_preset_is_told_with_what_was_meant(folder, run):
     assert (done.returncode, "fastappi" in line, "fastapi" in line) == (2, True, True)
 
 
-def test_faults_as_json_are_json(folder, command):
+def test_errors_are_valid_json_when_json_is_requested(folder, command):
     (folder / "bad.yaml").write_text(TEN_FAULTS)
     done = command("validate", "-o", "json", folder)
     assert done.returncode == 2
@@ -160,7 +160,7 @@ def test_a_wrong_flag_is_named(folder, run, flags, says):
     assert len(lines(done)) == 1 or lines(done)[0].startswith("usage:")
 
 
-def test_a_folder_that_is_not_there_is_told_with_the_flag_for_it(run):
+def test_missing_folder_error_names_the_flag(run):
     done = run(policies="nowhere")
     assert done.returncode == 2
     assert lines(done) == ["nowhere: there is no such folder; name another one with --policies=FOLDER"]
@@ -181,12 +181,12 @@ def test_the_help_says_which_values_a_setting_can_have(command):
     assert "--listen" not in command("plan", "--help").stdout, "of no use there"
 
 
-def test_no_command_is_wrong_usage(command):
+def test_missing_command_prints_usage(command):
     done = command()
     assert (done.returncode, lines(done)[0].startswith("usage:")) == (2, True)
 
 
-def test_a_taken_port_is_one_line_and_exit_1(folder, command):
+def test_port_in_use_is_a_one_line_error_with_exit_code_1(folder, command):
     (folder / "chat.yaml").write_text(yaml.safe_dump(GOOD))
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -196,7 +196,7 @@ def test_a_taken_port_is_one_line_and_exit_1(folder, command):
 
 
 @pytest.mark.parametrize("what", ["run --once --dry-run --log-format=json", "plan", "status"])
-def test_systems_that_are_all_away_are_one_line_each_and_exit_1(folder, command, what, refusing_address):
+def test_each_unreachable_system_is_one_line_with_exit_code_1(folder, command, what, refusing_address):
     (folder / "chat.yaml").write_text(yaml.safe_dump(GOOD))
     away = [f"--prometheus-url=http://{refusing_address}", f"--redis-url=redis://{refusing_address}"]
     done = command(*what.split(), "--kubernetes=off", f"--policies={folder}", *away)
@@ -210,7 +210,7 @@ def test_systems_that_are_all_away_are_one_line_each_and_exit_1(folder, command,
     assert sum("Redis: " in line for line in told) == 1
 
 
-def test_a_reader_that_goes_away_is_no_error():
+def test_closed_stdout_pipe_is_not_an_error():
     with subprocess.Popen(
         [*PROGRAM, "schema"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment()
     ) as process:
@@ -224,19 +224,19 @@ def test_the_example_policies_are_valid(command):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_the_schema_is_the_file_that_editors_read(command):
+def test_schema_command_prints_the_committed_schema(command):
     done = command("schema")
     assert done.returncode == 0
     assert done.stdout == policy_schema_text()
     assert done.stdout == Path("policies/policy.schema.json").read_text(encoding="utf-8")
 
 
-def test_version(command):
+def test_version_is_printed(command):
     done = command("version")
     assert (done.returncode, done.stdout.startswith("trimtab ")) == (0, True)
 
 
-def test_replay_reads_prometheus_also_where_the_daemon_has_its_journal(command, tmp_path, refusing_address):
+def test_replay_reads_prometheus_even_when_a_journal_is_configured(command, tmp_path, refusing_address):
     asked = "replay", f"--prometheus-url=http://{refusing_address}", "--gpu-hour=2.50"
     assert (
         f"Prometheus: http://{refusing_address}: connection refused" in command(*asked, TRIMTAB_JOURNAL=tmp_path).stderr

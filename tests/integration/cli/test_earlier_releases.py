@@ -1,4 +1,4 @@
-"""What a user of an earlier release types and has: it works, or the answer says what to type instead."""
+"""Commands and policies of earlier releases still work, or the error names their replacement."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ def test_validate_warns_and_exits_with_0(command):
     ]
 
 
-def test_each_warning_is_shown_where_users_look(command, tmp_path):
+def test_deprecation_warnings_are_shown_to_the_user(command, tmp_path):
     folder = tmp_path / "policies"
     folder.mkdir()
     (folder / "vllm.yaml").write_text(Path(POLICY).read_text())
@@ -43,7 +43,7 @@ def test_each_warning_is_shown_where_users_look(command, tmp_path):
         pytest.param(("schema", "budget"), "ResourceQuota", id="budgets"),
     ],
 )
-def test_a_command_that_is_gone_says_what_to_do_instead(command, words, instead):
+def test_removed_command_names_its_replacement(command, words, instead):
     done = command(*words)
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()

@@ -52,7 +52,7 @@ def init(command, prometheus, tmp_path, monkeypatch):
     return run
 
 
-def test_a_policy_for_each_service_which_is_valid_and_whose_samples_plan_shows(init, command, prometheus):
+def test_init_writes_a_valid_policy_per_service_and_plan_shows_its_samples(init, command, prometheus):
     done = init()
     assert done.returncode == 0
     assert [line.split()[:3] for line in done.stdout.splitlines()[1:4]] == [
@@ -72,7 +72,7 @@ def test_a_policy_for_each_service_which_is_valid_and_whose_samples_plan_shows(i
     }
 
 
-def test_each_choice_has_its_reason_beside_it(init, tmp_path):
+def test_generated_policy_explains_each_choice_in_a_comment(init, tmp_path):
     init()
     text = (tmp_path / "fleet" / "models.llm.yaml").read_text()
     assert "mode: observe " in text
@@ -82,7 +82,7 @@ def test_each_choice_has_its_reason_beside_it(init, tmp_path):
     assert "95 % took up to 4.8 s in the last hour" in text
 
 
-def test_it_writes_where_the_other_commands_are_told_to_read(init, tmp_path):
+def test_init_writes_to_the_configured_policy_folder(init, tmp_path):
     done = init("--policies=mine")
     assert "trimtab plan --policies=mine" in done.stdout
     assert (tmp_path / "mine" / "models.llm.yaml").exists()
@@ -130,7 +130,7 @@ def test_a_server_is_found_from_its_first_scrape_on(prometheus):
     assert sum(one.preset.name == "vllm" for one in found) == 4
 
 
-def test_a_namespace_without_model_servers_is_told_with_those_that_have_some(init, prometheus):
+def test_namespace_without_model_servers_lists_those_that_have_some(init, prometheus):
     done = init("-n", "model")
     assert done.returncode == 1
     assert done.stderr.splitlines()[-2:] == [
@@ -139,7 +139,7 @@ def test_a_namespace_without_model_servers_is_told_with_those_that_have_some(ini
     ]
 
 
-def test_what_looks_like_a_model_server_is_named_when_there_is_none_that_is_known(init, tmp_path):
+def test_likely_model_servers_are_named_when_none_is_recognised(init, tmp_path):
     done = init("-n", "shops")
     assert done.returncode == 1
     assert "has no metrics of a known model server in shops" in done.stderr

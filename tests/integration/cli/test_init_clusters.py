@@ -176,7 +176,7 @@ def found(world, command, tmp_path, monkeypatch):
     return run
 
 
-def test_each_cluster_gives_its_services_addresses_and_autoscalers_and_nothing_else(found):
+def test_init_finds_exactly_the_services_endpoints_and_autoscalers_of_each_cluster(found):
     services, written, _ = found("stack")
     assert services == {"stack/llama-engine-service": "HPA llama, 2 to 6"}
     assert 'endpoint: "http://{pod_ip}:8000"' in written["stack.llama-engine-service.yaml"]
@@ -210,7 +210,7 @@ def test_each_cluster_gives_its_services_addresses_and_autoscalers_and_nothing_e
     assert "it is a batch Job" in problems
 
 
-def test_a_scaled_object_by_running_requests_for_what_nothing_scales(found, command):
+def test_init_generates_a_scaled_object_for_a_workload_without_an_autoscaler(found, command):
     _, written, _ = found("llm-d", "--scaled-object")
     made = yaml.safe_load(written["scaled-objects/llm-d.ms-decode.yaml"])
     assert made["spec"]["scaleTargetRef"] == {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "ms-decode"}

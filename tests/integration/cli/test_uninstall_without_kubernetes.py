@@ -1,4 +1,4 @@
-"""`trimtab uninstall` without Kubernetes: only Redis can tell whether a daemon still runs."""
+"""`trimtab uninstall` without Kubernetes, where only Redis shows whether a controller is still running."""
 
 import time
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.integration
 KEYS = Keys("models/m")
 
 
-def test_the_keys_of_a_daemon_that_runs_stay(command, tmp_path):
+def test_uninstall_keeps_the_keys_while_a_controller_is_running(command, tmp_path):
     with RedisServer(tmp_path) as server, server.client() as redis:
 
         def uninstall(age):

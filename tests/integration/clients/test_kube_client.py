@@ -1,3 +1,5 @@
+"""The Kubernetes client: requests, credentials, error messages and response limits."""
+
 import datetime as dt
 import gzip
 import json
@@ -110,7 +112,7 @@ def test_a_body_keeps_its_nulls_and_its_type(kube, api, call, method, content_ty
     )
 
 
-def test_json_patch_and_delete(kube, api):
+def test_json_patch_and_delete_are_sent_correctly(kube, api):
     api.script.extend([Answer(200, {}), Answer(200, {})])
     kube.patch_json(PATH, [{"op": "test", "path": "/a", "value": 1}], deadline=soon())
     kube.delete(PATH, deadline=soon())
@@ -136,7 +138,7 @@ def test_json_patch_and_delete(kube, api):
         (302, Unreachable),
     ],
 )
-def test_a_refusal_becomes_one_line_of_the_servers_own_words(kube, api, status, error):
+def test_api_error_becomes_one_line_with_the_servers_message(kube, api, status, error):
     api.script.append(refusal(status, "the server's\n own words", headers={"Retry-After": "600", "Location": "/"}))
     with pytest.raises(error) as raised:
         kube.get(PATH, deadline=soon())
@@ -145,7 +147,7 @@ def test_a_refusal_becomes_one_line_of_the_servers_own_words(kube, api, status, 
     assert len(api.requests) == 1
 
 
-def test_a_refusal_without_a_status_object_still_says_its_code(kube, api):
+def test_api_error_without_a_status_object_reports_its_code(kube, api):
     api.script.append(Answer(503, b"<html>upstream</html>"))
     with pytest.raises(Unreachable, match="503 Service Unavailable"):
         kube.get(PATH, deadline=soon())
@@ -160,7 +162,7 @@ def test_a_field_conflict_names_the_managers(kube, api):
 
 
 @pytest.mark.realtime
-def test_a_dripping_api_server_is_cut_off_on_time_by_the_system_clock(api, tmp_path):
+def test_slow_api_response_is_cut_off_on_time_by_the_system_clock(api, tmp_path):
     settings = Settings(
         kubernetes="kubeconfig", kubeconfig=kubeconfig(tmp_path, api.url), kubernetes_timeout_seconds=0.5
     )
@@ -181,14 +183,14 @@ def test_a_dripping_api_server_is_cut_off_on_time_by_the_system_clock(api, tmp_p
         pytest.param(Answer(200, b"[" * 100_000), "not a JSON object", id="deep"),
     ],
 )
-def test_a_broken_answer_is_unreachable(kube, api, answer, words):
+def test_malformed_response_raises_unreachable(kube, api, answer, words):
     api.script.append(answer)
     with pytest.raises(Unreachable, match=words):
         kube.get(PATH, deadline=soon())
     assert len(api.requests) == 1
 
 
-def test_a_compressed_answer_is_not_unpacked(kube, api):
+def test_compressed_response_is_not_decompressed(kube, api):
     api.script.append(Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}))
     with pytest.raises(Rejected, match=r"compressed \(gzip\); turn compression off"):
         kube.get(PATH, deadline=soon())
@@ -201,7 +203,7 @@ def test_a_body_over_the_limit_is_not_read_to_its_end(kube, api, monkeypatch):
         kube.get(PATH, deadline=soon())
 
 
-def test_a_namespace_with_too_many_pods_costs_no_other_one_its_pods(kube, api, monkeypatch):
+def test_namespace_with_too_many_pods_does_not_affect_the_others(kube, api, monkeypatch):
     monkeypatch.setattr("trimtab_controller.clients.kube.BODY_LIMIT_BYTES", 1 << 10)
     api.handler = lambda request: Answer(200, {"items": [], "more": " " * (2000 if "/large/" in request.path else 1)})
     spec = {"instances": {"selector": {"app": "a"}, "endpoint": "http://{pod_ip}"}, "signals": {"preset": "fastapi"}}
@@ -214,7 +216,7 @@ def test_a_namespace_with_too_many_pods_costs_no_other_one_its_pods(kube, api, m
     assert "namespaces/large/pods: the answer is larger than" in problem
 
 
-def test_nobody_listening_is_unreachable_in_one_line(kube, api):
+def test_refused_connection_raises_unreachable_with_one_line(kube, api):
     api.close()
     with pytest.raises(Unreachable, match="connection refused") as raised:
         kube.get(PATH, deadline=soon())
@@ -222,7 +224,7 @@ def test_nobody_listening_is_unreachable_in_one_line(kube, api):
     assert "0x" not in str(raised.value)
 
 
-def test_a_token_file_that_rotates_is_read_anew(tmp_path, monkeypatch):
+def test_rotated_token_file_is_reread(tmp_path, monkeypatch):
     token = tmp_path / "token"
     token.write_text("first\n")
     (tmp_path / "ca.crt").write_text("x")
@@ -256,7 +258,7 @@ def test_a_token_file_that_rotates_is_read_anew(tmp_path, monkeypatch):
         pytest.param({"kubeconfig": "/nowhere/kubeconfig"}, "--kubeconfig /nowhere/kubeconfig: ", id="named-file"),
     ],
 )
-def test_no_credentials_is_one_clear_line(monkeypatch, settings, words):
+def test_missing_credentials_are_a_one_line_error(monkeypatch, settings, words):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     monkeypatch.setattr("kubernetes.config.kube_config.KUBE_CONFIG_DEFAULT_LOCATION", "/nowhere/config")
     with pytest.raises(ConfigError, match=words) as raised:
@@ -264,5 +266,5 @@ def test_no_credentials_is_one_clear_line(monkeypatch, settings, words):
     assert "\n" not in str(raised.value)
 
 
-def test_off_is_no_client():
+def test_no_client_is_created_when_kubernetes_is_off():
     assert KubeApi.connect(Settings(kubernetes="off")) is None

@@ -1,3 +1,5 @@
+"""The controller's Redis client: reconnection, authentication, TLS and error translation."""
+
 import datetime as dt
 import ipaddress
 import os
@@ -40,7 +42,7 @@ def attempt(client):
 
 
 @pytest.mark.realtime
-def test_a_server_that_hangs_later_is_not_asked_again(tmp_path, client_of):
+def test_command_to_a_hanging_server_is_not_retried(tmp_path, client_of):
     with redis_server(tmp_path) as (port, process):
         client = client_of(redis_url=f"redis://127.0.0.1:{port}/0", redis_timeout_seconds=0.5)
         assert attempt(client) is None
@@ -87,7 +89,7 @@ def test_a_password_file_that_rotates_is_read_for_each_connection(tmp_path, clie
             attempt(client)
 
 
-def test_no_password_is_denied(tmp_path, client_of):
+def test_missing_password_raises_denied(tmp_path, client_of):
     with (
         redis_server(tmp_path, "--requirepass", "x") as (port, _),
         pytest.raises(Denied, match="--redis-password-file"),
@@ -95,7 +97,7 @@ def test_no_password_is_denied(tmp_path, client_of):
         attempt(client_of(redis_url=f"redis://127.0.0.1:{port}/0"))
 
 
-def test_an_acl_user_with_its_password_in_a_file(tmp_path, client_of):
+def test_acl_user_authenticates_with_a_password_file(tmp_path, client_of):
     secret = tmp_path / "password"
     secret.write_text("pw")
     with redis_server(tmp_path) as (port, _):
@@ -132,7 +134,7 @@ IN_SCRIPT_6_2 = "Error running script (call to f_ab): @user_script:15: @user_scr
         (ConnectionResetError("reset"), Unreachable),
     ],
 )
-def test_redis_own_words_decide_the_kind(error, kind):
+def test_redis_error_message_determines_the_exception_type(error, kind):
     translated = translate_redis_error(error)
     assert type(translated) is kind
     assert translated.system == "Redis"
@@ -176,7 +178,7 @@ def certificate(tmp_path):
     return tmp_path
 
 
-def test_tls_with_a_ca_of_our_own(certificate, client_of):
+def test_tls_works_with_a_custom_ca(certificate, client_of):
     port = free_port()
     files = ["--tls-cert-file", "tls.crt", "--tls-key-file", "tls.key", "--tls-ca-cert-file", "tls.crt"]
     options = ["--tls-port", str(port), "--tls-auth-clients", "no", *files]

@@ -1,4 +1,4 @@
-"""The demo's machinery, on a shorter story and an emulated API, with a stand-in for the daemon."""
+"""The demo, with a shortened script, an emulated API server and a fake controller."""
 
 import json
 import os
@@ -62,7 +62,7 @@ def left_running(monkeypatch):
     return left
 
 
-def test_it_plays_to_the_end_and_leaves_nothing_running(stages, left_running, tmp_path, capsys):
+def test_demo_finishes_and_leaves_no_process_running(stages, left_running, tmp_path, capsys):
     status = command.demo_main(str(tmp_path / "out.json"), keep=False)
     result = json.loads((tmp_path / "out.json").read_text())
     assert status == (0 if result["ok"] else 1)
@@ -127,7 +127,7 @@ def test_an_interrupt_cleans_up(stages, left_running, capsys, number, keep, stat
         assert f"Prometheus:    {stages[0].prometheus.url}" in capsys.readouterr().out
 
 
-def test_a_part_that_dies_ends_it_with_one_message(stages, left_running):
+def test_crashed_component_ends_the_demo_with_one_message(stages, left_running):
 
     def kill_it():
         eventually(lambda: bool(stages) and stages[0].rows.exists())
@@ -141,7 +141,7 @@ def test_a_part_that_dies_ends_it_with_one_message(stages, left_running):
     assert left_running() == []
 
 
-def test_a_file_that_cannot_be_written_is_told_before_anything_starts(stages, tmp_path):
+def test_unwritable_output_file_is_reported_before_anything_starts(stages, tmp_path):
     with pytest.raises(ConfigError, match=r"--json .*missing/out\.json: No such file"):
         command.demo_main(str(tmp_path / "missing" / "out.json"), keep=False)
     assert not stages

@@ -27,7 +27,7 @@ def python():
     return EXAMPLE / ".venv" / "bin" / "python"
 
 
-def test_the_model_knows_what_texts_mean(python):
+def test_model_reproduces_its_documented_similarities(python):
     """Against what the model's own page gives for these sentences."""
     code = (
         "from minilm import embed; a = embed('That is a happy person');"
@@ -37,6 +37,6 @@ def test_the_model_knows_what_texts_mean(python):
 
 
 @pytest.mark.usefixtures("python")
-def test_both_ways_answer_all_requests():
+def test_both_balancing_methods_serve_all_requests():
     told = run(sys.executable, EXAMPLE / "run.py", "2", PYTHONPATH=str(ROOT))
     assert re.findall(r"^(\w[\w ]+): +p95 +\d+ ms of \d+ requests$", told, re.MULTILINE) == ["round robin", "Trimtab"]

@@ -1,4 +1,4 @@
-"""What a Redis Cluster and Sentinels ask of their clients, beside failovers."""
+"""Client behaviour with Redis Cluster and Sentinel, apart from failover."""
 
 import contextlib
 import socket
@@ -51,13 +51,13 @@ def test_the_keys_of_all_shards_are_deleted(redis_cluster):
     assert not any(redis_cluster.client.exists(Keys(policy).ranking) for policy in POLICIES)
 
 
-def test_a_script_that_a_shard_does_not_know_is_sent_to_it(redis_cluster):
+def test_script_is_loaded_on_a_shard_that_lacks_it(redis_cluster):
     with connect(Settings(redis_url=redis_cluster.url)) as client:
         script = client.register_script("return redis.call('INCR', KEYS[1])")
         assert [script(keys=[Keys(policy).limit]) for policy in POLICIES] == [1, 1, 1]
 
 
-def test_a_plain_client_of_one_node_is_told_what_to_give(redis_cluster):
+def test_standalone_client_on_a_cluster_node_gets_configuration_advice(redis_cluster):
     other = next(
         server for server in redis_cluster.servers if server.port != port_of(redis_cluster, Keys(POLICIES[0]).limit)
     )
@@ -82,7 +82,7 @@ def test_a_database_that_a_cluster_does_not_have_is_named(form, redis_cluster):
         queue.enqueue(b"x")
 
 
-def test_a_shard_that_is_away_costs_its_own_policies_only(tmp_path):
+def test_unavailable_shard_affects_only_its_own_policies(tmp_path):
     with three_shards(tmp_path, replicas=0) as redis_cluster, connect(Settings(redis_url=redis_cluster.url)) as client:
 
         def read():
@@ -121,7 +121,7 @@ CHOOSE = r"the Sentinel watches chat, main: write one of these .*redis\+sentinel
 
 @pytest.mark.parametrize("path", ["", "/other/0"], ids=["none", "unknown"])
 @both_forms
-def test_which_of_several_masters_is_asked_for(form, sentinel, path):
+def test_sentinel_with_several_masters_requires_a_master_name(form, sentinel, path):
     with open_queue(form, "a/b", redis=sentinel + path) as queue, pytest.raises(QueueUnavailable, match=CHOOSE):
         queue.enqueue(b"x")
     with (

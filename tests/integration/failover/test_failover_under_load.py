@@ -1,4 +1,4 @@
-"""One URL for daemon, gateway, queue and balancer; then a master dies while all of them work."""
+"""Controller, gateway, queue and balancer share one Redis URL, and a master fails under load."""
 
 import asyncio
 import contextlib
@@ -137,7 +137,7 @@ def picker_of(folder, url):
 @pytest.mark.parametrize(
     ("topology", "command"), [(three_shards, "status"), (watched, "plan")], ids=["cluster", "sentinel"]
 )
-def test_all_go_on_when_a_master_dies(topology, command, tmp_path):
+def test_all_components_keep_working_when_a_master_dies(topology, command, tmp_path):
     assert [shard_of(Keys(key).ranking) for key in POLICIES] == [2, 0, 1]
     keys = Keys(POLICIES[0])
     with (

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.integration
 FAULTY = {**policy("faulty"), "spec": {"interval": 15}}
 
 
-def test_at_the_start_the_good_ones_run_and_the_faults_are_told_everywhere(house):
+def test_valid_policies_run_at_startup_and_errors_are_reported_everywhere(house):
     write(house.policies, good=policy("good"), faulty=FAULTY, broken="a: [")
     daemon = house.start_controller()
     house.assert_each_tick_publishes("good")
@@ -60,7 +60,7 @@ def test_a_single_policy_with_a_typo_survives_a_restart_too(process_house):
     assert house.seq("only") == 2
 
 
-def test_what_is_published_outlives_the_loss_of_a_node(house):
+def test_published_data_survives_the_loss_of_a_node(house):
     write(house.policies, good=policy("good"))
     house.start_controller()
     house.assert_each_tick_publishes("good")

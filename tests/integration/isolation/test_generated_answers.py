@@ -6,5 +6,5 @@ from bench.fuzz.run import play
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_no_answer_and_no_policy_file_moves_another_policy_or_a_number_out_of_its_range(seed):
+def test_fuzzed_input_affects_no_other_policy_and_keeps_values_in_range(seed):
     assert play(seed, ticks=6).answers > 500

@@ -72,7 +72,7 @@ WHOLE = [f"http://10.0.0.{n}:80" for n in range(1, 4)]
         pytest.param("limit", b"\xff", id="limit-no-text"),
     ],
 )
-def test_what_a_worker_writes_into_redis_stops_nobody(house, controller, name, value):
+def test_malformed_redis_data_from_a_worker_stops_no_policy(house, controller, name, value):
     limit = house.look.get(key("odd", "limit"))
     house.look.set(key("odd", name), value)
     house.assert_each_tick_publishes("good", "odd", ticks=1)
@@ -121,7 +121,7 @@ def odd_values(value):
         pytest.param(odd_values("x"), id="no-number"),
     ],
 )
-def test_an_odd_prometheus_is_missing_data_for_who_named_it(house, controller, theirs, say):
+def test_malformed_prometheus_response_is_missing_data_for_its_policy_only(house, controller, theirs, say):
     theirs.say = say
     theirs.asked.clear()
     house.assert_each_tick_publishes("good", ticks=4)
@@ -139,7 +139,7 @@ def large_answers():
     yield "gzip bomb", gzip.compress(b"[" * (256 << 20), 1), {"Content-Encoding": "gzip"}
 
 
-def test_no_answer_takes_more_memory_than_the_manifest_gives(process_house):
+def test_no_response_exceeds_the_manifests_memory_limit(process_house):
     house = process_house
 
     def serve_repeatedly(body, headers):

@@ -1,4 +1,4 @@
-"""A daemon that is killed goes on where it was."""
+"""A killed controller resumes from its stored state."""
 
 import json
 from functools import partial
@@ -19,7 +19,7 @@ def say(answer, query):
     return said
 
 
-def test_an_instance_that_is_ejected_stays_so_when_the_daemon_is_killed(house):
+def test_ejected_instance_stays_ejected_after_a_controller_crash(house):
     house.prometheus.say = partial(say, house.prometheus.answer)
     write(house.policies, chat=policy("chat", slo={"latency": "500ms"}, routing={"ejectAfter": "3s"}))
 

@@ -1,4 +1,4 @@
-"""A recognisable secret in every setting that takes one is found nowhere that anybody can look."""
+"""A marker secret in every setting that accepts one never appears in any output."""
 
 import json
 from dataclasses import fields
@@ -124,7 +124,7 @@ def add_secrets(tmp_path, emulator, refusing_address):
     return add
 
 
-def test_every_setting_that_takes_a_secret_is_given_one(tmp_path, emulator):
+def test_every_secret_setting_is_covered_by_this_test(tmp_path, emulator):
     with TeamPrometheus() as prometheus:
         made = Settings(tmp_path, RedisServer(tmp_path / "redis"), prometheus, emulator)
         given = {name for way in WAYS for name in getattr(made, way)()}
@@ -134,7 +134,7 @@ def test_every_setting_that_takes_a_secret_is_given_one(tmp_path, emulator):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_no_secret_is_told(add_secrets, house, emulator, capfd, way):
+def test_no_secret_appears_in_any_output(add_secrets, house, emulator, capfd, way):
     house.settings = add_secrets(house, way)
     controller = house.start_controller()
     house.assert_each_tick_publishes("two")
@@ -187,7 +187,7 @@ def test_the_process_prints_no_secret_from_start_to_stop(add_secrets, process_ho
         ("redis_url", f"redis://HOST?username={SECRET}&password={SECRET}&nonsense=1"),
     ],
 )
-def test_a_wrong_url_is_told_without_its_secret(house, refusing_address, name, url):
+def test_invalid_url_is_reported_without_its_secret(house, refusing_address, name, url):
     write(house.policies, one=policy("one"))
     house.settings[name] = url.replace("HOST", refusing_address)
     done = house.command("run", "--once")

@@ -1,4 +1,4 @@
-"""A team that is hostile in every way costs the others no tick, moves nothing of theirs, and leaves nothing behind."""
+"""A hostile tenant causes no missed ticks or changes for other tenants, and leaves no state behind."""
 
 import gc
 import json
@@ -35,7 +35,7 @@ def redis(tmp_path, clock, monkeypatch):
         yield server
 
 
-def test_the_other_teams_notice_nothing(policies, redis):
+def test_hostile_tenant_does_not_affect_the_others(policies, redis):
     """The short form of `make bench-tenants`."""
     with redis.client() as client:
         assert play(policies, client, redis.url, ticks=60).ticks == 60
@@ -61,7 +61,7 @@ def texts(root, but):
                 left.append(part)
 
 
-def test_nothing_is_remembered_of_a_policy_that_is_gone(policies, redis):
+def test_removed_policy_leaves_no_state(policies, redis):
     """Else a team that names its policies anew each minute would fill the memory."""
     teams = {STAYS: 0, GOES: 1}
     cluster, says = Cluster(Random(1), teams, frozenset()), Prometheus(1, teams, frozenset())

@@ -1,4 +1,4 @@
-"""The faults that the emulator puts between a client and itself."""
+"""Fault injection in the Kubernetes emulator."""
 
 import threading
 import time
@@ -21,7 +21,7 @@ def api(emulator):
 
 
 @pytest.mark.parametrize("status", [403, 409, 422, 429, 500, 503])
-def test_a_status_instead_of_an_answer(emulator, api, status):
+def test_injected_status_replaces_the_response(emulator, api, status):
     emulator.faults.add(Fault(status=status, path="horizontalpodautoscalers", message="on purpose"))
     with pytest.raises(ApiError, match="on purpose") as caught:
         api.get(PATHS.hpas)
@@ -31,7 +31,7 @@ def test_a_status_instead_of_an_answer(emulator, api, status):
     assert api.get(PATHS.hpas)["items"] == []
 
 
-def test_one_method_and_so_many_times(emulator, api):
+def test_fault_can_be_limited_to_one_method_and_a_count(emulator, api):
     emulator.faults.add(Fault(status=409, method="PATCH", path="horizontalpodautoscalers", times=1))
     assert api.get(PATHS.hpas)["items"] == []
     with pytest.raises(ApiError):
@@ -39,7 +39,7 @@ def test_one_method_and_so_many_times(emulator, api):
     assert api.apply(f"{PATHS.hpas}/web", hpa(), "trimtab")["spec"]["minReplicas"] == 2
 
 
-def test_headers_go_along(emulator):
+def test_injected_fault_includes_its_headers(emulator):
     emulator.faults.add(Fault(status=429, path="leases", headers={"Retry-After": "7"}))
     with requests.get(emulator.server + PATHS.leases, timeout=PATIENCE_SECONDS) as answer:
         assert answer.headers["Retry-After"] == "7"

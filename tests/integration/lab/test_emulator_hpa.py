@@ -1,4 +1,4 @@
-"""The emulator's crude HPA keeps the rules that the demo shows."""
+"""The emulator's HPA follows the rules that the demo relies on."""
 
 import pytest
 from support.eventually import eventually
@@ -27,7 +27,7 @@ def conditions(api):
     return {c["type"]: c["reason"] for c in api.get(f"{PATHS.hpas}/web")["status"].get("conditions", ())}
 
 
-def test_load_scales_to_the_maximum_and_quiet_to_the_minimum(emulator, api):
+def test_hpa_scales_to_the_maximum_under_load_and_to_the_minimum_when_idle(emulator, api):
     assert replicas(api) == 2
     emulator.metrics.set("default", "*", 1.5, 2**28)
     eventually(lambda: replicas(api) == 10)
@@ -36,7 +36,7 @@ def test_load_scales_to_the_maximum_and_quiet_to_the_minimum(emulator, api):
     eventually(lambda: replicas(api) == 2)
 
 
-def test_missing_numbers_hold_the_fleet(emulator, api):
+def test_missing_metrics_hold_the_replica_count(emulator, api):
     emulator.metrics.clear("default")
     eventually(lambda: conditions(api)["ScalingActive"] == "FailedGetResourceMetric")
     assert replicas(api) == 2

@@ -1,3 +1,5 @@
+"""The lab's fake model servers and its load generator."""
+
 import asyncio
 import json
 import sys
@@ -68,7 +70,7 @@ def test_a_server_counts_what_it_serves(fleet):
     assert seen["http_requests_inprogress"] == seen["model_busy_slots_ratio"] == 0
 
 
-def test_it_is_slowed_broken_and_hung_at_run_time(fleet):
+def test_server_can_be_slowed_broken_and_hung_at_run_time(fleet):
     server = fleet.start("a")
     server.lab(speed=0.1)
     before = time.monotonic()
@@ -92,7 +94,7 @@ def test_it_is_slowed_broken_and_hung_at_run_time(fleet):
         server.lab(speed=0)
 
 
-def test_a_stop_lets_requests_finish_and_its_address_is_given_to_the_next(fleet):
+def test_stopped_server_drains_and_its_address_is_reused(fleet):
     first = fleet.start("a")
     assert fleet.start("a") is first
     second = fleet.start("b")
@@ -104,7 +106,7 @@ def test_a_stop_lets_requests_finish_and_its_address_is_given_to_the_next(fleet)
 
 
 @pytest.mark.realtime
-def test_both_sides_get_the_same_requests_and_trimtabs_follows_ranking_and_limit(fleet, tmp_path):
+def test_both_sides_get_identical_load_and_trimtab_follows_ranking_and_limit(fleet, tmp_path):
     one, two = fleet.start("one"), fleet.start("two")
     (tmp_path / "endpoints.json").write_text(json.dumps([one.endpoint, two.endpoint]))
     policy = "models/demo"

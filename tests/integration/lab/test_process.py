@@ -1,3 +1,5 @@
+"""The lab's child process management: startup, output, pausing and cleanup."""
+
 import os
 import signal
 import subprocess
@@ -24,7 +26,7 @@ def gone(pid):
         return True
 
 
-def test_output_goes_to_the_log_and_stdout_apart_when_asked(tmp_path):
+def test_output_is_logged_and_stdout_can_be_captured_separately(tmp_path):
     script = "import sys; print('out'); print('err', file=sys.stderr)"
     process = Process.start("p", [PYTHON, "-c", script], log=tmp_path / "err.log", stdout=tmp_path / "out.log")
     assert process.wait(PATIENCE_SECONDS) == 0
@@ -33,13 +35,13 @@ def test_output_goes_to_the_log_and_stdout_apart_when_asked(tmp_path):
     assert process.last_lines() == ["err"]
 
 
-def test_ending_before_it_is_ready_is_told_with_the_last_lines(tmp_path):
+def test_exit_before_readiness_is_reported_with_the_last_output(tmp_path):
     script = "print('no such flag --bogus'); raise SystemExit(3)"
     with pytest.raises(LabError, match=r"server: ended with status 3(.|\n)*no such flag --bogus"):
         Process.start("server", [PYTHON, "-c", script], log=tmp_path / "log", ready=lambda: False)
 
 
-def test_not_ready_in_time_is_told_and_the_process_is_gone(tmp_path):
+def test_readiness_timeout_is_reported_and_kills_the_process(tmp_path):
     script = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
     log = tmp_path / "log"
 
@@ -52,12 +54,12 @@ def test_not_ready_in_time_is_told_and_the_process_is_gone(tmp_path):
     assert gone(int(log.read_text().split()[0]))
 
 
-def test_an_unknown_program_is_one_line(tmp_path):
+def test_unknown_program_is_a_one_line_error(tmp_path):
     with pytest.raises(LabError, match="status 127"):
         Process.start("x", ["/no/such/program"], log=tmp_path / "log", ready=lambda: False)
 
 
-def test_stop_kills_what_ignores_term_and_its_children(tmp_path):
+def test_stop_kills_a_process_that_ignores_sigterm_and_its_children(tmp_path):
     script = textwrap.dedent("""
         import os, signal, subprocess, sys, time
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -115,7 +117,7 @@ def test_children_die_with_a_parent_that_ends_without_stopping_them(tmp_path):
     wait_until(lambda: gone(child), PATIENCE_SECONDS, "the child's end")
 
 
-def test_a_terminal_interrupt_does_not_reach_it(tmp_path):
+def test_terminal_interrupt_does_not_reach_the_child(tmp_path):
     with Process.start("c", ["sleep", "600"], log=tmp_path / "log") as process:
         assert os.getpgid(process.pid) == process.pid != os.getpgid(0)
 
@@ -126,7 +128,7 @@ def test_ports_differ_and_are_not_handed_to_others():
     assert all(can_bind("127.0.0.1", port) for port in ports)
 
 
-def test_waiting_in_vain_says_for_what():
+def test_wait_timeout_names_the_awaited_condition():
     before = time.monotonic()
     with pytest.raises(LabError, match="in vain for the moon"):
         wait_until(lambda: False, 0.05, "the moon")

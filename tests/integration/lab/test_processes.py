@@ -1,4 +1,4 @@
-"""Whatever ends the owner of the control plane's processes, they and their data go with it."""
+"""Control plane processes and their data are cleaned up however their owner exits."""
 
 import os
 import signal

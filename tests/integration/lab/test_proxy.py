@@ -1,3 +1,5 @@
+"""The lab's fault-injecting proxy."""
+
 import http.client
 import http.server
 import socket
@@ -77,7 +79,7 @@ def read_to_the_end(raw):
         pass
 
 
-def test_it_passes_until_told_otherwise(client, proxy):
+def test_proxy_forwards_by_default(client, proxy):
     assert [ask(client), ask(client)] == [(200, b"hello")] * 2
     assert proxy.connections == 1
 
@@ -93,7 +95,7 @@ def test_it_passes_until_told_otherwise(client, proxy):
     ],
 )
 @pytest.mark.parametrize("open_before", [True, False], ids=["open connection", "new connection"])
-def test_a_fault_strikes_and_heals(client, proxy, server, fault, error, reaches, open_before):
+def test_fault_can_be_injected_and_cleared(client, proxy, server, fault, error, reaches, open_before):
     def ask_during_fault():
         client.request("GET", "/during")
         if error is TimeoutError:  # no reply will ever come, so a short timeout cannot fail on a slow machine
@@ -120,7 +122,7 @@ def test_latency_delays_a_reply_by_at_least_its_duration(client, proxy):
     assert time.monotonic() - started >= 0.1
 
 
-def test_what_was_held_back_is_not_delivered_late(client, proxy, server):
+def test_withheld_data_is_not_delivered_late(client, proxy, server):
     proxy.behave(Hang())
     client.request("GET", "/held")
     wait_until(lambda: proxy.held, PATIENCE_SECONDS, "the request to arrive")
@@ -132,7 +134,7 @@ def test_what_was_held_back_is_not_delivered_late(client, proxy, server):
     assert server.seen == ["/after"]
 
 
-def test_a_refused_port_is_the_same_afterwards(proxy):
+def test_port_is_unchanged_after_refusing_connections(proxy):
     before = proxy.port
     proxy.behave(Refuse())
     with pytest.raises(ConnectionRefusedError):
@@ -141,12 +143,12 @@ def test_a_refused_port_is_the_same_afterwards(proxy):
     assert proxy.port == before
 
 
-def test_a_drip_is_whole_in_the_end(client, proxy):
+def test_dripped_response_arrives_complete(client, proxy):
     proxy.behave(Drip(bytes_at_a_time=40, every_seconds=0.01))
     assert ask(client) == (200, b"hello")
 
 
-def test_a_canned_answer_with_headers_on_one_connection(client, proxy, server):
+def test_canned_response_sends_headers_and_keeps_the_connection(client, proxy, server):
     proxy.behave(Answer(503, b"{}", {"Retry-After": "3600"}))
     client.request("POST", "/api/v1/query", body=b"x" * 200_000)
     reply = client.getresponse()
@@ -155,14 +157,14 @@ def test_a_canned_answer_with_headers_on_one_connection(client, proxy, server):
     assert (server.seen, proxy.answered, proxy.connections) == ([], 2, 1)
 
 
-def test_a_canned_answer_to_some_requests_only(client, proxy, server):
+def test_canned_response_can_apply_to_selected_requests(client, proxy, server):
     proxy.behave(Answer(409, when=lambda method, _target: method == "POST"))
     assert ask(client, "/read") == (200, b"hello")
     assert ask(client, "/write", "POST", b"body") == (409, b"")
     assert server.seen == ["/read"]
 
 
-def test_a_head_that_comes_in_pieces_is_forwarded_whole(proxy, server):
+def test_fragmented_request_head_is_forwarded_intact(proxy, server):
     proxy.behave(Answer(500, when=lambda _method, target: target == "/other"))
     with socket.create_connection((proxy.host, proxy.port), timeout=PATIENCE_SECONDS) as raw:
         raw.sendall(b"GET /pie")
@@ -171,7 +173,7 @@ def test_a_head_that_comes_in_pieces_is_forwarded_whole(proxy, server):
     assert server.seen == ["/pieces"]
 
 
-def test_with_a_certificate_it_answers_tls(server, tmp_path):
+def test_proxy_serves_tls_with_a_certificate(server, tmp_path):
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
     now = datetime.now(UTC)

@@ -1,3 +1,5 @@
+"""The lab's launchers for Prometheus and Redis."""
+
 import http.server
 import json
 import ssl
@@ -63,7 +65,7 @@ def test_prometheus_with_a_wrong_configuration_says_why(tmp_path):
         PrometheusServer.start(tmp_path, scrape_config={"bogus": 1})
 
 
-def test_redis_comes_back_empty_or_full_on_the_same_port(tmp_path):
+def test_redis_restarts_on_the_same_port_with_or_without_its_data(tmp_path):
     for persistent in (False, True):
         with RedisServer.start(tmp_path / str(persistent), persistent=persistent, password="s3cret word") as redis:
             with redis.client() as client:
@@ -75,7 +77,7 @@ def test_redis_comes_back_empty_or_full_on_the_same_port(tmp_path):
 
 
 @pytest.mark.realtime
-def test_a_paused_redis_hangs_and_goes_on(tmp_path):
+def test_paused_redis_hangs_and_resumes(tmp_path):
     with RedisServer.start(tmp_path) as redis, redis.client(socket_connect_timeout=1) as client:
         client.set("key", "value")
         redis.process.pause()
@@ -100,7 +102,7 @@ def test_redis_speaks_tls_only_when_asked(tmp_path, tls):
         assert client.ping()
 
 
-def test_prometheus_with_tls_and_a_password(tmp_path, tls):
+def test_prometheus_supports_tls_and_a_password(tmp_path, tls):
     # The hash of the password "test", as Prometheus' own documentation gives it.
     users = {"admin": "$2b$12$hNf2lSsxfm0.i4a.1kVpSOVyBCfIB51VRjgBUyv6kdnyTlgWj81Ay"}
     web = {"tls_server_config": {"cert_file": str(tls.cert), "key_file": str(tls.key)}, "basic_auth_users": users}

@@ -166,7 +166,7 @@ def told(backfilled_prometheus, tmp_path_factory):
         pytest.param("ended", 2.0 * HOURS / 2, 0, id="it ended hours ago"),
     ],
 )  # fmt: skip
-def test_what_ran_is_right(told, kind, hours, unknown):
+def test_actual_replica_usage_is_reported_correctly(told, kind, hours, unknown):
     ran = told[0][kind]["runs"]["ran"]
     assert ran["replica_hours"] == pytest.approx(hours, rel=0.02)
     assert ran["minutes_over_slo"] == 0
@@ -174,7 +174,7 @@ def test_what_ran_is_right(told, kind, hours, unknown):
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "silent"])
-def test_a_short_history_says_so(told, kind):
+def test_short_history_is_reported(told, kind):
     assert any("hours of history" in note for note in told[0][kind]["notes"])
 
 
@@ -182,7 +182,7 @@ def test_an_hour_of_refused_requests_is_over_the_slo(told):
     assert told[0]["refusing"]["runs"]["ran"]["minutes_over_slo"] == pytest.approx(60, abs=2)
 
 
-def test_gaps_are_told(told):
+def test_gaps_in_history_are_reported(told):
     assert any("of the minutes have no figures" in note for note in told[0]["gaps"]["notes"])
     assert told[0]["gaps"]["covered"] < 0.9
 
@@ -192,7 +192,7 @@ def test_without_response_times_there_is_no_verdict(told):
     assert any("models/silent: no response times in this time" in line for line in told[1])
 
 
-def test_load_is_what_came(told):
+def test_load_equals_the_arrival_rate(told):
     for kind, service in told[0].items():
         known = [load for load in service["series"]["per_second"][5:-5] if load is not None]
         assert sum(known) / len(known) == pytest.approx(LOAD, rel=0.03), kind

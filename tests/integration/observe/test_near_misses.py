@@ -1,4 +1,4 @@
-"""When Prometheus is asked which series a selector just misses."""
+"""Caching and back-off of the queries that look for series which a selector nearly matches."""
 
 from urllib.parse import parse_qs, urlsplit
 
@@ -50,14 +50,14 @@ def hints(serve, policy):
     return run
 
 
-def test_what_was_found_holds_for_five_minutes(hints):
+def test_near_miss_result_is_cached_for_five_minutes(hints):
     assert hints(21, services("other", "chat")) == ([HINT] * 21, [0, 20])
 
 
 @pytest.mark.parametrize("first", [services(), refusal], ids=["nothing is scraped yet", "the query fails"])
-def test_one_bad_moment_does_not_keep_the_hint_away(hints, first):
+def test_transient_failure_does_not_suppress_the_hint(hints, first):
     assert hints(4, first, services("other", "chat")) == (["", HINT, HINT, HINT], [0, 1])
 
 
-def test_where_there_is_nothing_the_pause_doubles_up_to_five_minutes(hints):
+def test_empty_result_doubles_the_backoff_up_to_five_minutes(hints):
     assert hints(73, services()) == ([""] * 73, [0, 1, 2, 4, 8, 16, 32, 52, 72])

@@ -1,4 +1,4 @@
-"""What one bad answer costs: the policy that asked for it, and no other."""
+"""A bad Prometheus response affects only the policy that queried it."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def world(serve, policy, clock):
         pytest.param(hang, f"no answer within {PATIENCE_SECONDS} s", id="no answer"),
     ],
 )
-def test_a_failing_query_costs_its_own_policy_only(world, wrong, words):
+def test_failing_query_affects_only_its_own_policy(world, wrong, words):
     for answer in world(wrong):
         assert answer.policies["models/b"].values[Signal.RATE] == {"b-0": 2.0}
         assert answer.policies["models/b"].problem is None
@@ -81,7 +81,7 @@ def test_a_failing_query_costs_its_own_policy_only(world, wrong, words):
         assert all(problem.policy for problem in answer.problems)
 
 
-def test_a_shared_query_that_one_policys_series_spoil_is_asked_in_parts(serve, policy):
+def test_shared_query_broken_by_one_policy_is_retried_in_parts(serve, policy):
     def behave(handler):
         (query,) = parse_qs(urlsplit(handler.path).query).get("query", [""])
         if "metric" in query and "c" in query.partition("service=")[2]:
@@ -107,7 +107,7 @@ def test_a_shared_query_that_one_policys_series_spoil_is_asked_in_parts(serve, p
         pytest.param({"warnings": ["store x: down"]}, True, id="Thanos without a store"),
     ],
 )
-def test_what_counts_as_a_partial_answer(serve, policy, said, partial):
+def test_partial_responses_are_detected(serve, policy, said, partial):
     reader = MetricsReader(
         Settings(
             prometheus_url=serve(lambda handler: handler.reply(vector(one("svc")) | said)).url,

@@ -101,7 +101,7 @@ def empty_url(tmp_path):
         yield server.url
 
 
-def test_fresh_nan_infinite_and_absent(url, policy, read):
+def test_fresh_nan_infinite_and_absent_samples_are_classified(url, policy, read):
     made = policy(signals=PLAIN)
     found = read(url, made)[0][made.key]
     assert isinstance(found["a"][Signal.LATENCY], Fresh)
@@ -112,7 +112,7 @@ def test_fresh_nan_infinite_and_absent(url, policy, read):
     assert isinstance(found["a"][Signal.QUEUE], Absent)
 
 
-def test_every_label_value_finds_itself_alone(url, policy, read):
+def test_every_label_value_matches_only_itself(url, policy, read):
     policies = [policy(f"n{i}", selector={"service": v}) for i, v in enumerate(NASTY)]
     judged, answer = read(url, *policies)
     assert [list(judged[p.key]) for p in policies] == [[f"p{i}"] for i in range(len(NASTY))]
@@ -121,7 +121,7 @@ def test_every_label_value_finds_itself_alone(url, policy, read):
         assert list(read(url, made)[0][made.key]) == [f"p{i}"]
 
 
-def test_invalid_promql_names_policy_and_signal_and_spoils_nothing_else(url, policy, read):
+def test_invalid_promql_names_policy_and_signal_and_affects_nothing_else(url, policy, read):
     made = policy(signals={"latency": PLAIN["latency"], "cpu": {"query": "sum by ($by) (cpu{$selector}) percent"}})
     found = read(url, made)[0][made.key]
     assert isinstance(found["a"][Signal.LATENCY], Fresh)
@@ -131,7 +131,7 @@ def test_invalid_promql_names_policy_and_signal_and_spoils_nothing_else(url, pol
     assert all("\n" not in problem for problem in problems)
 
 
-def test_a_preset_that_does_not_fit_says_so(url, policy, read):
+def test_mismatched_preset_is_reported(url, policy, read):
     _, answer = read(url, policy(signals={"preset": "fastapi"}))
     text = 'http_request_duration_seconds_count has no series for {service="svc"}: is the preset fastapi right?'
     (problem,) = answer.problems
@@ -150,7 +150,7 @@ def test_targets_that_refuse_the_scrape_are_named_as_such(serve, policy, tmp_pat
         eventually(lambda: f"Prometheus: policy models/svc: {text}{refused}" in first_answer(server.url, made).problems)
 
 
-def test_a_target_that_is_down_beside_one_that_is_not(empty_url, policy, read):
+def test_down_target_is_distinguished_from_a_healthy_one(empty_url, policy, read):
     down = {"service": "svc", "pod": "a"}
     healthy = {"service": "svc", "pod": "b"}
     write(empty_url, [series("up", down, [0]), series("up", healthy, [1]), series("demo_rate", healthy, [3])])
@@ -161,7 +161,7 @@ def test_a_target_that_is_down_beside_one_that_is_not(empty_url, policy, read):
     assert isinstance(found["b"][Signal.RATE], Fresh)
 
 
-def test_window_and_age_follow_the_scrapes(backfilled_prometheus, policy):
+def test_window_and_freshness_follow_the_scrape_interval(backfilled_prometheus, policy):
     """Use Prometheus' default scrape interval of one minute, and a store with some ingestion delay."""
     now = 60 * (time.time() // 60) - 600
     lines = ["# TYPE up gauge", *(f'up{{service="svc",pod="a"}} 1 {now + 60 * n}' for n in range(10))]
@@ -179,7 +179,7 @@ def test_window_and_age_follow_the_scrapes(backfilled_prometheus, policy):
         assert found[Signal.RATE] == Fresh(pytest.approx(1 / 60, rel=0.2), 75.0)
 
 
-def test_without_up_the_age_is_unknown_and_said_once(url, policy, read):
+def test_age_is_unknown_without_up_series_and_is_reported_once(url, policy, read):
     made = policy(selector={"team": "x"})
     said = []
 
@@ -195,7 +195,7 @@ def test_without_up_the_age_is_unknown_and_said_once(url, policy, read):
 
 
 @pytest.mark.parametrize("name", preset_names())
-def test_every_preset_is_promql_alone_and_shared(url, policy, read, name):
+def test_every_preset_is_valid_promql_alone_and_batched(url, policy, read, name):
     policies = [policy(n, selector={"namespace": n, "service": n}, signals={"preset": name}) for n in ("a", "b")]
     for asked in (policies[:1], policies):
         _, answer = read(url, *asked)

@@ -1,3 +1,5 @@
+"""Reading published state and queue counters from a real Redis."""
+
 from __future__ import annotations
 
 import json
@@ -70,7 +72,7 @@ def test_wrong_types_are_unknown_and_others_are_read(redis_client, policy):
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"endpoints": 3}', '{"endpoints": [{}]}', "null"])
-def test_rubbish_in_place_of_a_ranking_is_said_and_may_be_replaced(redis_client, policy, text):
+def test_malformed_ranking_is_reported_and_may_be_replaced(redis_client, policy, text):
     made = policy()
     publish(redis_client, made)
     redis_client.set(Keys(made.key).ranking, text)
@@ -79,7 +81,7 @@ def test_rubbish_in_place_of_a_ranking_is_said_and_may_be_replaced(redis_client,
     assert "not a valid document" in problems[0]
 
 
-def test_a_limit_that_is_no_number_is_said(redis_client, policy):
+def test_non_numeric_limit_is_reported(redis_client, policy):
     made = policy()
     redis_client.set(Keys(made.key).limit, "many")
     views, problems = read_redis(redis_client, [made])
@@ -87,7 +89,7 @@ def test_a_limit_that_is_no_number_is_said(redis_client, policy):
     assert "not an integer" in problems[0]
 
 
-def test_an_outage_is_one_line(policy, refusing_address):
+def test_redis_outage_is_one_problem(policy, refusing_address):
     with redis.Redis.from_url(f"redis://{refusing_address}", decode_responses=True) as client:
         views, problems = read_redis(client, [policy("a"), policy("b", concurrency={})])
     assert len(problems) == 1
@@ -95,7 +97,7 @@ def test_an_outage_is_one_line(policy, refusing_address):
     assert isinstance(views["models/b"].queue, Unknown)
 
 
-def test_a_password_file_that_is_gone_is_one_line(redis_server, policy):
+def test_missing_password_file_is_one_problem(redis_server, policy):
     class Gone(redis.credentials.CredentialProvider):
         def get_credentials(self):
             raise ConfigError("--redis-password-file /gone: No such file or directory")
@@ -105,7 +107,7 @@ def test_a_password_file_that_is_gone_is_one_line(redis_server, policy):
     assert problems == ["Redis: --redis-password-file /gone: No such file or directory"]
 
 
-def test_denied_access_is_one_line_for_all(redis_client, policy):
+def test_denied_access_is_one_problem_for_all_policies(redis_client, policy):
     redis_client.execute_command("ACL", "SETUSER", "default", "resetkeys")
     views, problems = read_redis(redis_client, [policy("a", concurrency={}), policy("b")])
     assert len(problems) == 1
@@ -113,7 +115,7 @@ def test_denied_access_is_one_line_for_all(redis_client, policy):
     assert isinstance(views["models/a"].queue, Unknown)
 
 
-def test_policies_in_different_slots_of_a_cluster(redis_server, policy, wait_until):
+def test_policies_in_different_cluster_slots_are_read(redis_server, policy, wait_until):
     port = redis_server("--cluster-enabled", "yes")
     with redis.Redis(port=port, decode_responses=True) as node:
         node.execute_command("CLUSTER", "ADDSLOTS", *range(16384))

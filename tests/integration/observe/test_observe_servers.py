@@ -84,7 +84,7 @@ def drip(handler):
         pytest.param(lambda h: h.connection.shutdown(socket.SHUT_RDWR), Unreachable, "", id="hangs up"),
     ],
 )
-def test_every_failure_is_one_leaf_of_the_tree(serve, behave, error, words):
+def test_every_failure_maps_to_one_specific_error_class(serve, behave, error, words):
     server = serve(behave)
     with pytest.raises(error) as raised:
         ask(server.url)
@@ -94,7 +94,7 @@ def test_every_failure_is_one_leaf_of_the_tree(serve, behave, error, words):
 
 
 @pytest.mark.realtime
-def test_a_dripping_prometheus_is_cut_off_on_time_by_the_system_clock(serve):
+def test_slow_prometheus_response_is_cut_off_on_time_by_the_system_clock(serve):
     server = serve(drip)
     started = time.monotonic()
     with pytest.raises(TimedOut, match=r"no answer within 0\.5 s"):
@@ -120,7 +120,7 @@ def test_a_huge_answer_is_refused(serve, monkeypatch):
 @pytest.mark.parametrize(
     ("status", "error", "words"), [(200, Rejected, r"compressed \(gzip\)"), (401, Denied, "HTTP 401")]
 )
-def test_a_compressed_answer_is_not_asked_for_and_not_unpacked(serve, status, error, words):
+def test_compression_is_neither_requested_nor_decoded(serve, status, error, words):
     server = serve(lambda h: h.reply(gzip.compress(json.dumps(EMPTY).encode()), status, Content_Encoding="gzip"))
     with pytest.raises(error, match=words):
         ask(server.url)
@@ -131,7 +131,7 @@ REMARK = 'PromQL info: metric might not be a counter, name does not end in _tota
 """Thanos sends it as a warning; nothing is missing."""
 
 
-def test_one_instant_and_a_limit_are_sent_and_values_are_read(serve):
+def test_query_sends_one_timestamp_and_a_limit_and_parses_values(serve):
     result = [{"metric": {"pod": n}, "value": [AT, v]} for n, v in (("a", "1.5"), ("b", "NaN"), ("c", "+Inf"))]
     server = serve(
         lambda h: h.reply(
@@ -170,7 +170,7 @@ def test_a_token_is_read_anew_each_tick(serve, tmp_path):
     prometheus.close()
 
 
-def test_basic_authentication(serve, tmp_path):
+def test_basic_authentication_is_sent(serve, tmp_path):
     (tmp_path / "password").write_text("hunter2\n")
     server = serve(lambda h: h.reply(EMPTY))
     ask(server.url, prometheus_username="ann", prometheus_password_file=str(tmp_path / "password"))
@@ -268,7 +268,7 @@ def test_tls_with_an_unknown_ca_is_refused(tls):
         ask(tls[0].url)
 
 
-def test_a_server_that_fails_is_asked_twice_and_then_once_a_tick(serve, policy):
+def test_failing_server_is_queried_twice_and_then_once_per_tick(serve, policy):
     server = serve(lambda h: h.reply(b"", 503))
     reader = MetricsReader(settings(server.url))
     policies = [policy(name) for name in ("a", "b")]
@@ -308,7 +308,7 @@ def test_ten_policies_of_ten_instances_cost_as_much_as_one(serve, policy):
     reader.close()
 
 
-def test_a_dead_server_does_not_spoil_another(serve, policy, clock):
+def test_dead_server_does_not_affect_another(serve, policy, clock):
     def hang(handler):
         eventually(lambda: not reader._servers[good.url].call.busy())  # so that the only timer left is this call's
         clock.fire_next_timer()

@@ -112,7 +112,7 @@ def replay(url, tmp_path, monkeypatch, capsys):
     return run
 
 
-def test_what_ran_and_what_a_replica_serves(replay, began):
+def test_replay_reports_actual_replicas_and_replica_capacity(replay, began):
     service = json.loads(replay())["services"][0]
     hours = sum(len(ran(second)) for second in range(0, HOURS * 3600, 60)) / 60
     gap = 2 * 20 / 60  # half an hour without figures, of which ten minutes are taken to have gone on
@@ -127,7 +127,7 @@ def test_what_ran_and_what_a_replica_serves(replay, began):
 
 
 @pytest.mark.parametrize("midnight", [0, 10320], ids=["within a day", "over midnight, where two queries meet"])
-def test_servers_too_busy_to_be_scraped_tell_it_with_the_next_scrape(backfilled_prometheus, began, replay, midnight):
+def test_load_during_failed_scrapes_is_recovered_from_the_next_scrape(backfilled_prometheus, began, replay, midnight):
     began = began // 86400 * 86400 - midnight
     urls = (backfilled_prometheus("\n".join(past(began, busy=busy))) for busy in (range(10200, 10500), range(0)))
     found, whole = (
@@ -147,7 +147,7 @@ def test_servers_too_busy_to_be_scraped_tell_it_with_the_next_scrape(backfilled_
     assert series[0] == pytest.approx(series[1], rel=0.1)
 
 
-def test_a_server_that_refuses_long_queries_is_asked_in_pieces(backfilled_prometheus, began, replay):
+def test_rejected_long_range_query_is_split(backfilled_prometheus, began, replay):
     text = "\n".join(past(began, gap=range(4000, 5800)))
     strict = backfilled_prometheus(text, "--query.max-samples=500")
     said = json.loads(
@@ -156,7 +156,7 @@ def test_a_server_that_refuses_long_queries_is_asked_in_pieces(backfilled_promet
     assert said == json.loads(replay())
 
 
-def test_the_hpa_is_played_as_it_stands_in_the_cluster_and_kept_in_the_file(replay, url, tmp_path, refusing_address):
+def test_live_hpa_is_simulated_and_saved_to_the_history_file(replay, url, tmp_path, refusing_address):
     with Emulator.start(tmp_path / "kube") as kube:
         api = kube.api()
         api.post("/api/v1/namespaces", {"metadata": {"name": "models"}})
@@ -181,7 +181,7 @@ def test_the_hpa_is_played_as_it_stands_in_the_cluster_and_kept_in_the_file(repl
     assert replay(settings=offline, from_file="with-hpa", since=None, policy_folder=None) == first
 
 
-def test_a_file_is_enough_and_says_the_same_again(replay, refusing_address):
+def test_saved_history_alone_reproduces_the_report(replay, refusing_address):
     first = replay(save="history")
     offline = Settings(prometheus_url=f"http://{refusing_address}", kubernetes="off")
     assert replay(settings=offline, from_file="history", since=None, policy_folder=None) == first
@@ -189,7 +189,7 @@ def test_a_file_is_enough_and_says_the_same_again(replay, refusing_address):
 
 
 @pytest.mark.usefixtures("replay")
-def test_days_in_the_file_that_answer_other_questions_are_named(url, began, tmp_path, capsys):
+def test_saved_days_from_different_queries_are_reported(url, began, tmp_path, capsys):
     old = {"of": "models/llm", "mark": "other", "begins": began - 3 * 86400, "columns": {"rate": [1.0]}}
     (tmp_path / "history").write_text(json.dumps(old))
     run_backtests(
@@ -200,14 +200,14 @@ def test_days_in_the_file_that_answer_other_questions_are_named(url, began, tmp_
     assert "the first 3.0 days in the file were read with other `signals`" in capsys.readouterr().err
 
 
-def test_an_interrupted_call_goes_on_where_it_stopped(replay, tmp_path):
+def test_interrupted_download_resumes_where_it_stopped(replay, tmp_path):
     first = replay(save="history")
     lines = (tmp_path / "history").read_text().splitlines(keepends=True)
     (tmp_path / "history").write_text("".join(lines[:-1]) + lines[-1][:50])
     assert json.loads(replay(save="history"))["services"][0]["runs"] == json.loads(first)["services"][0]["runs"]
 
 
-def test_without_a_policy_there_is_one_for_each_model_server_that_is_found(replay):
+def test_replay_generates_a_policy_per_discovered_server_if_none_is_given(replay):
     service = json.loads(replay(policy_folder=None))["services"][0]
     assert service["policy"] == "models/llm"
     assert "the policy has no `scaling`" in service["notes"][-2]
@@ -226,7 +226,7 @@ class Told:
     warning = info
 
 
-def test_a_policy_begins_with_what_its_past_tells(url):
+def test_policy_is_warm_started_from_its_history(url):
     policy, log = LoadPolicy.model_validate(yaml.safe_load(POLICY)), Told()
     recall = WarmStartLoader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS), log)
     for _ in range(3):
@@ -246,7 +246,7 @@ def test_a_policy_begins_with_what_its_past_tells(url):
         pytest.param({"selector": "service: other"}, "no series", id="no past"),
     ],
 )
-def test_a_past_that_cannot_be_read_is_told_and_changes_nothing(url, refusing_address, given, words):
+def test_unreadable_history_is_reported_and_changes_nothing(url, refusing_address, given, words):
     text = POLICY.replace("service: llm", given.get("selector", "service: llm"))
     policy, log = LoadPolicy.model_validate(yaml.safe_load(text)), Told()
     asked_url = f"http://{refusing_address}" if given.get("is_down") else url
@@ -258,7 +258,7 @@ def test_a_past_that_cannot_be_read_is_told_and_changes_nothing(url, refusing_ad
     assert recall.take(policy.key) is None
 
 
-def test_a_service_without_a_past_costs_the_others_nothing(url, tmp_path, capsys):
+def test_service_without_history_does_not_affect_the_others(url, tmp_path, capsys):
     (tmp_path / "a.yaml").write_text(POLICY.replace("name: llm", "name: other").replace("service: llm", "service: no"))
     (tmp_path / "b.yaml").write_text(POLICY)
     settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
@@ -269,9 +269,7 @@ def test_a_service_without_a_past_costs_the_others_nothing(url, tmp_path, capsys
 
 
 @pytest.mark.parametrize("told", [pytest.param("mine", id="policy"), pytest.param(None, id="no policy")])
-def test_a_prometheus_that_was_installed_just_now_says_how_much_it_has(
-    backfilled_prometheus, tmp_path, monkeypatch, capsys, told
-):
+def test_new_prometheus_reports_how_much_history_it_has(backfilled_prometheus, tmp_path, monkeypatch, capsys, told):
     lines = [f'up{{{LABELS},pod="a"}} 1 {time.time() - ago:.0f}' for ago in (40, 25, 10)]
     settings = Settings(
         prometheus_url=backfilled_prometheus("\n".join(["# TYPE up unknown", *lines, "# EOF\n"])), kubernetes="off"
@@ -287,7 +285,7 @@ def test_a_prometheus_that_was_installed_just_now_says_how_much_it_has(
     assert 40 <= int(said[1]) < 300
 
 
-def test_the_command_of_the_pages_needs_nothing_but_a_prometheus(url, tmp_path):
+def test_documented_replay_command_needs_only_prometheus(url, tmp_path):
     typed = {command for page in ("README.md", "README.zh.md", "docs/replay.md") for command in commands(page)}
     (replay,) = (command for command in typed if command.startswith("trimtab replay "))
     options = shlex.split(replay.replace("http://localhost:9090", url))[1:]
@@ -314,7 +312,7 @@ def test_the_command_of_the_pages_needs_nothing_but_a_prometheus(url, tmp_path):
         pytest.param("llm", {"save": "a", "from_file": "b"}, "cannot be used together", id="both files"),
     ],
 )
-def test_one_clear_line_says_what_is_wrong(tmp_path, monkeypatch, name, wanted, words):
+def test_replay_errors_are_one_clear_line(tmp_path, monkeypatch, name, wanted, words):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)

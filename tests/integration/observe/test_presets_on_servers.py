@@ -1,4 +1,4 @@
-"""Every preset on what its servers tell, by a real Prometheus: the same numbers however they are scraped."""
+"""Every preset gives the same values on a real Prometheus, however its server is scraped."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def read(backfilled_prometheus, policy):
     return found
 
 
-def test_every_preset_is_here():
+def test_every_preset_has_a_test_case():
     assert {preset for preset, *_ in cases()} == set(preset_names())
 
 
@@ -126,7 +126,7 @@ def test_every_preset_is_here():
 @pytest.mark.parametrize(
     ("preset", "release", "own"), [pytest.param(p, r, own, id=f"{p} {r}") for p, r, _, own, _ in cases()]
 )
-def test_a_preset_says_the_same_however_its_server_is_scraped(read, preset, release, own, variant):
+def test_preset_values_do_not_depend_on_the_scrape_setup(read, preset, release, own, variant):
     instances, problem = read[preset, release, variant]
     assert problem is None
     ((name, found),) = instances.items()

@@ -86,7 +86,7 @@ def prometheus_with_servers(backfilled_prometheus):
 
 
 @pytest.mark.parametrize("name", STORES)
-def test_a_store_is_asked_as_it_wants(prometheus_with_servers, serve, policy, tmp_path, name):
+def test_each_store_is_queried_in_its_own_dialect(prometheus_with_servers, serve, policy, tmp_path, name):
     url, now = prometheus_with_servers
 
     def behave(handler):

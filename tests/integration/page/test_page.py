@@ -1,4 +1,4 @@
-"""The page, as a browser shows it: real ticks behind it, and Chromium in front."""
+"""The dashboard, rendered in Chromium from real ticks."""
 
 import json
 import os
@@ -105,7 +105,7 @@ def shown(url, folder):
     return done.stdout, [line for line in done.stderr.splitlines() if "CONSOLE" in line]
 
 
-def test_a_replica_names_who_looks_after_the_other_policies(history, url, tmp_path):
+def test_replica_names_the_owners_of_the_other_policies(history, url, tmp_path):
     history.keep([policy()])
     played(history, policy(), {"web-a": 0.1, "web-b": 0.1})
     history.elsewhere = {f"models/p{number}": "trimtab-b" for number in range(8)} | {"models/llm": "trimtab-c"}
@@ -118,7 +118,7 @@ def test_a_replica_names_who_looks_after_the_other_policies(history, url, tmp_pa
     assert "The replica trimtab-c manages models/llm." in page
 
 
-def test_a_person_sees_which_instance_is_slow_and_what_it_gets(history, url, tmp_path):
+def test_dashboard_shows_the_slow_instance_and_its_weight(history, url, tmp_path):
     history.keep([policy()])
     played(history, policy(), {"web-a": 0.1, "web-b": 0.1, "web-c": 0.11, "web-d": 3.0})
     page, said = shown(f"{url}/#/{KEY}", tmp_path)
@@ -155,7 +155,7 @@ def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen)
         pytest.param({"seconds": (), "scale": Known(ScaleView(0, 0))}, "asleep.*no replica runs", id="asleep"),
     ],
 )
-def test_the_first_line_is_the_truth_about_the_slo(history, url, tmp_path, seen, first):
+def test_headline_reports_the_slo_status(history, url, tmp_path, seen, first):
     rules = policy(slo={"latency": "500ms"})
     history.keep([rules])
     ticked(history, rules, **seen)
@@ -164,7 +164,7 @@ def test_the_first_line_is_the_truth_about_the_slo(history, url, tmp_path, seen,
     assert re.search(first, re.sub("<[^>]*>", "", page.partition("</h1>")[2].partition("<section")[0]))
 
 
-def test_a_service_stays_over_its_slo_since_the_first_tick_that_was(history, url):
+def test_slo_violation_is_dated_from_its_first_tick(history, url):
     rules = policy(slo={"latency": "500ms"})
     history.keep([rules])
     ticked(history, rules, ticks=2)
@@ -173,7 +173,7 @@ def test_a_service_stays_over_its_slo_since_the_first_tick_that_was(history, url
     assert ask(f"{url}/services")["services"][0]["standing"]["since"] == START
 
 
-def test_weights_that_stand_in_redis_stay_in_sight_while_no_instance_is_seen(history, url):
+def test_published_weights_stay_visible_while_no_instance_is_observed(history, url):
     history.keep([policy()])
     weights = {"web-a": 0.75, "web-b": 0.25}
     ticked(history, policy(), seconds=(), weights=weights, metrics_problem="no answer", instances_complete=False)
@@ -209,7 +209,7 @@ def test_a_thousand_instances_make_a_short_page(history, url, tmp_path):
     assert page.count("<tr>") < 100
 
 
-def test_the_past_is_bounded_and_goes_with_its_policy(history, url):
+def test_tick_history_is_bounded_and_removed_with_its_policy(history, url):
     history.keep([policy()])
     played(history, policy(), {"web-a": 0.1, "web-b": 0.2}, ticks=MAX_TICKS + 5)
     past = ask(f"{url}/services/{KEY}")["past"]
@@ -221,7 +221,7 @@ def test_the_past_is_bounded_and_goes_with_its_policy(history, url):
         ask(f"{url}/services/{KEY}")
 
 
-def test_schedules_of_the_next_day_are_told(history, url):
+def test_schedules_of_the_next_day_are_shown(history, url):
     office = {"name": "office", "from": "00:00", "to": "23:59", "timezone": "UTC", "minReplicas": 4}
     rules = policy(
         scaling={"scaleTargetRef": {"name": "web"}, "minReplicas": 2, "maxReplicas": 9, "schedules": [office]}

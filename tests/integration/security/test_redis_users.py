@@ -40,7 +40,7 @@ def users():
     return text
 
 
-def test_the_page_and_the_ready_file_are_the_same():
+def test_documented_acl_matches_the_shipped_file():
     assert (ROOT / "manifests" / "redis" / "users.acl").read_text() == users()
 
 
@@ -124,7 +124,7 @@ def endpoints(client):
     return text and {row.endpoint for row in parse_ranking(text).endpoints}
 
 
-def test_daemon_worker_and_balancer_do_all_that_they_do(redis, daemon, as_user):
+def test_acl_users_permit_all_controller_worker_and_balancer_operations(redis, daemon, as_user):
     admin = as_user("admin")
     assert endpoints(admin) == ENDPOINTS
     admin.execute_command("ACL", "LOG", "RESET")
@@ -174,7 +174,7 @@ STEERING = [
 
 @pytest.mark.parametrize("key", [*STEERING, OTHER.queue("model_requests").waiting])
 @pytest.mark.parametrize("user", ["worker", "client"])
-def test_neither_worker_nor_client_can_write_what_steers_others(as_user, user, key):
+def test_workers_and_clients_cannot_write_control_keys(as_user, user, key):
     client = as_user(user)
     writes = [
         *(
@@ -220,13 +220,13 @@ def test_neither_worker_nor_client_can_write_what_steers_others(as_user, user, k
     ],
     ids=lambda command: " ".join(map(str, command[:2])),
 )
-def test_nor_can_they_run_or_look_into_the_server(as_user, user, command):
+def test_workers_and_clients_cannot_administer_or_inspect_redis(as_user, user, command):
     with pytest.raises(NoPermissionError):
         as_user(user).execute_command(*command)
 
 
 @pytest.mark.usefixtures("daemon")
-def test_a_client_reads_what_any_language_needs(as_user):
+def test_client_user_can_read_the_keys_needed_in_any_language(as_user):
     client = as_user("client")
     assert endpoints(client) == ENDPOINTS
     assert set(client.zrevrange(KEYS.weights, 0, -1)) == ENDPOINTS
@@ -234,7 +234,7 @@ def test_a_client_reads_what_any_language_needs(as_user):
     client.set(KEYS.wanted, time.time(), ex=60)  # and says that it waits for a server
 
 
-def test_a_ranking_that_something_else_wrote_is_replaced_within_a_tick_and_told(redis, daemon, as_user):
+def test_foreign_ranking_is_replaced_within_a_tick_and_reported(redis, daemon, as_user):
     admin = as_user("admin")
     assert endpoints(admin) == ENDPOINTS
     with Balancer(POLICY, url(redis, "client")) as balancer:
