@@ -1,4 +1,4 @@
-"""The daemon's own adapter and elector on a real API server and on the emulator."""
+"""The controller's Kubernetes client and leader election, on a real API server and on the emulator."""
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
@@ -60,7 +60,7 @@ def test_a_stale_replace_is_a_conflict(kube, paths):
         kube.replace(f"{paths.leases}/x", {**first, "spec": {"leaseTransitions": 3}}, deadline=soon())
 
 
-def test_one_of_two_leads_and_hands_over_when_it_stops(kube, paths, clock):
+def test_one_of_two_replicas_leads_and_hands_over_when_it_stops(kube, paths, clock):
     leaders = [LeaseLeader(kube, namespace=paths.namespace, identity=name, clock=clock) for name in ("a", "b")]
     try:
         for leader in leaders:

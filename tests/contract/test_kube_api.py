@@ -22,7 +22,7 @@ def refused(call, *args, **kwargs):
 
 
 class TestApply:
-    def test_creates_and_updates(self, api, paths):
+    def test_apply_creates_and_updates(self, api, paths):
         made = api.apply(f"{paths.hpas}/web", hpa(), "trimtab")
         assert made["spec"]["minReplicas"] == 2
         assert managers(made) == {("trimtab", "Apply")}
@@ -31,7 +31,7 @@ class TestApply:
         assert moved["metadata"]["resourceVersion"] != made["metadata"]["resourceVersion"]
         assert moved["metadata"]["uid"] == made["metadata"]["uid"]
 
-    def test_of_the_same_values_changes_nothing(self, plane, api, paths):
+    def test_apply_of_the_same_values_changes_nothing(self, plane, api, paths):
         def apply():
             return api.apply(f"{paths.hpas}/web", hpa(), "trimtab")["metadata"]["resourceVersion"]
 
@@ -40,13 +40,13 @@ class TestApply:
             eventually(lambda: api.get(f"{paths.hpas}/web").get("status", {}).get("conditions"))
         assert apply() == apply()
 
-    def test_owns_the_fields_it_sends(self, api, paths):
+    def test_apply_owns_the_fields_it_sends(self, api, paths):
         made = api.apply(f"{paths.hpas}/web", hpa(cpu=None, memory=None), "trimtab")
         (entry,) = made["metadata"]["managedFields"]
         target = {"f:apiVersion": {}, "f:kind": {}, "f:name": {}}
         assert entry["fieldsV1"] == {"f:spec": {"f:maxReplicas": {}, "f:minReplicas": {}, "f:scaleTargetRef": target}}
 
-    def test_conflicts_with_another_owner_and_takes_by_force(self, api, paths):
+    def test_apply_conflicts_with_another_owner_unless_forced(self, api, paths):
         api.post(paths.hpas, hpa(), fieldManager="kubectl-client-side-apply")
         error = refused(api.apply, f"{paths.hpas}/web", hpa(least=4), "trimtab")
         assert (error.status, error.reason) == (409, "Conflict")
@@ -60,27 +60,27 @@ class TestApply:
         assert taken["spec"]["minReplicas"] == 4
         assert managers(taken) == {("trimtab", "Apply"), ("kubectl-client-side-apply", "Update")}
 
-    def test_of_an_equal_value_shares_the_field(self, api, paths):
+    def test_apply_of_an_equal_value_shares_the_field(self, api, paths):
         api.apply(f"{paths.hpas}/web", hpa(), "somebody")
         shared = api.apply(f"{paths.hpas}/web", hpa(), "trimtab")
         assert managers(shared) == {("somebody", "Apply"), ("trimtab", "Apply")}
         assert refused(api.apply, f"{paths.hpas}/web", hpa(most=9), "trimtab").status == 409
 
-    def test_that_leaves_out_an_owned_field_resets_it(self, api, paths):
+    def test_apply_that_omits_an_owned_field_resets_it(self, api, paths):
         api.apply(f"{paths.hpas}/web", hpa(least=4), "trimtab")
         assert api.apply(f"{paths.hpas}/web", hpa(least=None), "trimtab")["spec"]["minReplicas"] == 1
 
-    def test_that_leaves_out_a_field_of_another_keeps_it(self, api, paths):
+    def test_apply_that_omits_a_foreign_field_keeps_it(self, api, paths):
         api.apply(f"{paths.hpas}/web", hpa(least=4), "somebody")
         api.apply(f"{paths.hpas}/web", hpa(least=4), "trimtab")
         assert api.apply(f"{paths.hpas}/web", hpa(least=None), "trimtab")["spec"]["minReplicas"] == 4
 
-    def test_replaces_the_metrics_as_a_whole(self, api, paths):
+    def test_apply_replaces_the_metrics_as_a_whole(self, api, paths):
         api.apply(f"{paths.hpas}/web", hpa(), "trimtab")
         metrics = api.apply(f"{paths.hpas}/web", hpa(memory=None), "trimtab")["spec"]["metrics"]
         assert metrics == [utilization("cpu", 70)]
 
-    def test_merges_annotations_of_several_managers(self, api, paths):
+    def test_apply_merges_annotations_of_several_managers(self, api, paths):
         first = hpa()
         first["metadata"]["annotations"] = {"them": "1"}
         api.apply(f"{paths.hpas}/web", first, "somebody")
@@ -89,12 +89,12 @@ class TestApply:
         both = api.apply(f"{paths.hpas}/web", second, "trimtab")
         assert both["metadata"]["annotations"] == {"them": "1", "trimtab/policy": "models/web"}
 
-    def test_as_a_dry_run_changes_nothing(self, api, paths):
+    def test_dry_run_apply_changes_nothing(self, api, paths):
         api.apply(f"{paths.hpas}/web", hpa(), "trimtab")
         assert api.apply(f"{paths.hpas}/web", hpa(least=5), "trimtab", dryRun="All")["spec"]["minReplicas"] == 5
         assert api.get(f"{paths.hpas}/web")["spec"]["minReplicas"] == 2
 
-    def test_after_a_merge_patch_by_the_same_name_splits_the_ownership(self, api, paths):
+    def test_apply_after_a_merge_patch_by_the_same_manager_splits_ownership(self, api, paths):
         api.apply(f"{paths.hpas}/web", hpa(), "trimtab")
         patched = api.merge(f"{paths.hpas}/web", {"spec": {"minReplicas": 5}}, fieldManager="trimtab")
         assert managers(patched) == {("trimtab", "Apply"), ("trimtab", "Update")}
@@ -120,7 +120,7 @@ def test_an_invalid_hpa_is_unprocessable(api, paths, change, words):
 
 
 class TestReads:
-    def test_what_is_absent_is_not_found(self, api, paths):
+    def test_absent_object_is_not_found(self, api, paths):
         for path in (f"{paths.hpas}/x", f"{paths.deployments}/x/scale", f"{paths.leases}/x", f"{paths.pods}/x"):
             error = refused(api.get, path)
             assert (error.status, error.reason) == (404, "NotFound")
@@ -154,7 +154,7 @@ class TestReads:
             ("app=c,tier=gold", ["c"]),
         ],
     )
-    def test_label_selectors(self, api, paths, selector, names):
+    def test_lists_honour_label_selectors(self, api, paths, selector, names):
         for name, labels in (("a", {}), ("b", {}), ("c", {"tier": "gold"})):
             body = hpa(name)
             body["metadata"]["labels"] = {"app": name, **labels}
@@ -216,7 +216,7 @@ class TestNewEvents:
             "regarding": {"kind": "HorizontalPodAutoscaler", "name": "web", "namespace": paths.namespace},
         }
 
-    def test_are_seen_by_both_apis(self, api, paths):
+    def test_events_are_visible_through_both_apis(self, api, paths):
         assert api.post(paths.new_events, self.event(paths))["apiVersion"] == "events.k8s.io/v1"
         assert api.get(f"{paths.new_events}/web.1")["note"] == "minReplicas 2 -> 3"
         (seen,) = api.get(paths.events, fieldSelector="involvedObject.name=web")["items"]
@@ -229,7 +229,7 @@ class TestNewEvents:
     @pytest.mark.parametrize(
         "field", ["eventTime", "reportingController", "reportingInstance", "action", "reason", "type"]
     )
-    def test_need_every_field(self, api, paths, field):
+    def test_events_require_every_field(self, api, paths, field):
         event = {key: value for key, value in self.event(paths).items() if key != field}
         error = refused(api.post, paths.new_events, event)
         assert (error.status, error.reason) == (422, "Invalid")
@@ -245,7 +245,7 @@ class TestPods:
     def ready(self, api, paths):
         return api.get(f"{paths.deployments}/web")["status"].get("readyReplicas", 0)
 
-    def test_follow_the_replicas_become_ready_and_have_addresses(self, api, paths):
+    def test_pods_follow_the_replicas_become_ready_and_have_addresses(self, api, paths):
         api.post(paths.deployments, deployment(replicas=3))
         eventually(lambda: self.ready(api, paths) == 3)
         scale = api.get(f"{paths.deployments}/web/scale")
@@ -254,7 +254,7 @@ class TestPods:
         assert len({pod["status"]["podIP"] for pod in pods}) == 3
         assert all(pod["status"]["podIP"].startswith("127.1.") and pod["status"]["startTime"] for pod in pods)
 
-    def test_are_started_and_stopped_through_the_hooks(self, plane, api, paths, monkeypatch):
+    def test_pods_are_started_and_stopped_through_the_hooks(self, plane, api, paths, monkeypatch):
         started, stopped = [], []
 
         def on_start(pod):
@@ -269,7 +269,7 @@ class TestPods:
         api.merge(f"{paths.deployments}/web", {"spec": {"replicas": 0}})
         eventually(lambda: not api.get(paths.pods)["items"] and set(started) <= set(stopped))
 
-    def test_can_be_held_unready(self, plane, api, paths):
+    def test_pods_can_be_held_unready(self, plane, api, paths):
         api.post(paths.deployments, deployment(replicas=1))
         eventually(lambda: self.ready(api, paths) == 1)
         name = api.get(paths.pods)["items"][0]["metadata"]["name"]
@@ -278,7 +278,7 @@ class TestPods:
         plane.kubelet.set_ready(paths.namespace, name, ready=None)
         eventually(lambda: self.ready(api, paths) == 1)
 
-    def test_start_at_once_when_the_minimum_rises_and_end_at_once_when_the_maximum_falls(self, plane, api, paths):
+    def test_pods_start_and_stop_at_once_when_the_bounds_require_it(self, plane, api, paths):
         plane.metrics.set(paths.namespace, "*", cpu_cores=0.7, memory_bytes=2**29)
         api.post(paths.deployments, deployment(replicas=2))
         api.apply(f"{paths.hpas}/web", hpa(), "trimtab")

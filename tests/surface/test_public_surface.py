@@ -1,10 +1,10 @@
-"""What an earlier release offered is still there."""
+"""Everything that an earlier release offered publicly is still available."""
 
 import pytest
 from public_surface import HERE, breaks, read, surface
 
 
-def test_nothing_is_gone_that_users_rely_on():
+def test_no_released_public_name_is_removed():
     found = breaks(read(HERE / "surface.txt"), surface())
     meant = read(HERE / "breaks.txt")
     missing = [f"{name}: {how}" for name, how in found.items() if name not in meant]
@@ -29,7 +29,7 @@ def test_nothing_is_gone_that_users_rely_on():
         ),
     ],
 )
-def test_what_is_a_break(now, found):
+def test_incompatible_changes_are_detected_as_breaks(now, found):
     assert list(breaks({"f": "function", "f(a)": "argument 1, required"}, now)) == found
 
 

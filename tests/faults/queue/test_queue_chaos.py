@@ -30,7 +30,7 @@ def test_every_acknowledged_request_ends_and_no_start_exceeds_the_limit(tmp_path
 @pytest.mark.parametrize(
     ("form", "skew"), [("threads", "+1h"), ("threads", "-1h"), ("batch", "-1h"), ("asyncio", "+1h")]
 )
-def test_a_worker_with_a_wrong_clock_takes_renews_and_leaves_expired_requests(tmp_path, form, skew):
+def test_worker_with_a_skewed_clock_still_leases_renews_and_skips_expired_requests(tmp_path, form, skew):
     """All three go by the server's clock."""
     needs_skew()
     with (

@@ -1,4 +1,4 @@
-"""One request ends each worker that takes it. It is given up in the end, and none of its neighbours is."""
+"""A poison request crashes every worker that takes it. It is eventually dead-lettered, and no other request is."""
 
 import contextlib
 import subprocess
@@ -43,7 +43,7 @@ else:
 
 @pytest.mark.parametrize(("form", "innocent"), [("asyncio", 20), ("batch", 40), ("threads", 20)])
 @pytest.mark.parametrize("workers", [1, 3])
-def test_a_request_that_ends_its_workers_takes_no_other_along(tmp_path, form, innocent, workers):
+def test_poison_request_does_not_dead_letter_other_requests(tmp_path, form, innocent, workers):
     deaths = 0
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(RedisServer(tmp_path / "redis"))

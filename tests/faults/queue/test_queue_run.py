@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.realtime]
 
 
 @pytest.mark.parametrize("earlier", EARLIER)
-def test_each_job_ends_rightly_whatever_its_handler_and_the_machines_do(tmp_path, earlier):
+def test_every_job_reaches_a_valid_outcome_despite_handler_and_machine_faults(tmp_path, earlier):
     faults, seen = Run(tmp_path, jobs=300, seed=1, releases=(TODAY, earlier)).play()
     assert not faults, "\n".join(faults[:10])
     assert seen["accepted"] == 300

@@ -242,5 +242,5 @@ def test_two_replicas_never_act_on_one_policy_under_random_faults(election, cloc
     assert set().union(*(replica.policies() for replica in election.replicas)) == election.all_policies
 
 
-def test_times_have_six_digits():
+def test_lease_timestamps_have_microsecond_precision():
     assert micro_time(dt.datetime(2026, 1, 2, 3, 4, 5, 0, tzinfo=dt.UTC)) == "2026-01-02T03:04:05.000000Z"

@@ -1,4 +1,4 @@
-"""Redis is away while a worker settles its request. Another worker gets the request later."""
+"""Redis is unavailable while a worker settles its request, so another worker gets the request later."""
 
 import pytest
 from support.queue_forms import Worker
