@@ -91,7 +91,7 @@ bench-gateway-streams: env
 	@$(BIN)/python -m bench.gateway.streams
 
 bench-shares: test-tools cluster
-	@SHARES_KILLS=50 $(BIN)/pytest -q -s tests/cluster/test_shares.py
+	@SHARES_KILLS=50 $(BIN)/pytest -q -s tests/cluster/test_sharding_failover.py
 
 bench-limit-real: env tools
 	@$(BIN)/python -m bench.limit.real

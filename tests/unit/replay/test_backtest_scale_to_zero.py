@@ -3,7 +3,7 @@
 from math import nan
 
 import pytest
-from past_world import BEGINS, past, policy
+from history_world import BEGINS, past, policy
 
 from trimtab_controller.commands.replay.report import as_json, as_text
 from trimtab_controller.model.metric_history import Column

@@ -5,7 +5,7 @@ from keda_world import REFERENCE, KedaDriver
 from support.daemon import trimtab
 from support.eventually import eventually
 from test_restored_hpa import removes, turn
-from test_sleep import QUIET, ranking, waits
+from test_scale_to_zero import QUIET, ranking, waits
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """The limiter, routing weights and a real HPA do not oscillate under a spike, with or without the controller."""
 
 from acceptance_world import History
-from fight_world import ENOUGH, HIGH, LOW, SLOTS, TARGET, Fleet, direction_changes, policy
+from stability_world import ENOUGH, HIGH, LOW, SLOTS, TARGET, Fleet, direction_changes, policy
 from support.objects import hpa
 
 from trimtab.contract import Keys
