@@ -39,7 +39,7 @@ DRY_RUN = ("apply", "--dry-run=server", "--validate=strict")
 
 
 @pytest.mark.parametrize("folder", ["base", "managed-namespace"])
-def test_namespace_free_folders_apply_to_the_given_namespace(kubectl, folder):
+def test_folders_without_a_namespace_apply_to_the_one_given_to_kubectl(kubectl, folder):
     told = kubectl(*DRY_RUN, "-k", str(ROOT / "manifests" / folder))
     assert "rolebinding.rbac.authorization.k8s.io/trimtab created (server dry run)" in told
 

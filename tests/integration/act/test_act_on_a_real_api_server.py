@@ -89,7 +89,7 @@ def test_hpa_is_created_stepped_and_not_rewritten_when_unchanged(step, live):
     assert "must be greater than or equal to `minReplicas`" in detail
 
 
-def test_hpa_is_adopted_reverted_left_alone_and_handed_over(step, live, kubectl):
+def test_adopted_hpa_is_left_alone_after_a_manual_patch_until_handed_over(step, live, kubectl):
     kubectl("apply", "-f", "-", body=hpa())
     assert step(2, 4)[0][0] == ("hpa", "done")
     assert json.loads(live()["metadata"]["annotations"]["trimtab/original"])["minReplicas"] == 2

@@ -173,7 +173,7 @@ def test_a_wrong_variable_is_named(folder, run):
     assert (done.returncode, "TRIMTAB_REDIS_URI" in line) == (2, True)
 
 
-def test_the_help_says_which_values_a_setting_can_have(command):
+def test_help_lists_the_allowed_values_of_a_setting(command):
     told = " ".join(command("run", "--help").stdout.split())
     assert "kubeconfig, off. [TRIMTAB_KUBERNETES]" in told
     assert "One of auto, json, console. [TRIMTAB_LOG_FORMAT]" in told

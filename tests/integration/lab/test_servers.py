@@ -60,7 +60,7 @@ def test_prometheus_scrapes_targets_that_change_at_run_time(tmp_path, exporter):
         eventually(lambda: query(prometheus, 'demo_value{pod="b"}'))
 
 
-def test_prometheus_with_a_wrong_configuration_says_why(tmp_path):
+def test_invalid_prometheus_configuration_is_reported(tmp_path):
     with pytest.raises(LabError, match="bogus"):
         PrometheusServer.start(tmp_path, scrape_config={"bogus": 1})
 

@@ -26,7 +26,7 @@ def publish(client, policy, seq=7):
     client.hset(keys.fence, mapping={"epoch": 3, "seq": seq})
 
 
-def test_what_is_published_is_read_back(redis_client, policy):
+def test_published_state_is_read_back(redis_client, policy):
     one, two = policy("one", concurrency={"queue": "q"}), policy("two")
     publish(redis_client, one)
     queue = Keys(one.key).queue("q")

@@ -155,7 +155,7 @@ def test_a_scalar_has_no_labels(serve):
     assert series.labels == {}
 
 
-def test_a_token_is_read_anew_each_tick(serve, tmp_path):
+def test_token_file_is_reread_each_tick(serve, tmp_path):
     token = tmp_path / "token"
     server = serve(lambda h: h.reply(EMPTY))
     prometheus = PrometheusServer(server.url, settings(server.url, prometheus_token_file=str(token)))

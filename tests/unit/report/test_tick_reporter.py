@@ -88,7 +88,7 @@ def test_journal_records_changes_in_detail_and_steady_state_periodically():
     assert 'trimtab_journal_records_total{result="kept"} 2.0' in reporter.metrics.render().decode()
 
 
-def test_one_teams_forbidden_namespace_is_no_outage_of_kubernetes():
+def test_one_forbidden_namespace_is_not_a_kubernetes_outage():
     asked = ("Prometheus", "Redis", "Kubernetes")
     refused = Outcome("team-b/app", "hpa", Result.FAILED, "403 Forbidden")
     with structlog.testing.capture_logs() as logs:
