@@ -1,1 +1,1 @@
-"""Real parts on loopback for the demo and the tests: processes that are watched, broken on purpose, and never left behind."""
+"""Test infrastructure for the demo, tests and benchmarks: real servers on loopback, with fault injection."""

@@ -1,4 +1,4 @@
-"""HTTP/1.1 by hand: a load generator must cost less than what it measures."""
+"""A minimal HTTP/1.1 client, so that the load generator uses less CPU than the system that it measures."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from urllib.parse import urlsplit
 
 
 class Client:
-    """Keep-alive HTTP/1.1 connections, as many as there are requests at a time."""
+    """A pool of keep-alive HTTP/1.1 connections, one per concurrent request."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._idle: dict[str, list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]] = {}
 
     async def post(self, endpoint: str, body: bytes, first: Callable[[], object] = lambda: None) -> int:
-        """The status of one POST; see `ask`."""
+        """Send a POST request, read the whole response, and return its status code."""
         return (await self.ask(endpoint, body, first))[0]
 
     async def ask(self, endpoint: str, body: bytes, first: Callable[[], object] = lambda: None) -> tuple[int, str]:
-        """The status of one POST, once its whole answer is there, and the model server that answered, if it says so.
+        """Send a POST request and return its status code and `X-Served-By` header (empty if absent).
 
         Args:
             endpoint: `http://host:port`.
             body: JSON.
-            first: called when the first part of a streamed answer is there.
+            first: called when the first chunk of a streamed response arrives.
 
         Raises:
             OSError, EOFError: the connection failed.
@@ -54,14 +54,14 @@ class Client:
         return int(answer.split(" ", 2)[1]), answer.partition("\r\nx-served-by: ")[2].partition("\r\n")[0]
 
     def close(self) -> None:
-        """Close what is idle."""
+        """Close the idle connections."""
         for _, writer in itertools.chain.from_iterable(self._idle.values()):
             writer.close()
         self._idle.clear()
 
 
 async def _chunks(reader: asyncio.StreamReader, first: Callable[[], object]) -> None:
-    """A streamed answer: chunks, each after its length, up to an empty one."""
+    """Read and discard a chunked response body, calling back after the first chunk."""
     for number in itertools.count():
         length = int(await reader.readuntil(b"\r\n"), 16)
         await reader.readexactly(length + 2)

@@ -1,4 +1,4 @@
-"""Model servers as processes, each on a loopback address of its own, as pods have."""
+"""Run model servers as processes, each on its own loopback address like a pod."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lab.process import LabError, Process, tcp_ready
 
 @dataclass(frozen=True, slots=True)
 class Make:
-    """How a model server is made: requests at a time, mean service time at speed 1, and how fast it is."""
+    """A model server's parameters: concurrent slots, mean service time at speed 1, and relative speed."""
 
     slots: int = 4
     service_seconds: float = 0.1
@@ -26,7 +26,7 @@ class Make:
     seed: int = 0
 
     def capacity(self) -> float:
-        """Requests/s it can serve."""
+        """Return the server's maximum throughput in requests/s."""
         return self.slots * self.speed / self.service_seconds
 
 
@@ -43,16 +43,16 @@ class Server:
 
     @property
     def endpoint(self) -> str:
-        """How clients reach it."""
+        """The server's base URL."""
         return f"http://{self.host}:{self.port}"
 
     @property
     def address(self) -> str:
-        """`host:port`, as Prometheus wants it."""
+        """The server's `host:port`, as used in a Prometheus target."""
         return f"{self.host}:{self.port}"
 
     def lab(self, **changes: Any) -> dict[str, Any]:
-        """Change how it behaves (`speed`, `errors`, `hang`), or only ask: its state.
+        """Apply any changes to the server's behaviour (`speed`, `errors`, `hang`), and return its state.
 
         Raises:
             LabError: it does not answer, or refuses the change.
@@ -72,11 +72,11 @@ class Server:
 
 
 class Fleet:
-    """The running servers by name. Safe to use from several threads; also a context manager that stops them all.
+    """A thread-safe set of named model servers. As a context manager, it kills them all on exit.
 
     Args:
-        network: the first three numbers of the servers' addresses, such as 127.1.0.
-        makes: how the first, second, ... server is made; those beyond are made as the last one.
+        network: the first three octets of the servers' addresses, such as 127.1.0.
+        makes: the parameters of each server, in start order; further servers use the last entry.
         changed: called after each start and stop, with the servers that run.
     """
 
@@ -98,7 +98,7 @@ class Fleet:
         self._closed = False
 
     def start(self, name: str) -> Server:
-        """Start one more server, or return the one of that name. The lowest address that is free is taken.
+        """Start a server on the lowest free address, or return the running server with that name.
 
         Raises:
             LabError: it did not start, or the fleet is closed.
@@ -127,7 +127,7 @@ class Fleet:
             return server
 
     def stop(self, name: str) -> None:
-        """Stop one server; what it is serving is finished first. No such server: nothing happens."""
+        """Stop the named server gracefully, if it is running."""
         with self._lock:
             server = self._servers.pop(name, None)
             if server is None:
@@ -136,12 +136,12 @@ class Fleet:
         server.process.stop()
 
     def servers(self) -> list[Server]:
-        """Those that run, by address."""
+        """Return the running servers, sorted by address."""
         with self._lock:
             return sorted(self._servers.values(), key=lambda server: server.index)
 
     def close(self) -> None:
-        """Stop them all, at once and without waiting for requests; none can be started afterwards."""
+        """Kill all servers without draining them, and refuse to start new ones."""
         with self._lock:
             self._closed = True
             servers, self._servers = list(self._servers.values()), {}
@@ -156,12 +156,12 @@ class Fleet:
 
 
 def free_network(port: int, addresses: int = 16, fleets: int = 2) -> str:
-    """Two numbers `127.N` such that the first addresses of 127.N.0, 127.N.1, one for each fleet, are free at `port`.
+    """Find a prefix `127.N` where `port` is free on the first addresses of each fleet's subnet `127.N.FLEET`.
 
     Raises:
         LabError: there are none, most often because something listens on that port of all addresses.
     """
-    first = os.getpid() % 200  # so that two at a time seldom try the same
+    first = os.getpid() % 200  # so that concurrent runs rarely try the same network
     for n in range(200):
         network = f"127.{1 + (first + n) % 200}"
         if all(can_bind(f"{network}.{fleet}.{i + 1}", port) for fleet in range(fleets) for i in range(addresses)):

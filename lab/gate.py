@@ -1,4 +1,4 @@
-"""A limit on how many requests are under way, and a queue before it."""
+"""An asyncio concurrency limiter with an adjustable limit and a FIFO queue."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import deque
 
 
 class Gate:
-    """At most `limit` at a time, first come, first served; None lets all pass."""
+    """Admits at most `limit` concurrent requests in arrival order. A limit of None admits all."""
 
     def __init__(self) -> None:
         self.limit: int | None = None
@@ -15,16 +15,16 @@ class Gate:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def change(self, limit: int | None) -> None:
-        """A new limit: who is inside stays."""
+        """Set a new limit without interrupting the requests in flight."""
         self.limit = limit
         self._admit()
 
     def waiting(self) -> int:
-        """How many wait."""
+        """Return the number of queued requests."""
         return sum(not turn.done() for turn in tuple(self._waiting))
 
     async def enter(self) -> None:
-        """Wait for a place."""
+        """Wait for a free slot and take it."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(turn)
         self._admit()
@@ -36,7 +36,7 @@ class Gate:
             raise
 
     def leave(self) -> None:
-        """Give the place to the next one."""
+        """Release a slot and admit the next queued request."""
         self.inside -= 1
         self._admit()
 

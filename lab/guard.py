@@ -1,6 +1,6 @@
-"""The process that outlives us by a moment: it kills what we started when we are gone, however we went.
+"""A watchdog that kills the lab's process groups when their parent exits, even by SIGKILL.
 
-Run as a script by `lab.process`, once per process that starts others. It imports next to nothing.
+`lab.process` runs this file as a script, once per parent process. It keeps its imports minimal.
 """
 
 from __future__ import annotations

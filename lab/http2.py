@@ -1,4 +1,4 @@
-"""A peer of the gateway's HTTP/2 server without a socket: what a test or bench sends arrives as it says, and what comes back is checked."""
+"""An in-memory HTTP/2 client that drives the gateway's gRPC server and checks its responses."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ PATHS = (ext_proc.PATH, eds.PATH, health.CHECK, health.WATCH, b"/nothing")
 
 @lru_cache
 def headers(path: bytes) -> bytes:
-    """Of a call, as Envoy begins it: first it throws its table of headers away."""
+    """Encode a gRPC call's request headers as Envoy does, starting with a reset of the HPACK table."""
     pairs = [(":method", "POST"), (":scheme", "http"), (":path", path.decode()), ("te", "trailers")]
     return b"\x20" + bytes(Encoder().encode([NeverIndexedHeaderTuple(*pair) for pair in pairs]))
 
 
 def whole(message: bytes) -> bytes:
-    """A message as gRPC sends it."""
+    """Prepend the gRPC length prefix to a message."""
     return bytes(1) + len(message).to_bytes(4, "big") + message
 
 
 def _each(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
-    """Call `act` with each whole frame; the rest."""
+    """Call `act` for each complete HTTP/2 frame, and return the remaining bytes."""
     at = 0
     while len(data) - at >= FRAME_HEADER.size:
         head, flags, number = FRAME_HEADER.unpack_from(data, at)
@@ -59,7 +59,7 @@ def _each(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
 
 @dataclass
 class Answer:
-    """What one call got."""
+    """The response received on one stream, and the stream's remaining flow-control window."""
 
     window: int
     body: bytes = b""
@@ -68,7 +68,7 @@ class Answer:
 
 
 class Peer:
-    """One connection to a picker with two servers. It is the connection's transport, too."""
+    """A client connection to an endpoint picker with two backends. Also serves as the connection's transport."""
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
         self.balancer = AsyncBalancer("models/fuzz", fallback=["http://10.0.0.1:8000", "http://10.0.0.2:8000"])
@@ -82,8 +82,8 @@ class Peer:
         self.closed = False
         self._window = self._call_window = DEFAULT_WINDOW_BYTES
         self._decoder = Decoder()
-        self._settings: list[bytes] = []  # that the server has not agreed to
-        self._sent = b""  # of a frame that is not complete
+        self._settings: list[bytes] = []  # sent, but not yet acknowledged
+        self._sent = b""  # the start of an incomplete frame
         self._connection = self.peers.create_connection()
         self._connection.connection_made(self)  # type: ignore[arg-type]  # it has the methods that are called
         self._connection.data_received(PREFACE)
@@ -94,12 +94,12 @@ class Peer:
         return make()
 
     def sends(self, data: bytes) -> None:
-        """These bytes arrive at once."""
+        """Deliver raw bytes to the server in a single read."""
         self._sent = _each(self._sent + data, self._allow)
         self._connection.data_received(data)
 
     def asks(self, number: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
-        """A call with these messages."""
+        """Open stream `number` for a gRPC method and send the messages, half-closing it if `ends` is true."""
         body = b"".join(map(whole, messages))
         pieces = [body[at : at + MAX_FRAME_BYTES] for at in range(0, len(body), MAX_FRAME_BYTES)]
         self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, headers(path)))
@@ -108,19 +108,19 @@ class Peer:
             self.sends(frame(FrameKind.DATA, Flag.END_STREAM, number))
 
     def takes(self, more: int, number: int = 0) -> None:
-        """So many bytes more: in all, or in one call."""
+        """Send a WINDOW_UPDATE for stream `number`, or for the connection if it is 0."""
         self.sends(frame(FrameKind.WINDOW_UPDATE, 0, number, more.to_bytes(4, "big")))
 
     def takes_of_each(self, size: int) -> None:
-        """The window of each call."""
+        """Set the initial flow-control window of every stream."""
         self.sends(frame(FrameKind.SETTINGS, 0, 0, SETTING.pack(Setting.INITIAL_WINDOW_SIZE, size)))
 
     def leaves(self) -> None:
-        """The connection is gone."""
+        """Notify the server that the connection was lost."""
         self._connection.connection_lost(None)
 
     def left(self) -> dict[str, Any]:
-        """All that is still held for peers; empty when there is nothing."""
+        """Return the resources that the server still holds, by name; empty if none leaked."""
         found = {
             "in flight": self.balancer.status().in_flight,
             "bytes": self.peers.buffered_bytes,
@@ -130,15 +130,15 @@ class Peer:
         }
         return {name: value for name, value in found.items() if value}
 
-    # What a connection calls
+    # The transport interface, called by the server
 
     def write(self, data: bytes) -> None:
-        """What the server sends: never more than was allowed."""
+        """Receive bytes from the server, asserting that they are whole frames within the flow-control windows."""
         if _each(data, self._got):
             raise AssertionError("half a frame")
 
     def _allow(self, kind: int, flags: int, number: int, body: bytes) -> None:
-        """What the server may send from now on."""
+        """Track the flow-control credit that an outgoing frame grants to the server."""
         if kind == FrameKind.WINDOW_UPDATE and len(body) == 4:
             more = int.from_bytes(body, "big") & MAX_INT31
             if number:
@@ -149,7 +149,7 @@ class Peer:
             self._settings.append(body)
 
     def _agreed(self, settings: bytes) -> None:
-        """Settings hold from the server's word on."""
+        """Apply settings that the server has acknowledged."""
         for name, size in SETTING.iter_unpack(settings):
             if name == Setting.INITIAL_WINDOW_SIZE:
                 for answer in self.answers.values():
@@ -175,12 +175,12 @@ class Peer:
         answer.ended = bool(flags & Flag.END_STREAM)
 
     def close(self) -> None:
-        """The server has closed the connection."""
+        """Record that the server closed the connection."""
         self.closed = True
 
     abort = close
 
     def pause_reading(self) -> None:
-        """Nothing is read here."""
+        """Do nothing, as there is no socket to pause."""
 
     resume_reading = pause_reading

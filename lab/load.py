@@ -1,8 +1,8 @@
-"""An open-loop load generator: the same requests, at the same instants, to contestants that choose servers differently.
+"""An open-loop load generator that sends identical requests at identical times through several load balancers.
 
-`python -m lab.load PLAN.json` runs as a process of its own, so that nothing else holds it up, and writes one
-JSON line when it begins, one per finished request, one at its end. Arrivals are Poisson and come whether or not the servers keep up; latency counts from the
-instant a request was due, so waiting at a limit and lateness of this generator are both inside it.
+`python -m lab.load PLAN.json` runs in its own process so that nothing delays it. It writes one JSON line at the start,
+one per request, and one at the end. Arrivals are Poisson and do not slow down with the servers. Latency is measured
+from each request's scheduled time, so it includes queueing at the limit and the generator's own delay.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LIMIT = "limit"
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A stretch of the load: requests/s to each side, for so many seconds."""
+    """A period of constant load, with `rate` in requests/s per load balancer."""
 
     name: str
     seconds: float
@@ -55,14 +55,15 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to do, as the plan file holds it.
+    """The configuration of a load run, as stored in the plan file.
 
     Args:
-        contestants: by name, a file with the JSON list of its endpoints, which is read again when it changes. LEAST_IN_FLIGHT and TRIMTAB
-            choose as they are called, all others in turn: of a gateway, there is one URL. Trimtab's list is its fallback: read once, and used until a ranking was seen.
-        policy: `namespace/name` of the policy whose ranking and limit Trimtab's side follows.
-        queue: the request queue's name; what waits at the limit is shown in its keys.
-        body: what a request sends, with a place for its work; `usual` is the usual work.
+        contestants: for each load balancer, a file with a JSON list of endpoints, reloaded when it changes. All except
+            LEAST_IN_FLIGHT and TRIMTAB use round robin; a gateway's list has one URL. TRIMTAB reads its list once, as a
+            fallback until a ranking is published.
+        policy: `namespace/name` of the policy whose ranking and concurrency limit TRIMTAB follows.
+        queue: the request queue in whose Redis keys the requests waiting at the limit are reported.
+        body: the request body, with a placeholder for the amount of work, whose mean is `usual`.
     """
 
     phases: tuple[Phase, ...]
@@ -78,18 +79,18 @@ class Plan:
 
     @classmethod
     def read(cls, path: Path) -> Plan:
-        """The plan of a file that `write` made."""
+        """Load a plan from a JSON file."""
         raw = json.loads(path.read_text(encoding="utf-8"))
         return cls(**{**raw, "phases": tuple(Phase(**phase) for phase in raw["phases"])})
 
     def write(self, path: Path) -> None:
-        """Write it to a file."""
+        """Save the plan as a JSON file."""
         path.write_text(json.dumps(asdict(self)), encoding="utf-8")
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """One request to come: seconds after the start, its phase, and its work as a multiple of the mean."""
+    """A scheduled request: seconds after the start, its phase, and its work as a multiple of the mean."""
 
     at: float
     phase: str
@@ -97,7 +98,7 @@ class Arrival:
 
 
 def arrivals(phases: Sequence[Phase], seed: int) -> Iterator[Arrival]:
-    """Poisson arrivals whose rate changes with the phase; the same seed gives the same requests."""
+    """Yield Poisson arrivals at each phase's rate, deterministically for a given seed."""
     rng = random.Random(seed)  # noqa: S311 - a simulation
     start = 0.0
     for phase in phases:
@@ -109,7 +110,7 @@ def arrivals(phases: Sequence[Phase], seed: int) -> Iterator[Arrival]:
 
 
 class Side:
-    """One contestant: who chooses for it, and the limit that it keeps to."""
+    """One load balancer under test, with its endpoint picker and concurrency limiter."""
 
     def __init__(self, name: str, picker: Picker, client: Client, plan: Plan) -> None:
         self.name = name
@@ -119,7 +120,7 @@ class Side:
         self._plan = plan
 
     async def serve(self, arrival: Arrival, due: float, write: Callable[[dict[str, Any]], None]) -> None:
-        """One request from its due time (monotonic) to its answer, and its row. One retry, elsewhere, when a server is gone."""
+        """Send a request scheduled for the monotonic time `due`, and write its result row."""
         late = time.monotonic() - due
         row = {"kind": "request", "side": self.name, "phase": arrival.phase, "due": round(arrival.at, 3)}
         body = (self._plan.body % (self._plan.usual * arrival.work)).encode()
@@ -144,7 +145,10 @@ class Side:
             write({**row, "seconds": seconds, "late": late, "waited": waited, "status": status, "endpoint": endpoint})
 
     async def _send(self, body: bytes, tried: list[str]) -> int:
-        """The status of the answer, 0 without one; `tried` grows by the endpoints that were asked."""
+        """Send a request, retrying once on another endpoint after a connection error.
+
+        Append each endpoint used to `tried`. Return the status code, or 0 if there was no response.
+        """
         with contextlib.suppress(NoEndpoints):
             for _ in range(TRIES):
                 claim = self._picker.pick(exclude=tried)
@@ -158,7 +162,7 @@ class Side:
 
 
 class Watch(threading.Thread):
-    """Reads the limit and the endpoint files twice a second, hands on what changed, and shows the gate."""
+    """A thread that polls the concurrency limit and endpoint files, and reports the queue's state to Redis."""
 
     def __init__(self, plan: Plan, changed: Callable[[str, Any], None], gate: Gate) -> None:
         super().__init__(name="watch", daemon=True)
@@ -168,7 +172,7 @@ class Watch(threading.Thread):
         self._seen: dict[str, Any] = {}
         self._halt = threading.Event()
         self.looked = threading.Event()
-        """Everything was read once."""
+        """Set after the first poll."""
 
     def stop(self) -> None:
         """End the thread."""
@@ -176,7 +180,7 @@ class Watch(threading.Thread):
         self.join(5)
 
     def run(self) -> None:
-        """The thread's work."""
+        """Poll until stopped, passing each changed value to the callback."""
         keys = Keys(self._plan.policy)
         options = {"decode_responses": True, "socket_timeout": 1, "socket_connect_timeout": 1}
         redis = Redis.from_url(self._plan.redis_url, retry=Retry(NoBackoff(), 0), health_check_interval=0, **options)
@@ -194,7 +198,7 @@ class Watch(threading.Thread):
                     return
 
     def _mirror(self, redis: Redis, keys: QueueKeys) -> None:
-        """Tell the controller who waits and who is inside, in the request queue's own keys."""
+        """Write the queued and in-flight requests to the request queue's Redis keys, for the controller."""
         now = time.time() * 1000
         waiting = {f"waiting-{i}": now for i in range(self._gate.waiting())}
         leases = {f"lease-{i}": now + LEASE_SECONDS * 1000 for i in range(self._gate.inside)}
@@ -213,7 +217,7 @@ class Watch(threading.Thread):
 
 
 async def run(plan: Plan, write: Callable[[dict[str, Any]], None]) -> None:
-    """The whole plan. Requests that have no answer at its end are written as unfinished, with the time they waited."""
+    """Run all phases of the plan. Requests still in flight at the end are written as unfinished."""
     loop = asyncio.get_running_loop()
     client = Client(plan.path)
     balancer = AsyncBalancer(plan.policy, plan.redis_url, fallback=_fallback(plan))
@@ -224,7 +228,7 @@ async def run(plan: Plan, write: Callable[[dict[str, Any]], None]) -> None:
     sides = [Side(name, pickers[name], client, plan) for name in plan.contestants]
     gate = next((side.gate for side in sides if side.name in (TRIMTAB, GATEWAY)), Gate())
     hands: dict[str, Callable[[Any], None]] = {name: picker.replace for name, picker in told.items()}
-    # Workers keep to the limit; a gateway's clients do not know it.
+    # Queue workers obey the concurrency limit; a gateway's clients are unaware of it.
     hands[LIMIT] = gate.change if TRIMTAB in plan.contestants else lambda _limit: None
 
     def changed(name: str, value: Any) -> None:
@@ -243,7 +247,7 @@ async def run(plan: Plan, write: Callable[[dict[str, Any]], None]) -> None:
     tasks: set[asyncio.Task[None]] = set()
 
     async def until(moment: float) -> bool:
-        """Sleep until that monotonic time; False when told to stop."""
+        """Sleep until a monotonic time; return False if a stop was requested."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, moment - time.monotonic())):
                 await stop.wait()
@@ -270,7 +274,7 @@ async def run(plan: Plan, write: Callable[[dict[str, Any]], None]) -> None:
 
 
 def _fallback(plan: Plan) -> list[str]:
-    """Trimtab's endpoints before any ranking; none when the file is not there."""
+    """Read the endpoints to use until a ranking is published; return none if the file is missing."""
     with contextlib.suppress(OSError, ValueError, KeyError):
         return [str(name) for name in json.loads(Path(plan.contestants[TRIMTAB]).read_text(encoding="utf-8"))]
     return []

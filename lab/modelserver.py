@@ -1,8 +1,8 @@
-"""A model server to put load on: `python -m lab.modelserver --host 127.1.0.3 --port 8000`.
+"""A fake model server for load tests: `python -m lab.modelserver --host 127.1.0.3 --port 8000`.
 
-A few slots serve requests first come, first served; serving is sleeping, so many of them fit on one machine. It exports
-what prometheus-fastapi-instrumentator exports, and how full it is. `POST /lab` slows or breaks it at run time.
-Standard library only, so that a fleet starts fast and stays small.
+A fixed number of slots serve requests in arrival order. Work is simulated by sleeping, so many servers fit on one
+machine. It exports the metrics of prometheus-fastapi-instrumentator, plus slot utilisation. `POST /lab` injects
+slowdowns and faults. It uses only the standard library, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ FINE_BUCKETS_SECONDS = (
     *(0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 2.5),
     *(3.0, 3.5, 4.0, 4.5, 5.0, 7.5, 10.0, 30.0, 60.0),
 )
-"""Of the instrumentator's histogram without labels."""
+"""The buckets of the instrumentator's unlabelled high-resolution histogram."""
 PATHS = ("/v1/completions", "/v1/chat/completions", "/predict")
 ANSWER = json.dumps(
     {
@@ -35,7 +35,7 @@ ANSWER = json.dumps(
         ],
     }
 ).encode()
-"""Enough for OpenAI's clients."""
+"""A minimal response that OpenAI's clients accept."""
 MEMORY_BASE_BYTES = 400e6
 MEMORY_PER_REQUEST_BYTES = 20e6
 DRAIN_SECONDS = 3.0
@@ -45,9 +45,10 @@ SIGMA = 0.5
 
 @dataclass(slots=True)
 class Behaviour:
-    """What `POST /lab` changes: work is done `speed` times as fast, a share `errors` fails at once, `hang` stops all.
+    """The settings that `POST /lab` changes.
 
-    `slots` is how many requests are served at a time; 0 leaves that as the server was made.
+    `speed` divides the service time, `errors` is the fraction of requests that fail immediately, and `hang` blocks all
+    requests. `slots` is the number of concurrent requests; 0 keeps the current number.
     """
 
     speed: float = 1.0
@@ -56,7 +57,7 @@ class Behaviour:
     slots: int = 0
 
     def update(self, changes: dict[str, Any]) -> None:
-        """Take over known fields.
+        """Validate and apply the given changes.
 
         Raises:
             ValueError: a field is unknown or its value out of range; nothing is changed then.
@@ -74,7 +75,7 @@ class Behaviour:
 
 @dataclass(slots=True)
 class Meter:
-    """Counts and times of one server, and their text exposition."""
+    """One server's metrics and their Prometheus exposition."""
 
     slots: int
     started: float = field(default_factory=time.time)
@@ -85,31 +86,31 @@ class Meter:
     buckets: Counter[tuple[str, int]] = field(default_factory=Counter)
     """Observations by handler and index of the smallest bucket that holds them."""
     fine: Counter[int] = field(default_factory=Counter)
-    """The same of all handlers, by index in FINE_BUCKETS_SECONDS."""
+    """Observations across all handlers, by index in FINE_BUCKETS_SECONDS."""
     inside: int = 0
     busy: int = 0
     _busy_seconds: float = 0.0
     _busy_since: float = field(default_factory=time.monotonic)
 
     def change_busy(self, by: int) -> None:
-        """A slot was taken (+1) or left (-1)."""
+        """Record that a slot was acquired (+1) or released (-1)."""
         self._busy_seconds = self.busy_seconds()
         self._busy_since = time.monotonic()
         self.busy += by
 
     def busy_seconds(self) -> float:
-        """Slot-seconds spent serving so far, up to this moment."""
+        """Return the total slot-seconds spent serving requests."""
         return self._busy_seconds + self.busy * (time.monotonic() - self._busy_since)
 
     def finished(self, handler: str, status: int, seconds: float) -> None:
-        """One request was answered."""
+        """Record the status and latency of a completed request."""
         self.requests[handler, f"{status // 100}xx"] += 1
         self.seconds[handler] += seconds
         self.buckets[handler, bisect_left(BUCKETS_SECONDS, seconds)] += 1
         self.fine[bisect_left(FINE_BUCKETS_SECONDS, seconds)] += 1
 
     def expose(self) -> str:
-        """The Prometheus text format."""
+        """Render the metrics in the Prometheus text format."""
         lines = ["# TYPE http_requests_total counter"]
         for (handler, status), count in sorted(self.requests.items()):
             lines.append(f'http_requests_total{{handler="{handler}",method="POST",status="{status}"}} {count}')
@@ -141,14 +142,14 @@ class Meter:
         }
         for name, value in gauges.items():
             lines += [f"# TYPE {name} gauge", f"{name} {value}"]
-        # A busy slot stands for a busy core: the work is played by sleeping.
+        # A busy slot stands for a busy core: work is simulated by sleeping.
         for name in ("model_slot_busy_seconds_total", "container_cpu_usage_seconds_total"):
             lines += [f"# TYPE {name} counter", f"{name} {self.busy_seconds():.6f}"]
         return "\n".join(lines) + "\n"
 
 
 class ModelServer:
-    """Slots, a queue before them, and a small HTTP/1.1 server around both."""
+    """An HTTP/1.1 server that queues requests for a fixed number of slots."""
 
     def __init__(self, slots: int, service_seconds: float, behaviour: Behaviour, seed: int, queue: int) -> None:
         self.behaviour = behaviour
@@ -163,7 +164,7 @@ class ModelServer:
         self._taken: set[asyncio.Future[Any]] = set()
 
     async def run(self, host: str, port: int, stop: asyncio.Event) -> None:
-        """Serve until `stop`, then let what is inside finish, for a few seconds."""
+        """Serve until `stop` is set, then drain the requests in flight for a few seconds."""
         server = await asyncio.start_server(self._connection, host, port, backlog=512)
         print(f"listening on {host}:{port}", flush=True)  # noqa: T201 - its log
         await stop.wait()
@@ -195,7 +196,7 @@ class ModelServer:
             writer.close()
 
     async def _answer(self, method: str, path: str, body: bytes) -> tuple[int, bytes, str]:
-        """Status, body and content type."""
+        """Route a request and return the response's status, body and content type."""
         if path in PATHS and method == "POST":
             return await self._predict(path, body)
         match path:
@@ -217,7 +218,7 @@ class ModelServer:
         return 200, self._state(), "application/json"
 
     def _resize(self, slots: int) -> None:
-        """More slots at once; fewer as soon as what holds them, or waits for them already, is done."""
+        """Change the number of slots. A decrease waits for the requests already running or queued."""
         more, self.meter.slots = slots - self.meter.slots, slots
         for _ in range(more):
             self._slots.release()
@@ -259,7 +260,7 @@ class ModelServer:
 
 
 async def _read_request(reader: asyncio.StreamReader) -> tuple[str, str, bytes] | None:
-    """Method, path and body; None at the end of the connection."""
+    """Read a request's method, path and body; return None when the connection closes."""
     with contextlib.suppress(asyncio.IncompleteReadError):
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         method, target, _ = head[0].split(" ")
@@ -281,7 +282,7 @@ def _json(body: bytes) -> Any:
 
 
 def _work_of(body: bytes) -> float | None:
-    """The request's own share of work, as a multiple of the mean, if it says so: then two fleets can get the same work."""
+    """Return the request's `work` field, a multiple of the mean service time, or None if it is invalid."""
     try:
         work = float(json.loads(body)["work"])
     except (ValueError, TypeError, KeyError):
@@ -291,7 +292,7 @@ def _work_of(body: bytes) -> float | None:
 
 def main(arguments: list[str] | None = None) -> None:
     """Serve until SIGTERM."""
-    parser = argparse.ArgumentParser(description="A model server to put load on; its work is played by sleeping.")
+    parser = argparse.ArgumentParser(description="A fake model server that simulates work by sleeping.")
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, default=8000)
     parser.add_argument("--slots", type=int, default=4, help="requests served at a time")

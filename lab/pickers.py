@@ -1,4 +1,4 @@
-"""Ways to choose a server for each request, all of one shape: that of `trimtab.AsyncBalancer`, so that it fits beside them."""
+"""Baseline load-balancing algorithms with the same interface as `trimtab.AsyncBalancer`."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from trimtab import NoEndpoints
 
 
 class Claim(AbstractContextManager[str], Protocol):
-    """One request on one endpoint, until it is released; leaving the block releases it, too. The first release counts."""
+    """An in-flight request on an endpoint. Leaving the `with` block releases it; later releases are ignored."""
 
     @property
     def endpoint(self) -> str:
-        """Where to send it."""
+        """The endpoint that was picked."""
 
     def release(self, ok: bool | None = True, seconds: float | None = None) -> None:
-        """It is over; `ok` says whether the endpoint served it."""
+        """Mark the request as finished; `ok` says whether it succeeded."""
 
 
 class Picker(Protocol):
-    """Who chooses."""
+    """A load-balancing algorithm."""
 
     def pick(self, *, exclude: Collection[str] = ()) -> Claim:
-        """An endpoint that is not excluded. Raises NoEndpoints when there is none."""
+        """Pick an endpoint that is not excluded, or raise NoEndpoints."""
 
 
 class RoundRobin:
-    """Each endpoint in turn."""
+    """Picks the endpoints in rotation."""
 
     def __init__(self, endpoints: Sequence[str] = ()) -> None:
         self._turn = 0
         self.replace(endpoints)
 
     def replace(self, endpoints: Sequence[str]) -> None:
-        """Use these from now on."""
+        """Replace the list of endpoints."""
         self.endpoints = tuple(endpoints)
 
     def pick(self, *, exclude: Collection[str] = ()) -> Claim:
-        """The next one."""
+        """Pick the next endpoint that is not excluded."""
         for _ in self.endpoints:
             endpoint = self.endpoints[self._turn % len(self.endpoints)]
             self._turn += 1
@@ -51,7 +51,7 @@ class RoundRobin:
 
 
 class LeastInFlight:
-    """The endpoint with the fewest requests of this client's own; at random among equals. The usual `least_conn`."""
+    """Picks the endpoint with the fewest in-flight requests from this client, like `least_conn`."""
 
     def __init__(self, endpoints: Sequence[str] = (), seed: int = 0) -> None:
         self._rng = random.Random(seed)  # noqa: S311 - load balancing, not secrets
@@ -59,11 +59,11 @@ class LeastInFlight:
         self.replace(endpoints)
 
     def replace(self, endpoints: Sequence[str]) -> None:
-        """Use these from now on; what is in flight elsewhere stays counted."""
+        """Replace the list of endpoints, keeping the in-flight counts."""
         self.endpoints = tuple(endpoints)
 
     def pick(self, *, exclude: Collection[str] = ()) -> Claim:
-        """The least busy one."""
+        """Pick the endpoint with the fewest requests in flight, breaking ties at random."""
         left = [endpoint for endpoint in self.endpoints if endpoint not in exclude]
         if not left:
             raise NoEndpoints(excluded=exclude)

@@ -6,10 +6,10 @@ import socket
 
 
 def free_port(host: str = "127.0.0.1") -> int:
-    """A TCP port on `host` that only a server asking for it by number will get for the next minute.
+    """Reserve a TCP port on `host` for about a minute, and return its number.
 
-    A connection is made to the port and closed from the listening side, so that it rests in TIME_WAIT there: the kernel
-    never hands such a port to a program that asks for "any", and lets a server with SO_REUSEADDR (all of ours) bind it.
+    A connection is opened and closed from the listening side, which leaves the port in TIME_WAIT. The kernel does not
+    assign such a port as an ephemeral one, but a server with SO_REUSEADDR can bind it explicitly.
     """
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -19,12 +19,12 @@ def free_port(host: str = "127.0.0.1") -> int:
         with socket.create_connection(address, timeout=5) as client:
             accepted, _ = listener.accept()
             accepted.close()
-            client.recv(1)  # the close has arrived, so the resting side is theirs
+            client.recv(1)  # wait for the close, so that TIME_WAIT is on the listener's side
     return int(address[1])
 
 
 def can_bind(host: str, port: int) -> bool:
-    """Whether a server could listen there now: the address is this machine's and nothing else listens."""
+    """Return whether a server could listen on this address and port now."""
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -1,7 +1,7 @@
-"""Start programs, wait until they serve, break them on purpose, and leave none behind.
+"""Start child processes, wait for readiness, inject faults, and clean them up.
 
-Each program leads a process group of its own, so a Ctrl-C in the terminal reaches us only and we decide the order of
-stopping. A guard process (`lab.guard`) kills the groups when we die without stopping them, kill -9 included.
+Each child leads its own process group, so Ctrl-C reaches only the parent, which controls the shutdown order. A watchdog
+(`lab.guard`) kills the groups if the parent dies without stopping them, even by SIGKILL.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from trimtab_controller.errors import TrimtabError
 
 POLL_SECONDS = 0.02
 READY_WITHIN_SECONDS = 180.0
-"""For every program: on a busy machine a start may take a minute. One that ends before is noticed at once."""
+"""Generous, because startup can take a minute on a busy machine. An early exit is detected at once."""
 ANSWER_SECONDS = 2.0
 LOG_LINES_IN_ERROR = 8
 
@@ -36,14 +36,14 @@ Ready = Callable[[], bool]
 
 
 class LabError(TrimtabError):
-    """A part of the lab did not start or did not do as asked: one message, with the last lines of its log."""
+    """A lab component failed to start or to respond. The message may include the end of its log."""
 
 
 class Process:
-    """One program that we started. Also a context manager that stops it.
+    """A child process. As a context manager, it is stopped on exit.
 
     Args:
-        name: how messages call it.
+        name: the name used in error messages.
         log: the file that holds its stdout and stderr.
     """
 
@@ -103,19 +103,19 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Its process id, which is its group's id too."""
+        """The process ID, which is also the process group ID."""
         return self._popen.pid
 
     def running(self) -> bool:
-        """Whether it has not ended (a paused one runs)."""
+        """Return whether the process is alive, even if paused."""
         return self._popen.poll() is None
 
     def returncode(self) -> int | None:
-        """Its exit status, negative for a signal; None while it runs."""
+        """Return the exit status, which is negative for a signal, or None while it runs."""
         return self._popen.poll()
 
     def wait(self, timeout_seconds: float) -> int | None:
-        """Its exit status once it ended by itself, or None when it did not within the time."""
+        """Wait for the process to exit and return its status, or None on timeout."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             return self._popen.wait(timeout_seconds)
         return None
@@ -135,7 +135,7 @@ class Process:
             time.sleep(POLL_SECONDS)
 
     def last_lines(self, count: int = LOG_LINES_IN_ERROR) -> list[str]:
-        """The end of its log."""
+        """Return the last lines of the process's log."""
         try:
             return self.log.read_text(encoding="utf-8", errors="replace").splitlines()[-count:]
         except OSError:
@@ -151,7 +151,7 @@ class Process:
         self._signal_group(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let a paused group go on."""
+        """Resume a paused process group."""
         self._signal_group(signal.SIGCONT)
 
     def kill(self) -> None:
@@ -162,7 +162,7 @@ class Process:
             self._release()
 
     def stop(self, grace_seconds: float = 5.0) -> int:
-        """TERM, then KILL what is left of the group after `grace_seconds`. Returns the exit status; may be repeated."""
+        """Send SIGTERM to the group, then SIGKILL after `grace_seconds`. Return the exit status. Idempotent."""
         with self._lock:
             if self._popen.poll() is None:
                 self._signal_group(signal.SIGTERM)
@@ -222,7 +222,7 @@ class Service(ABC):
 
 
 class _Guard:
-    """Our end of the guard's pipe. The pipe closes when we die, and only then: no child inherits it."""
+    """The parent's end of the watchdog's pipe. No child inherits it, so it closes when the parent dies."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -278,7 +278,7 @@ def wait_until(condition: Ready, within_seconds: float, what: str) -> None:
 
 
 def tcp_ready(host: str, port: int) -> Ready:
-    """Ready when a connection is accepted there."""
+    """Return a readiness probe that succeeds when the port accepts a TCP connection."""
 
     def ready() -> bool:
         try:
@@ -291,7 +291,10 @@ def tcp_ready(host: str, port: int) -> Ready:
 
 
 def http_ready(url: str, statuses: Collection[int] = (200,)) -> Ready:
-    """Ready when the URL answers with one of `statuses`. Certificates are not checked: this only asks for a sign of life."""
+    """Return a readiness probe that succeeds when the URL returns one of `statuses`.
+
+    Certificates are not verified, because the probe only checks that the server responds.
+    """
     parts = urlsplit(url)
 
     def ready() -> bool:

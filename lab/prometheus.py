@@ -19,7 +19,7 @@ from lab.process import READY_WITHIN_SECONDS, LabError, Process, Service, http_r
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One thing to scrape: `host:port`, and the labels that its series get."""
+    """A scrape target: its `host:port`, and the labels added to its series."""
 
     address: str
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -54,13 +54,12 @@ class PrometheusServer(Service):
     ) -> PrometheusServer:
         """Start Prometheus with its files in `folder`, and wait until it answers queries.
 
-        Without a `web_config`, it also waits for the first scrape of `targets`. Prometheus discovers them only 5 s
-        after it is ready, and until then a caller could not tell a missing series from one that is still to come.
+        Without a `web_config`, also wait for the first scrape of `targets`. Prometheus discovers them only 5 s after it
+        is ready, and until then a caller could not tell a missing series from one that is still to come.
 
-        `targets` are scraped at first; see `set_targets`. `scrape_config` holds more fields of the scrape configuration,
-        such as `metric_relabel_configs`; `web_config` the web configuration file's content, such as `tls_server_config`
-        and `basic_auth_users`. The port is a free one unless given. `retention` is for how long samples are kept, as
-        Prometheus writes times. `flags` are added to its command line.
+        `scrape_config` adds fields to the scrape configuration, such as `metric_relabel_configs`. `web_config` is the
+        content of the web configuration file, such as `tls_server_config` and `basic_auth_users`. `port` defaults to a
+        free one. `retention` is a Prometheus duration. `flags` are appended to the command line.
 
         Raises:
             LabError: there is no `prometheus`, or it did not start.
@@ -129,7 +128,7 @@ class PrometheusServer(Service):
 
 
 def write_targets(path: Path, targets: Sequence[Target]) -> None:
-    """Write a file-based service discovery file, whole or not at all."""
+    """Atomically write a file for Prometheus's file-based service discovery."""
     groups = [{"targets": [target.address], "labels": dict(target.labels)} for target in targets]
     part = path.with_suffix(".part")
     part.write_text(json.dumps(groups), encoding="utf-8")

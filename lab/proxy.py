@@ -1,7 +1,7 @@
-"""A TCP proxy that breaks things on purpose: between a client and a real Prometheus, Redis or API server.
+"""A fault-injecting TCP proxy between a client and a real Prometheus, Redis or API server.
 
-It runs in a thread of this process and is told how to behave at run time, connections that are open included. Bytes pass
-untouched unless `tls` is given: then it speaks TLS to the client, so that it can answer HTTP itself.
+It runs in a background thread. Faults can be changed at run time and also apply to open connections. Bytes pass through
+unchanged unless `tls` is given, in which case the proxy terminates TLS so that it can send HTTP responses.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ class Reset:
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """Forward, each piece of an answer late by so many seconds."""
+    """Forward everything, delaying each response chunk by `seconds`."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class DropReplies:
-    """Requests reach the server and are carried out; the client never hears of it."""
+    """Forward requests to the server, but discard its responses."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drip:
-    """Answers come a few bytes at a time, so that a read timeout for each piece never strikes."""
+    """Forward responses a few bytes at a time, so that a per-read timeout never fires."""
 
     bytes_at_a_time: int = 1
     every_seconds: float = 0.1
@@ -79,10 +79,10 @@ Fault = Pass | Refuse | Hang | Reset | Latency | DropReplies | Drip | Answer
 
 
 class FaultProxy:
-    """A proxy in front of one server. Also a context manager; it passes everything until told otherwise.
+    """A fault-injecting proxy for the server at `host` and `port`. Usable as a context manager.
 
-    `host` and `port` say where the server is. With `tls` it speaks TLS to clients, with `upstream_tls` to the server; by
-    default bytes pass as they are. It listens on a free port of `listen_host`.
+    It listens on a free port of `listen_host` and forwards everything until a fault is set. `tls` enables TLS towards
+    clients, and `upstream_tls` towards the server.
     """
 
     def __init__(
@@ -123,14 +123,14 @@ class FaultProxy:
         return f"{self.host}:{self.port}"
 
     def behave(self, fault: Fault) -> None:
-        """From now on do this, to new connections and to open ones. Returns once it holds.
+        """Apply a fault to new and open connections, and return once it is in effect.
 
-        Whatever an earlier fault held back is lost with its connection: nothing is delivered late.
+        Data held back by an earlier fault is dropped with its connection, and is never delivered late.
         """
         self._call(self._behave(fault))
 
     def heal(self) -> None:
-        """Pass everything again."""
+        """Remove the current fault."""
         self.behave(Pass())
 
     def close(self) -> None:
@@ -250,9 +250,9 @@ class FaultProxy:
 
 
 async def _canned(answer: Answer, request: bytes, reader: asyncio.StreamReader) -> tuple[bytes, bytes | None]:
-    """All that was read of the request whose first bytes are given, and the reply; None when it is to be forwarded.
+    """Read the rest of an HTTP request, and return the bytes read and the canned response, or None to forward it.
 
-    One request at a time: a second one that is pipelined behind it is not told apart, and clients of ours send none.
+    Pipelined requests are not supported; Trimtab's clients do not send them.
     """
     head = request
     while b"\r\n\r\n" not in head:

@@ -81,7 +81,7 @@ class RedisServer(Service):
         return cls(program, folder, host, port, password=password, tls=tls)
 
     def client(self, **options: Any) -> Redis:
-        """A client of this server, for looking; the caller closes it."""
+        """Create a client for this server. The caller must close it."""
         if self.tls is not None:
             options.setdefault("ssl_ca_certs", str(self.tls.ca))
         return Redis.from_url(
@@ -99,7 +99,7 @@ class RedisServer(Service):
         return Process.start("redis", command, log=self.folder / "redis.log", folder=self.folder, ready=self._answers)
 
     def _answers(self) -> bool:
-        """Whether it answers PING; an error reply (authentication, still loading) tells which."""
+        """Return whether the server replies to PING with PONG or an authentication error."""
         try:
             with socket.create_connection((self.host, self.port), timeout=1) as plain:
                 if self.tls is None:

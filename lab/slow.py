@@ -1,4 +1,4 @@
-"""Makes a real program slow, as a noisy neighbour does."""
+"""Throttle a real process to simulate a noisy neighbour."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from lab.process import Process
 
 
 def tree(pid: int) -> list[int]:
-    """A process and all that it has started, whatever session they are in."""
+    """Return the PIDs of a process and all its descendants, in any session."""
     children = [child for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()]
     return [pid, *(found for child in children for found in tree(int(child)))]
 
 
 @contextmanager
 def beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
-    """Meanwhile it runs in a thread of its own, until the event that it is given."""
+    """Run `work` in a thread during the block, then set the event passed to it and wait for it to return."""
     end = threading.Event()
     thread = threading.Thread(target=work, args=(end,))
     thread.start()
@@ -34,7 +34,7 @@ def beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
 
 @contextmanager
 def slowed(process: Process, times: float, run_seconds: float) -> Iterator[None]:
-    """It runs for so long, then stands still until it has run for one part of the time in `times`."""
+    """Slow a process tree down by a factor of `times`, pausing it after every `run_seconds` of running."""
     pids = tree(process.pid)
 
     def turns(end: threading.Event) -> None:

@@ -1,6 +1,6 @@
-"""A bare Kubernetes API client for the lab: JSON in, JSON out, and the server's own words on failure.
+"""A minimal JSON client for the Kubernetes API that raises the server's own error messages.
 
-The daemon has its own adapter over the official client; the lab does not share it, so that a fault there cannot hide here.
+The lab does not reuse the controller's client, so that a bug in that client cannot hide itself in tests.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ class KubeApi:
     def call(
         self, method: str, path: str, body: Any = None, content_type: str = "application/json", **params: Any
     ) -> Any:
-        """The JSON answer (None for an empty one). Raises ApiError from 400 on, requests' errors when there is no answer."""
+        """Send a request and return the decoded JSON (None if empty), or the text of a non-JSON response.
+
+        Raise ApiError for a status of 400 or above, and a `requests` exception if there is no response.
+        """
         answer = self._session.request(
             method,
             self.server + path,
@@ -82,15 +85,15 @@ class KubeApi:
         return document if is_json else answer.text
 
     def get(self, path: str, **params: Any) -> Any:
-        """GET."""
+        """Send a GET request."""
         return self.call("GET", path, **params)
 
     def post(self, path: str, body: Any, **params: Any) -> Any:
-        """POST."""
+        """Send a POST request."""
         return self.call("POST", path, body, **params)
 
     def put(self, path: str, body: Any, **params: Any) -> Any:
-        """PUT."""
+        """Send a PUT request."""
         return self.call("PUT", path, body, **params)
 
     def merge(self, path: str, body: Any, **params: Any) -> Any:
@@ -102,7 +105,7 @@ class KubeApi:
         return self.call("PATCH", path, body, APPLY, fieldManager=manager, **params)
 
     def delete(self, path: str, body: Any = None, **params: Any) -> Any:
-        """DELETE."""
+        """Send a DELETE request."""
         return self.call("DELETE", path, body, **params)
 
     def watch(self, path: str) -> Iterator[Any]:
@@ -115,7 +118,7 @@ class KubeApi:
             yield from map(json.loads, answer.iter_lines(chunk_size=None))
 
     def answers(self, path: str) -> bool:
-        """Whether a GET succeeds; False for a refusal and for no answer at all."""
+        """Return whether a GET request for the path succeeds."""
         try:
             self.get(path)
         except (ApiError, requests.RequestException):

@@ -1,4 +1,4 @@
-"""Where the control plane's programs are, or one line that says how to get them."""
+"""Locate the control plane's binaries, or explain how to install them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Binaries:
     has_controllers: bool
 
     def path(self, program: str) -> str:
-        """The program's full path."""
+        """Return the full path of a binary."""
         return str(self.folder / program)
 
     @property
@@ -40,7 +40,7 @@ class Binaries:
 
     @property
     def note(self) -> str:
-        """What is missing and what that costs; empty when nothing is."""
+        """A message about the missing controller manager; empty if it is present."""
         if self.has_controllers:
             return ""
         return (
@@ -50,13 +50,16 @@ class Binaries:
 
 
 def find_binaries(environ: Mapping[str, str] = os.environ, pins: Path = _PINS) -> Binaries | str:
-    """The first of KUBEBUILDER_ASSETS and the cache folder that is complete, or the reason why there is none."""
+    """Find the binaries in KUBEBUILDER_ASSETS or else the cache; return an error message if missing."""
     assets = environ.get("KUBEBUILDER_ASSETS", "")
     if assets:
         folder = Path(assets).expanduser()
         missing = [program for program in API_SERVER if not os.access(folder / program, os.X_OK)]
         if missing:
-            return f"KUBEBUILDER_ASSETS={assets} has no {', '.join(missing)}; correct it, or unset it and run `make cluster`"
+            return (
+                f"KUBEBUILDER_ASSETS={assets} has no {', '.join(missing)}; "
+                "correct it, or unset it and run `make cluster`"
+            )
         return Binaries(folder, os.access(folder / CONTROLLERS, os.X_OK))
     root = (
         Path(environ.get("XDG_CACHE_HOME") or Path(environ.get("HOME") or Path.home()) / ".cache")

@@ -27,7 +27,7 @@ class Authority:
 
     @classmethod
     def create(cls, folder: Path, name: str) -> Authority:
-        """A new self-signed authority, written as `NAME.crt` (its key stays in memory)."""
+        """Create a self-signed CA and write `NAME.crt`. The key stays in memory."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = (
@@ -63,7 +63,7 @@ class Authority:
 
 
 def write_certificates(folder: Path) -> None:
-    """Everything that the control plane needs, as PEM files.
+    """Write all certificates and keys that the control plane needs, as PEM files.
 
     `ca.crt`; `server`, `admin`, `controllers`, `metrics` (.crt and .key); `front-proxy-ca.crt`, `front-proxy` (.crt and
     .key); `service-account.key` and `service-account.pub`. Elliptic keys: made in a millisecond each.

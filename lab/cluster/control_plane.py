@@ -1,4 +1,4 @@
-"""A real Kubernetes control plane on loopback: etcd, kube-apiserver, kube-controller-manager, a stand-in kubelet, metrics.
+"""A real Kubernetes control plane on loopback, with a stand-in kubelet and metrics server.
 
     with Cluster.start(folder) as cluster:
         cluster.kubectl("get", "nodes")
@@ -120,18 +120,18 @@ class Cluster(Plane):
         return self._api_for("admin")
 
     def api_for(self, namespace: str, serviceaccount: str) -> KubeApi:
-        """A connection with the rights of a ServiceAccount; closed by `stop()`."""
+        """Return an API client authenticated as a ServiceAccount. `stop()` closes it."""
         api = KubeApi(self.server, ca=self.ca_file, token=self._token(namespace, serviceaccount))
         self._closing.append(api.close)
         return api
 
     def kubeconfig_for(self, namespace: str, serviceaccount: str) -> Path:
-        """A kubeconfig with an hour's token of an existing ServiceAccount."""
+        """Write a kubeconfig with a one-hour token for a ServiceAccount, and return its path."""
         token = self._token(namespace, serviceaccount)
         return self._kubeconfig(f"{namespace}-{serviceaccount}", {"token": token}, namespace)
 
     def kubectl(self, *args: str, kubeconfig: Path | None = None, stdin: str | None = None, check: bool = True) -> str:
-        """What kubectl prints (stdout); RuntimeError with its stderr when it fails and `check`."""
+        """Run kubectl and return its output. If `check` is true, raise RuntimeError when it fails."""
         argv = [self._binaries.path("kubectl"), f"--kubeconfig={kubeconfig or self.kubeconfig}", *args]
         environ = {**os.environ, "KUBECACHEDIR": str(self._run / "kubectl-cache")}
         done = subprocess.run(  # noqa: S603 - our own kubectl, no shell
@@ -149,7 +149,7 @@ class Cluster(Plane):
             self._metrics_server.register(self._admin, self._ca_bundle(), EXTERNAL)
 
     def pids(self) -> dict[str, int]:
-        """The processes' ids by program."""
+        """Return the process ID of each control plane program."""
         return dict(self._pids)
 
     def pause(self, program: str = API_SERVER) -> None:
@@ -170,7 +170,7 @@ class Cluster(Plane):
         self._processes.wait(program, lambda: self._admin.answers("/readyz"), [program], READY_WITHIN_SECONDS)
 
     def delete_namespace(self, namespace: str) -> None:
-        """Ask for a namespace to go; it goes in its own time."""
+        """Request the deletion of a namespace, without waiting for it."""
         with contextlib.suppress(ApiError):
             self._admin.delete(f"/api/v1/namespaces/{namespace}")
 

@@ -1,10 +1,10 @@
-"""A small process that owns the control plane's processes, so that none outlives the program that started them.
+"""A supervisor for the control plane's processes, so that none outlives the program that started them.
 
-It runs this file alone (standard library only), reads one JSON request a line on stdin and answers on stdout. When stdin
-ends (the owner stopped, crashed or was killed with SIGKILL) it kills every child's process group and removes the folders
-named on its command line. It has a session of its own, so a Ctrl-C in the terminal does not reach it first. Should the
-guard itself be killed, the kernel kills its children (PR_SET_PDEATHSIG; set here because that signal follows the *thread*
-that forked, and this process has one thread).
+It runs as a standalone script, reads one JSON request per line on stdin, and replies on stdout. When stdin closes,
+because the owner exited or was killed, it kills each child's process group and removes the folders named on its command
+line. It has its own session, so Ctrl-C does not reach it first. If the supervisor itself is killed, the kernel kills
+its children through PR_SET_PDEATHSIG. That signal is tied to the forking *thread*, which is why it is set in this
+single-threaded process.
 """
 
 from __future__ import annotations

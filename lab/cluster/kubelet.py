@@ -28,10 +28,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class Hooks:
-    """What happens when pods come and go. All run in the kubelet's thread, so they should return at once.
+    """Pod lifecycle callbacks. They run in the kubelet's thread and should return quickly.
 
-    `on_start` returns the pod's address; when it raises, the pod stays Pending and it is called again. `on_stop` is
-    called once for each pod that was started. `is_ready` is asked on each round, once `ready_after_seconds` have passed.
+    `on_start` returns the pod's IP address; if it raises, the pod stays Pending and the call is retried. `on_stop` is
+    called once per started pod. `is_ready` is polled once `ready_after_seconds` have passed.
     """
 
     on_start: Callable[[Pod], str] | None = None
@@ -66,7 +66,7 @@ class Kubelet:
         self._registered = False
 
     def start(self) -> None:
-        """Begin; the Node appears with the first round that reaches the server."""
+        """Start the sync loop, which registers the Node as soon as the API server responds."""
         self._thread.start()
 
     def stop(self) -> None:
@@ -79,12 +79,12 @@ class Kubelet:
         self._api.close()
 
     def next_address(self) -> str:
-        """The next free address of 127.1.0.0/16, for `on_start` hooks that want one."""
+        """Allocate the next pod address in 127.1.0.0/16."""
         number = next(self._addresses)
         return f"127.1.{number // 250 % 256}.{number % 250 + 1}"
 
     def set_ready(self, namespace: str, pod: str, ready: bool | None) -> None:
-        """Hold a pod ready or unready whatever the hooks say; None gives it back to them."""
+        """Force a pod's readiness, overriding the hooks. None removes the override."""
         if ready is None:
             self._forced.pop((namespace, pod), None)
         else:

@@ -1,7 +1,7 @@
-"""metrics.k8s.io for the real control plane, with the numbers of a PodNumbers table; and external.metrics.k8s.io, where it is asked for.
+"""Serve metrics.k8s.io, and optionally external.metrics.k8s.io, to the real control plane.
 
-An HTTPS server on loopback behind the API server's aggregation layer. It takes calls from the front proxy only, as an
-aggregated server must: a client that reaches it directly, without the proxy's client certificate, could claim any identity.
+This is an HTTPS server on loopback behind the API server's aggregation layer. It accepts only the front proxy's client
+certificate, because a client that connected directly could claim any identity.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class MetricsServer:
         self._thread.join()
 
     def answer(self, path: str, params: dict[str, str]) -> Any:
-        """The document for a path; ApiError when there is none."""
+        """Return the API document for a path, or raise ApiError if there is none."""
         if self.external is not None and path.startswith(f"/apis/{EXTERNAL}/"):
             return _external(self.external, path)
         if path == f"/apis/{GROUP}":
@@ -148,14 +148,14 @@ class _Server(ThreadingHTTPServer):
     tls: ssl.SSLContext
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        """In the connection's own thread, so that a silent client does not stop the others."""
+        """Do the TLS handshake in the connection's thread, so that a stalled client blocks no others."""
         request.settimeout(30)
         request.getpeername()  # wrapping a socket whose peer is gone would leak it
         with self.tls.wrap_socket(request, server_side=True) as secured:
             super().finish_request(secured, client_address)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A caller without the certificate, or one that hung up, is no event for this program."""
+        """Ignore clients that disconnect or have no valid certificate."""
 
 
 def _handler(metrics: MetricsServer) -> type[BaseHTTPRequestHandler]:
@@ -185,7 +185,7 @@ def _handler(metrics: MetricsServer) -> type[BaseHTTPRequestHandler]:
                 self.wfile.write(body)
 
         def log_message(self, *_: Any) -> None:
-            """Nothing: the API server logs what matters."""
+            """Suppress the access log; the API server has its own."""
 
     return Handler
 

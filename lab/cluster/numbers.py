@@ -1,4 +1,4 @@
-"""What pods use, as a test says: the table behind metrics.k8s.io and behind the emulator's HPA."""
+"""Pod resource usage set by tests, and read by the metrics server and the emulator's HPA."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ Amount = float | Callable[[str], float | None]
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What one pod uses: cores and bytes."""
+    """One pod's CPU and memory usage."""
 
     cpu_cores: float
     memory_bytes: float
 
 
 class PodNumbers:
-    """Rules that give pods their numbers; the rule set last wins. Safe to use from any thread.
+    """Thread-safe rules that assign resource usage to pods. The most recent matching rule wins.
 
-    A pod that no rule names has no numbers at all: missing, not zero.
+    A pod that matches no rule has missing metrics, not zero usage.
     """
 
     def __init__(self) -> None:
@@ -29,21 +29,21 @@ class PodNumbers:
         self._rules: list[tuple[str, str, Amount, Amount]] = []
 
     def set(self, namespace: str, pods: str, cpu_cores: Amount, memory_bytes: Amount = 0.0) -> None:
-        """Give numbers to the pods whose name matches `pods`, a name or a pattern such as `*` or `web-*`.
+        """Set the usage of the pods that match `pods`, a name or a glob such as `web-*`.
 
-        An amount may be a function of the pod's name, called anew for each reading; None from it means no numbers.
+        An amount may be a function of the pod's name, called on each read. If it returns None, the metrics are missing.
         """
         with self._lock:
             self._rules = [rule for rule in self._rules if rule[:2] != (namespace, pods)]
             self._rules.insert(0, (namespace, pods, cpu_cores, memory_bytes))
 
     def clear(self, namespace: str) -> None:
-        """Forget the namespace's rules: its pods have no numbers any more."""
+        """Remove all rules for a namespace."""
         with self._lock:
             self._rules = [rule for rule in self._rules if rule[0] != namespace]
 
     def usage(self, namespace: str, pod: str) -> Usage | None:
-        """The pod's numbers now."""
+        """Return a pod's current usage, or None if it has no metrics."""
         with self._lock:
             rules = list(self._rules)
         for where, pattern, cpu, memory in rules:

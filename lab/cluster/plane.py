@@ -1,4 +1,4 @@
-"""What a real and an emulated control plane have in common: connections, and an end."""
+"""The base class of the real and the emulated control plane."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Plane(ABC):
             self._closing.pop()()
 
     def api(self, timeout_seconds: float | None = None) -> KubeApi:
-        """An administrator's connection, closed by `stop()`: this thread's own, or a new one with another timeout."""
+        """Return this thread's admin API client, or a new one if a timeout is given. `stop()` closes it."""
         thread = threading.get_ident()
         if timeout_seconds is None and thread in self._apis:
             return self._apis[thread]
@@ -43,4 +43,4 @@ class Plane(ABC):
 
     @abstractmethod
     def _connect(self) -> KubeApi:
-        """A new connection of an administrator."""
+        """Create an API client with admin rights."""

@@ -1,4 +1,4 @@
-"""The owner's side of the guard: start, look at, signal and stop the control plane's processes."""
+"""Start, inspect, signal and stop the control plane's processes through their supervisor."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Processes:
         return int(answer["pid"])
 
     def exit_code(self, name: str) -> int | None:
-        """None while it runs."""
+        """Return the exit code of the named process, or None while it runs."""
         code: int | None = self._ask({"do": "look", "name": name})["exit"]
         return code
 
@@ -58,7 +58,7 @@ class Processes:
         self._ask({"do": "signal", "name": name, "signal": int(number)})
 
     def log_tail(self, name: str, lines: int = 8) -> str:
-        """The last lines of its log."""
+        """Return the last lines of the named process's log."""
         log = self._log(name)
         return "\n".join(log.read_text(errors="replace").splitlines()[-lines:]) if log.exists() else ""
 

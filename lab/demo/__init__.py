@@ -1,1 +1,1 @@
-"""The whole loop on real parts, against round robin, in about a minute. Nothing is left running."""
+"""A one-minute demo of the whole control loop on real processes, compared with round robin."""

@@ -8,9 +8,9 @@ from trimtab_controller.errors import ConfigError, TrimtabError
 
 
 def main() -> int:
-    """Play the demo; its exit code, or 1 for a part that failed and 2 for a wrong flag."""
+    """Run the demo and return its exit code: 1 if a component fails, 2 for an invalid flag."""
     parser = argparse.ArgumentParser(
-        prog="python -m lab.demo", description="The whole loop on real parts, in about a minute."
+        prog="python -m lab.demo", description="Run the whole control loop locally, in about a minute."
     )
     add_arguments(parser)
     try:

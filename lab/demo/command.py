@@ -1,4 +1,4 @@
-"""What the demo does, from flags to exit code."""
+"""The demo command: parse the flags, run the scenario, and print the summary."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ TERMINATED = 143
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The command's own flags."""
-    parser.add_argument("--json", metavar="FILE", help="write the summary to FILE, for machines")
+    """Add the demo's flags to the parser."""
+    parser.add_argument("--json", metavar="FILE", help="write the summary to FILE as JSON")
     parser.add_argument("--keep", action="store_true", help="leave everything running afterwards, until Ctrl-C")
 
 
 def run(args: argparse.Namespace) -> int:
-    """The command; see `demo_main`."""
+    """Run the demo with parsed arguments and return its exit code."""
     return demo_main(args.json, args.keep)
 
 
 def demo_main(json_file: str | None, keep: bool) -> int:
-    """Play the demo.
+    """Run the demo, optionally writing a JSON summary and keeping the components running afterwards.
 
     Returns:
-        0 when everything that it claims was seen; 1 when not, and then it says what; 130 after Ctrl-C, 143 after TERM.
+        0 if all checks pass, 1 if one fails, 130 after Ctrl-C, and 143 after SIGTERM.
 
     Raises:
         ConfigError: the summary cannot be written to `json_file`; nothing was started.
-        LabError: a part did not start or ended; everything is stopped.
+        LabError: a component failed to start or exited; everything is stopped.
     """
     _check_writable(json_file)
     view = View(Console())
@@ -79,7 +79,7 @@ def _play(folder: Path, view: View, json_file: str | None, *, keep: bool) -> int
 
 
 def _story(stage: Stage, tally: Tally, view: View) -> None:
-    """Play all phases and read what comes of them."""
+    """Run all load phases, collecting the results and updating the display."""
     rows, log = Tail(stage.rows), Tail(stage.decisions)
     view.say(f"watch it in a browser: {stage.urls()['page']}")
     view.say(f"one URL for the model servers, for curl and OpenAI's clients: {stage.url}/v1")
@@ -112,8 +112,8 @@ def _read(rows: Tail, log: Tail, tally: Tally) -> None:
 
 
 def _keep(stage: Stage, view: View) -> None:
-    """Keep everything running, under the first load, until Ctrl-C."""
-    # From the first moment on: what was played has been judged already.
+    """Keep all components running under the initial load until Ctrl-C."""
+    # The checks have already run, so Ctrl-C at any point here is a normal exit.
     with contextlib.suppress(KeyboardInterrupt):
         stage.play(script.KEPT)
         view.say("\nStill running, with load; Ctrl-C stops everything.")
@@ -135,12 +135,12 @@ def _phase_at(elapsed: float) -> Phase:
 
 
 def _start_of(name: str) -> float:
-    """Seconds from the start to that phase."""
+    """Return the seconds from the start of the load to the named phase."""
     return sum(phase.seconds for phase in takewhile(lambda phase: phase.name != name, script.PHASES))
 
 
 def _check_writable(json_file: str | None) -> None:
-    """Say now, not after a minute, that the file cannot be written."""
+    """Raise ConfigError before the demo starts if the summary file cannot be written."""
     if json_file is not None:
         try:
             with Path(json_file).open("a", encoding="utf-8"):
@@ -151,7 +151,7 @@ def _check_writable(json_file: str | None) -> None:
 
 @contextlib.contextmanager
 def _uninterrupted_end(stage: Stage) -> Iterator[Stage]:
-    """The stage, entered; while it stops its parts, a second Ctrl-C does nothing."""
+    """Start the demo's components, and ignore further signals while they shut down."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(stage)
         stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
@@ -161,13 +161,13 @@ def _uninterrupted_end(stage: Stage) -> Iterator[Stage]:
 
 @contextlib.contextmanager
 def _terminate_like_an_interrupt() -> Iterator[None]:
-    """SIGTERM ends the demo as Ctrl-C does: with everything stopped. Both handlers are as before afterwards."""
+    """Turn SIGTERM into KeyboardInterrupt, and restore the signal handlers on exit."""
 
     def interrupt(number: int, _: FrameType | None) -> None:
         raise KeyboardInterrupt(number)
 
     before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    # Set even if we were started in the background, where a shell makes Ctrl-C ignored: a sender of INT means it.
+    # A shell starts background jobs with SIGINT ignored, but an explicit SIGINT should still stop the demo.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, interrupt)
     try:

@@ -1,4 +1,4 @@
-"""The demo's own run, played again as `trimtab replay` does. Its Prometheus was asked each second: here a second stands for a minute."""
+"""Backtest the demo's run as `trimtab replay` does, treating each second of metrics as one minute."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ from trimtab_controller.settings import Settings, Url
 WINDOW = re.compile(r"(?<=[\[ ])(\d+)(ms|s|m|h)\b")
 SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 SHORTEST = 4
-"""Seconds of a window: so many scrapes are in it."""
+"""The shortest range window in seconds, which at one scrape per second is also its number of samples."""
 
 
 class TimeLapse(PrometheusServer):
-    """Pretends that all since `origin` took sixty times as long."""
+    """A Prometheus client that stretches the time since `origin` by a factor of 60."""
 
     def __init__(self, url: str, origin: float) -> None:
         super().__init__(url, Settings(prometheus_url=Url(url)))
         self._origin = origin
 
     def read(self, query: str, at: float, deadline: Deadline, labels: LabelCache[R]) -> QueryResult[R]:
-        """As of then."""
+        """Run an instant query at the real time that corresponds to the stretched time `at`."""
         return super().read(_shorter(query), self._real(at), deadline, labels)
 
     def range(
         self, query: str, since: float, until: float, step: float, deadline: Deadline
     ) -> tuple[tuple[float, float], ...]:
-        """Likewise; `step` is in whole minutes."""
+        """Run a range query in stretched time. `step` must be a whole number of minutes."""
         real = super().range(_shorter(query), self._real(since), self._real(until), step / MINUTE, deadline)
         return tuple((self._origin + (at - self._origin) * MINUTE, value) for at, value in real)
 
@@ -50,7 +50,7 @@ class TimeLapse(PrometheusServer):
 
 
 def _shorter(query: str) -> str:
-    """With windows of seconds for those of minutes."""
+    """Divide the range windows of a PromQL query by 60, down to a minimum."""
 
     def seconds(found: re.Match[str]) -> str:
         given = float(found[1]) * SECONDS[found[2]]
@@ -60,7 +60,7 @@ def _shorter(query: str) -> str:
 
 
 def lines(url: str, policy: str, hpa: Mapping[str, object] | None, began: float, seconds: float) -> Iterator[str]:
-    """What `trimtab replay` says of the run. Whatever goes wrong is a line too: the demo is over."""
+    """Yield the lines of the backtest report for the demo's run. Errors are yielded as lines, not raised."""
     origin = int(began) // MINUTE * MINUTE
     server = TimeLapse(url, origin)
     since = origin + int(began - origin) * MINUTE

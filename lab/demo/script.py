@@ -1,4 +1,4 @@
-"""What the demo plays: the fleet, the load, the events, and the policy. All its numbers are here."""
+"""The demo's scenario: its fleet, load phases, slowdown and policy."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ SIDES = (ROUND_ROBIN, LEAST_REQUEST, GATEWAY)
 SLOTS = 4
 SERVICE_SECONDS = 0.12
 SPEEDS = (1.0, 0.9, 0.6, 0.4, 1.0)
-"""Of the first, second, ... server; those that scaling adds are as fast as the first."""
+"""Relative speed of each server, in start order. Servers added by scaling are as fast as the first."""
 MAKES = tuple(Make(SLOTS, SERVICE_SECONDS, speed) for speed in SPEEDS)
 
 SLOWED = 0
-"""Which server slows down: the first, the fastest, which holds the most traffic."""
+"""Index of the server that slows down: the fastest, which receives the most traffic."""
 SLOWDOWN = 4.0
 
 WARM_UP, STEADY, SLOW, DOUBLE = "warm-up", "steady", "one slow", "double load"
 PHASES = (Phase(WARM_UP, 6.0, 40.0), Phase(STEADY, 12.0, 40.0), Phase(SLOW, 14.0, 40.0), Phase(DOUBLE, 22.0, 80.0))
-"""Requests/s are for each side. The warm-up is played but not judged."""
+"""Rates are in requests/s per load balancer. The warm-up is excluded from the results."""
 JUDGED = (STEADY, SLOW, DOUBLE)
 KEPT = (Phase("kept", 24 * 3600.0, 40.0),)
-"""The load that goes on after the end with --keep."""
+"""The load that continues after the demo with --keep."""
 
 POLICY_TEXT = f"""\
 apiVersion: trimtab/v1
@@ -48,9 +48,13 @@ spec:
     window: 4s
     freshFor: 10s
     utilisation:
-      query: "sum by ($by) (rate(model_slot_busy_seconds_total{{$selector}}[$window])) / sum by ($by) (model_slots{{$selector}})"
+      query: >-
+        sum by ($by) (rate(model_slot_busy_seconds_total{{$selector}}[$window]))
+        / sum by ($by) (model_slots{{$selector}})
     cpu:                            # a busy slot stands for a busy core
-      query: "sum by ($by) (rate(container_cpu_usage_seconds_total{{$selector}}[$window])) / sum by ($by) (model_slots{{$selector}})"
+      query: >-
+        sum by ($by) (rate(container_cpu_usage_seconds_total{{$selector}}[$window]))
+        / sum by ($by) (model_slots{{$selector}})
     memory: {{query: "sum by ($by) (container_memory_working_set_bytes{{$selector}}) / 4e9"}}
     inFlight: {{query: "sum by ($by) (http_requests_inprogress{{$selector}})"}}
   slo: {{latency: 600ms, quantile: 0.95, errors: 1%}}
@@ -67,12 +71,12 @@ spec:
 
 
 def policy_text(port: int) -> str:
-    """The policy file, for servers that listen on that port."""
+    """Return the policy's YAML for model servers that listen on `port`."""
     return POLICY_TEXT.replace("PORT", str(port))
 
 
 def deployment() -> dict[str, object]:
-    """The fleet as Kubernetes knows it: as many cores requested as there are slots."""
+    """Return the model servers' Deployment, which requests one core per slot."""
     labels = {"app": SERVICE}
     resources = {"requests": {"cpu": str(SLOTS), "memory": "4Gi"}, "limits": {"cpu": str(SLOTS), "memory": "4Gi"}}
     container = {"name": "model", "image": "model-server", "resources": resources}

@@ -1,4 +1,4 @@
-"""The demo's parts: started in order, stopped in reverse, whatever happens in between."""
+"""Start the demo's components in order, and always stop them in reverse order."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ READINGS_SECONDS = 1.0
 
 
 class Usage:
-    """Each pod's cores in use, from the slot-seconds that its server has spent, over about a second."""
+    """Estimates each pod's CPU usage from the time that its server's slots were busy in the last second."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
@@ -40,7 +40,7 @@ class Usage:
         self._lock = threading.Lock()
 
     def cores(self, pod: str) -> float | None:
-        """None when it is not known (yet): missing, not zero."""
+        """Return the cores that a pod uses, or None if there is no measurement yet."""
         server = next((server for server in self._fleet.servers() if server.name == pod), None)
         if server is None:
             return None
@@ -60,16 +60,16 @@ class Usage:
 
 
 class Stage:
-    """Everything that runs. A context manager: entering starts it, leaving stops all of it.
+    """All processes of the demo. A context manager that starts them on entry and stops them on exit.
 
-    `folder` holds every file, `say` is told what is going on.
+    All files are written to `folder`. Progress messages are passed to `say`.
 
     Attributes:
         fleet: the servers behind Trimtab's gateway, one per pod.
-        twins: by rival, their equals: as many, as fast, slowed at the same moment.
-        url: Trimtab's gateway.
-        policy: its text.
-        flags: those of the controller.
+        twins: an identical fleet for each baseline load balancer, slowed down at the same time.
+        url: the URL of Trimtab's gateway.
+        policy: the policy's YAML.
+        flags: the controller's command-line flags.
     """
 
     def __init__(self, folder: Path, say: Callable[[str], None]) -> None:
@@ -93,7 +93,7 @@ class Stage:
         self._stack.close()
 
     def play(self, phases: tuple[Phase, ...]) -> None:
-        """Start the load on all sides; it ends by itself after the last phase. Its first row says when it began."""
+        """Start the load generator, which exits after the last phase. Its first row records the start time."""
         plan = Plan(
             phases=phases,
             contestants={side: str(self._list(side)) for side in script.SIDES},
@@ -110,7 +110,7 @@ class Stage:
         self._stack.callback(self.load.stop, 2.0)
 
     def slow_down(self, index: int, times: float) -> str:
-        """Make the server at that place, and its twins, so many times slower. Returns its name."""
+        """Slow down the server at `index` in every fleet by a factor of `times`, and return its name."""
         name = ""
         for fleet in (self.fleet, *self.twins.values()):
             for server in fleet.servers():
@@ -120,22 +120,22 @@ class Stage:
         return name
 
     def ranking(self) -> dict[str, Any] | None:
-        """The published ranking; None when there is none."""
+        """Return the ranking published in Redis, or None if there is none."""
         text = self._redis.get(Keys(script.POLICY).ranking)
         return json.loads(text) if isinstance(text, str) else None
 
     def limit(self) -> int | None:
-        """The published limit; None when there is none."""
+        """Return the concurrency limit published in Redis, or None if there is none."""
         text = self._redis.get(Keys(script.POLICY).limit)
         return int(text) if isinstance(text, str) else None
 
     def hpa(self) -> dict[str, Any] | None:
-        """The HPA as the API server holds it; None when it is not there."""
+        """Return the demo's HPA from the API server, or None if it does not exist."""
         items = self._api.get(HPAS)["items"]
         return next((item for item in items if item["metadata"]["name"] == script.HPA), None)
 
     def urls(self) -> dict[str, str]:
-        """Where everything listens."""
+        """Return the address of each component, by display name."""
         servers = " ".join(server.endpoint for server in self.fleet.servers())
         return {
             "Prometheus": self.prometheus.url,
@@ -149,7 +149,7 @@ class Stage:
         }
 
     def check(self) -> None:
-        """Raise LabError when a part that must run has ended."""
+        """Raise LabError if the controller, Prometheus or Redis has exited."""
         for process in (self.controller, self.prometheus.process, self.redis.process):
             if not process.running():
                 lines = "\n  ".join(process.last_lines())
@@ -159,7 +159,7 @@ class Stage:
         port = script.PORT
         try:
             network = free_network(port, fleets=3)
-        except LabError:  # a server of the user's on all addresses
+        except LabError:  # another program listens on this port on all addresses
             port = free_port()
             network = free_network(port, fleets=3)
         self._say("starting Prometheus and Redis")
@@ -197,7 +197,7 @@ class Stage:
             self.kubernetes = "real"
             self.cluster = Cluster.start(self.folder / "cluster", binaries=found, hooks=hooks)
         self._stack.callback(self.cluster.stop)
-        # Before the cluster stops: its kubelet then stops all pods, one by one, and each would wait for its requests.
+        # Kill the servers before the cluster stops, or its kubelet would drain them one by one.
         self._stack.callback(self._close_fleets)
         self.cluster.metrics.set(script.NAMESPACE, "*", Usage(self.fleet).cores, 1e9)
         self._api = self.cluster.api()
@@ -235,7 +235,7 @@ class Stage:
             [sys.executable, "-m", "controller", "run", *self.flags],
             log=self.folder / "controller.log",
             stdout=self.decisions,
-            # Settings of the user's own daemon are not meant for this one.
+            # Do not inherit settings that are meant for the user's own controller.
             env={name: value for name, value in os.environ.items() if not name.startswith("TRIMTAB_")},
             ready=http_ready(f"http://{self.listen}/healthz"),
         )
@@ -260,12 +260,12 @@ class Stage:
             fleet.close()
 
     def _list(self, side: str) -> Path:
-        """The file that tells the load generator where to send a side's requests."""
+        """Return the file that lists one load balancer's endpoints for the load generator."""
         return self.folder / f"{side}.json"
 
     @property
     def _servers(self) -> Path:
-        """The file that tells the plain Envoy of its servers."""
+        """The endpoint file that the plain Envoy watches."""
         return self.folder / "envoy.json"
 
     def _list_in_turn(self, servers: list[Server]) -> None:

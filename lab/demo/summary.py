@@ -1,4 +1,4 @@
-"""The demo's verdict: what was compared, what changed and why, and whether what must hold does."""
+"""The demo's summary: the latency comparison, the controller's decisions, and the pass/fail checks."""
 
 from __future__ import annotations
 
@@ -12,19 +12,20 @@ from lab.demo.tally import Change, Tally
 from lab.load import GATEWAY, ROUND_ROBIN, Phase
 
 LATE_SECONDS = 0.02
-"""Above this, the load generator itself is part of what was measured."""
+"""Above this p99 send delay, the load generator itself distorts the measured latencies."""
 COMPARED = (
-    "All sides got the same requests at the same instants, on fleets of equal servers, slowed at the same moment; a server "
-    "that scaling added to one side was added to the others. Round robin sends to each server in turn, without a proxy. "
-    "Least-request is an Envoy that sends to the one of two random servers with fewer requests. Trimtab's gateway is the same "
-    "Envoy, which asks `trimtab gateway` for each request. "
-    "Times are the client's, from the instant a request was due; what had no answer at the end counts with its wait so far."
+    "All sides got the same requests at the same instants, on fleets of equal servers, slowed at the same moment; "
+    "a server that scaling added to one side was added to the others. Round robin sends to each server in turn, "
+    "without a proxy. Least-request is an Envoy that sends to the one of two random servers with fewer requests. "
+    "Trimtab's gateway is the same Envoy, which asks `trimtab gateway` for each request. "
+    "Latency is measured at the client from each request's scheduled time; "
+    "unfinished requests count with the time they had waited."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One thing that must hold."""
+    """The result of one pass/fail check."""
 
     name: str
     ok: bool
@@ -32,7 +33,7 @@ class Check:
 
 
 def checks(tally: Tally) -> list[Check]:
-    """What decides the exit status."""
+    """Evaluate the checks that determine the demo's exit status."""
     trimtab, in_turn = (tally.spread(side, script.JUDGED).p99 for side in (GATEWAY, ROUND_ROBIN))
     limits = [change for change in tally.changes if change.moves_limit]
     bounds = [change for change in tally.changes if change.moves_bounds]
@@ -47,7 +48,7 @@ def checks(tally: Tally) -> list[Check]:
 
 
 def as_json(tally: Tally, phases: Sequence[Phase], kubernetes: str) -> dict[str, Any]:
-    """The summary for machines. Times in seconds; `at` counts from the start of the load."""
+    """Build the JSON summary. Times are in seconds, and `at` is relative to the start of the load."""
     by_phase = [
         {
             "phase": phase.name,
@@ -79,7 +80,7 @@ def as_json(tally: Tally, phases: Sequence[Phase], kubernetes: str) -> dict[str,
 
 
 def lines(tally: Tally, phases: Sequence[Phase], kubernetes: str) -> Iterator[str]:
-    """The summary for people."""
+    """Yield the lines of the human-readable summary."""
     yield "Decisions that changed something"
     yield from _decisions(tally)
     yield ""
@@ -97,21 +98,24 @@ def lines(tally: Tally, phases: Sequence[Phase], kubernetes: str) -> Iterator[st
     cpu = "unknown" if tally.load_cpu is None else f"{tally.load_cpu:.0%} of a core"
     yield f"Load generator: {cpu}, requests sent late by {seconds(late.p99)} at p99. Kubernetes: {kubernetes}."
     if late.p99 is not None and late.p99 > LATE_SECONDS:
-        yield f"CAUTION: that is more than {LATE_SECONDS * 1000:.0f} ms: this machine was too busy to trust the small differences."
+        yield (
+            f"CAUTION: that is more than {LATE_SECONDS * 1000:.0f} ms: "
+            "this machine was too busy to trust the small differences."
+        )
     yield ""
     for check in checks(tally):
         yield f"{'ok  ' if check.ok else 'FAIL'} {check.name}: {check.value}"
 
 
 def seconds(value: float | None) -> str:
-    """A response time in few characters."""
+    """Format a latency compactly, in milliseconds or seconds."""
     if value is None:
         return "-"
     return f"{value * 1000:.0f} ms" if value < 1 else f"{value:.2f} s"
 
 
 def change_line(change: Change) -> str:
-    """One change in one line."""
+    """Format a change as `field before -> after (reason)`."""
     return f"{change.field} {_number(change.before)} -> {_number(change.after)} ({change.reason})"
 
 
@@ -128,7 +132,7 @@ def _decisions(tally: Tally) -> Iterator[str]:
 
 
 def _short(change: Change) -> str:
-    """A weight's change without the part of the name that all pods share."""
+    """Format a weight change, omitting the name prefix that all pods share."""
     pod = change.field.rpartition("-")[2]
     return f"{pod} {_number(change.before)} -> {_number(change.after)}"
 

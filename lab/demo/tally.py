@@ -1,4 +1,4 @@
-"""What came of the demo so far: the requests of both sides and the controller's decisions, read from their files."""
+"""Collect the demo's results from the load generator's output and the controller's decision log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Response times in seconds, of so many requests; None without any."""
+    """A request count and its latency percentiles in seconds, which are None if the count is zero."""
 
     count: int
     p50: float | None
@@ -22,19 +22,19 @@ class Spread:
 
 
 def percentile(ordered: Sequence[float], share: float) -> float | None:
-    """The nearest-rank percentile of sorted values: the smallest that at least that share does not exceed."""
+    """Return the nearest-rank percentile (`share` from 0 to 1) of sorted values, or None if empty."""
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else None
 
 
 def spread(seconds: Iterable[float]) -> Spread:
-    """Count and percentiles."""
+    """Compute the count, p50, p95 and p99 of the latencies."""
     ordered = sorted(seconds)
     return Spread(len(ordered), *(percentile(ordered, share) for share in (0.50, 0.95, 0.99)))
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One number that the controller changed, when (seconds since the epoch, 0 when its record has no time), and why."""
+    """A value that the controller changed, and why. `at` is a Unix time, or 0 if the record has none."""
 
     at: float
     field: str
@@ -44,17 +44,17 @@ class Change:
 
     @property
     def is_weight(self) -> bool:
-        """Of one endpoint."""
+        """Whether the changed value is an endpoint's weight."""
         return self.field.startswith("weight")
 
     @property
     def moves_limit(self) -> bool:
-        """From one number to another; the first one is no change."""
+        """Whether an existing concurrency limit changed. Setting the first limit does not count."""
         return self.field == "limit" and self._moved()
 
     @property
     def moves_bounds(self) -> bool:
-        """Likewise of the HPA's bounds."""
+        """Whether an existing `minReplicas` or `maxReplicas` of the HPA changed."""
         return self.field in {"minReplicas", "maxReplicas"} and self._moved()
 
     def _moved(self) -> bool:
@@ -63,13 +63,13 @@ class Change:
 
 @dataclass
 class Tally:
-    """Everything read so far.
+    """The requests and decisions collected so far.
 
     Attributes:
-        requests: rows as `lab.load` writes them, of both sides.
-        began_at: when the load began, seconds since the epoch; None before.
-        load_cpu: cores that the load generator used; None until it ended.
-        changes: every number that the controller changed, in order.
+        requests: the rows written by `lab.load`, for all load balancers.
+        began_at: the Unix time at which the load started; None until then.
+        load_cpu: the cores that the load generator used; None until it exits.
+        changes: every value that the controller changed, in order.
     """
 
     requests: list[dict[str, Any]] = field(default_factory=list)
@@ -78,7 +78,7 @@ class Tally:
     changes: list[Change] = field(default_factory=list)
 
     def take_row(self, row: dict[str, Any]) -> None:
-        """One line of the load generator."""
+        """Record one output row of the load generator."""
         match row["kind"]:
             case "start":
                 self.began_at = row["at"]
@@ -88,11 +88,11 @@ class Tally:
                 self.requests.append(row)
 
     def since_start(self, at: float) -> float | None:
-        """Seconds from the load's begin to that time; None when either is not known."""
+        """Convert a Unix time to seconds since the load started; return None if either is unknown."""
         return round(at - self.began_at, 1) if at and self.began_at is not None else None
 
     def take_record(self, record: dict[str, Any]) -> None:
-        """One line of the controller's log; those that decide nothing are passed over."""
+        """Record the changes in one controller log record, ignoring records that are not decisions."""
         if record.get("event") != "decision":
             return
         at = _epoch(record.get("ts") or record.get("timestamp") or record.get("at"))
@@ -102,27 +102,27 @@ class Tally:
             )
 
     def spread(self, side: str, phases: Iterable[str], since: float = -math.inf) -> Spread:
-        """Response times of one side in these phases, of requests due after `since` (seconds after the start)."""
+        """Return one load balancer's latency percentiles in these phases, from `since` seconds into the run."""
         wanted = set(phases)
         rows = (r for r in self.requests if r["side"] == side and r["phase"] in wanted and r["due"] >= since)
         return spread(row["seconds"] for row in rows)
 
     def failed(self, side: str, phases: Iterable[str]) -> int:
-        """Requests that were answered with an error or not at all in time."""
+        """Count one load balancer's requests in these phases that failed or timed out."""
         wanted = set(phases)
         rows = (r for r in self.requests if r["side"] == side and r["phase"] in wanted)
         return sum(row["status"] != 200 and not row.get("unfinished") for row in rows)
 
     def unfinished(self, side: str) -> int:
-        """Requests that still waited at the end; they count with the time they had waited by then."""
+        """Count one load balancer's requests that were still in flight when the load ended."""
         return sum(row["side"] == side and bool(row.get("unfinished")) for row in self.requests)
 
     def late(self) -> Spread:
-        """How late the load generator sent its requests."""
+        """Return the percentiles of the delay between a request's scheduled and actual send time."""
         return spread(row["late"] for row in self.requests)
 
     def at(self, endpoint: str, since: float) -> tuple[int, float | None]:
-        """Requests answered by that endpoint that were due after `since`, and their mean response time."""
+        """Return the count and mean latency of an endpoint's responses to requests scheduled after `since`."""
         seconds = [
             row["seconds"]
             for row in self.requests[-3000:]
@@ -132,7 +132,7 @@ class Tally:
 
 
 class Tail:
-    """The lines of a growing file of JSON, each read once. A line that is not whole yet waits; one that is no JSON is passed over."""
+    """Follows a growing JSON Lines file. An incomplete line is held back, and an invalid one is skipped."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -140,7 +140,7 @@ class Tail:
         self._rest = b""
 
     def read(self) -> list[dict[str, Any]]:
-        """The objects of the lines that were added since the last time."""
+        """Return the JSON objects appended since the previous call."""
         try:
             with self._path.open("rb") as file:
                 file.seek(self._offset)

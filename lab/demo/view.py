@@ -1,4 +1,4 @@
-"""What the demo shows while it runs: a live table on a terminal, else a plain line every few seconds."""
+"""The demo's progress display: a live table on a terminal, otherwise a plain line every few seconds."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LAST_CHANGES = 6
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One server of Trimtab's side, and for each side the requests/s and mean response time of it or its twin over the last seconds."""
+    """One server's table row. `sides` holds its recent requests/s and mean latency under each load balancer."""
 
     name: str
     speed: float
@@ -37,7 +37,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Everything that is shown at one moment."""
+    """A snapshot of everything that the display shows."""
 
     phase: Phase
     elapsed: float
@@ -50,7 +50,7 @@ class Moment:
 
 
 def observe(stage: Stage, tally: Tally, *, phase: Phase, elapsed: float, total: float, slowed: str) -> Moment:
-    """Ask all parts for what they hold now."""
+    """Take a snapshot of the ranking, the concurrency limit, the HPA and the latencies."""
     ranking = stage.ranking() or {}
     by_instance = {row["instance"]: row for row in ranking.get("endpoints", ())}
     since = elapsed - WINDOW_SECONDS
@@ -83,7 +83,7 @@ def observe(stage: Stage, tally: Tally, *, phase: Phase, elapsed: float, total: 
 
 
 class View:
-    """Where moments go. A context manager: a live table is on the screen while it is entered."""
+    """Renders snapshots and messages to the console."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
@@ -92,7 +92,7 @@ class View:
 
     @contextlib.contextmanager
     def playing(self) -> Iterator[None]:
-        """The time in which moments are shown."""
+        """Show the live table for the duration of the block, if the console is a terminal."""
         if not self.console.is_terminal:
             yield
             return
@@ -104,11 +104,11 @@ class View:
                 self._live = None
 
     def say(self, text: str) -> None:
-        """A line that stays."""
+        """Print a permanent line of text."""
         self.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
     def show(self, moment: Moment) -> None:
-        """The table anew, or now and then a line."""
+        """Refresh the live table or, without a terminal, print a progress line every few seconds."""
         if self._live is not None:
             self._live.update(_screen(moment), refresh=True)
         elif moment.elapsed >= self._next_plain:
@@ -117,7 +117,7 @@ class View:
 
 
 def plain(moment: Moment) -> str:
-    """A moment in one line."""
+    """Format a snapshot as a single line."""
     weights = " ".join("-" if row.weight is None else f"{row.weight:.2f}" for row in moment.rows)
     p99 = ", ".join(f"{side} {seconds(spread.p99)}" for side, spread in moment.spreads.items())
     return f"{moment.elapsed:3.0f}s {moment.phase.name:<11} weights {weights}  {_knobs(moment)}  p99 {p99}"
@@ -134,7 +134,10 @@ def _knobs(moment: Moment) -> str:
 
 
 def _screen(moment: Moment) -> Group:
-    title = f"{moment.elapsed:.0f} of {moment.total:.0f} s: {moment.phase.name}, {moment.phase.rate:.0f} requests/s to each side"
+    title = (
+        f"{moment.elapsed:.0f} of {moment.total:.0f} s: "
+        f"{moment.phase.name}, {moment.phase.rate:.0f} requests/s to each side"
+    )
     servers = Table(title=title, title_justify="left", expand=False)
     servers.add_column("model server")
     for name in ("speed", "weight", *(f"{side}\n/s    mean" for side in script.SIDES)):

@@ -1,8 +1,8 @@
-"""A crude Deployment controller and a crude HPA, for the demo on a machine without a control plane.
+"""Simplified Deployment and HPA controllers, for the demo on a machine without a control plane.
 
-What it keeps of the real HPA: the ratio rule with tolerance on average CPU and memory, pods without numbers freeze it, up
-at most to the greater of twice the pods and 4, down only after a quiet while, and, first of all, bounds: a count outside
-[min, max] goes to the bound at once. Pods that start are counted like ready ones. Everything else it leaves out.
+The HPA models only these rules: the usage ratio with tolerance on average CPU and memory; no scale-down while a pod
+lacks metrics; scale-up to at most max(2 x replicas, 4); the downscale stabilization window; and an immediate move to
+the nearest bound from outside [min, max]. Starting pods count as ready.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class Controllers:
         self._thread = threading.Thread(target=self._run, name="controllers", daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the controllers' thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """End."""
+        """Stop the controllers' thread and wait for it."""
         self._stopped.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -109,7 +109,7 @@ class Controllers:
             proposals = [_proposal(metric, value, current) for metric, value in measured if value is not None]
             wanted = max(proposals, default=current)
             if len(proposals) < len(measured):
-                wanted = max(wanted, current)  # some numbers are missing: up is allowed, down is not
+                wanted = max(wanted, current)  # with missing metrics, only scale up
             wanted = self._stabilized(hpa["metadata"]["uid"], wanted, current)
             wanted = min(wanted, max(2 * current, 4))
             desired = min(max(wanted, spec["minReplicas"]), spec["maxReplicas"])
@@ -143,7 +143,7 @@ class Controllers:
         return max(wanted, min(current, max((count for _, count in recent), default=current)))
 
     def _utilization(self, metric: Object, pods: Iterable[Object]) -> float | None:
-        """Percent of the pods' requests (or of the target value); None when a pod has no numbers."""
+        """Return usage as a percentage of the requests or target value; None if a pod has no metrics."""
         if metric.get("type") != "Resource":
             return None
         resource, used, asked, count = metric["resource"]["name"], 0.0, 0.0, 0
@@ -173,7 +173,7 @@ class Controllers:
 
 
 def quantity(text: str) -> float:
-    """A Kubernetes quantity as a number: `250m` is 0.25."""
+    """Parse a Kubernetes quantity, such as `250m` for 0.25."""
     for unit, factor in _UNITS.items():
         if text.endswith(unit):
             return float(text.removesuffix(unit)) * factor

@@ -2,9 +2,9 @@
 
     with Emulator.start(folder) as plane: ...
 
-It answers what Trimtab asks (lists, scale, apply with field ownership, Events, Leases), runs a crude Deployment and HPA
-controller, and takes faults. It knows no authentication, RBAC, watch or admission; tests/contract holds it to the answers
-of a real API server for the calls that Trimtab makes.
+It serves the calls that Trimtab makes (list, scale, server-side apply, Events, Leases), runs simplified Deployment and
+HPA controllers, and supports fault injection. It has no authentication, RBAC, watch or admission. Contract tests
+compare its responses with those of a real API server.
 
 Not built on the `kmock` package: kmock 0.8 records requests and replays canned answers well, but its objects have no
 resourceVersion, managedFields, validation or server-side apply, which are just what Trimtab's safety rests on.

@@ -55,7 +55,7 @@ class Faults:
             self._cleared = threading.Event()
 
     def take(self, method: str, path: str) -> tuple[Fault, threading.Event] | None:
-        """The fault for this request, and what a hanging one waits for."""
+        """Consume the first fault that matches a request, and return it with the event that ends a hang."""
         with self._lock:
             for fault in self._faults:
                 if fault.method in ("", method) and re.search(fault.path, path):

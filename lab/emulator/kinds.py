@@ -55,7 +55,7 @@ _CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Util
 
 
 def default(resource: str, new: dict[str, Any]) -> None:
-    """Fill in what a real server fills in."""
+    """Apply the API server's defaults to an object, in place."""
     if resource == "horizontalpodautoscalers":
         spec = new.setdefault("spec", {})
         spec.setdefault("minReplicas", 1)
@@ -77,7 +77,7 @@ def default(resource: str, new: dict[str, Any]) -> None:
 
 
 def validate(resource: str, new: dict[str, Any]) -> None:
-    """ApiError 422 for what a real server refuses, with the field's name in the message."""
+    """Raise ApiError 422, naming the field, if a real API server would reject the object."""
     meta, spec = new.get("metadata", {}), new.get("spec", {})
     faults = [] if meta.get("name") else ["metadata.name: Required value: name or generateName is required"]
     if resource == "horizontalpodautoscalers":
@@ -94,7 +94,7 @@ def validate(resource: str, new: dict[str, Any]) -> None:
 
 
 def validate_new_event(event: dict[str, Any]) -> None:
-    """ApiError 422 when an Event of events.k8s.io lacks what that API, unlike the core one, asks for."""
+    """Raise ApiError 422 if an Event lacks a field that events.k8s.io requires."""
     missing = [key for key in _EVENT_NEEDS if not event.get(key)]
     if missing:
         name = event.get("metadata", {}).get("name", "")

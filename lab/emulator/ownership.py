@@ -1,7 +1,7 @@
-"""Who owns which field: `metadata.managedFields`, as server-side apply keeps it.
+"""Track field ownership in `metadata.managedFields`, as server-side apply does.
 
-A field is a path of keys to a leaf; lists and the structs named in `_ATOMIC` are leaves. `metadata` counts for its labels,
-annotations and owner references only, and `status` not at all.
+A field is a path of keys to a leaf. Lists and the structs in `_ATOMIC` are leaves. Of `metadata`, only labels,
+annotations, owner references and finalizers are tracked. `status` is not tracked.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def now() -> str:
 
 
 def leaves(document: dict[str, Any]) -> Leaves:
-    """The fields of an object that can be owned, with their values."""
+    """Return the ownable fields of an object, with their values."""
     meta = document.get("metadata", {})
     body = {key: value for key, value in document.items() if key not in ("apiVersion", "kind", "metadata", "status")}
     body["metadata"] = {key: meta[key] for key in _METADATA if key in meta}
@@ -30,7 +30,7 @@ def leaves(document: dict[str, Any]) -> Leaves:
 
 
 def read(document: dict[str, Any], path: Path) -> Any:
-    """The value at a path, None when absent."""
+    """Return the value at a path, or None if it is absent."""
     value: Any = document
     for key in path:
         value = value.get(key) if isinstance(value, dict) else None
@@ -57,7 +57,7 @@ def drop_field(document: dict[str, Any], path: Path) -> None:
 
 
 def owned(document: dict[str, Any], manager: str, operation: str) -> set[Path]:
-    """The fields that a manager owns by one operation, `Apply` or `Update`."""
+    """Return the fields that a manager owns through one operation, `Apply` or `Update`."""
     return {
         path
         for entry in _entries(document)
@@ -67,12 +67,12 @@ def owned(document: dict[str, Any], manager: str, operation: str) -> set[Path]:
 
 
 def live_managers(document: dict[str, Any], path: Path) -> set[tuple[str, str]]:
-    """Who owns a field: (manager, operation)."""
+    """Return the (manager, operation) pairs that own a field."""
     return {(e["manager"], e["operation"]) for e in _entries(document) if path in set(_unfold(e["fieldsV1"], ()))}
 
 
 def conflicts(document: dict[str, Any], manager: str, wanted: Leaves) -> list[tuple[Path, str]]:
-    """The fields that another manager owns and that have another value now, with that manager's name."""
+    """Return each field that the apply would change and another manager owns, with that manager's name."""
     return [
         (path, other)
         for path, value in wanted.items()
@@ -89,7 +89,7 @@ def claim(document: dict[str, Any], manager: str, fields: set[Path], api_version
 
 
 def record(document: dict[str, Any], manager: str, operation: str, moved: Iterable[Path], api_version: str) -> None:
-    """Note that a plain write moved these fields: they are the writer's alone now; gone fields have no owner."""
+    """Give a non-apply writer sole ownership of the fields it changed, and drop the owners of removed fields."""
     fields, present = set(moved), set(leaves(document))
     _take(document, fields, (manager, operation), api_version)
     for entry in list(_entries(document)):

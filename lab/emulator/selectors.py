@@ -14,12 +14,12 @@ _EXISTS = re.compile(r"^(?P<no>!?)\s*(?P<key>[\w./-]+)$")
 
 
 def matches_labels(selector: str, labels: Mapping[str, str]) -> bool:
-    """Whether labels satisfy a selector such as `app=web,tier in (a, b),!canary`."""
+    """Return whether labels match a selector such as `app=web,tier in (a, b),!canary`."""
     return all(_matches(part.strip(), labels) for part in re.split(r",(?![^(]*\))", selector) if part.strip())
 
 
 def matches_fields(selector: str, document: dict[str, Any]) -> bool:
-    """Whether a document satisfies a selector such as `metadata.name=web,status.phase!=Running`."""
+    """Return whether an object matches a selector such as `metadata.name=web,status.phase!=Running`."""
     for part in filter(None, selector.split(",")):
         found = _EQUAL.match(part)
         if found is None:
@@ -33,7 +33,7 @@ def matches_fields(selector: str, document: dict[str, Any]) -> bool:
 
 
 def written(selector: Mapping[str, Any]) -> str:
-    """A LabelSelector object as the string that list requests take; expressions included."""
+    """Format a LabelSelector object, including its expressions, as a selector string."""
     parts = [f"{key}={value}" for key, value in sorted(selector.get("matchLabels", {}).items())]
     for rule in selector.get("matchExpressions", ()):
         values = ",".join(rule.get("values", ()))

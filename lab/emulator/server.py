@@ -1,4 +1,4 @@
-"""The emulator's HTTP side: paths to store calls, errors to Status documents, faults in front."""
+"""The emulator's HTTP server: it injects faults, routes requests to the store, and returns errors as Status."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Answer = tuple[int, Any]
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One HTTP request, read."""
+    """A parsed HTTP request."""
 
     method: str
     path: str
@@ -52,7 +52,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What a path names. `namespace`, `name` and `sub` (the subresource) may be empty."""
+    """The resource that a URL path refers to. `namespace`, `name` and `sub` (the subresource) may be empty."""
 
     kind: Kind
     namespace: str
@@ -72,7 +72,7 @@ class Router:
         self.store = store
 
     def answer(self, request: Request) -> Answer:
-        """Status code and document. Raises ApiError for what is refused."""
+        """Handle a request and return the status code and body, or raise ApiError."""
         if request.path in ("/readyz", "/livez", "/healthz"):
             return 200, "ok"
         if request.path == "/version":
@@ -172,7 +172,7 @@ class _Threads(ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that hung up is no event."""
+        """Ignore clients that disconnect."""
 
 
 def _handler(router: Router, faults: Faults) -> type[BaseHTTPRequestHandler]:
@@ -226,7 +226,7 @@ def _handler(router: Router, faults: Faults) -> type[BaseHTTPRequestHandler]:
                 self.wfile.write(body)
 
         def log_message(self, *_: Any) -> None:
-            """Nothing: requests are many."""
+            """Suppress the access log."""
 
     return Handler
 

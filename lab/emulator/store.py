@@ -1,7 +1,7 @@
-"""Kubernetes objects in memory: versions, validation and field ownership as far as Trimtab relies on them.
+"""An in-memory store of Kubernetes objects, with the versioning, validation and ownership that Trimtab needs.
 
-Pure bookkeeping, no HTTP. Lists are atomic here (as every list of an HPA is; a Deployment's containers are not on a real
-server), and nothing is pruned: unknown fields stay.
+All lists are atomic. On a real server that holds for an HPA's lists, but not for a Deployment's containers. Unknown
+fields are not pruned.
 """
 
 from __future__ import annotations
@@ -44,25 +44,25 @@ class Store:
         return str(self._version)
 
     def find(self, resource: str, namespace: str, name: str) -> Object | None:
-        """The object, or None."""
+        """Return a copy of an object, or None if it does not exist."""
         with self.lock:
             return copy.deepcopy(self._objects.get((resource, namespace, name)))
 
     def get(self, resource: str, namespace: str, name: str) -> Object:
-        """The object; ApiError 404 when there is none."""
+        """Return a copy of an object, or raise ApiError 404."""
         found = self.find(resource, namespace, name)
         if found is None:
             raise ApiError(404, "NotFound", f'{KINDS[resource].qualified} "{name}" not found')
         return found
 
     def list(self, resource: str, namespace: str = "") -> list[Object]:
-        """All objects of a resource, of one namespace or (empty) of all, by namespace and name."""
+        """Return a resource's objects in one namespace, or in all if it is empty, sorted by namespace and name."""
         with self.lock:
             keys = sorted(key for key in self._objects if key[0] == resource and namespace in ("", key[1]))
             return [copy.deepcopy(self._objects[key]) for key in keys]
 
     def create(self, resource: str, namespace: str, body: Object, manager: str, *, dry_run: bool = False) -> Object:
-        """POST: 409 when it exists, 422 when it is invalid."""
+        """Create an object. Raise ApiError 409 if it exists, or 422 if it is invalid."""
         with self.lock:
             new = copy.deepcopy(body)
             meta = new.setdefault("metadata", {})
@@ -136,10 +136,10 @@ class Store:
         force: bool = False,
         dry_run: bool = False,
     ) -> tuple[Object, bool]:
-        """PATCH by server-side apply. Returns the object and whether it was created.
+        """Perform a server-side apply, and return the object and whether it was created.
 
-        Other managers' fields with another value are a 409 unless `force`. Fields that this manager applied before, leaves out
-        now and owned alone are removed, and fall back to their defaults.
+        Changing another manager's field raises ApiError 409 unless `force` is true. Fields that only this manager owned
+        and that it now omits are removed or reset to their defaults.
         """
         kind = KINDS[resource]
         with self.lock:
