@@ -1,7 +1,7 @@
-"""What the daemon costs while nothing happens: 10 policies of 10 instances at a 15 s interval; BENCH_ADAPTIVE=1 adds the inner loop.
+"""Measure the controller's steady-state CPU and memory with 10 policies of 10 instances at a 15 s interval.
 
-Everything around it is real: Prometheus scraping 100 targets, Redis, and a control plane with 10 Deployments of 10 pods
-and the HPAs that the daemon makes. Only the daemon's own processor time and memory are counted, from /proc.
+Prometheus (100 targets), Redis and the control plane (10 Deployments of 10 pods, with HPAs) are real. Only the
+controller's own usage is counted, from /proc. BENCH_ADAPTIVE=1 adds the adaptive concurrency limiter.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from trimtab import RequestQueue
 POLICIES, INSTANCES = 10, 10
 INTERVAL_SECONDS = 15
 ADAPTIVE = os.environ.get("BENCH_ADAPTIVE", "0") == "1"
-"""With the limit's inner loop, which turns every second, over queues that have been used."""
+"""Whether to enable the adaptive concurrency limiter, which runs every second."""
 MEASURED_SECONDS = float(os.environ.get("BENCH_SECONDS", "120"))
 MEMORY_LIMIT_MB, CPU_LIMIT_PERCENT = 150.0, 2.0
 NAMESPACE = "models"
@@ -58,7 +58,7 @@ spec:
 
 
 class _Exporter(BaseHTTPRequestHandler):
-    """Every path is an instance that serves 10 requests/s of 50 ms each, half busy."""
+    """Serves, on every path, the metrics of a half-busy instance with 10 requests/s of 50 ms each."""
 
     def do_GET(self) -> None:
         served = time.time() % 1e6 * 10.0
@@ -77,7 +77,7 @@ class _Exporter(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_args: object) -> None:
-        """Quiet."""
+        """Suppress the access log."""
 
 
 @contextmanager
@@ -166,7 +166,7 @@ def main() -> int:
         prometheus = stack.enter_context(
             PrometheusServer.start(folder / "prometheus", targets=targets, scrape_interval="5s")
         )
-        # A daemon that starts before the first scrape says, rightly, that the preset has no series.
+        # A controller that starts before the first scrape would report that the preset has no series.
         wait_until(lambda: scraped(prometheus.url) == POLICIES * INSTANCES, 60, "every target's first scrape")
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         for n in range(POLICIES if ADAPTIVE else 0):
@@ -179,7 +179,8 @@ def main() -> int:
             Process.start(
                 "trimtab",
                 [
-                    sys.executable, "-m", "controller", "run", f"--policies={policies}", f"--prometheus-url={prometheus.url}",
+                    sys.executable, "-m", "controller", "run", f"--policies={policies}",
+                    f"--prometheus-url={prometheus.url}",
                     f"--redis-url={redis.url}", f"--kubeconfig={plane.kubeconfig}", "--kubernetes=kubeconfig",
                     f"--listen=127.0.0.1:{listen}", "--log-format=json", f"--journal={folder / 'journal'}",
                 ],
@@ -199,7 +200,8 @@ def main() -> int:
         log = [json.loads(line) for line in (folder / "daemon.log").read_text().splitlines() if line.startswith("{")]
         late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
         report.row(
-            kubernetes=kind, inner_loop="on" if ADAPTIVE else "off", policies=POLICIES, instances=POLICIES * INSTANCES, seconds=round(elapsed), ticks=done,
+            kubernetes=kind, inner_loop="on" if ADAPTIVE else "off", policies=POLICIES,
+            instances=POLICIES * INSTANCES, seconds=round(elapsed), ticks=done,
             cpu_percent=round(percent, 2), ms_cpu_per_tick=round(10 * percent * elapsed / max(done, 1.0), 1),
             memory_mb=round(memory["now"], 1), peak_mb=round(memory["peak"], 1), hpa_writes=requests,
             limit_writes=int(metric(url, 'trimtab_actions_total{actuator="limit",result="done"}')),

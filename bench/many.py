@@ -1,10 +1,11 @@
-"""`make bench-many`: 500 policies of 20 instances at a 15 s interval, in one namespace and in many, and 2,000 at once: no tick missed.
+"""`make bench-many`: check that no tick is missed with 500 and 2,000 policies of 20 instances, every 15 s.
 
-The daemon and Redis are real. Prometheus is synthetic: it answers at once and whole, as forty thousand scraped servers would cost more
-than what is measured. The daemon's own metrics are scraped every 15 s, as the shipped PodMonitor does, and that is in its figures.
+The 500 policies run both in one namespace and in many. The controller and Redis are real. Prometheus is synthetic,
+because scraping 40,000 servers would cost more than the controller does. The controller's own metrics are scraped every
+15 s, as by the shipped PodMonitor, and that cost is included.
 
-With BENCH_BESIDE, the folder of another checkout, its daemon carries 1,000 of the same policies first: a ratio holds on any machine.
-BENCH_POLICIES asks for one size alone, BENCH_TICKS changes how long it is watched.
+BENCH_BESIDE names another checkout, whose controller first runs 1,000 policies to give a machine-independent ratio.
+BENCH_POLICIES selects a single size, and BENCH_TICKS sets the number of measured ticks.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from lab.process import Process, http_ready
 from lab.redis import RedisServer
 
 SIZES = {500: (256.0, 1.5), 2000: (384.0, 4.0)}
-"""The most memory, MB (that of manifests/base is 256), and the most CPU seconds a tick, by the number of policies."""
+"""Limits on memory in MB (manifests/base allows 256) and on CPU seconds per tick, by number of policies."""
 RATIO = 0.36
-"""The most CPU for one of 2,000 policies, of what 95a846f takes: 4 s for them where it takes 5.6 s for 1,000."""
+"""The limit on CPU per policy relative to 95a846f: 4 s for 2,000 policies where that takes 5.6 s for 1,000."""
 INSTANCES = 20
 TICKS = int(os.environ.get("BENCH_TICKS", "8"))
 INTERVAL_SECONDS = 15
@@ -58,13 +59,13 @@ VALUES = (
     ("working_set", 0.4),
     ("", 1.0),
 )
-"""By a part of the query, the first that fits."""
+"""Sample values by query substring. The first match wins."""
 
 
 class Answers(BaseHTTPRequestHandler):
-    """Every service that a query names has its instances, and all of them say nearly the same.
+    """A synthetic Prometheus that returns similar values for all instances of each service in a query.
 
-    An answer is written once. Later ones have other numbers in the same places.
+    Each response is rendered once as a template, and later responses substitute new values.
     """
 
     protocol_version = "HTTP/1.1"
@@ -100,11 +101,11 @@ class Answers(BaseHTTPRequestHandler):
         return f'{{"status":"success","data":{{"resultType":"vector","result":[{rows}]}}}}'.encode()
 
     def log_message(self, *_args: object) -> None:
-        """Quiet."""
+        """Suppress the access log."""
 
 
 def serve(port: int, policies: int, namespaces: int) -> None:
-    """The synthetic Prometheus, in a process of its own."""
+    """Run the synthetic Prometheus until the process is killed."""
     Answers.namespaces = {f"service-{n}": namespace(n, namespaces) for n in range(policies)}
     ThreadingHTTPServer(("127.0.0.1", port), Answers).serve_forever()
 
@@ -114,7 +115,7 @@ def namespace(n: int, namespaces: int) -> str:
 
 
 def scrape(url: str) -> list[float]:
-    """Ticks, their seconds, and publishes so far."""
+    """Return the controller's tick count, total tick seconds, and publish count."""
     with urllib.request.urlopen(url, timeout=60) as answer:
         values = dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines())
     ticks, done = "trimtab_tick_duration_seconds", 'trimtab_actions_total{actuator="publish",result="done"}'
@@ -122,7 +123,10 @@ def scrape(url: str) -> list[float]:
 
 
 def measure(report: Report, size: int, namespaces: int, beside: str = "") -> float:
-    """One row, and its checks; none for the daemon of another checkout. Returns the CPU seconds of a policy in a tick."""
+    """Measure one configuration and return its CPU seconds per policy and tick.
+
+    Checks are skipped if `beside` names another checkout.
+    """
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
         policies = folder / "policies"

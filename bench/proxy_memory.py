@@ -1,4 +1,4 @@
-"""Measure the Prometheus client's memory over many queries through a proxy: `python -m bench.proxy_memory [QUERIES]`."""
+"""`python -m bench.proxy_memory [QUERIES]`: measure the Prometheus client's memory growth behind a proxy."""
 
 from __future__ import annotations
 

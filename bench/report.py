@@ -1,4 +1,4 @@
-"""One form for every benchmark's outcome: a table to read, a list of checks, and JSON where BENCH_JSON says."""
+"""The report format of all benchmarks: a table, a list of checks, and JSON if BENCH_JSON names a file."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Cell = str | int | float | None
 
 
 def machine() -> dict[str, Any]:
-    """What the figures were taken on. The load average tells how far to trust them."""
+    """Describe the machine, including its load average, which indicates how reliable the results are."""
     return {
         "cores": os.cpu_count(),
         "load": [round(value, 2) for value in os.getloadavg()],
@@ -30,11 +30,11 @@ def text(value: Cell) -> str:
 
 
 class Report:
-    """Rows and checks of one benchmark.
+    """The rows and checks of one benchmark.
 
-    `row()` takes any columns; the table shows them in the order in which they first came. `check()` names one promise,
-    the value measured, the target in words (`>= 2.0`) and whether it holds. `finish()` prints both, writes
-    `{"bench", "machine", "rows", "checks"}` to the file named by BENCH_JSON, and returns the exit code: 1 when a check failed.
+    `row()` takes any columns, which appear in first-seen order. `check()` records a name, the measured value, the
+    target as text (`>= 2.0`) and whether it was met. `finish()` prints both, writes them to the file named by
+    BENCH_JSON, and returns the exit code, which is 1 if a check failed.
     """
 
     def __init__(self, bench: str) -> None:

@@ -1,7 +1,7 @@
-"""Three teams on one daemon, one of them hostile in every way at random, tick after tick without waiting.
+"""Check tenant isolation: two well-behaved teams share a controller with one that misbehaves at random.
 
-The daemon's own loop runs in this process, over a real Redis; Prometheus and Kubernetes are those of `bench/fuzz`. The hostile
-team's servers, series, pods and annotations say anything; it writes its keys in Redis and its policy files as it likes.
+The real control loop ticks back to back in this process, with a real Redis and the fake Prometheus and Kubernetes of
+`bench/fuzz`. The hostile team corrupts its servers' responses, series, pods, annotations, Redis keys and policy files.
 """
 
 from __future__ import annotations
@@ -38,16 +38,17 @@ from trimtab_controller.settings import Settings
 TICKS = int(os.environ.get("BENCH_TICKS", "10000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
 FILES = 3
-"""Of the hostile team; each is written anew once in so many ticks:"""
+"""The number of the hostile team's policy files."""
 REWRITTEN = 20
+"""The mean number of ticks between rewrites of each hostile policy file."""
 SETTLED_SHARE = 0.1
-"""Of the ticks, after which memory is compared: until then caches fill."""
+"""The fraction of ticks after which the memory baseline is taken, once the caches have filled."""
 MOST_GROWTH = 0.05
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of the honest teams, and of the daemon's memory in bytes."""
+    """The number of ticks, and the process's memory after warm-up and at the end."""
 
     ticks: int
     settled_bytes: int
@@ -55,15 +56,15 @@ class Outcome:
 
     @property
     def growth(self) -> float:
-        """Share by which memory grew."""
+        """The relative growth of memory since the warm-up."""
         return self.bytes / self.settled_bytes - 1.0
 
 
 def play(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: int = SEED) -> Outcome:
-    """So many ticks.
+    """Run the given number of ticks, checking isolation after each.
 
     Raises:
-        Broken: an honest team missed a tick, or something of it moved; with the seed and the tick.
+        Broken: a well-behaved team missed a tick or its outputs changed; the message names the seed and the tick.
     """
     teams = {
         key: number
@@ -115,7 +116,7 @@ def daemon(folder: Path, redis_url: str, cluster: Cluster, say: Prometheus) -> I
 
 
 def _harm(rng: Random, folder: Path, redis: Redis, keys: list[str]) -> None:
-    """What the hostile team does between two ticks, beside what its servers and pods say."""
+    """Rewrite some of the hostile team's policy files, and corrupt one of its Redis keys."""
     for number in range(FILES):
         if rng.random() < 1 / REWRITTEN:
             part = folder / "part"
@@ -143,7 +144,7 @@ def _harm(rng: Random, folder: Path, redis: Redis, keys: list[str]) -> None:
 
 
 def _published(redis: Redis, key: str) -> tuple[int, Any]:
-    """The seq of a policy, and what its clients and workers go by."""
+    """Return a policy's sequence number, with its published limit and ranking."""
     names = Keys(key)
     seq, ranking, limit = cast("Any", redis.hget(names.fence, "seq")), redis.get(names.ranking), redis.get(names.limit)
     rows = json.loads(cast("Any", ranking) or '{"endpoints": []}')["endpoints"]
@@ -151,7 +152,7 @@ def _published(redis: Redis, key: str) -> tuple[int, Any]:
 
 
 def _memory() -> int:
-    """What this process holds of the machine's memory, bytes."""
+    """Return this process's resident set size in bytes, after garbage collection."""
     gc.collect()
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 

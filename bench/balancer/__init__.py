@@ -1,1 +1,1 @@
-"""The balancer: what a pick costs, whether shares follow weights, whether counts leak, what sharing counts buys."""
+"""Benchmarks of the client-side balancer: pick latency, traffic shares, leaks, and shared in-flight counts."""

@@ -1,4 +1,4 @@
-"""`make bench-balancer`. No Redis is needed: what a pick does never depends on it (tests/integration/balancer proves that)."""
+"""`make bench-balancer`: benchmark the client-side balancer. Redis is not needed, as a pick never waits for it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CLIENTS = (1, 20, 200, 2000)
 LASTS_SECONDS = (0.005, 0.1, 1.0, 10.0, 300.0)
 REQUESTS = 20_000
 MANY_SEEDS = range(6)
-"""Where the difference is a matter of a few percent."""
+"""Seeds for the comparisons whose differences are only a few percent."""
 
 
 def names(count: int) -> list[str]:
@@ -35,7 +35,10 @@ def unequal(count: int) -> list[tuple[str, float]]:
 
 
 def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[float]:
-    """Each pick timed alone, with the cost of the clock; latencies learnt are lognormal around 0.4 s; `held` are in flight."""
+    """Time each pick, including the timer's overhead, with `held` requests in flight.
+
+    The recorded latencies are lognormal around 0.4 s.
+    """
     rng = random.Random(1)
     balancer = Balancer("bench/bench", fallback=names(count))
     balancer._selector.install(unequal(count))  # noqa: SLF001 - weights without a Redis
@@ -119,7 +122,7 @@ def sharing(report: Report) -> None:
 
 
 def harmless(report: Report) -> None:
-    """Counts that are older than a request lasts must not mislead: from one client to 2,000, from 5 ms to 5 minutes."""
+    """Check that stale shared counts do not raise latency, for 1 to 2,000 clients and requests of 5 ms to 5 min."""
     cells = [(clients, lasts) for lasts in LASTS_SECONDS for clients in CLIENTS]
     jobs = [
         (Fleet(clients, slowdowns=False, lasts=lasts, requests=REQUESTS), chooser, seed)

@@ -1,6 +1,6 @@
-"""`make bench-balancer.clients`: what 1,000 busy clients in many processes cost in Redis, where they share what they have in flight.
+"""`make bench-balancer.clients`: measure the Redis load from 1,000 busy clients that share in-flight counts.
 
-BENCH_CLIENTS sets how many. The clients need a core or more, so the machine must have one to spare.
+BENCH_CLIENTS sets the number of clients. They use at least one core, so the machine needs a spare one.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MOST_CORES = 0.1
 
 
 async def use(url: str, ends: Ends) -> None:
-    """One client, which has one request after the other."""
+    """Run one client, which sends requests back to back until stopped."""
     async with AsyncBalancer(POLICY, redis=url, fallback=["http://10.0.0.0:8000"]) as balancer:
         while not ends.is_set():
             with balancer.pick():
@@ -38,7 +38,7 @@ async def use(url: str, ends: Ends) -> None:
 
 
 def clients(url: str, ends: Ends) -> None:
-    """Those of one process."""
+    """Run one process's share of the clients."""
 
     async def together() -> None:
         await asyncio.gather(*(use(url, ends) for _ in range(CLIENTS // PROCESSES)))

@@ -1,4 +1,4 @@
-"""A million picks that end in every way there is; what is still counted afterwards?"""
+"""Check that in-flight counts return to zero after a million picks that end in every possible way."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def left(balancer: BalancerBase) -> int:
 
 
 def forked(balancer: BalancerBase, count: int, seed: int) -> int:
-    """Picks in a child that was forked in the middle of everything; what the child still counts at its end."""
+    """Run picks in a child forked mid-traffic, and return the child's final in-flight count."""
     child = os.fork()
     if child == 0:
         code = 99
@@ -79,7 +79,7 @@ def forked(balancer: BalancerBase, count: int, seed: int) -> int:
 
 
 def threads_and_forks(balancer: Balancer, picks: int, forks: int = 10) -> tuple[int, int]:
-    """(still counted in this process, still counted in children)."""
+    """Run picks in threads and forks; return the leaked counts of this process and of the children."""
     threads = [threading.Thread(target=requests, args=(balancer, picks // 4, seed)) for seed in range(4)]
     for thread in threads:
         thread.start()
@@ -90,7 +90,7 @@ def threads_and_forks(balancer: Balancer, picks: int, forks: int = 10) -> tuple[
 
 
 async def tasks(balancer: AsyncBalancer, picks: int, batch: int = 1000) -> int:
-    """Tasks of which some are cancelled, some fail, some time out; what is still counted."""
+    """Run picks in tasks that are randomly cancelled, fail or time out; return the leaked in-flight count."""
     rng = random.Random(1)
 
     async def request() -> None:

@@ -1,4 +1,7 @@
-"""What does sharing buy? The routing simulator's fleets and the shipped choice, with the true speeds for weights: only the client's part is judged."""
+"""Simulate the benefit of sharing in-flight counts between clients.
+
+The weights are the servers' true speeds, so that only the client's algorithm is measured.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ SPEEDS = UNEQUAL
 
 
 class Shared(Trimtab):
-    """Heartbeats as often as so many clients beat; weights that never change."""
+    """Clients that share in-flight counts at the default heartbeat rate, with fixed weights."""
 
     name = "shared"
 
@@ -25,7 +28,7 @@ class Shared(Trimtab):
             core.install((server.name, server.speed / total) for server in self.servers)
 
     def tick(self) -> None:
-        """No controller."""
+        """Do nothing, as there is no controller."""
 
 
 class Alone(Shared):
@@ -34,7 +37,7 @@ class Alone(Shared):
 
 
 class Rare(Shared):
-    """As often as a thousand clients beat."""
+    """Clients with one heartbeat per second, the rate that applies to a thousand clients."""
 
     name = "shared, 1 beat/s"
     heartbeat = 1.0
@@ -42,9 +45,10 @@ class Rare(Shared):
 
 @dataclass(frozen=True)
 class Fleet:
-    """One run. `load` is a ratio of the fleet's mean capacity; `failing` the index of a server that fails every request at once.
+    """The parameters of one simulation.
 
-    `lasts` is how many seconds a request takes on a server of speed 1; with `requests` a run is as long as so many take.
+    `load` is a fraction of the fleet's mean capacity. `failing` is the index of a server that fails every request
+    immediately. `lasts` is the service time in seconds at speed 1. If `requests` is set, it determines the duration.
     """
 
     clients: int = 20
@@ -57,11 +61,11 @@ class Fleet:
 
 
 def simulate(fleet: Fleet, chooser: type[Shared], seed: int) -> dict[str, float]:
-    """One run's figures."""
+    """Run one simulation and return its latency statistics and failure ratio."""
     speeds = tuple(speed * MEAN_SECONDS / fleet.lasts for speed in fleet.speeds)
     seconds = 300.0
     if fleet.requests:
-        # At least what answers are remembered for, several times.
+        # Run for several times the balancer's latency memory.
         seconds = max(30.0, fleet.requests * MEAN_SECONDS / (fleet.load * SLOTS * sum(speeds)))
     setting = Scenario(
         speeds=speeds,

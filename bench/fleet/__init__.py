@@ -1,1 +1,1 @@
-"""The same requests to three clients, on three equal fleets of real HTTP servers."""
+"""Compare three load balancers with identical requests on identical fleets of real HTTP servers."""

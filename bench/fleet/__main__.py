@@ -1,7 +1,7 @@
-"""`make bench-fleet`: round robin, a least-in-flight client, and Trimtab, on real HTTP servers of which one becomes 4 x slower.
+"""`make bench-fleet`: compare round robin, least-in-flight and Trimtab when one server becomes 4x slower.
 
-Trimtab is the daemon with real Prometheus and Redis, and `trimtab.AsyncBalancer`; there is no limit and no scaling. BENCH_SEEDS
-says how many runs of each fleet are pooled (3).
+Trimtab runs as the controller with real Prometheus and Redis, plus `trimtab.AsyncBalancer`, without a concurrency limit
+or scaling. BENCH_SEEDS (3) is the number of pooled runs per fleet.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB
 
 SEEDS = range(1, 1 + int(os.environ.get("BENCH_SEEDS", "3")))
 LOAD = 0.6
-"""Share of what a fleet can do."""
+"""The offered load as a fraction of the fleet's capacity."""
 TARGETS = {ROUND_ROBIN: 0.6, LEAST_IN_FLIGHT: 0.9}
 
 
 def capacity(makes: Sequence[Make]) -> float:
-    """Requests/s."""
+    """Return the total capacity of the servers in requests/s."""
     return sum(make.capacity() for make in makes)
 
 
 def unequal() -> Story:
-    """The demo's fleet, at 60 % of what it can do once the fastest is slowed: until then, round robin copes, too."""
+    """Return the scenario for the demo's fleet, loaded to 60 % of its capacity after the slowdown."""
     makes = script.MAKES[: script.REPLICAS]
     lost = makes[0].capacity() * (1.0 - 1.0 / script.SLOWDOWN)
     return Story(makes, LOAD * (capacity(makes) - lost))
 
 
 def alike() -> Story:
-    """Five equal servers, at 60 % of what all five can do."""
+    """Return the scenario for five identical servers, loaded to 60 % of their initial capacity."""
     makes = (Make(script.SLOTS, 2 * script.SERVICE_SECONDS),) * 5
     return Story(makes, LOAD * capacity(makes))
 
@@ -48,7 +48,7 @@ FLEETS = {"the demo's": unequal, "all alike": alike}
 
 
 def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> None:
-    """Rows and checks of one fleet."""
+    """Add the rows and checks for one fleet's runs to the report."""
     for phases in ((BEFORE,), (AFTER,), (BEFORE, AFTER)):
         when = " + ".join(phases)
         p99 = {}
@@ -64,7 +64,7 @@ def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> 
 
 
 def cells(each: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Cell]:
-    """What the requests of all runs together say. Those without an answer at the end count with their wait so far."""
+    """Pool the requests of all runs into table cells. Unfinished requests count with the time they had waited."""
     pooled = [row for rows in each for row in rows]
     all_of = spread(row["seconds"] for row in pooled)
     return {
@@ -84,7 +84,7 @@ def _rounded(seconds: float | None) -> float | None:
 
 
 def main(names: Iterable[str] = tuple(FLEETS)) -> int:
-    """Play all of it, one run at a time: two cores are not enough for more."""
+    """Run the scenarios one at a time, so that they do not compete for CPU, and return the exit code."""
     report = Report("fleet")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
         for number, name in enumerate(names):

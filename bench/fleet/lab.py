@@ -1,4 +1,4 @@
-"""One run: a fleet of equal servers for each side, the same arrivals, one server of each fleet slowed on the way."""
+"""Run one load-balancing scenario: identical fleets and arrivals, with one server per fleet slowed midway."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {name: SERVICE, namespace: models}
 spec:
-  interval: 5s                      # a third of the default, for a story of a minute instead of several
+  interval: 5s                      # a third of the default, so that a run takes about a minute
   instances:
     selector: {namespace: models, service: SERVICE}
     endpoint: "http://{instance}"
@@ -39,7 +39,9 @@ spec:
     window: 10s
     freshFor: 20s
     utilisation:
-      query: "sum by ($by) (rate(model_slot_busy_seconds_total{$selector}[$window])) / sum by ($by) (model_slots{$selector})"
+      query: >-
+        sum by ($by) (rate(model_slot_busy_seconds_total{$selector}[$window]))
+        / sum by ($by) (model_slots{$selector})
   slo: {latency: 1s, quantile: 0.95, errors: 1%}
   routing: {}
 """
@@ -47,13 +49,13 @@ spec:
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """What one run plays.
+    """The parameters of one run.
 
     Args:
-        makes: the servers of each fleet; the first is slowed.
-        rate: requests/s to each side, all the time.
-        seconds: of the warm-up, before and after the slowdown.
-        times: how many times slower the first becomes.
+        makes: the servers of each fleet. The first is slowed down.
+        rate: the constant requests/s sent to each load balancer.
+        seconds: the durations of the warm-up, and of the phases before and after the slowdown.
+        times: the slowdown factor.
     """
 
     makes: tuple[Make, ...]
@@ -62,13 +64,13 @@ class Story:
     times: float = script.SLOWDOWN
 
     def phases(self) -> tuple[Phase, ...]:
-        """For the load generator."""
+        """Return the load generator's phases."""
         names = (WARM_UP, BEFORE, AFTER)
         return tuple(Phase(name, seconds, self.rate) for name, seconds in zip(names, self.seconds, strict=True))
 
 
 Front = Callable[[Sequence[str], str, Path], AbstractContextManager[Sequence[str]]]
-"""What stands before a fleet: from its endpoints, Redis' URL and a folder to what the clients call."""
+"""Starts proxies for a fleet, given its endpoints, the Redis URL and a folder. Yields the URLs for clients."""
 
 
 def play(
@@ -80,18 +82,18 @@ def play(
     ranked: Mapping[str, str] = MappingProxyType({TRIMTAB: "model-service"}),
     fronts: Mapping[str, Front] = MappingProxyType({}),
 ) -> list[dict[str, Any]]:
-    """Play it; the rows of the load generator.
+    """Run a scenario and return the load generator's rows.
 
     Args:
-        story: see there.
-        seed: of the arrivals.
-        folder: for logs and files; made here.
-        sides: each has a fleet of its own.
-        ranked: sides with a ranking, and their services' names.
-        fronts: what stands before a side's fleet, if anything does.
+        story: the fleet, load and slowdown.
+        seed: the random seed of the arrivals.
+        folder: a new folder for logs and configuration.
+        sides: the load balancers to compare, each with its own fleet.
+        ranked: the service name of each load balancer that uses the controller's ranking.
+        fronts: the proxies in front of a load balancer's fleet, if any.
 
     Raises:
-        LabError: a part did not start, or the load generator failed.
+        LabError: a component did not start, or the load generator failed.
     """
     folder.mkdir()
     with running(story, folder, sides, ranked, fronts) as world:
@@ -113,7 +115,7 @@ def play(
 
 
 def _slow_down(fleets: Sequence[Sequence[Server]], story: Story, tail: Tail, load: Process) -> None:
-    """Wait for the moment, counted from the load's own start, then slow the first server of each fleet."""
+    """Wait until the slowdown is due, then slow down the first server of each fleet."""
     began: list[float] = []
 
     def started() -> bool:
@@ -129,7 +131,7 @@ def _slow_down(fleets: Sequence[Sequence[Server]], story: Story, tail: Tail, loa
 
 @dataclass
 class World:
-    """What runs, but for Prometheus. Who kills the daemon may start another one."""
+    """The running fleets, Redis and controller. A caller that kills the controller may start a new one."""
 
     fleets: list[list[Server]]
     redis: RedisServer
@@ -137,7 +139,7 @@ class World:
     daemon: Process
 
     def stop(self) -> None:
-        """End the daemon that runs now."""
+        """Stop the current controller process."""
         self.daemon.stop()
 
 
@@ -149,7 +151,7 @@ def running(
     ranked: Mapping[str, str],
     fronts: Mapping[str, Front] = MappingProxyType({}),
 ) -> Iterator[World]:
-    """Everything but the load: the fleets, Prometheus, Redis and the daemon, without Kubernetes."""
+    """Start the fleets, Prometheus, Redis and the controller, without Kubernetes or load."""
     with ExitStack() as stack:
         port = free_port()
         network = free_network(port, fleets=len(sides))
@@ -159,7 +161,7 @@ def running(
         for number, side in enumerate(sides):
             fleet = stack.enter_context(Fleet(folder / side, f"{network}.{number}", port, story.makes))
             fleets[side] = [fleet.start(f"server-{i}") for i in range(len(story.makes))]
-            if service := ranked.get(side):  # the others look at nothing
+            if service := ranked.get(side):  # the baselines use no metrics
                 labels = {"namespace": NAMESPACE, "service": service}
                 targets += [Target(server.address, {"pod": server.name, **labels}) for server in fleets[side]]
                 (policies / f"{service}.yaml").write_text(POLICY.replace("SERVICE", service), encoding="utf-8")

@@ -1,4 +1,7 @@
-"""Generated answers and policy files through the real readers, `decide` and the writers. `python -m bench.fuzz SEED` plays one round again."""
+"""Fuzz the real readers, `decide` and writers with generated responses and policy files.
+
+`python -m bench.fuzz SEED` reproduces one round.
+"""
 
 from __future__ import annotations
 

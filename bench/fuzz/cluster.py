@@ -1,4 +1,4 @@
-"""A Kubernetes API without a server: one HPA, Deployment and three pods for each policy, some of them odd."""
+"""An in-memory Kubernetes API with an HPA, a Deployment and three pods per policy, some of them malformed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.fuzz.odd import TEXTS, changed
 from trimtab_controller.errors import NotFound, Rejected
 
 SHARED, THEIRS = "models", "theirs"
-"""A namespace that all teams share, and one whose lists may be odd as a whole."""
+"""A namespace that all teams share, and one in which a whole list response may be malformed."""
 PODS = 3
 CREATED = "2026-01-01T00:00:00Z"
 _LIST = {"horizontalpodautoscalers": ("autoscaling/v2", "HorizontalPodAutoscalerList"), "pods": ("v1", "PodList")}
@@ -25,7 +25,7 @@ _MARKS = (
 
 
 class Cluster:
-    """Takes the calls that the controller makes.
+    """A fake of the controller's Kubernetes client.
 
     Attributes:
         writes: each HPA that was written since `begin`, as it was read, and what was applied.
@@ -39,11 +39,11 @@ class Cluster:
         self.writes: list[tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]] = []
 
     def begin(self) -> None:
-        """A new tick: within one, the same question has the same answer."""
+        """Start a new tick. Within a tick, repeated reads return the same response."""
         self._seen, self.writes = {}, []
 
     def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Any = None) -> dict[str, Any]:  # noqa: ARG002
-        """One object or a list."""
+        """Return an object or a list, or raise NotFound."""
         place = f"{path}?{query}"
         if place not in self._seen:
             self._seen[place] = self._read(path, dict(query or {}))
@@ -53,7 +53,7 @@ class Cluster:
         return found
 
     def apply(self, path: str, body: Mapping[str, Any], **_: Any) -> dict[str, Any]:
-        """What the API server keeps of an HPA."""
+        """Record an apply of an HPA, and return the stored object."""
         json.dumps(body, allow_nan=False).encode()
         *_, namespace, _plural, name = path.split("/")
         key = f"{namespace}/{name}"
@@ -64,19 +64,19 @@ class Cluster:
         return stands
 
     def create(self, path: str, body: Mapping[str, Any], **_: Any) -> dict[str, Any]:
-        """An Event."""
+        """Validate an Event as the API server would, and return it."""
         json.dumps(body, allow_nan=False).encode()
         if len(body["note"].encode()) > 1024:
             raise Rejected("Kubernetes", f"POST {path}: 422 the note is too long")
         return dict(body)
 
     def patch_json(self, path: str, operations: Sequence[Mapping[str, Any]], **_: Any) -> dict[str, Any]:
-        """A release: nothing of it is kept."""
+        """Check that a JSON patch can be serialized, and return the object unchanged."""
         json.dumps(operations, allow_nan=False).encode()
         return self.get(path)
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, as there are no connections."""
 
     def _read(self, path: str, query: Mapping[str, str]) -> Any:
         parts = path.split("/")
@@ -106,14 +106,14 @@ class Cluster:
         return [key for key in self._hpas if key.startswith(f"{namespace}/")]
 
     def _pod(self, key: str, pod: dict[str, Any]) -> Any:
-        """A team may write anything into its pods but their identity: that is the server's."""
+        """Possibly mutate a pod, preserving the name and UID that the API server controls."""
         found = self._changed(key, pod)
         if isinstance(metadata := found.get("metadata"), dict):
             return {**found, "metadata": {**metadata, "name": pod["metadata"]["name"], "uid": pod["metadata"]["uid"]}}
         return found
 
     def _one(self, key: str) -> Any:
-        """An HPA; the same in a list and alone."""
+        """Return a policy's HPA, cached so that list and get agree within a tick."""
         if key not in self._seen:
             found = self._hpas.get(key)
             self._seen[key] = found and self._changed(key, self._annotated(key, found))
@@ -134,12 +134,12 @@ class Cluster:
 
 
 def _object(found: Any, instead: dict[str, Any]) -> dict[str, Any]:
-    """The client gives objects alone; what is none is a server that is down."""
+    """Return `found` if it is a JSON object, or else `instead`. The real client returns only objects."""
     return found if isinstance(found, dict) else instead
 
 
 def pods_of(key: str, number: int) -> list[dict[str, Any]]:
-    """The pods of one policy's Deployment."""
+    """Build the pods of one policy's Deployment."""
     name = key.partition("/")[2]
     ready = {"type": "Ready", "status": "True", "lastTransitionTime": CREATED}
     return [
@@ -158,7 +158,7 @@ def pods_of(key: str, number: int) -> list[dict[str, Any]]:
 
 
 def address(number: int, pod: int) -> str:
-    """Where a pod is."""
+    """Return the IP address of a policy's pod."""
     return f"10.0.{number}.{pod}"
 
 
@@ -176,7 +176,7 @@ def _scale(key: str) -> dict[str, Any]:
 
 
 def _hpa(key: str) -> dict[str, Any]:
-    """One that the controller has made."""
+    """Build an HPA as the controller would have created it."""
     namespace, _, name = key.partition("/")
     fields = {"f:spec": {"f:minReplicas": {}, "f:maxReplicas": {}, "f:metrics": {}}}
     manager = {

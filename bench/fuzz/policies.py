@@ -1,4 +1,4 @@
-"""Policy files: the honest ones, and any that the schema may or may not allow."""
+"""Generate policy files: well-behaved ones, and extreme ones that may or may not pass validation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _SIGNALS = ("latency", "latencyQuantile", "rate", "errors", "cpu", "memory", "ut
 
 
 def document(key: str, **spec: Any) -> dict[str, Any]:
-    """A policy with its own series, ranking and limit."""
+    """Build a policy with its own metrics, routing and concurrency limit."""
     namespace, _, name = key.partition("/")
     signals = {"rate": "team_rate", "latency": "team_latency", "inFlight": "team_in_flight"}
     queries = {signal: {"query": f"max by ($by) ({metric}{{$selector}})"} for signal, metric in signals.items()}
@@ -34,7 +34,7 @@ def document(key: str, **spec: Any) -> dict[str, Any]:
 
 
 def honest() -> list[dict[str, Any]]:
-    """One that Kubernetes knows, and one that is known by its series alone."""
+    """Build two well-behaved policies: one with a Kubernetes workload, and one known only from its metrics."""
     good = document(
         HONEST[0],
         scaling={"scaleTargetRef": {"name": "good"}, "minReplicas": 3, "demand": {}},
@@ -51,7 +51,7 @@ def honest() -> list[dict[str, Any]]:
 
 
 def hostile(rng: Random, number: int) -> dict[str, Any]:
-    """A valid policy, with numbers from the whole range that the schema allows."""
+    """Build a valid policy with values from the whole range that the schema allows."""
     key = f"{rng.choice((SHARED, THEIRS))}/odd{number}"
     name = key.partition("/")[2]
 
@@ -110,7 +110,7 @@ def hostile(rng: Random, number: int) -> dict[str, Any]:
 
 
 def text(rng: Random, made: dict[str, Any]) -> bytes:
-    """As a file; every other one is odd somewhere."""
+    """Serialize a policy, corrupting it half of the time."""
     if rng.random() < 0.5:
         return json.dumps(made).encode()
     body = json.dumps(changed(rng, made)).encode()

@@ -1,4 +1,4 @@
-"""Prometheus without a network: bodies as they would come, read by the real reader."""
+"""A fake Prometheus without a network, whose response bodies go through the real parser."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ HONEST = {"team_rate": 10.0, "team_latency": 0.05, "team_in_flight": 1.0, "pod_c
 
 @contextmanager
 def answering(say: Callable[[str, str, float], Answer]) -> Iterator[None]:
-    """Within it, each query of this process gets `say(server, query, instant)`. Calls of another form than the daemon's are real."""
+    """Patch `requests` so that `say(server, query, instant)` answers this process's Prometheus queries.
+
+    Calls with positional arguments, which the controller does not make, still go to the network.
+    """
     as_before = requests.Session.request
 
     def request(session: requests.Session, *args: Any, **options: Any) -> requests.Response:
@@ -49,7 +52,7 @@ def answering(say: Callable[[str, str, float], Answer]) -> Iterator[None]:
 
 
 def asked_for(query: str) -> tuple[tuple[str, ...], frozenset[str] | None]:
-    """The labels that the query groups by, and the services that it selects; None when it selects none by name."""
+    """Return a query's grouping labels and the services that it selects by name, or None if it names none."""
     by, selected = _BY.search(query), _SELECTED.search(query)
     labels = tuple(name.strip() for name in by.group(1).split(",")) if by else ("service", "pod")
     if selected is None:
@@ -59,29 +62,29 @@ def asked_for(query: str) -> tuple[tuple[str, ...], frozenset[str] | None]:
 
 
 def value_of(query: str, at: float) -> str:
-    """What an honest instance says."""
+    """Return a well-behaved instance's sample value for a query."""
     if "timestamp(" in query:
         return str(at - 1.0)
     return str(next((value for name, value in HONEST.items() if name in query), 1.0))
 
 
 def vector(rows: Sequence[tuple[Mapping[str, str], str]], at: float) -> dict[str, Any]:
-    """An instant vector as Prometheus writes it."""
+    """Build a Prometheus instant-vector response."""
     result = [{"metric": labels, "value": [at, value]} for labels, value in rows]
     return {"status": "success", "data": {"resultType": "vector", "result": result}}
 
 
 def text(document: Any) -> bytes:
-    """As JSON; Python's `NaN` and halves of characters included."""
+    """Encode a document as JSON, allowing `NaN` and lone surrogates."""
     return json.dumps(document).encode()
 
 
 class Prometheus:
-    """One server that all teams share, and some that one team runs for itself.
+    """One Prometheus server shared by all teams, and several that belong to a single team.
 
     Args:
-        policies: a number for each policy's addresses.
-        odd: the policies whose series may have any value; beside them stand series that their pods export under others' names.
+        policies: the number that determines each policy's pod addresses.
+        odd: the policies whose series may have any value, and whose pods also export series with forged labels.
     """
 
     def __init__(self, seed: int, policies: Mapping[str, int], odd: frozenset[str]) -> None:
@@ -96,7 +99,7 @@ class Prometheus:
         self.odd_answers = 0
 
     def __call__(self, server: str, query: str, at: float) -> Answer:
-        """Status and body for one query."""
+        """Return the status code and body for a query."""
         labels, services = asked_for(query)
         value, rng = value_of(query, at), self._rngs[server]
         rows: list[tuple[Mapping[str, str], str]] = []
@@ -122,7 +125,7 @@ class Prometheus:
 
 
 def malformed(rng: Random, document: Any) -> Answer:
-    """The answer of a server that one team runs for itself, and that may say anything."""
+    """Return a response from a team's own server, which is corrupted half of the time."""
     kind = rng.random()
     if kind < 0.5:
         return 200, text(document)

@@ -1,4 +1,4 @@
-"""One round: policy files from a seed, then ticks of the real loop over answers from the same seed, each checked."""
+"""Run one fuzzing round: generate policies and responses from a seed, tick the real loop, and check invariants."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ from trimtab_controller.settings import Settings
 START, INTERVAL_SECONDS = 1_800_000_000.0, 15.0
 HPA = "HorizontalPodAutoscaler"
 TICKS, TEAMS = 20, 30
-"""Of a round: so many ticks, each over so many hostile policies beside the honest ones."""
+"""The ticks in a round, and the hostile policies that run alongside the well-behaved ones."""
 
 
 class Broken(AssertionError):
-    """What must hold did not."""
+    """An invariant was violated."""
 
 
 @dataclass(frozen=True)
 class Tally:
-    """How much a round has tried."""
+    """The numbers of responses, files, decisions and writes that a round exercised."""
 
     answers: int = 0
     files: int = 0
@@ -65,7 +65,7 @@ class Tally:
 
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """Logs as in production, into nothing that is kept."""
+    """Configure production logging, but discard its output."""
     import logging  # noqa: PLC0415
 
     root = logging.getLogger()
@@ -81,10 +81,10 @@ def quiet() -> Iterator[None]:
 
 
 def play(seed: int, *, teams: int = TEAMS, ticks: int = TICKS) -> Tally:
-    """One round.
+    """Run the fuzzing round for a seed, and return its counts.
 
     Raises:
-        Broken: with the seed and what did not hold.
+        Broken: an invariant was violated; the message includes the seed.
     """
     alone(ticks)
     try:
@@ -95,7 +95,7 @@ def play(seed: int, *, teams: int = TEAMS, ticks: int = TICKS) -> Tally:
 
 @cache
 def alone(ticks: int) -> tuple[dict[str, Plan], ...]:
-    """What each tick plans for the honest policies while there are no others."""
+    """Return each tick's plans for the well-behaved policies when no other policies exist."""
     round_ = _Round(0, 0, ticks)
     round_.run()
     return tuple(round_.plans)
@@ -163,7 +163,7 @@ class _Round:
         )
 
     def _look(self, _policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
-        """What `trimtab plan` says just before a tick that sees the same: it knows of the ticks before by their document alone."""
+        """Record what `trimtab plan` predicts for this snapshot, using only the stored state."""
         beside = Loop(_Seen(snapshot), None, SingleLeader(), _Seen(snapshot), now=self.clock.time)
         self.foretold = beside.tick(self.policies, Deadline.after(60.0)).plans
         scales = {key: known(service.scale) for key, service in snapshot.services.items()}
@@ -200,7 +200,7 @@ class _Round:
 
 @dataclass(frozen=True)
 class _Seen:
-    """A world that was looked at already. It tells nothing."""
+    """An observer that returns a fixed snapshot, and a reporter that reports nothing."""
 
     snapshot: Snapshot
 
@@ -208,11 +208,11 @@ class _Seen:
         return self.snapshot
 
     def explain(self, report: TickReport) -> None:
-        """Nothing."""
+        """Discard the report."""
 
 
 def _moved(found: Plan, expected: Plan) -> str:
-    """What is different, in words; empty when nothing is."""
+    """Describe the differences between two plans; return an empty string if they are equal."""
     pairs = [(f.name, getattr(found, f.name), getattr(expected, f.name)) for f in fields(Plan)]
     return "; ".join(f"{name} {_diff(one, other)}" for name, one, other in pairs if one != other)
 
@@ -225,7 +225,7 @@ def _diff(found: object, expected: object) -> str:
 
 
 def _keep(at: float, record: Mapping[str, Any]) -> None:
-    """As the journal writes a line."""
+    """Serialize a record as the journal does, and discard it."""
     json.dumps({"at": at, **record}, ensure_ascii=False, default=str).encode(errors="replace")
 
 
@@ -239,7 +239,7 @@ def _whole(number: object, least: float, most: float) -> bool:
 
 
 def _check(policy: LoadPolicy, plan: Plan, asked: int) -> None:
-    """Every number of a plan lies in its range. `asked`: the replicas that the workload is asked to have."""
+    """Check that every number in a plan is in range. `asked` is the workload's desired replica count."""
     spec, publish = policy.spec, plan.publish
     if publish is not None and publish.endpoints:
         rows, rules = publish.endpoints, spec.routing
@@ -284,12 +284,12 @@ def _check(policy: LoadPolicy, plan: Plan, asked: int) -> None:
 
 
 def _check_written(key: str, read: Mapping[str, Any] | None, body: Mapping[str, Any]) -> None:
-    """Nothing is written on the word of an object that no API server would tell."""
+    """Check that an HPA was not written on the basis of a malformed response."""
     _hold(read is None or sound(read), f"{key}: {body['spec']} written after a malformed answer: {read}")
 
 
 def sound(hpa: Mapping[str, Any]) -> bool:
-    """Whether what decides about a write has the types that the API gives it."""
+    """Return whether the HPA fields that determine a write have the types that the API guarantees."""
     try:
         spec, status, metadata = hpa["spec"], hpa.get("status") or {}, hpa["metadata"]
         numbers = [

@@ -1,4 +1,4 @@
-"""Redis without a server: what the controller's scripts would store, and whatever else stands in one team's keys."""
+"""An in-memory Redis that stores the controller's writes and returns corrupted values for hostile teams' keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WRONG_TYPE = redis.ResponseError("WRONGTYPE Operation against a key holding the 
 
 
 class Store:
-    """Keys and their values, as text. `odd`: the policies whose keys others write."""
+    """Redis keys and their text values. `odd` lists the policies whose replies may be corrupted."""
 
     def __init__(self, rng: Random, odd: frozenset[str]) -> None:
         self._rng, self._odd = rng, odd
@@ -28,7 +28,7 @@ class Store:
         self.odd_answers = 0
 
     def reply(self, command: str, key: str, *arguments: Any) -> Any:
-        """What one command of a pipeline gets."""
+        """Return the reply to one pipelined command."""
         honest = self._honest(command, key, *arguments)
         policy = key.partition("{")[2].partition("}")[0]
         self.odd_answers += policy in self._odd
@@ -75,17 +75,17 @@ class Store:
         return rng.choice((_text(rng), "[" * 100_000, "", "1", str(rng.choice((1 << 53, -5, 10**6)))))
 
     def client(self, *, text: bool = True) -> Any:
-        """A client that gives text, or bytes."""
+        """Return a fake Redis client whose replies are text, or bytes if `text` is false."""
         return _Client(self, text=text)
 
 
 def _text(rng: Random) -> str:
-    """What redis-py makes of any bytes: halves of characters are gone."""
+    """Return an edge-case string as redis-py would decode it, without lone surrogates."""
     return rng.choice(TEXTS).encode(errors="replace").decode()
 
 
 class _Client:
-    """The calls that the controller makes."""
+    """The subset of redis-py's client that the controller uses."""
 
     def __init__(self, store: Store, *, text: bool) -> None:
         self._store, self._text = store, text
@@ -176,7 +176,7 @@ def _bytes(reply: Any) -> Any:
 
 
 def _check_sendable(arguments: Sequence[Any]) -> None:
-    """As redis-py would: numbers, bytes and text that is UTF-8."""
+    """Raise an error if redis-py could not encode one of the arguments."""
     for argument in arguments:
         if not isinstance(argument, int | float | bytes):
             argument.encode()

@@ -1,1 +1,1 @@
-"""One URL before a fleet: Trimtab's gateway beside plain Envoys and beside our client in the application."""
+"""Benchmarks that compare Trimtab's gateway with plain Envoy and with the client-side balancer."""

@@ -1,7 +1,8 @@
-"""`make bench-gateway`: one URL before a fleet of which one server becomes 4 x slower, chosen for by Envoy alone, by Trimtab, and in the application.
+"""`make bench-gateway`: compare plain Envoy, Trimtab's gateway and its client when one server becomes 4x slower.
 
-Then what the picker adds to a request at low load, the highest rate, the CPU time of a request, and 100,000 requests of clients that hang up. Settings: BENCH_SEEDS (3) runs are
-pooled, BENCH_ENVOYS (1) stand side by side, BENCH_ABORTS (100000).
+Also measures the picker's added latency, peak throughput and CPU time per request, and checks for leaks after client
+disconnects. Settings: BENCH_SEEDS (3) pooled runs, BENCH_ENVOYS (1) parallel Envoys, and BENCH_ABORTS (100000) requests
+in the disconnect test.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ ENVOYS = int(os.environ.get("BENCH_ENVOYS", "1"))
 ABORTS = int(os.environ.get("BENCH_ABORTS", "100000"))
 RATE_SECONDS = 10.0
 LIGHTER = 3
-"""Requests take so many times longer than the demo's, and are so many times fewer: the machine serves five sides at once."""
+"""Service time is multiplied and request rate divided by this, so that one machine can run all fleets."""
 AS_IT_COMES, BEST, GATEWAY = "Envoy, least-request", "Envoy, least-request, full scan", "Envoy, Trimtab's gateway"
 SERVICE = "gateway"
 SIDES = {
@@ -45,7 +46,7 @@ TARGETS = {AS_IT_COMES: 0.8, BEST: 0.95, TRIMTAB: 1.1}
 
 
 def steering(report: Report, folder: Path) -> None:
-    """Response times before and after the slowdown."""
+    """Compare latencies before and after the slowdown."""
     story = unequal()
     makes = tuple(replace(make, service_seconds=make.service_seconds * LIGHTER) for make in story.makes)
     story = replace(story, makes=makes, rate=story.rate / LIGHTER)
@@ -65,7 +66,7 @@ def steering(report: Report, folder: Path) -> None:
 
 
 async def one_by_one(urls: dict[str, str], count: int) -> dict[str, list[float]]:
-    """Seconds of each request, one at a time, to each URL in turn."""
+    """Send requests sequentially, alternating between the URLs, and return each URL's sorted latencies."""
     client, took = Client("/v1/completions"), {name: [] for name in urls}
     for _ in range(count):
         for name, url in urls.items():
@@ -77,7 +78,7 @@ async def one_by_one(urls: dict[str, str], count: int) -> dict[str, list[float]]
 
 
 async def rate(urls: Sequence[str], clients: int = 32, seconds: float = RATE_SECONDS) -> float:
-    """Requests/s of so many clients, each with one URL, that call one after the other."""
+    """Return the throughput in requests/s of closed-loop clients spread over the URLs."""
     client, done, until = Client("/v1/completions"), 0, time.perf_counter() + seconds
 
     async def call(url: str) -> None:
@@ -92,7 +93,7 @@ async def rate(urls: Sequence[str], clients: int = 32, seconds: float = RATE_SEC
 
 
 def price(report: Report, folder: Path) -> None:
-    """What a choice costs, and that none is forgotten."""
+    """Measure the picker's latency and CPU overhead, and check that in-flight counts do not leak."""
     port = free_port()
     with ExitStack() as stack:
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
@@ -124,7 +125,7 @@ def price(report: Report, folder: Path) -> None:
 
 
 def main() -> int:
-    """Both parts, one after the other."""
+    """Run the overhead and load-balancing benchmarks, and return the exit code."""
     report = Report("gateway")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
         price(report, Path(folder) / "price")

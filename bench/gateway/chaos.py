@@ -1,6 +1,7 @@
-"""`make bench-gateway-chaos`: mixed traffic through two gateways while pickers, Redis and the daemon are killed and frozen. No request may fail for it.
+"""`make bench-gateway-chaos`: check that no request fails while pickers, Redis and the controller fail.
 
-Settings: BENCH_MINUTES (20) and BENCH_FAULTS (42), which follow each other in that time; BENCH_SEED (1).
+Mixed traffic flows through two gateways while these processes are killed and frozen. Settings: BENCH_MINUTES (20),
+BENCH_FAULTS (42) sequential faults in that time, and BENCH_SEED (1).
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ FAULTS = int(os.environ.get("BENCH_FAULTS", "42"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
 SERVICE = "gateway"
 CLIENTS = 8
-"""At each gateway."""
+"""Clients per gateway."""
 PATIENCE_SECONDS = 60.0
 HANGS_UP = 0.1
-"""Of all requests; the client leaves while it asks, waits or reads."""
+"""The fraction of requests whose client disconnects while sending, waiting or reading."""
 SIZES = (0, 0, 0, 1000, 100_000)
 
 Fault = tuple[str, Callable[[], object], Callable[[], object]]
 
 
 def faults(world: World, gateways: list[Gateway]) -> Iterator[Fault]:
-    """What breaks, and how it is mended, without end."""
+    """Yield faults endlessly, each as a description, a function that injects it, and one that repairs it."""
     for gateway in itertools.cycle(gateways):
         yield "a picker dies", gateway.picker.kill, gateway.start_picker
         yield "Redis dies", world.redis.stop, world.redis.restart
@@ -49,7 +50,10 @@ def faults(world: World, gateways: list[Gateway]) -> Iterator[Fault]:
 
 
 class Traffic:
-    """Clients that ask one after the other. `now` is what is broken; `failed` are requests of patient clients that got no 200."""
+    """Closed-loop clients and their results.
+
+    `now` names the active fault. `failed` lists the requests that got no 200 although their client waited.
+    """
 
     def __init__(self) -> None:
         self.now = "nothing"
@@ -58,7 +62,7 @@ class Traffic:
         self.ends = False
 
     async def client(self, url: str, rng: random.Random) -> None:
-        """Until the end."""
+        """Send requests back to back until the run ends."""
         connections = Client("/v1/completions")
         while not self.ends:
             body = b'{"work": %.2f, "prompt": "%s"}' % (rng.expovariate(1.0), b"x" * rng.choice(SIZES))
@@ -77,7 +81,7 @@ class Traffic:
 
 
 async def play(world: World, gateways: list[Gateway]) -> Traffic:
-    """All faults, one after the other: half of the time each is there, half of it all is well."""
+    """Inject each fault in turn under traffic, with equal periods of fault and recovery."""
     traffic, pause = Traffic(), SECONDS / FAULTS / 2
     clients = [
         asyncio.create_task(traffic.client(gateway.url, random.Random(f"{SEED} {number} {gateway.port}")))

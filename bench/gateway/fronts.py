@@ -1,4 +1,4 @@
-"""What stands before a fleet: a plain Envoy with one of its own policies, or Trimtab's gateway, one or several side by side."""
+"""Proxies to put in front of a fleet: plain Envoys, or Trimtab's gateways."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from trimtab.contract import Keys
 
 
 def plain(count: int, **options: Any) -> Front:
-    """So many Envoys that choose by least-request with these options, and know nothing of Trimtab."""
+    """Return a launcher for `count` plain Envoys that use least-request with the given options."""
 
     @contextmanager
     def front(endpoints: Sequence[str], _redis_url: str, folder: Path) -> Iterator[list[str]]:
@@ -35,7 +35,7 @@ def plain(count: int, **options: Any) -> Front:
 
 
 def gateways(count: int, service: str) -> Front:
-    """So many of Trimtab's gateways, for the ranking of this service."""
+    """Return a launcher for `count` Trimtab gateways that follow the service's ranking."""
 
     @contextmanager
     def front(endpoints: Sequence[str], redis_url: str, folder: Path) -> Iterator[list[str]]:
@@ -50,7 +50,7 @@ def gateways(count: int, service: str) -> Front:
 
 
 def check_counts(report: Report, redis: RedisServer, policy: str, after: str, patience_seconds: float = 30.0) -> None:
-    """That all requests have ended for those who share their counts, too."""
+    """Check that the in-flight counts shared in Redis return to zero."""
     left, until = None, time.monotonic() + patience_seconds
     with redis.client() as client:
         while left != {} and time.monotonic() < until:

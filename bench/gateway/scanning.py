@@ -1,6 +1,6 @@
-"""`make bench-gateway.scanning`: the CPU time that recognizing failed streams adds to a request, by its number of chunks.
+"""`make bench-gateway.scanning`: measure the CPU cost per request of detecting failed streams, by chunk count.
 
-Two gateways stand before one server: the shipped one, and one without the Lua filter and the access log.
+Two gateways front one server: the shipped one, and one without the Lua filter and the access log.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from lab.gateway import Gateway
 from lab.ports import free_port
 from lab.redis import RedisServer
 
-EVENT = b'data: {"id":"chatcmpl-1","object":"chat.completion.chunk","model":"llm","choices":[{"index":0,"delta":{"content":" word"},"finish_reason":null}]}\n\n'
+EVENT = (
+    b'data: {"id":"chatcmpl-1","object":"chat.completion.chunk","model":"llm",'
+    b'"choices":[{"index":0,"delta":{"content":" word"},"finish_reason":null}]}\n\n'
+)
 REQUESTS_BY_CHUNKS = {1: 800, 20: 400, 200: 80, 2000: 8}
 CLIENTS = 8
 CHUNK_SECONDS = 0.001

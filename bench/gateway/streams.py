@@ -1,6 +1,7 @@
-"""`make bench-gateway-streams`: a million calls of peers that keep no rules, before the picker's HTTP/2 server. What reaches new code is kept and changed on.
+"""`make bench-gateway-streams`: fuzz the picker's HTTP/2 server with a million streams, guided by coverage.
 
-Nothing may raise, hang or be left when a peer has gone. A failure prints the frames that led to it. Settings: BENCH_STREAMS (1000000), BENCH_SEED (1).
+The server must not raise, hang, or leak resources after a disconnect. A failure prints the frames that caused it.
+Settings: BENCH_STREAMS (1000000) and BENCH_SEED (1).
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ STREAMS = int(os.environ.get("BENCH_STREAMS", "1000000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
 HANG_SECONDS = 10.0
 LOOKED_AT = 0.1
-"""Of all peers, for the code that they reach: it takes ten times as long."""
+"""The fraction of connections that are traced for coverage, which is ten times slower."""
 OURS = str(Path(trimtab_gateway.__file__).parent)
 PARTS = ("request_headers", "response_headers", "request_body", "response_body", "request_trailers")
 MESSAGES = [ProcessingRequest(**{part: {}}).SerializeToString() for part in PARTS]
 MESSAGES += [HealthCheckRequest(service=name).SerializeToString() for name in ("", "readiness", "?")]
 MESSAGES += [ProcessingRequest(request_body={"body": bytes(40_000)}).SerializeToString(), b"\xff"]
 Piece = tuple[int, int, int | None, bytes]
-"""A frame: kind, flags, for which call (0 is the newest, 1 the one before; None is the connection), and what it carries."""
+"""A frame's type, flags, stream (0 is the newest, 1 the previous, None the connection) and payload."""
 USUAL: list[Piece] = [
     (FrameKind.HEADERS, Flag.END_HEADERS, 0, headers(PATHS[0])),
     (FrameKind.DATA, 0, 0, whole(MESSAGES[0])),
@@ -40,7 +41,7 @@ USUAL: list[Piece] = [
 
 
 def pieces(rng: random.Random) -> list[Piece]:
-    """Something that a peer may send; mostly what belongs to a call."""
+    """Generate random frames, most of which are valid parts of a gRPC call."""
     call, message = rng.choice((0, 0, 0, 1, 5)), whole(rng.choice(MESSAGES))
     more = rng.choice((1, 1000, 1 << 20, 1 << 30)).to_bytes(4, "big")
     setting = SETTING.pack(Setting.INITIAL_WINDOW_SIZE, rng.choice((0, 10, 65535, 1 << 31)))
@@ -60,7 +61,7 @@ def pieces(rng: random.Random) -> list[Piece]:
 
 
 def changed(sent: list[Piece], rng: random.Random) -> list[Piece]:
-    """The same, but for a few pieces."""
+    """Return a copy of a frame sequence with a few random mutations."""
     sent = sent[:]
     for _ in range(rng.randrange(1, 5)):
         at, what = rng.randrange(len(sent)), rng.random()
@@ -77,7 +78,7 @@ def changed(sent: list[Piece], rng: random.Random) -> list[Piece]:
 
 
 def written(sent: list[Piece]) -> bytes:
-    """As bytes; each HEADERS for the newest call begins the next one."""
+    """Encode frames as bytes. Each HEADERS frame for the newest stream opens a new stream."""
     calls, out = 0, []
     for kind, flags, call, body in sent:
         calls += kind == FrameKind.HEADERS and call == 0
@@ -86,7 +87,7 @@ def written(sent: list[Piece]) -> bytes:
 
 
 def play(sent: list[Piece], rng: random.Random) -> int:
-    """One peer from its first byte to its last. How many calls it made."""
+    """Send the frames over one connection, check for leaks, and return the number of gRPC calls made."""
     peer, data = Peer(), written(sent)
     while data:
         size = rng.choice((len(data), len(data), 1, 9, 1000))
@@ -100,7 +101,7 @@ def play(sent: list[Piece], rng: random.Random) -> int:
 
 
 def reached(run: Callable[[], int]) -> tuple[int, set[int]]:
-    """What it returns, and which steps from line to line of the gateway it took."""
+    """Run a function under tracing; return its result and the gateway's line transitions that it covered."""
     steps: set[int] = set()
 
     def enter(called: FrameType, _event: str, _argument: Any) -> Any:
@@ -124,7 +125,7 @@ def reached(run: Callable[[], int]) -> tuple[int, set[int]]:
 
 
 def main() -> int:
-    """Until enough calls were made."""
+    """Fuzz until enough streams have run or one fails, and return the exit code."""
     report, rng, failed = Report("gateway-streams"), random.Random(SEED), []
     logging.getLogger("gateway").addFilter(lambda record: failed.append(record) or False)
     kept = [USUAL * 10]

@@ -1,8 +1,8 @@
 """make bench-queue: the queue against its peers, A/B interleaved on one real Redis, and a soak of the chaos test.
 
 BENCH_SOAK_SECONDS (default 30) sets the soak's length; BENCH_ROUNDS (default 20) the number of interleaved rounds;
-BENCH_NICE (default -10) the priority at which Redis and all systems alike run, where that is permitted: what waits for
-replies loses most to a neighbour's load, and so the load decides the ratios. CPU per job is the figure that load moves least.
+BENCH_NICE (default -10) the priority at which Redis and all systems alike run, where that is permitted: background
+load slows latency-bound systems most and would skew the ratios. CPU per job is the figure least affected by load.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ INTERLEAVED = (NAIVE, BATCH, DRAMATIQ, SINGLE, BULLMQ)
 
 
 def throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
-    """Short slices in turn, all systems started and warm, those not in turn stopped: a neighbour's load hits all alike."""
+    """Measure throughput in short interleaved slices, so that background load affects all systems equally."""
     seen: dict[str, list[Outcome]] = {}
     with contextlib.ExitStack() as stack:
         running = {}
@@ -116,7 +116,7 @@ def latency(report: Report, url: str, folder: Path) -> None:
 
 
 def round_trips(report: Report, url: str) -> None:
-    """With a backlog, which is when they cost: enqueue all, then drain."""
+    """Count Redis round trips per job under a backlog: enqueue all jobs, then drain the queue."""
     for name, size, take, most in (("a job", 1, 1, 2.0), ("a job, batch of 20", 50, 20, 0.15)):
         jobs = 2000
         with RequestQueue(f"bench/trips-{take}", redis=url, default_limit=100, max_length=None) as queue:
@@ -137,7 +137,7 @@ def round_trips(report: Report, url: str) -> None:
 
 
 def truth(report: Report, url: str) -> None:
-    """Is `retry_after` true? A full queue that drains at a steady rate: what it promised, against when it had room."""
+    """Compare `retry_after` with the actual wait for room in a full queue that drains at a steady rate."""
     stop = threading.Event()
     with (
         RequestQueue("bench/truth", redis=url, max_length=200, default_limit=4) as producer,
@@ -173,7 +173,7 @@ def truth(report: Report, url: str) -> None:
 
 
 def depth(report: Report, url: str) -> None:
-    """Two queues on one Redis, a thousand and a million deep, taken from in turns."""
+    """Compare the latency of `take` on queues of a thousand and a million jobs, alternating between them."""
     depths = (1_000, 1_000_000)
     queues = [
         RequestQueue(f"bench/depth-{size}", redis=url, default_limit=100, max_length=None, timeout_seconds=60)
@@ -201,7 +201,7 @@ def depth(report: Report, url: str) -> None:
 
 @contextlib.contextmanager
 def urgent(nice: int) -> Iterator[None]:
-    """Run what starts here at another priority."""
+    """Run the block, and the processes that it starts, at the given nice value."""
     before = os.getpriority(os.PRIO_PROCESS, 0)
     try:
         os.setpriority(os.PRIO_PROCESS, 0, nice)

@@ -1,6 +1,6 @@
-"""make bench-queue-chaos: jobs that end in every way, on workers of each release, while workers, Redis and its replica are killed.
+"""`make bench-queue-chaos`: run jobs on mixed-release workers while workers, Redis and its replica are killed.
 
-BENCH_JOBS (default 100,000) is how many, in equal parts beside each earlier release; BENCH_SEED (default 1) what they are.
+BENCH_JOBS (100,000) jobs are split evenly across the earlier releases. BENCH_SEED (1) determines how each one ends.
 """
 
 from __future__ import annotations

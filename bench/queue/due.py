@@ -1,8 +1,11 @@
-"""`make bench-queue.due`: 10,000 jobs that are due in 8 simulated hours, beside people's requests that rise and fall as in a day.
+"""`make bench-queue.due`: simulate 10,000 jobs due in 8 hours alongside a daily cycle of interactive requests.
 
-Servers, Prometheus and the HPA are those of `bench/scaling`; the queue starts people's requests first and jobs where there is room, as its scripts do. The
-plan that knew everything has the replicas that people's requests alone would get, uses every idle place of theirs for the jobs, and buys exactly the rest.
-Settings: BENCH_HOURS (8), BENCH_JOBS (10000), BENCH_LOAD (2: replicas that people keep busy on average), BENCH_SEED (1).
+Servers, Prometheus and the HPA come from `bench/scaling`. As in the real queue, interactive requests start first and
+jobs fill the spare capacity. The baseline is an ideal plan: it runs the replicas that interactive requests alone would
+get, uses all their idle capacity for jobs, and adds exactly what is still needed.
+
+Settings: BENCH_HOURS (8), BENCH_JOBS (10000), BENCH_LOAD (2, the mean replicas kept busy by interactive requests) and
+BENCH_SEED (1).
 """
 
 from __future__ import annotations
@@ -29,16 +32,16 @@ HOURS, JOBS = float(os.environ.get("BENCH_HOURS", "8")), int(os.environ.get("BEN
 LOAD, SEED = float(os.environ.get("BENCH_LOAD", "2")), int(os.environ.get("BENCH_SEED", "1"))
 KIND = PROFILES["cache"]
 PLACES = 24
-"""Of a replica: what it has inside where it just keeps the SLO."""
+"""The requests in flight per replica at which it just meets the SLO."""
 KEPT_FREE = 0.1
-"""Of the places: what `next.lua` leaves to others."""
+"""The fraction of slots that `next.lua` reserves for interactive requests."""
 STEP_SECONDS, QUIET_SECONDS = 0.25, 600.0
-"""The jobs come after the last."""
+"""The simulation step, and the time at which the jobs are enqueued."""
 SLO_MORE = 0.001
 
 
 def evening() -> Trace:
-    """From the evening's peak through the night to the morning's."""
+    """Build a load trace that falls from an evening peak and rises to a morning peak."""
     at = [60.0 * minute for minute in range(int(60 * HOURS) + 2)]
     shape = [1.0 + 0.8 * math.cos(2.0 * math.pi * seconds / (HOURS * 3600.0)) for seconds in at]
     return Trace("evening", at, shape).scaled_to_mean(LOAD * KIND.knee[0])
@@ -46,11 +49,11 @@ def evening() -> Trace:
 
 @dataclass
 class Night:
-    """What came of it."""
+    """The results of one simulated night."""
 
     hours: float = 0.0
     idle: float = 0.0
-    """Replica-hours that people's requests left."""
+    """Replica-hours that interactive requests left unused."""
     people: list[Request] = field(default_factory=list)
     late: int = 0
     done_after: float = 0.0
@@ -58,13 +61,13 @@ class Night:
 
     @property
     def over(self) -> float:
-        """The share of people whose first token came later than the SLO says."""
+        """The fraction of interactive requests whose time to first token violated the SLO."""
         waited = [r.first_token_at - r.at if r.first_token_at else math.inf for r in self.people]
         return sum(seconds > KIND.ttft_slo_seconds for seconds in waited) / len(waited)
 
 
 class Queue:
-    """People's requests first, and jobs where there is room."""
+    """A simulated queue that starts interactive requests first, and jobs in the spare capacity."""
 
     def __init__(self, service: Service, night: Night) -> None:
         self._service, self._night = service, night
@@ -73,15 +76,15 @@ class Queue:
         self._starts = self._done = 0
         self._seconds = 0.0
         self.jobs = 0
-        """That have not started."""
+        """The number of jobs that have not started."""
 
     def add(self, request: Request) -> None:
-        """A person's."""
+        """Enqueue an interactive request."""
         self._line.append(request)
         self._night.people.append(request)
 
     def start(self, now: float) -> None:
-        """What there is room for."""
+        """Dispatch as many requests and jobs as there are free slots."""
         service = self._service
         for pod in (*service.ready, *service.terminated):
             pod.server.advance_to(now)
@@ -96,7 +99,7 @@ class Queue:
             self.jobs, self._starts = self.jobs - 1, self._starts + 1
 
     def settle(self, now: float) -> None:
-        """Jobs that are in no server any more are done."""
+        """Mark the jobs that have left their servers as done."""
         pods = (*self._service.pods, *self._service.terminated) if self._inside else ()
         there = {id(request) for pod in pods for request in _requests(pod.server)}
         for name in self._inside.keys() - there:
@@ -104,7 +107,7 @@ class Queue:
             self._night.done_after = now / 3600.0
 
     def view(self, due_at: float) -> QueueView:
-        """What the daemon reads of it."""
+        """Return the queue's state as the controller observes it."""
         due = (DueWork(due_at, self.jobs),) if self.jobs else ()
         takes = self._seconds / self._done if self._done else 0.0
         return QueueView(len(self._line), len(self._inside), True, due, self._starts, takes)
@@ -116,7 +119,7 @@ class Queue:
 
 
 def play(jobs: int) -> Night:
-    """The night with so many jobs."""
+    """Simulate one night with the given number of jobs."""
     trace, night, scaler = evening(), Night(), Trimtab(KIND)
     service, history, end, at = Service(KIND, 15.0, SEED), History(), HOURS * 3600.0, 0.0
     service.resize(math.ceil(trace(0.0) / KIND.knee[0] / 0.7), -COLD_START_SECONDS, 0.0)
@@ -145,7 +148,7 @@ def play(jobs: int) -> Night:
 
 
 def scale(service: Service, scaler: Trimtab, history: History, at: float) -> History:
-    """One sync of the HPA between the bounds that Trimtab gives it."""
+    """Run one HPA sync within the bounds that Trimtab sets."""
     asked = len(service.pods)
     low, high, metric, read = scaler(Observation(at, service.pods))
     pods = tuple(
@@ -159,14 +162,14 @@ def scale(service: Service, scaler: Trimtab, history: History, at: float) -> His
 
 
 def _requests(server: Server) -> list[Request]:
-    """All that it has inside."""
+    """Return the requests that are running or queued on a server."""
     found = [request for _, _, request in server.batch]
     waiting = [request for request in (*server.queue, server.prefilling) if request]
     return found + waiting
 
 
 def main() -> int:
-    """Without jobs, with as many as fit into idle places, and with ten times as many."""
+    """Simulate no jobs, as many as fit into idle capacity, and ten times as many; return the exit code."""
     report = Report("queue-due")
     with ProcessPoolExecutor(2) as pool:
         alone, *others = pool.map(play, (0, JOBS, 10 * JOBS))
@@ -176,8 +179,8 @@ def main() -> int:
         plan = alone.hours + max(jobs / KIND.knee[0] / 3600.0 - alone.idle, 0.0)
         ratio, more = night.hours / plan, night.over - alone.over
         report.row(
-            jobs=jobs, replica_hours=round(night.hours, 1), over_slo_percent=round(100 * night.over, 2), of_the_plan=round(plan, 1),
-            most_replicas=night.most, last_job_after_hours=round(night.done_after, 2),
+            jobs=jobs, replica_hours=round(night.hours, 1), over_slo_percent=round(100 * night.over, 2),
+            of_the_plan=round(plan, 1), most_replicas=night.most, last_job_after_hours=round(night.done_after, 2),
         )  # fmt: skip
         report.check(f"{jobs} jobs: late", night.late, "0", night.late == 0)
         report.check(f"{jobs} jobs: replica-hours / of the plan", round(ratio, 3), "<= 1.1", ratio <= 1.1)

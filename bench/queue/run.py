@@ -1,4 +1,4 @@
-"""Run one system: a producer and a worker process of its own environment, on a Redis that both talk to and we watch."""
+"""Run one queue system's producer and worker in their own environment, against a monitored Redis."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RECORD_BYTES = 16
 
 @dataclass(frozen=True)
 class System:
-    """`script` in peers/, run by an environment with `package`. All read Redis' replies in C, as docs/queue.md says for ours."""
+    """A queue system: its `script` in peers/ and the `package` that it needs. All systems use hiredis."""
 
     name: str
     script: str
@@ -33,7 +33,7 @@ class System:
     options: dict[str, str] = field(default_factory=dict)
 
     def python(self) -> str | None:
-        """The interpreter to use; None when the package cannot be installed."""
+        """Install the system's environment and return its interpreter, or None if installation fails."""
         folder = ENVIRONMENTS / re.split(r"[\[ ]", self.package)[0]
         python = folder / "bin" / "python"
         if not python.exists():
@@ -57,7 +57,7 @@ class Outcome:
 
 
 def cpu_us(process: int) -> float:
-    """Processor time of a process and its living children, all threads, so far."""
+    """Return the CPU microseconds used by all threads of a process and its living descendants."""
     spent = 0.0
     with contextlib.suppress(OSError):  # ended meanwhile
         for task in Path(f"/proc/{process}/task").iterdir():
@@ -127,12 +127,12 @@ class Pair:
         return sum(cpu_us(process.pid) for process in self.processes)
 
     def pause(self) -> None:
-        """Stand still while others are measured."""
+        """Freeze both processes while other systems are measured."""
         for process in self.processes:
             os.killpg(process.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Go on, warm: workers that backed off while idle have come back before anything is measured."""
+        """Resume both processes, and run a few jobs so that the worker leaves any idle backoff."""
         for process in self.processes:
             os.killpg(process.pid, signal.SIGCONT)
         self.run(20, timeout_seconds=30)
@@ -151,7 +151,7 @@ class Pair:
 
 @contextlib.contextmanager
 def pair(system: System, python: str, url: str, folder: Path) -> Iterator[Pair]:
-    """A warm pair; its processes end with this."""
+    """Start and warm up a producer and a worker, and kill them when the block ends."""
     made = Pair(system, python, url, folder)
     try:
         made.run(50, timeout_seconds=30)

@@ -1,7 +1,7 @@
-"""`make bench-real SERVER=vllm`: published weights beside what a load generator measures, on real servers.
+"""`make bench-real SERVER=vllm`: compare the published weights with measured latencies on real servers.
 
-Two instances get the same load: for ten minutes at equal speed, then for ten more with the first one at half speed, as it is
-stopped for every other hundredth of a second. Prometheus scrapes every 15 s; the daemon has the shipped policy. BENCH_CPU: see kubelet.py.
+Two instances get the same load: ten minutes at equal speed, then ten with the first paused for 10 ms out of every 20.
+Prometheus scrapes every 15 s, and the controller uses the shipped policy. For BENCH_CPU, see kubelet.py.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from trimtab.contract import Keys, parse_ranking
 from trimtab_controller.policy.schema import LoadPolicy
 
 SETTLE_SECONDS = float(os.environ.get("BENCH_SETTLE", "120"))
-"""After the start and after a change of speed: not in the figures."""
+"""The time excluded from the results after startup and after each change of speed."""
 START_SECONDS = 900.0
 RUN_SECONDS = 0.01
 """Shorter than a request: a server does not count the time before it reads one."""
@@ -44,7 +44,7 @@ FIRST = "instance-0"
 
 
 def shipped(name: str) -> dict[str, Any]:
-    """The policy that people copy, without what needs Kubernetes."""
+    """Load the shipped policy for a preset, without the sections that need Kubernetes."""
     path = ROOT / f"policies/{name}.yaml"
     policy = yaml.safe_load((path if path.exists() else ROOT / "policies/fastapi.yaml").read_text())
     policy["spec"]["signals"]["preset"] = name
@@ -54,7 +54,7 @@ def shipped(name: str) -> dict[str, Any]:
 
 
 class World:
-    """The servers, Prometheus, Redis, the daemon and the load."""
+    """The running model servers, Prometheus, Redis and controller."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class World:
         )
 
     def load(self, seconds: float) -> Process:
-        """Requests in turn to each instance, whether or not they keep up."""
+        """Start an open-loop, round-robin load generator for the given duration."""
         endpoints, plan, rows = (self.folder / name for name in ("endpoints.json", "plan.json", "rows.jsonl"))
         endpoints.write_text(json.dumps([f"http://{host}:{PORT}" for host in self.hosts]))
         server = self.server
@@ -130,7 +130,7 @@ class World:
         return process
 
     def shares(self, seconds: float) -> dict[float, float]:
-        """The first instance's weight by time, in each ranking that is published from now on."""
+        """Collect the first instance's weight from each new ranking, keyed by publish time."""
         found = {}
         began = time.time()
         with self.redis.client() as client:
@@ -143,7 +143,7 @@ class World:
         return found
 
     def answers(self) -> list[tuple[int, float, float]]:
-        """Instance, end and length in seconds of each request that was answered well."""
+        """Return the instance index, end time and latency in seconds of each successful request."""
         started, *rows = (json.loads(line) for line in (self.folder / "rows.jsonl").read_text().splitlines())
         numbers = {f"http://{host}:{PORT}": i for i, host in enumerate(self.hosts)}
         return [
@@ -153,7 +153,7 @@ class World:
         ]
 
     def capture(self, path: Path, version: str) -> None:
-        """What the first instance prints after three answers and a request that it cannot serve, for tests."""
+        """Save the first instance's metrics as a test fixture, after three valid requests and an invalid one."""
         host, server, seen = self.hosts[0], self.server, []
         headers = {"Content-Type": "application/json"}
         for work in (1.0, 1.0, 1.0, -1.0):
@@ -170,7 +170,10 @@ class World:
 
 
 def prefer(process: Process) -> None:
-    """Before other work on this machine, which would be measured too. Linux weighs sessions first, where it has autogroups."""
+    """Raise a process tree's scheduling priority, so that background work does not distort the results.
+
+    The autogroup is set too, because Linux divides CPU between sessions first.
+    """
     nice = int(os.environ.get("BENCH_NICE", "-10"))
     with suppress(OSError):
         for pid in tree(process.pid):
@@ -179,18 +182,18 @@ def prefer(process: Process) -> None:
 
 
 def half_speed(process: Process) -> AbstractContextManager[None]:
-    """It runs half of the time."""
+    """Return a context manager that pauses the process for half of the time."""
     return slowed(process, 2.0, RUN_SECONDS)
 
 
 def speeds(answers: list[tuple[int, float, float]], since: float, until: float) -> tuple[list[float], list[float]]:
-    """Answers/s and mean response time of each instance."""
+    """Return each instance's throughput in requests/s and mean latency over an interval."""
     seconds = [[length for number, end, length in answers if number == n and since < end <= until] for n in range(2)]
     return [len(s) / (until - since) for s in seconds], [statistics.fmean(s) if s else float("nan") for s in seconds]
 
 
 def measure(report: Report, world: World, phase: str, shares: dict[float, float], most: float) -> None:
-    """A row and the checks of one phase: the published weights are right, and wander by no more than `most`."""
+    """Report one phase, checking that the weights match the latencies with a standard deviation up to `most`."""
     answers, window = world.answers(), world.policy.spec.signals.window
     rates, lengths = speeds(answers, min(shares), max(shares))
     true = []

@@ -1,8 +1,8 @@
-"""`make bench-real-chats`: chats of many turns on two real vLLMs with prefix caching, and three ways to choose the server of a turn.
+"""`make bench-real-chats`: compare three load balancers on multi-turn chats with two prefix-caching vLLMs.
 
-Each chat sends its next turn some time after the last answer; the prompt is all its questions so far. The lengths and the pauses are the
-same for each way; the words are new, so that no cache knows them. Each way runs twice, in opposite order, as the machine may change.
-Each cache holds some ten chats.
+Each chat sends its next turn some time after the last response, with all its earlier questions as the prompt. Lengths
+and pauses are the same for each balancer, but the tokens are new so that no cache holds them. Each balancer runs twice,
+in opposite order, to cancel drift in the machine's speed. Each cache holds about ten chats.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ SERVERS["chats"] = replace(
 
 
 class Chats:
-    """All chats, with one way to choose."""
+    """Concurrent chat sessions that share one load balancer."""
 
     def __init__(self, pick: Callable[[str], Claim], path: str) -> None:
         self._pick, self._client = pick, Client(path)
         self.firsts: list[tuple[float, float]] = []
-        """When each answer began, and how long after its request."""
+        """The arrival time of each response's first token, and its TTFT."""
 
     async def run(self, seconds: float) -> None:
-        """So many seconds of them; what is not answered by then is given up."""
+        """Run the chats for the given time, then cancel the requests in flight."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds), asyncio.TaskGroup() as chats:
                 for number in range(CHATS):
@@ -61,7 +61,7 @@ class Chats:
         self._client.close()
 
     async def _chat(self, times: random.Random) -> None:
-        """One after the other."""
+        """Run one user's conversations back to back, until cancelled."""
         while True:
             key, said = str(random.random()), random.choices(range(3, 500), k=FIRST_TOKENS)
             for _ in range(times.randint(1, 2 * TURNS)):

@@ -1,8 +1,8 @@
-"""`make bench-real-curve`: does the simulated server of `bench-scaling` behave as a real vLLM?
+"""`make bench-real-curve`: validate the simulated model server against a real vLLM.
 
-It is told what such servers are told of published ones: how long a token takes with 1 to 32 answers at once, what a prompt costs, and the slots.
-Then both get the same requests, which come at random, from light load to more than they can answer. The figures are those that scaling
-reads, from vLLM's own metrics. BENCH_SECONDS (60) is the length of each load.
+The simulator is calibrated as for published benchmarks: inter-token latency at batch sizes 1 to 32, prefill cost, and
+slots. Both then get the same Poisson arrivals, from light load to overload, and are compared on the vLLM metrics that
+scaling reads. BENCH_SECONDS (60) is the duration of each load level.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ from lab.sim.server import Request, Server, ServerProfile
 
 SLOTS, PROMPT, ANSWER, LONGEST = 32, 100, 200, 1000
 LOADS = (0.3, 0.5, 0.7, 1.3)
-"""Of what it answers when all slots are taken."""
+"""Load levels as fractions of the throughput at full batch size."""
 TOKEN, WHOLE = "vllm:inter_token_latency_seconds", "vllm:e2e_request_latency_seconds"
 FIRST = "vllm:time_to_first_token_seconds"
 OFF = 0.25
 
 
 class Vllm:
-    """The real one."""
+    """A client for the real vLLM server."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint, self._rng = endpoint, random.Random(1)
 
     def serve(self, coming: Sequence[Request]) -> dict[str, float]:
-        """The mean of each histogram over these requests, seconds."""
+        """Send the requests and return the mean of each latency histogram over them, in seconds."""
         before = self._counters()
         asyncio.run(self._send(coming))
         grown = self._counters() - before
@@ -75,13 +75,13 @@ class Vllm:
 
 
 def sized(at: float, prompt: float, answer: float) -> Request:
-    """In whole tokens, within what the model takes."""
+    """Build a request with its lengths rounded to whole tokens and clamped to the model's limits."""
     prompt, answer = (min(max(round(tokens), 1), LONGEST) for tokens in (prompt, answer))
     return Request(at, prompt, answer, answer)
 
 
 def measured(real: Vllm) -> ServerProfile:
-    """By a sweep of concurrency, as the published curves were."""
+    """Calibrate a simulated server from a concurrency sweep of the real one."""
     real.serve([sized(0.0, PROMPT, ANSWER)] * SLOTS)  # the first requests are slow
     # Long answers stay longer, so the usual token is one of an answer twice as long as the mean.
     curve = [(n, real.serve([sized(0.0, PROMPT, 2 * ANSWER)] * n)[TOKEN]) for n in (1, 2, 4, 8, 16, SLOTS)]

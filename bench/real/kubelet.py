@@ -1,7 +1,7 @@
-"""What a cluster's Prometheus knows of the servers' pods: the kubelet's CPU and memory, and the limits from kube-state-metrics.
+"""Export the servers' CPU and memory as the kubelet would, and their limits as kube-state-metrics would.
 
-BENCH_CPU says what their CPU is: `own` is what they use. `pinned` is all of one core whatever they serve, as with threads that spin; `idle` is a
-twentieth of what they use, as with a model on a GPU.
+BENCH_CPU selects the reported CPU: `own` is the actual usage, `pinned` a full core at any load, as with busy-waiting
+threads, and `idle` a twentieth of the usage, as with a model on a GPU.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lab.slow import tree
 CPU = {"own": lambda seconds: seconds, "pinned": lambda _: time.monotonic(), "idle": lambda seconds: seconds / 20.0}[
     os.environ.get("BENCH_CPU", "own")
 ]
-"""What is told in place of the CPU seconds that a pod has used."""
+"""Maps the CPU seconds that a pod has used to the value that is reported."""
 LIMITS = {"cpu": 1.0, "memory": 32e9}
 TICKS, PAGE = os.sysconf("SC_CLK_TCK"), os.sysconf("SC_PAGE_SIZE")
 
@@ -42,7 +42,7 @@ class Kubelet(Collector, AbstractContextManager["Kubelet"]):
         self._server, self._thread = start_http_server(port, "127.0.0.1", registry)
 
     def collect(self) -> Iterable[Metric]:
-        """The samples of this moment."""
+        """Return the current CPU, memory and limit metrics."""
         labels = ["namespace", "pod", "container"]
         cpu = CounterMetricFamily("container_cpu_usage_seconds", "as cAdvisor", labels=labels)
         memory = GaugeMetricFamily("container_memory_working_set_bytes", "as cAdvisor", labels=labels)
@@ -67,7 +67,7 @@ class Kubelet(Collector, AbstractContextManager["Kubelet"]):
 
 
 def usage(pid: int) -> tuple[float, float]:
-    """CPU seconds and bytes of a process and all that it has started."""
+    """Return the CPU seconds and resident bytes of a process and its descendants."""
     seconds = used = 0.0
     for each in tree(pid):
         with suppress(OSError):  # it has ended

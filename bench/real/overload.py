@@ -1,7 +1,7 @@
-"""`make bench-real-overload`: a real vLLM gets 1.5 times the load that breaks its SLO, without a limit and behind the queue.
+"""`make bench-real-overload`: overload a real vLLM, first without a concurrency limit and then behind the queue.
 
-With SLO=ttft the SLO is the time to the first token, and answers are streamed. Requests come at random, whether or not they are
-answered. The server is stopped for half of the time, which leaves a processor to the others.
+The load is open-loop Poisson at 1.5 times the rate that violates the SLO. With SLO=ttft, responses are streamed and the
+SLO is on time to first token. The server is paused for half of the time, to leave CPU for the other processes.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ STEP_SECONDS, SECONDS = 20.0, 90.0
 
 
 async def offer(send: Callable[[], Awaitable[Any]], rate: float, seconds: float) -> None:
-    """So many requests/s, then wait for their answers."""
+    """Send Poisson arrivals at `rate` requests/s for the given time, then wait for the responses."""
     at = began = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
         while at < began + seconds:
@@ -49,7 +49,7 @@ async def offer(send: Callable[[], Awaitable[Any]], rate: float, seconds: float)
 
 
 class Asker:
-    """Sends requests, and keeps when each was answered and how long that took; of a streamed answer, its first token."""
+    """Sends requests and records each one's completion time and latency, or its TTFT if streamed."""
 
     def __init__(self, world: World) -> None:
         self._endpoint, self._server = f"http://{world.hosts[0]}:{PORT}", world.server
@@ -69,7 +69,7 @@ class Asker:
         return b""
 
     def since(self, at: float) -> tuple[float, float]:
-        """Answers/s since then, and the 95th percentile of their response times."""
+        """Return the throughput in requests/s and the p95 latency since the monotonic time `at`."""
         found = spread(seconds for end, seconds in self._answers if end > at)
         return found.count / (time.monotonic() - at), found.p95 or float("inf")
 

@@ -1,9 +1,10 @@
-"""`make bench-real-replay SERVER=fastapi`: is `trimtab replay` right about real servers, in minutes that it had not seen?
+"""`make bench-real-replay SERVER=fastapi`: test `trimtab replay` on held-out minutes from real servers.
 
-Five services of one server each, which has a tenth of a core, serve days of 12 minutes: quiet nights, and at noon often more than a server can
-take. A real Prometheus keeps what they show, and replay reads that. Its own test says how often it was right about the SLO.
+Five single-server services, each limited to a tenth of a core, serve 12-minute days with quiet nights and frequent
+overload at noon. Replay reads their metrics from a real Prometheus, and its holdout score says how often it predicted
+SLO compliance correctly.
 
-BENCH_MINUTES (48) is the length of the recording. It stays in out/, for `trimtab replay --from-file`.
+BENCH_MINUTES (48) is the length of the recording, which is kept in out/ for `trimtab replay --from-file`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from trimtab_controller.settings import Settings, Url
 
 SERVICES = ("one", "two", "three", "four", "five")
 PART, LOOK_SECONDS, SAVED_SECONDS = 0.1, 0.01, 0.02
-"""Of a core, as a container's limit has it: what a server does not use is soon gone."""
+"""The CPU quota in cores, the polling period, and the most unused quota that carries over."""
 DAY_HOURS, SLO_SECONDS, WORK = 0.2, 1.0, 0.2
 """Answers are short, so that a tenth of a core gives enough of them for a percentile in each minute."""
 AT_ONCE, TRY_SECONDS, GIVE_UP_SECONDS = 16, 30.0, 10.0
@@ -51,7 +52,7 @@ AT_ONCE, TRY_SECONDS, GIVE_UP_SECONDS = 16, 30.0, 10.0
 
 @contextmanager
 def limited(processes: list[Process]) -> Iterator[None]:
-    """Each of them stands still while it has used more than its part."""
+    """Enforce a CPU quota on each process by pausing it whenever it has used up its share."""
 
     def watch(end: threading.Event) -> None:
         used, left, last = dict[Process, float](), dict.fromkeys(processes, 0.0), time.monotonic()
@@ -76,21 +77,21 @@ def limited(processes: list[Process]) -> Iterator[None]:
 
 
 class Users:
-    """Those of one server."""
+    """The simulated users of one server."""
 
     def __init__(self, kind: str, host: str, seed: int) -> None:
         self._server, self._endpoint = SERVERS[kind], f"http://{host}:{PORT}"
         self._client, self._rng, self._seed = Client(self._server.path), random.Random(seed), seed
 
     async def ask(self) -> None:
-        """One request, until the answer is there or the user gives up."""
+        """Send one request, and wait for its response or a timeout."""
         work = WORK * self._server.usual * self._rng.lognormvariate(-SIGMA * SIGMA / 2, SIGMA)
         with suppress(OSError, EOFError, TimeoutError):
             async with asyncio.timeout(GIVE_UP_SECONDS):
                 await self._client.post(self._endpoint, (self._server.body % work).encode())
 
     async def limit(self) -> float:
-        """Requests/s that the server answers when there are always some."""
+        """Measure the server's saturated throughput in requests/s."""
         ends, done = time.monotonic() + TRY_SECONDS, 0
 
         async def one() -> None:
@@ -103,7 +104,7 @@ class Users:
         return done / TRY_SECONDS
 
     async def come(self, minutes: int) -> float:
-        """At random, whether or not the server keeps up. What it can take."""
+        """Send open-loop load in a daily pattern, and return the server's measured capacity in requests/s."""
         limit, days_ = await self.limit(), days(round(minutes / 60 / DAY_HOURS) + 1, DAY_HOURS, self._seed)
         at = began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
@@ -115,7 +116,7 @@ class Users:
 
 
 def policy(kind: str, name: str) -> PolicyFile:
-    """The one that people copy, for this service."""
+    """Build a service's policy file from the shipped policy."""
     given = shipped(SERVERS[kind].policy)
     given["metadata"]["name"] = given["spec"]["instances"]["selector"]["service"] = name
     given["spec"]["slo"] = {"latency": f"{SLO_SECONDS:g}s"}
@@ -124,7 +125,7 @@ def policy(kind: str, name: str) -> PolicyFile:
 
 
 async def record(kind: str, hosts: list[str], minutes: int) -> list[float]:
-    """Load for all of them; what each can take."""
+    """Send load to all servers, and return each one's capacity in requests/s."""
     users = [Users(kind, host, seed) for seed, host in enumerate(hosts, 1)]
     return await asyncio.gather(*(each.come(minutes) for each in users))
 

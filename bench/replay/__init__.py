@@ -1,1 +1,1 @@
-"""`trimtab replay` on histories of simulated fleets, whose truth is known."""
+"""Benchmarks of `trimtab replay` on simulated fleets with known ground truth."""

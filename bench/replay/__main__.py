@@ -1,13 +1,12 @@
-"""`make bench-replay`: what `trimtab replay` says of histories whose truth is known.
+"""`make bench-replay`: check the estimates of `trimtab replay` against simulated ground truth.
 
-A fleet of four replicas (`bench/scaling`, every request simulated) serves two days that are too much for it at noon. What it would have shown goes
-into a real Prometheus, and replay reads that. Then the replicas that the policy would have run serve the same requests.
+Four simulated replicas (`bench/scaling`) serve two days with overload at noon. Replay reads their metrics from a real
+Prometheus. The replica counts that it predicts for the policy then serve the same requests. With TRACE, the benchmark
+instead prints the replay report for a fleet that served that recorded trace.
 
-With TRACE, it shows what replay says of a fleet that served a recorded trace instead (`shown.py`).
-
-BENCH_FLEETS (cache,computing) chooses the kinds of `bench/scaling/profiles.py`; BENCH_HOURS (2.5) is the length of a day, BENCH_SEED (1) makes other ones.
-BENCH_SHAPE (`waves`, `steps`, `noise`) lays that shape over each hour. BENCH_RAN (4) is the number of replicas in the history,
-or `keda`: KEDA scaled them, by running requests.
+BENCH_FLEETS (cache,computing) selects server kinds from `bench/scaling/kinds.py`. BENCH_HOURS (2.5) is the length of a
+day, and BENCH_SEED (1) the random seed. BENCH_SHAPE (`waves`, `steps`, `noise`) modulates each hour's load. BENCH_RAN
+(4) is the historical replica count, or `keda` for scaling by running requests.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.backtest import run_backtest
 
 DAYS, LOAD, RAN, MOST = 2, 2.3, 4, 16
-"""The mean load is what so many replicas just serve; at noon it is more than twice as much."""
+"""LOAD is the mean load in replicas at full capacity. The peak at noon is more than twice that."""
 SCRAPE_SECONDS = 30.0
 TARGET = 0.75
-"""KEDA's: of the requests that a replica has inside at its SLO."""
+"""KEDA's target, as a fraction of a replica's requests in flight at its SLO limit."""
 
 
 def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
-    """`size`: the replicas of the history; None when KEDA scaled them."""
+    """Compare a backtest with ground truth. `size` is the historical replica count, or None for KEDA."""
     kind, seconds = PROFILES[fleet], int(trace.seconds)
     begins = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
     first = size or RAN
@@ -61,7 +60,9 @@ def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     report.row(
         fleet=fleet, who="the policy", hours=round(sum(again.replicas) / 60.0, 1), hours_said=round(ours.hours, 1),
         minutes_over=over, minutes_said=ours.minutes_over,
-        said_to_hold=sum(broke and chance == 0.0 for broke, chance in zip(again.over[max(late, 0) :], ours.over, strict=False)),
+        said_to_hold=sum(
+            broke and chance == 0.0 for broke, chance in zip(again.over[max(late, 0) :], ours.over, strict=False)
+        ),
     )  # fmt: skip
     off = abs(said.runs["ran"].hours / ran.hours - 1.0)
     report.check(f"{fleet}: replica-hours of what ran, off by", off, "<= 0.01", off <= 0.01)

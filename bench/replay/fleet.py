@@ -1,4 +1,4 @@
-"""A simulated fleet (`bench/scaling`) with what its Prometheus would have kept, and the truth of each minute."""
+"""Record a simulated fleet's Prometheus metrics, along with the ground truth for each minute."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LABELS = 'namespace="models",service="llm"'
 
 
 def days(count: int, hours: float, seed: int) -> Trace:
-    """So many days of so many hours: quiet nights, a busy noon that differs from day to day, and noise."""
+    """Build a noisy load trace of `count` days of `hours` each, with quiet nights and a varying peak at noon."""
     rng, rates, minutes = random.Random(seed), [], round(60 * hours)
     for _ in range(count):
         busy = rng.uniform(0.8, 1.2)
@@ -43,7 +43,7 @@ def days(count: int, hours: float, seed: int) -> Trace:
 
 
 def shaped(trace: Trace, shape: str, seed: int) -> Trace:
-    """Such days, with another hour of a shape of `bench/scaling/synthetic.py` laid over each of their hours."""
+    """Modulate each hour of a trace with a different random instance of a synthetic load shape."""
     factors = list[float]()
     for hour in range(ceil(len(trace.at) / 60)):
         made = synthetic.make_trace(f"{synthetic.PREFIX}{shape}:{100 * seed + hour}")
@@ -65,18 +65,18 @@ spec:
 
 
 def policy_text(fleet: str, most: int) -> str:
-    """For one of `bench/scaling/profiles.py`."""
+    """Return the policy's YAML for a server kind, with `most` as its maxReplicas."""
     return POLICY.format(ttft=PROFILES[fleet].ttft_slo_seconds, itl=PROFILES[fleet].itl_slo_seconds, most=most)
 
 
 def policy(fleet: str, most: int) -> LoadPolicy:
-    """The same, read."""
+    """Return the parsed policy for a server kind, with `most` as its maxReplicas."""
     return LoadPolicy.model_validate(yaml.safe_load(policy_text(fleet, most)))
 
 
 @contextmanager
 def prometheus_of(lines: Iterable[str]) -> Iterator[PrometheusServer]:
-    """A real Prometheus that has scraped the fleet of this `Recorder.text`."""
+    """Start a real Prometheus that is backfilled with the given OpenMetrics lines."""
     with TemporaryDirectory() as name:
         folder = Path(name)
         with (folder / "past.txt").open("w") as file:
@@ -96,7 +96,7 @@ def prometheus_of(lines: Iterable[str]) -> Iterator[PrometheusServer]:
 
 
 def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
-    """What it tells."""
+    """Load a recording into Prometheus, and read it back as the policy's metric history."""
     with prometheus_of(truth.text()) as lab:
         server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))
         server.reload_credentials()
@@ -105,7 +105,7 @@ def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
 
 @dataclass
 class Given:
-    """Runs so many replicas in each minute."""
+    """A scaler that follows a fixed replica count for each minute."""
 
     replicas: Sequence[int]
 
@@ -116,14 +116,14 @@ class Given:
 
 @dataclass
 class Recorder:
-    """Passes on what a scaler says, and writes down what happened."""
+    """Wraps a scaler, and records the fleet's metrics, replica counts and SLO violations."""
 
     kind: ServerProfile
     scaler: Scaler
     begins: int
     every: float = 15.0
     replicas: list[int] = field(default_factory=list)
-    """At the end of each minute."""
+    """The replica count at the end of each minute."""
     over: list[bool] = field(default_factory=list)
     """Whether more than 5 % of the requests that ended in the minute had missed the SLO."""
     lines: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
@@ -156,14 +156,14 @@ class Recorder:
         return self.scaler(observation)
 
     def text(self) -> Iterator[str]:
-        """OpenMetrics, as `promtool tsdb create-blocks-from` reads it."""
+        """Yield the recorded samples as OpenMetrics lines for `promtool tsdb create-blocks-from`."""
         for name, lines in self.lines.items():
             yield f"# TYPE {name} unknown"
             yield from lines
         yield "# EOF"
 
     def _failed(self, pod: Replica, now: float) -> list[float]:
-        """The scrapes since the last look that came before it served: in the same rhythm as its later ones."""
+        """Return the times of the scrapes since the last sync that failed because the pod was not ready."""
         at = pod.scraped_at - ceil((pod.scraped_at - now) / self.every) * self.every
         instants = (at - n * self.every for n in reversed(range(ceil(SYNC_SECONDS / self.every))))
         return [one for one in instants if max(now - SYNC_SECONDS, pod.created_at) < one < pod.ready_at]

@@ -1,9 +1,8 @@
-"""`make bench-replay TRACE=FILE`: what `trimtab replay` says of a fleet that has served a recorded trace.
+"""`make bench-replay TRACE=FILE`: print the `trimtab replay` report for a fleet that served a recorded trace.
 
-The trace tells when requests came. Each of them is simulated (`bench/scaling`), on as many replicas as the busiest minute needs, as people who do
-not scale run them. What these would have shown goes into a real Prometheus, which replay reads.
-
-BENCH_HOURS (48) cuts the trace, BENCH_FLEETS (cache) chooses the servers. The history stays in out/, for `trimtab replay --from-file`.
+Each request of the trace is simulated (`bench/scaling`) on a fixed fleet that is sized for the busiest minute. Replay
+reads the fleet's metrics from a real Prometheus. BENCH_HOURS (48) truncates the trace, and BENCH_FLEETS (cache) selects
+the server kind. The history is kept in out/ for `trimtab replay --from-file`.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.settings import Settings, Url
 
 LOAD, SCRAPE_SECONDS, ROOM = 2.5, 30.0, 0.9
-"""The mean load is what so many replicas just serve; people keep some room."""
+"""LOAD is the mean load in replicas at full capacity. ROOM is the fixed fleet's utilisation at peak."""
 OUT = Path("out")
 GPU_HOUR = 2.5
 
 
 def show(path: str) -> int:
-    """Simulate, and run the command."""
+    """Simulate the trace at `path`, run `trimtab replay` on the result, and return its exit code."""
     fleet = os.environ.get("BENCH_FLEETS", "cache").split(",")[0]
     kind = PROFILES[fleet]
     trace = read_trace(Path(path), float(os.environ.get("BENCH_HOURS", "48"))).scaled_to_mean(LOAD * kind.knee[0])

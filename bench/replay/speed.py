@@ -1,7 +1,8 @@
-"""`make bench-replay.speed`: what `trimtab replay` costs for ten days of one service, and of 50.
+"""`make bench-replay.speed`: measure the time and memory of `trimtab replay` for ten days of 1 and 50 services.
 
-A real Prometheus on the same machine holds ten days of four vLLM-like servers, scraped every 30 s: four simulated hours, again and again. The 50
-policies all select these servers, and each is read and played by itself. A Prometheus with 50 fleets has a larger index, and reads more from disk.
+A local Prometheus holds ten days of four vLLM-like servers, scraped every 30 s and made by repeating four simulated
+hours. All 50 policies select these servers, and each is read and replayed separately. A Prometheus with 50 distinct
+fleets would have a larger index and read more from disk.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from trimtab_controller.model.metric_history import MINUTE
 
 FLEET, HOURS, SECONDS = "cache", 4, 10 * 86400
 MOST_SECONDS = {1: 30.0, 50: 300.0}
-"""By the number of services."""
+"""The time limit, by number of services."""
 MOST_MB, QUERY_SECONDS = 300.0, 2.0
 
 
 def history() -> Iterator[str]:
-    """Each time that the hours begin again, the counters do too, as after a restart."""
+    """Yield ten days of OpenMetrics lines. Counters reset at each repetition, as after a restart."""
     kind, trace = PROFILES[FLEET], days(1, HOURS, 1)
     truth = Recorder(kind, Given([RAN]), (int(time.time()) - SECONDS) // MINUTE * MINUTE, SCRAPE_SECONDS)
     simulate_scaling(
@@ -48,7 +49,7 @@ def history() -> Iterator[str]:
 
 
 def log_queries(prometheus: PrometheusServer) -> Path:
-    """From now on, into this file."""
+    """Enable Prometheus's query log, and return its path."""
     path, log = prometheus.folder / "prometheus.yml", prometheus.folder / "queries.log"
     config = yaml.safe_load(path.read_text())
     config["global"]["query_log_file"] = str(log)
@@ -58,7 +59,7 @@ def log_queries(prometheus: PrometheusServer) -> Path:
 
 
 def replay(prometheus: PrometheusServer, services: int, until: str) -> tuple[bytes, float, float]:
-    """What the command prints, its seconds, and the most memory of all its processes together."""
+    """Run `trimtab replay`; return its output, its duration in seconds, and its processes' total peak MB."""
     policies, printed = prometheus.folder / f"policies-{services}", prometheus.folder / "printed.json"
     policies.mkdir(exist_ok=True)
     for n in range(services):

@@ -1,8 +1,8 @@
-"""`make bench-scaling BENCH_PAST=3 TRACE=...`: what the first hour of a policy costs, with and without what history knows.
+"""`make bench-scaling BENCH_PAST=3 TRACE=...`: measure a policy's first hour with and without a warm start.
 
-The hour of a trace comes again and again. A fleet of a fixed size serves it for BENCH_PAST hours, and a real Prometheus keeps what it showed. Then
-Trimtab takes over, for three hours: as new, and with what the daemon reads of the past when a policy begins. Figures are means of BENCH_SEEDS (6)
-runs with other arrivals: one alone is off by 7 % or so.
+One hour of the trace repeats. A fixed fleet serves it for BENCH_PAST hours, recorded in a real Prometheus. Trimtab then
+scales for three hours, once from empty state and once seeded from that history. Results are means of BENCH_SEEDS (6)
+runs with different arrivals, because a single run varies by about 7 %.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.warm_start.seed import seed_state
 
 LOAD, RAN, MOST = 3.0, 5, 30
-"""The mean load is what so many replicas just serve."""
+"""LOAD is the mean load in replicas at full capacity."""
 HOURS, NO_MORE = 3, 1.05
 
 
 def again(trace: Trace, hours: int) -> Trace:
-    """Its first hour, so many times."""
+    """Build a trace that repeats the first hour of `trace` for the given number of hours."""
     hour = [(at, rate) for at, rate in zip(trace.at, trace.rate, strict=True) if at < 3600.0]
     at = [3600.0 * n + at for n in range(hours) for at, _ in hour]
     return Trace(trace.name, [*at, 3600.0 * hours], [*(rate for _, rate in hour * hours), hour[0][1]])
 
 
 def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
-    """One fleet."""
+    """Compare a cold and a warm start for one trace and server kind."""
     kind, hours = PROFILES[fleet], int(os.environ["BENCH_PAST"])
     begins = (int(time.time()) - 3600 * hours) // MINUTE * MINUTE - MINUTE
     truth = Recorder(kind, Given([RAN]), begins, scrape)
@@ -69,7 +69,7 @@ def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
 
 
 def compare(traces: Sequence[Trace], fleets: Sequence[str], scrape: float) -> int:
-    """All of them."""
+    """Compare cold and warm starts for all traces and server kinds, and return the exit code."""
     report = Report("scaling-start")
     for trace in traces:
         for fleet in fleets:

@@ -1,7 +1,8 @@
-"""`make bench-zero`: services go to 0 replicas and back, on a real control plane, with servers that take 20 to 90 s to start.
+"""`make bench-zero`: measure scale to zero and back on a real control plane, with cold starts of 20 to 90 s.
 
-Each service sleeps, is asked at a random time, and sleeps again. BENCH_SERVICES of them do so beside each other, BENCH_CYCLES times each.
-With BENCH_HARM=1 the daemon, Redis or the API server is killed each half a minute: then only the answers count.
+Each service scales to zero, gets a request at a random time, and scales to zero again. BENCH_SERVICES services run in
+parallel, for BENCH_CYCLES cycles each. With BENCH_HARM=1, the controller, Redis or the API server is killed about every
+30 s, and only the responses are checked.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ WAIT_SECONDS = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """One: seconds from the question to the answer, and those that the server took to start."""
+    """One scale-up from zero: the seconds that the request waited, and the seconds of the server's cold start."""
 
     service: str
     answered: bool
@@ -37,12 +38,12 @@ class Wake:
 
     @property
     def over(self) -> float:
-        """What came on top of the server's own start."""
+        """The seconds that the request waited beyond the server's cold start."""
         return self.waited - self.start
 
 
 async def ask(world: World, service: str, balancer: AsyncBalancer) -> Wake:
-    """One request of a client that waits for a server."""
+    """Send one request that waits for a server to become available, and return its timings."""
     asked, client = time.monotonic(), Client("/v1/completions")
     async with balancer.pick(wait_seconds=WAIT_SECONDS) as endpoint:
         waited = time.monotonic() - asked
@@ -52,7 +53,7 @@ async def ask(world: World, service: str, balancer: AsyncBalancer) -> Wake:
 
 
 async def cycles(world: World, service: str, seed: int) -> list[Wake]:
-    """All of one service."""
+    """Run all scale-to-zero cycles of one service."""
     rng, found = Random(seed), []
     async with AsyncBalancer(f"{NAMESPACE}/{service}", world.redis_url) as balancer:
         for _ in range(CYCLES):
@@ -67,7 +68,7 @@ async def cycles(world: World, service: str, seed: int) -> list[Wake]:
 
 
 async def harm(world: World) -> None:
-    """For ever."""
+    """Kill and restart random components until cancelled."""
     rng = Random(1)
     while True:
         await asyncio.sleep(rng.uniform(*HARM_SECONDS))
@@ -75,7 +76,7 @@ async def harm(world: World) -> None:
 
 
 async def play(world: World, services: list[str]) -> list[Wake]:
-    """All cycles of all services."""
+    """Run the cycles of all services concurrently."""
     harming = asyncio.ensure_future(harm(world)) if HARM else None
     found = await asyncio.gather(*(cycles(world, service, seed) for seed, service in enumerate(services)))
     if harming is not None:
@@ -84,7 +85,7 @@ async def play(world: World, services: list[str]) -> list[Wake]:
 
 
 def main() -> int:
-    """Run and report."""
+    """Run the benchmark and return its exit code."""
     services, report = [f"model-{n}" for n in range(SERVICES)], Report("zero")
     with tempfile.TemporaryDirectory(prefix="trimtab-zero-") as folder, World(Path(folder), services) as world:
         wakes = asyncio.run(play(world, services))

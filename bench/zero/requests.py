@@ -1,7 +1,8 @@
-"""`make bench-zero.requests`: requests at random times by gateway, client and queue, before services that sleep and wake: each is answered, and none twice.
+"""`make bench-zero.requests`: check that each request is served exactly once while services scale from zero.
 
-BENCH_SERVICES (2) services, BENCH_CYCLES (3) times each, BENCH_REQUESTS (30) requests a cycle. With BENCH_KILLS=1 the daemon and the gateways' pickers are killed
-while services wake.
+Requests arrive at random times through the gateway, the client library and the queue. Settings: BENCH_SERVICES (2),
+BENCH_CYCLES (3) per service, and BENCH_REQUESTS (30) per cycle. With BENCH_KILLS=1, the controller and the gateways'
+pickers are killed during scale-up.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ WAYS = ("gateway", "client", "queue")
 
 
 class Callers:
-    """All who ask for one service."""
+    """The gateway, library and queue clients of one service."""
 
     def __init__(self, world: World, service: str, gateway: Gateway, seed: int) -> None:
         self._world, self._service, self._gateway, self._rng = world, service, gateway, Random(seed)
@@ -40,11 +41,11 @@ class Callers:
         self._queue = AsyncRequestQueue(policy, redis=world.redis_url, name=f"{service}-jobs")
         self._client = Client("/v1/completions")
         self.answers: Counter[tuple[str, str]] = Counter()
-        """How many requests ended so, by the way that they took."""
+        """Request counts by route and outcome."""
         self.longest = 0.0
 
     async def cycles(self) -> None:
-        """Asleep, asked, awake, and again."""
+        """Wait for the service to scale to zero, then send requests; repeat for each cycle."""
         stop = asyncio.Event()
         worker = asyncio.create_task(self._queue.work(self._handle, concurrency=4, stop=stop, signals=False))
         async with self._balancer:
@@ -89,7 +90,7 @@ class Callers:
 
 
 async def kill_daemon(world: World) -> None:
-    """Again and again, and it starts anew."""
+    """Kill and restart the controller every minute, if BENCH_KILLS is set."""
     while KILLS:
         await asyncio.sleep(60.0)
         world.daemon.kill()
@@ -97,14 +98,14 @@ async def kill_daemon(world: World) -> None:
 
 
 async def play(callers: list[Callers], world: World) -> None:
-    """All services beside each other."""
+    """Run the cycles of all services concurrently."""
     killer = asyncio.create_task(kill_daemon(world))
     await asyncio.gather(*(each.cycles() for each in callers))
     killer.cancel()
 
 
 def main() -> int:
-    """Run and report."""
+    """Run the benchmark and return its exit code."""
     services, report = [f"model-{number}" for number in range(SERVICES)], Report("zero-requests")
     with tempfile.TemporaryDirectory(prefix="trimtab-zero-") as text, ExitStack() as stack:
         folder = Path(text)

@@ -1,4 +1,4 @@
-"""Services that sleep, on a real control plane: each pod is a model server that takes its time to start. Requests are another's part."""
+"""Services that scale to zero on a real control plane. Each pod is a model server with a slow cold start."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ PATIENCE_SECONDS = 120.0
 
 
 class Recorder(ModelServer):
-    """A model server that writes down which requests reached it."""
+    """A model server that counts the named requests that reach it."""
 
     def __init__(self, seen: Counter[str]) -> None:
         super().__init__(4, 0.1, Behaviour(), 0, 1000)
@@ -51,7 +51,7 @@ class Recorder(ModelServer):
 
 @dataclass(slots=True)
 class Pod:
-    """One that was started. Instants on the monotonic clock."""
+    """A started pod. Its timestamps are on the monotonic clock."""
 
     service: str
     address: str
@@ -63,11 +63,11 @@ class Pod:
 
 
 class Pods:
-    """What the kubelet runs: model servers on addresses of their own, all in one thread."""
+    """Runs a model server for each pod, on its own address and all in one thread."""
 
     def __init__(self, seed: int) -> None:
         self.all: dict[str, Pod] = {}
-        """By uid, in the order in which they came."""
+        """Pods by name, in creation order."""
         self.changed = threading.Event()
         self.seen: Counter[str] = Counter()
         """How often each named request reached a server."""
@@ -78,15 +78,15 @@ class Pods:
         self._thread.start()
 
     def hooks(self) -> Hooks:
-        """For the kubelet."""
+        """Return the kubelet hooks that start and stop the servers."""
         return Hooks(on_start=self._start, on_stop=self._stop, is_ready=lambda pod: self._of(pod).serves_at is not None)
 
     def of(self, service: str) -> list[Pod]:
-        """Those of one service, oldest first."""
+        """Return one service's pods, oldest first."""
         return [pod for pod in list(self.all.values()) if pod.service == service]
 
     def targets(self) -> list[Target]:
-        """What Prometheus scrapes now."""
+        """Return a scrape target for each serving pod."""
         return [
             Target(f"{pod.address}:{PORT}", {"namespace": NAMESPACE, "service": pod.service, "pod": name})
             for name, pod in list(self.all.items())
@@ -112,7 +112,7 @@ class Pods:
         return made.address
 
     async def _serve(self, pod: Pod) -> None:
-        """The model is loaded, then it answers until its pod is stopped; what is inside ends first."""
+        """Wait out the cold start, then serve until the pod is stopped and drained."""
         await asyncio.sleep(pod.takes_seconds)
         if pod.stop.is_set():
             return
@@ -138,7 +138,7 @@ class Pods:
 
 
 class World:
-    """The services, and Trimtab's daemon over them. Also a context manager."""
+    """The cluster, its services, Prometheus, Redis and the controller. Usable as a context manager."""
 
     def __init__(self, folder: Path, services: Sequence[str], seed: int = 1) -> None:
         self._folder = folder
@@ -174,13 +174,13 @@ class World:
             raise
 
     def start_daemon(self) -> Process:
-        """The daemon, again after it was killed."""
+        """Start the controller, or restart it after it was killed."""
         policies, log = self._folder / "policies", self._folder / "daemon.log"
         self.daemon = start_daemon(policies, self.prometheus.url, self.redis_url, self.cluster, log)
         return self.daemon
 
     def harm(self, rng: Random) -> str:
-        """Kill one of the parts, and start it again seconds later, as Kubernetes would; which one."""
+        """Kill a random component, restart it a few seconds later, and return its name."""
         part, away = rng.choice(("daemon", "redis", "API server")), rng.uniform(0.0, 5.0)
         if part == "daemon":
             self.daemon.kill()
@@ -197,7 +197,7 @@ class World:
         return part
 
     def asleep(self, service: str) -> bool:
-        """Whether it has no pod, and clients are told to wait."""
+        """Return whether all the service's pods have stopped and its ranking says that it is asleep."""
         pods = self.pods.of(service)
         return bool(pods) and all(pod.stopped_at is not None for pod in pods) and self._told(service)
 
@@ -217,7 +217,7 @@ class World:
         self._closing.close()
 
     def _follow(self) -> None:
-        """Prometheus scrapes what runs."""
+        """Keep Prometheus's targets in sync with the serving pods."""
         while not self._stopped.is_set():
             if self.pods.changed.wait(0.5):
                 self.pods.changed.clear()
@@ -225,7 +225,7 @@ class World:
 
 
 def start_daemon(policies: Path, prometheus: str, redis: str, cluster: Cluster, log: Path) -> Process:
-    """Trimtab's daemon over that cluster."""
+    """Start the controller against a cluster, and wait until it is healthy."""
     listen = f"127.0.0.1:{free_port()}"
     flags = [f"--policies={policies}", f"--prometheus-url={prometheus}", f"--redis-url={redis}", f"--listen={listen}"]
     flags += ["--kubernetes=kubeconfig", f"--kubeconfig={cluster.kubeconfig}", "--log-format=json"]
@@ -234,7 +234,7 @@ def start_daemon(policies: Path, prometheus: str, redis: str, cluster: Cluster, 
 
 
 def deployment(name: str, replicas: int = 1) -> dict[str, Any]:
-    """Its pods request one core."""
+    """Build a Deployment whose pods request one core each."""
     container = {"name": "model", "image": "none", "resources": {"requests": {"cpu": "1", "memory": "1Gi"}}}
     template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}}
     spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
@@ -255,9 +255,9 @@ def _policy(name: str) -> dict[str, Any]:
 
 
 def wait_asleep(world: World, service: str, within_seconds: float = 600.0) -> None:
-    """Until it sleeps.
+    """Wait until the service has scaled to zero.
 
     Raises:
-        LabError: it does not.
+        LabError: the wait timed out.
     """
     wait_until(lambda: world.asleep(service), within_seconds, f"{service} to go to sleep")

@@ -1,4 +1,4 @@
-"""What every peer's script shares. Standard library only: it runs in each peer's own environment."""
+"""Helpers for the peer scripts. Standard library only, because each peer runs in its own environment."""
 
 import asyncio
 import os
@@ -10,12 +10,12 @@ OUT = os.open(os.environ["BENCH_OUT"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 
 def record(sent):
-    """The job: 16 bytes to a file, the seconds from enqueue to start."""
+    """Append a job's enqueue-to-start latency in seconds to the output file, as a 16-byte record."""
     os.write(OUT, b"%15.6f\n" % (time.monotonic() - float(sent)))
 
 
 def orders():
-    """Lines `COUNT RATE` from the bench; rate 0 is as fast as it goes."""
+    """Yield the `COUNT RATE` commands that the benchmark writes to stdin. A rate of 0 means unthrottled."""
     print("ready", flush=True)
     for line in sys.stdin:
         count, rate = line.split()
@@ -24,7 +24,7 @@ def orders():
 
 
 def moments(count, rate):
-    """When to enqueue: the seconds to sleep before each."""
+    """Yield the seconds to sleep before each enqueue to keep the given rate."""
     start = time.monotonic()
     for index in range(count):
         yield max(0.0, start + index / rate - time.monotonic()) if rate else 0.0

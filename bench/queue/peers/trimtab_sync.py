@@ -1,4 +1,7 @@
-"""RequestQueue, every guarantee on. BENCH_BATCH: jobs per trip of the worker; above 1 the producer sends 50 at a time."""
+"""RequestQueue with all guarantees on.
+
+BENCH_BATCH is the worker's jobs per round trip. Above 1, the producer also sends 50 jobs at a time.
+"""
 
 import os
 
