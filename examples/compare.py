@@ -1,4 +1,4 @@
-"""What each example does: the same requests to all replicas by round robin, then by Trimtab. The last replica is slow."""
+"""Compare round robin with Trimtab on replicas of which the last is slowed down. Used by all examples."""
 
 import itertools
 import statistics
@@ -23,7 +23,7 @@ SECONDS = float(sys.argv[1]) if len(sys.argv) > 1 else 20.0
 
 
 def p95(ask, pick):
-    """Sends requests for a while, each to what `pick` gives. Returns the response time that 95 % of them keep, and how many there were."""
+    """Send requests to the URLs that `pick` chooses for SECONDS; return the p95 latency and the request count."""
     end = time.monotonic() + SECONDS
 
     def client(_):
@@ -45,10 +45,10 @@ def timed(ask, url):
 
 
 def compare(policy, addresses, start, ask):
-    """Print the response times of both.
+    """Start the replicas and Trimtab, and print the p95 latency under round robin and under Trimtab.
 
     Args:
-        policy: its file. The SLO is set for the machine at hand.
+        policy: the path of the policy file. Its SLO is adjusted to this machine's speed.
         addresses: `host:port` of each replica.
         start: starts the replica at an address, with a folder of its own.
         ask: sends one request to a URL.

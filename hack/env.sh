@@ -19,6 +19,6 @@ fi
 [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
 echo "trimtab: installing the environment into $venv"
 pip() { "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile "$@"; }
-pip --require-hashes --requirement hack/constraints/build.txt # first, for it brings a pip that is three times as fast
+pip --require-hashes --requirement hack/constraints/build.txt # first, because it installs a pip that is three times faster
 pip --require-hashes --requirement hack/constraints/all.txt
 pip --no-deps --no-build-isolation --editable ./trimtab --editable .

@@ -1,4 +1,4 @@
-"""Prints docs/presets.md, written from the presets themselves."""
+"""Generate docs/presets.md from the preset files, and print it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _NOTES = """## Common behaviour
 
 
 def presets_page() -> str:
-    """The whole text of docs/presets.md."""
+    """Return the full text of docs/presets.md."""
     presets = [load_preset(name) for name in preset_names()]
     lines = [_HEAD, "| preset | server | port | metrics path |", "|---|---|---|---|"]
     lines += [f"| [`{p.name}`](#{p.name}) | {p.summary} | {p.port or ''} | {_code(p.metrics)} |" for p in presets]
@@ -61,7 +61,7 @@ def _mark(query: str | None, inherited: str | None) -> str:
 
 
 def _section(preset: Preset) -> list[str]:
-    """What it needs, and where its queries are."""
+    """Return the lines of one preset's section: its required metrics, notes, and a link to its queries."""
     first = f"[Queries](../controller/trimtab_controller/policy/presets/{preset.name}.yaml)"
     if preset.extends:
         first += f", and those of {', '.join(f'[`{base}`](#{base})' for base in preset.extends)}"

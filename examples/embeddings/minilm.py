@@ -1,4 +1,4 @@
-"""all-MiniLM-L6-v2 from Hugging Face, in ONNX Runtime: PyTorch would take some gigabytes. Yours is `SentenceTransformer(...)`."""
+"""Run all-MiniLM-L6-v2 in ONNX Runtime, to avoid gigabytes of PyTorch. Stands in for `SentenceTransformer(...)`."""
 
 import numpy as np
 from huggingface_hub import hf_hub_download
@@ -14,7 +14,7 @@ TOKENS.no_padding()
 
 
 def embed(text: str) -> np.ndarray:
-    """The meaning of a text as 384 numbers, of length 1."""
+    """Return the text's embedding, a unit vector of 384 dimensions."""
     tokens = TOKENS.encode(text)
     given = {"input_ids": [tokens.ids], "attention_mask": [tokens.attention_mask], "token_type_ids": [tokens.type_ids]}
     mean = SESSION.run(None, given)[0][0].mean(0)

@@ -1,4 +1,5 @@
-# A file for Trimtab. All times are shorter than the defaults, because the example lasts a minute. `compare.py` sets the SLO for your machine.
+# Durations are shorter than the defaults, because the example runs for only a minute.
+# `compare.py` adjusts the SLO to your machine.
 apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {name: embeddings, namespace: example}

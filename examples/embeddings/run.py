@@ -1,4 +1,7 @@
-"""`make example`: three replicas of a real embedding model behind FastAPI. A number after `run.py` is how many seconds each way takes."""
+"""`make example`: load-balance three replicas of a real embedding model behind FastAPI.
+
+The optional argument is the number of seconds to measure each load balancer.
+"""
 
 import itertools
 import os

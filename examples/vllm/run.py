@@ -1,4 +1,7 @@
-"""`make example-vllm`: two real vLLM servers on CPU. A number after `run.py` is how many seconds each way takes."""
+"""`make example-vllm`: load-balance two real vLLM servers on CPU.
+
+The optional argument is the number of seconds to measure each load balancer.
+"""
 
 from pathlib import Path
 

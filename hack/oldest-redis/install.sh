@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Redis 6.2, the oldest that is promised, for the tests of the queue, the balancer and what the daemon writes. usage: install.sh PYTHON
-# Its binaries come in a Python package.
+# Install Redis 6.2, the oldest supported version, for the queue, balancer and controller tests.
+# usage: install.sh PYTHON
+# The binaries come from a Python package.
 set -euo pipefail
 python=$1
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
