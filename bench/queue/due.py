@@ -44,7 +44,7 @@ def evening() -> Trace:
     """Build a load trace that falls from an evening peak and rises to a morning peak."""
     at = [60.0 * minute for minute in range(int(60 * HOURS) + 2)]
     shape = [1.0 + 0.8 * math.cos(2.0 * math.pi * seconds / (HOURS * 3600.0)) for seconds in at]
-    return Trace("evening", at, shape).scaled_to_mean(LOAD * KIND.knee[0])
+    return Trace("evening", at, shape).scaled_to_mean(LOAD * KIND.knee.rps)
 
 
 @dataclass
@@ -122,13 +122,13 @@ def play(jobs: int) -> Night:
     """Simulate one night with the given number of jobs."""
     trace, night, scaler = evening(), Night(), Trimtab(KIND)
     service, history, end, at = Service(KIND, 15.0, SEED), History(), HOURS * 3600.0, 0.0
-    service.resize(math.ceil(trace(0.0) / KIND.knee[0] / 0.7), -COLD_START_SECONDS, 0.0)
+    service.resize(math.ceil(trace(0.0) / KIND.knee.rps / 0.7), -COLD_START_SECONDS, 0.0)
     queue, coming = Queue(service, night), generate_requests(trace, KIND, SEED)
     request = next(coming, None)
     while at < end:
         queue.jobs = jobs if at == QUIET_SECONDS else queue.jobs
         night.hours += len(service.pods) * SYNC_SECONDS / 3600.0
-        night.idle += max(len(service.ready) - trace(at) / KIND.knee[0], 0.0) * SYNC_SECONDS / 3600.0
+        night.idle += max(len(service.ready) - trace(at) / KIND.knee.rps, 0.0) * SYNC_SECONDS / 3600.0
         for step in range(1, int(SYNC_SECONDS / STEP_SECONDS) + 1):
             now = at + step * STEP_SECONDS
             while request is not None and request.at <= now:
@@ -176,7 +176,7 @@ def main() -> int:
     report.row(jobs=0, replica_hours=round(alone.hours, 1), over_slo_percent=round(100 * alone.over, 2))
     for jobs, night in zip((JOBS, 10 * JOBS), others, strict=True):
         # Replica-hours of the jobs, where a replica is as full as its SLO lets it be.
-        plan = alone.hours + max(jobs / KIND.knee[0] / 3600.0 - alone.idle, 0.0)
+        plan = alone.hours + max(jobs / KIND.knee.rps / 3600.0 - alone.idle, 0.0)
         ratio, more = night.hours / plan, night.over - alone.over
         report.row(
             jobs=jobs, replica_hours=round(night.hours, 1), over_slo_percent=round(100 * night.over, 2),

@@ -30,7 +30,8 @@ from bench.scaling.traces import Trace
 from lab.connections import Client
 from lab.fleet import free_network
 from lab.process import http_ready
-from lab.sim.server import Request, Server, ServerProfile
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request, Server
 
 SLOTS, PROMPT, ANSWER, LONGEST = 32, 100, 200, 1000
 LOADS = (0.3, 0.5, 0.7, 1.3)
@@ -89,9 +90,8 @@ def measured(real: Vllm) -> ServerProfile:
     print("ms a token, by answers at once:", *(f"{n}: {1000 * seconds:.1f}" for n, seconds in curve), flush=True)
     return ServerProfile(
         curve,
-        (0.0, 0.0),
-        PROMPT,
-        ANSWER,
+        input_tokens=PROMPT,
+        output_tokens=ANSWER,
         prefill_seconds_per_token=max(long - short, 0.0) / (4 * PROMPT),
         max_batch_size=SLOTS,
     )

@@ -39,7 +39,9 @@ def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     kind, seconds = PROFILES[fleet], int(trace.seconds)
     begins = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
     first = size or RAN
-    truth = Recorder(kind, Given([size]) if size else Keda("running", TARGET * kind.knee[1]), begins, SCRAPE_SECONDS)
+    truth = Recorder(
+        kind, Given([size]) if size else Keda("running", TARGET * kind.knee.in_flight), begins, SCRAPE_SECONDS
+    )
     ran = simulate_scaling(trace, kind, truth, initial_replicas=first, scrape_seconds=SCRAPE_SECONDS)
     given = policy(fleet, MOST)
     said = run_backtest(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
@@ -66,7 +68,7 @@ def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     )  # fmt: skip
     off = abs(said.runs["ran"].hours / ran.hours - 1.0)
     report.check(f"{fleet}: replica-hours of what ran, off by", off, "<= 0.01", off <= 0.01)
-    off = abs(said.capacity.per_second / kind.knee[0] - 1.0)
+    off = abs(said.capacity.per_second / kind.knee.rps - 1.0)
     report.check(f"{fleet}: what a replica serves, off by", off, "<= 0.1", off <= 0.1)
     off = abs(ours.minutes_over - over)
     words = "minutes over the SLO under the policy's replicas, off by"
@@ -85,7 +87,7 @@ def main() -> int:
         return 2
     trace = shaped(trace, shape, seed) if shape else trace
     for fleet in fleets:
-        judge(report, fleet, trace.scaled_to_mean(LOAD * PROFILES[fleet].knee[0]), None if ran == "keda" else int(ran))
+        judge(report, fleet, trace.scaled_to_mean(LOAD * PROFILES[fleet].knee.rps), None if ran == "keda" else int(ran))
     return report.finish()
 
 

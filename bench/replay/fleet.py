@@ -20,7 +20,9 @@ from bench.scaling.profiles import PROFILES
 from bench.scaling.service import SYNC_SECONDS, Observation, Replica, Scaler
 from bench.scaling.traces import Trace
 from lab.prometheus import PrometheusServer
-from lab.sim.server import Server, ServerProfile, format_vllm_metrics
+from lab.sim.metrics import format_vllm_metrics
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Server
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
 from trimtab_controller.model.metric_history import MetricHistory
 from trimtab_controller.observe.prometheus import PrometheusServer as Client

@@ -30,8 +30,8 @@ def show(path: str) -> int:
     """Simulate the trace at `path`, run `trimtab replay` on the result, and return its exit code."""
     fleet = os.environ.get("BENCH_FLEETS", "cache").split(",")[0]
     kind = PROFILES[fleet]
-    trace = read_trace(Path(path), float(os.environ.get("BENCH_HOURS", "48"))).scaled_to_mean(LOAD * kind.knee[0])
-    most = ceil(max(trace.rate) * trace.scale / kind.knee[0] / ROOM)
+    trace = read_trace(Path(path), float(os.environ.get("BENCH_HOURS", "48"))).scaled_to_mean(LOAD * kind.knee.rps)
+    most = ceil(max(trace.rate) * trace.scale / kind.knee.rps / ROOM)
     begins = (int(time.time()) - int(trace.seconds)) // MINUTE * MINUTE - MINUTE
     truth = Recorder(kind, Given([most]), begins, SCRAPE_SECONDS)
     simulate_scaling(trace, kind, truth, initial_replicas=most, scrape_seconds=SCRAPE_SECONDS)

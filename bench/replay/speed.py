@@ -40,7 +40,7 @@ def history() -> Iterator[str]:
     kind, trace = PROFILES[FLEET], days(1, HOURS, 1)
     truth = Recorder(kind, Given([RAN]), (int(time.time()) - SECONDS) // MINUTE * MINUTE, SCRAPE_SECONDS)
     simulate_scaling(
-        trace.scaled_to_mean(LOAD * kind.knee[0]), kind, truth, initial_replicas=RAN, scrape_seconds=SCRAPE_SECONDS
+        trace.scaled_to_mean(LOAD * kind.knee.rps), kind, truth, initial_replicas=RAN, scrape_seconds=SCRAPE_SECONDS
     )
     samples = [line.rsplit(" ", 1) for lines in truth.lines.values() for line in lines]
     for later in range(0, SECONDS, 3600 * HOURS):

@@ -40,7 +40,7 @@ def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
     begins = (int(time.time()) - 3600 * hours) // MINUTE * MINUTE - MINUTE
     truth = Recorder(kind, Given([RAN]), begins, scrape)
     simulate_scaling(
-        again(trace, hours).scaled_to_mean(LOAD * kind.knee[0]),
+        again(trace, hours).scaled_to_mean(LOAD * kind.knee.rps),
         kind,
         truth,
         initial_replicas=RAN,
@@ -49,7 +49,7 @@ def judge(report: Report, trace: Trace, fleet: str, scrape: float) -> None:
     given = policy(fleet, MOST)
     state = seed_state(given, read_back(given, truth, begins + 3600 * hours))
     report.check(f"{fleet}: the past tells what to begin with", state is not None, "yes", ok=state is not None)
-    each, shape = round(3600.0 / SYNC_SECONDS), again(trace, HOURS).scaled_to_mean(LOAD * kind.knee[0])
+    each, shape = round(3600.0 / SYNC_SECONDS), again(trace, HOURS).scaled_to_mean(LOAD * kind.knee.rps)
     for name, begin in (("as new", None), ("with its past", state)):
         found = []
         for seed in range(2, 2 + int(os.environ.get("BENCH_SEEDS", "6"))):  # the past had seed 1

@@ -72,12 +72,12 @@ def scaler_factories(fleet: str, trace: Trace, scrape: float) -> dict[str, Calla
         factories |= {f"HPA CPU {percent} %": partial(Hpa, profile, percent) for percent in range(30, 91, 10)}
     else:
         factories |= {
-            f"KEDA running {fraction:.0%}": partial(Keda, "running", fraction * profile.knee[1])
+            f"KEDA running {fraction:.0%}": partial(Keda, "running", fraction * profile.knee.in_flight)
             for fraction in TARGET_FRACTIONS
         }
         factories["KEDA waiting 5"] = partial(Keda, "waiting", 5.0)
         factories |= {UNTUNED: partial(Keda, "running", 16.0), STEERED: partial(TrimtabOverKeda, profile, scrape, 16)}
-    return factories | {"oracle": partial(Oracle, trace, 0.9 * profile.knee[0])}
+    return factories | {"oracle": partial(Oracle, trace, 0.9 * profile.knee.rps)}
 
 
 def run_scaler(
@@ -92,8 +92,8 @@ def run_scaler(
 ) -> Outcome:
     """One scaler's. Unless `first` says otherwise, the replicas at the start are 70 % full."""
     profile = PROFILES[fleet]
-    shaped = trace.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee[0])
-    first = first or max(1, round(shaped(0.0) / profile.knee[0] / 0.7))
+    shaped = trace.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps)
+    first = first or max(1, round(shaped(0.0) / profile.knee.rps / 0.7))
     controller = None if name in {OURS, "oracle"} else TUNED_HPA
     scaler = scaler_factories(fleet, shaped, scrape_seconds)[name]()
     during = during or os.environ.get("BENCH_DURING")
@@ -113,7 +113,7 @@ def report_case(report: Report, trace: Trace, fleet: str, seed: int, outcomes: M
     }
     best, shaped = (
         cheapest_within(tuned, ours.violation_ratio),
-        trace.scaled_to_mean(MEAN_LOAD_REPLICAS * PROFILES[fleet].knee[0]),
+        trace.scaled_to_mean(MEAN_LOAD_REPLICAS * PROFILES[fleet].knee.rps),
     )
     for name in (OURS, best, "HPA CPU 70 %", "KEDA waiting 5", UNTUNED, STEERED, "oracle"):
         if name is not None and name in outcomes:

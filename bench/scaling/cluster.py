@@ -113,9 +113,11 @@ def main() -> int:
     if trace is None:
         print(f"no trace: {name}", file=sys.stderr)
         return 2
-    trace = trace.truncated(hours).scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee[0])
-    first = max(1, round(trace(0.0) / profile.knee[0] / 0.7))
-    tuned = {f"keda-{target}": target for target in (round(part * profile.knee[1]) for part in TARGET_FRACTIONS[2:])}
+    trace = trace.truncated(hours).scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps)
+    first = max(1, round(trace(0.0) / profile.knee.rps / 0.7))
+    tuned = {
+        f"keda-{target}": target for target in (round(part * profile.knee.in_flight) for part in TARGET_FRACTIONS[2:])
+    }
     pods, report = (
         SimulatedPods(profile, (OURS, STEERED, *tuned), WARM_SECONDS),
         Report(f"{trace.name} on a real control plane"),

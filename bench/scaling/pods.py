@@ -13,7 +13,9 @@ from bench.scaling.service import Outcome, Replica, Service, generate_requests
 from bench.scaling.traces import Trace
 from lab.cluster.kubelet import Hooks, Pod
 from lab.prometheus import Target
-from lab.sim.server import Request, Server, ServerProfile, format_vllm_metrics
+from lab.sim.metrics import format_vllm_metrics
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request, Server
 
 NAMESPACE = "models"
 

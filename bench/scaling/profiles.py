@@ -1,11 +1,14 @@
-"""Servers whose steps take as long as published measurements of real ones say, one for each way to be full, and a web server."""
+"""Server profiles for the scaling benchmark: one for each way in which a server saturates.
+
+The step curves of the LLM servers follow published measurements.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from math import inf
 
-from lab.sim.server import ServerProfile
+from lab.sim.profile import Knee, ServerProfile
 
 LLAMA_70B = ((1, 0.0191), (25, 0.0220), (100, 0.0318), (250, 0.0498))
 """Llama 3.3 70B with NIM 1.5: docs.nvidia.com/nim/benchmarking/llm, performance tables."""
@@ -14,11 +17,11 @@ LLAMA_8B = ((1, 0.00648), (4, 0.00659), (16, 0.0109), (64, 0.0469))
 NEMOTRON = ((1, 0.00291), (16, 0.00432), (64, 0.00674), (128, 0.00891), (256, 0.0118), (512, 0.0155))
 """Nemotron Nano 30B on two B200 with vLLM 0.16: docs.vultr.com, inference cookbook, concurrency tuning."""
 SMALL_GPU_SLOWDOWN = 4.0
-"""A smaller GPU of the same shape, so that a fleet has more than two of them."""
+"""Scales Nemotron's curve to a smaller GPU, so that a fleet needs more than two replicas."""
 
 CACHE_BOUND = ServerProfile(
     LLAMA_70B,
-    (3.5, 24.0),
+    Knee(3.5, 24.0),
     input_tokens=1150.0,
     output_tokens=210.0,
     prefill_seconds_per_token=74e-6,
@@ -28,32 +31,39 @@ END_TO_END_ONLY = replace(
     CACHE_BOUND, output_sigma=0.3, ttft_slo_seconds=inf, itl_slo_seconds=inf, latency_slo_seconds=12.0
 )
 PROFILES = {
+    # Limited by its KV cache.
     "cache": CACHE_BOUND,
-    "slots": replace(CACHE_BOUND, knee=(3.6, 25.0), max_batch_size=32, kv_cache_tokens=1e9),
-    "few": replace(CACHE_BOUND, knee=(1.1, 5.4), max_batch_size=8, kv_cache_tokens=1e9),
+    # Limited by its batch size.
+    "slots": replace(CACHE_BOUND, knee=Knee(3.6, 25.0), max_batch_size=32, kv_cache_tokens=1e9),
+    # Limited by a small batch size.
+    "few": replace(CACHE_BOUND, knee=Knee(1.1, 5.4), max_batch_size=8, kv_cache_tokens=1e9),
+    # Limited by compute.
     "computing": ServerProfile(
-        LLAMA_8B, (4.0, 17.0), input_tokens=500.0, output_tokens=300.0, prefill_seconds_per_token=40e-6
+        LLAMA_8B, Knee(4.0, 17.0), input_tokens=500.0, output_tokens=300.0, prefill_seconds_per_token=40e-6
     ),
+    # Sustains very large batches.
     "room": ServerProfile(
-        tuple((n, SMALL_GPU_SLOWDOWN * seconds) for n, seconds in NEMOTRON),
-        (7.0, 430.0),
+        tuple((batch_size, SMALL_GPU_SLOWDOWN * seconds) for batch_size, seconds in NEMOTRON),
+        Knee(7.0, 430.0),
         input_tokens=1000.0,
         output_tokens=800.0,
         prefill_seconds_per_token=20e-6,
         max_batch_size=512,
     ),
+    # Exports only end-to-end latency, and no token metrics.
     "answers": END_TO_END_ONLY,
-    "refusing": replace(END_TO_END_ONLY, knee=(2.1, 10.5), max_in_flight=16),
+    # Exports only end-to-end latency, and rejects requests before it becomes slow.
+    "refusing": replace(END_TO_END_ONLY, knee=Knee(2.1, 10.5), max_in_flight=16),
+    # A web server that shares one core among its requests, scaled by `policies/fastapi.yaml`.
     "web": ServerProfile(
         ((1, 0.001), (256, 0.256)),
-        (5.0, 1.0),
-        input_tokens=0.0,
+        Knee(5.0, 1.0),
         output_tokens=100.0,
         output_sigma=0.3,
+        unbounded_batch=True,
         cpu_cores=1,
         ttft_slo_seconds=inf,
         latency_slo_seconds=0.5,
     ),
 }
-"""Full by its KV cache, by slots, by few slots, by computing; one that has room for many; one that tells nothing of its tokens, only of whole answers; the same, but it
-refuses requests before it gets slow; and a web server with one core (`policies/fastapi.yaml`)."""
+"""By the names that `BENCH_FLEETS` accepts."""

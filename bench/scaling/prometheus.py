@@ -6,7 +6,8 @@ from collections.abc import Iterable, Sequence
 from math import inf
 
 from bench.scaling.service import Observation, Replica
-from lab.sim.server import ITL_BUCKETS, TTFT_BUCKETS, ServerMetrics, ServerProfile
+from lab.sim.metrics import ITL_BUCKETS, TTFT_BUCKETS, ServerMetrics
+from lab.sim.profile import ServerProfile
 from trimtab_controller.model.sample import DEMAND_SIGNALS, Absent, Sample, Signal, classify_sample
 from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.policy.signals import Signals

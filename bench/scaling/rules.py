@@ -119,7 +119,7 @@ def measure(trace: str, fleet: str, first: int | None, during: str | None) -> Fi
             r.hours,
             100.0 * r.violation_ratio,
             r.wasted_starts,
-            r.overshoot(shape.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee[0]), profile),
+            r.overshoot(shape.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps), profile),
         )
         for r in runs
     ]

@@ -20,7 +20,7 @@ from bench.scaling.service import (
     Replica,
 )
 from bench.scaling.traces import Trace
-from lab.sim.server import ServerProfile
+from lab.sim.profile import ServerProfile
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState

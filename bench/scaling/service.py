@@ -15,7 +15,9 @@ from math import ceil, exp, inf
 from typing import Protocol
 
 from bench.scaling.traces import Trace
-from lab.sim.server import LONG_PROMPT_FACTOR, Request, Server, ServerMetrics, ServerProfile
+from lab.sim.metrics import ServerMetrics
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request, Server
 from trimtab_controller.hpa_model.behavior import History
 from trimtab_controller.hpa_model.replica_calculator import Metric, Pod, Read, Replicas
 from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
@@ -27,6 +29,8 @@ RETENTION_SECONDS = 600.0
 MIN_REPLICAS, MAX_REPLICAS = 1, 60
 BUSY_CORES = 1.3
 """Of a vLLM pod, whatever its load."""
+LONG_PROMPT_FACTOR = 2.5
+"""How much longer prompts are during a profile's `long_prompt_interval`."""
 INPUT_SIGMA = 0.98
 """Spread of the lengths of prompts, as a logarithm: Azure's conversations of 2023."""
 
@@ -80,7 +84,7 @@ class Outcome:
 
     def overshoot(self, trace: Trace, profile: ServerProfile) -> float:
         """The most replicas at any time over those that the load needs from seven minutes before until ten after, but for the first quarter of an hour."""
-        need = [ceil(trace(SYNC_SECONDS * n) / (0.9 * profile.knee[0])) for n in range(len(self.replicas) + 1)]
+        need = [ceil(trace(SYNC_SECONDS * n) / (0.9 * profile.knee.rps)) for n in range(len(self.replicas) + 1)]
         most = (max(need[max(n - 28, 0) : n + 41]) for n in range(60, len(self.replicas)))
         return max((count / max(of, 1) for count, of in zip(self.replicas[60:], most, strict=True)), default=0.0)
 

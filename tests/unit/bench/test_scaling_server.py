@@ -28,7 +28,7 @@ def test_server_meets_the_slo_below_its_knee_and_not_above(name):
     kind, shares = PROFILES[name], []
     for part in (0.7, 1.3):
         server, before, missed = loaded(
-            kind, part * kind.knee[0], 5 * MINUTE if kind.output_tokens < 500 else 15 * MINUTE
+            kind, part * kind.knee.rps, 5 * MINUTE if kind.output_tokens < 500 else 15 * MINUTE
         )
         shares.append((server.slo_violations - missed + server.overdue) / (server.finished - before.finished))
     assert shares[0] < 0.05 < shares[1]

@@ -78,7 +78,7 @@ def test_scalers_converge_to_the_needed_replicas(scaler):
 @pytest.mark.parametrize("fleet", ["cache", "computing", "room", "answers"])
 def test_trimtab_adds_no_replicas_within_slo_while_capacity_is_unknown(fleet):
     kind = PROFILES[fleet]
-    steady = Trace("steady", [0.0, 135.0], [6.0 * kind.knee[0]] * 2)
+    steady = Trace("steady", [0.0, 135.0], [6.0 * kind.knee.rps] * 2)
     assert set(simulate_scaling(steady, kind, Trimtab(kind), initial_replicas=13).replicas) == {13}
 
 
@@ -97,7 +97,7 @@ def test_replicas_that_never_served_are_counted(replicas, unused):
 def test_trimtab_provisions_enough_for_servers_that_shed_load_before_slowing():
     kind = PROFILES["refusing"]
     done = simulate_scaling(
-        Trace("steady", [0.0, 1800.0], [6.0 * kind.knee[0]] * 2), kind, Trimtab(kind), initial_replicas=8
+        Trace("steady", [0.0, 1800.0], [6.0 * kind.knee.rps] * 2), kind, Trimtab(kind), initial_replicas=8
     )
     assert done.violation_ratio < 0.02
     assert done.replicas[-1] <= 8
