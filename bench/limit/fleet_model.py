@@ -1,9 +1,12 @@
-"""A fleet behind a queue, seen once per control period: what the limit does to throughput and response time.
+"""A closed-form model of how a concurrency limit affects a fleet's throughput and latency, per control period.
 
-In flight n, knee K (slots), service time s. Throughput follows min(n, K) / s, rounded at the knee as a fleet's is, whose
-servers do not fill up evenly, and falls a little beyond it, as servers do that thrash. Response time is n / throughput
-(Little's law). Noise multiplies the service itself, independently per period, lognormal: throughput and response time
-both carry it, so nothing that a limiter may look at is clean.
+With n requests in flight, a knee of K slots and a service time s, the throughput is min(n, K) / s. The curve is rounded
+at the knee, because servers do not fill evenly, and falls slightly beyond it, because they thrash. Latency is n /
+throughput (Little's law). Independent lognormal noise multiplies the service time in each period, so every signal that
+a limiter can observe is noisy.
+
+This model does not use `lab/sim`: it has no individual requests or servers. The benchmark sets the knee, the noise and
+the overload penalty directly, and evaluates millions of periods.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class Scraper:
             self._loop.now,
             server.completed,
             server.failed,
-            server.seconds,
+            server.latency_seconds_sum,
             server.busy_seconds(),
             server.in_flight,
         )

@@ -1,25 +1,35 @@
-"""Model servers in virtual time: a few slots with a queue before them, or a batch that is served together."""
+"""Adapters that run the simulated model server on the routing benchmark's event loop.
+
+One token stands for one second of work on a server of speed 1.
+"""
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
-from heapq import heappop, heappush
+from math import inf, nextafter
 from statistics import median
 
 from bench.routing.event_loop import EventLoop
+from lab.sim import server as sim
+from lab.sim.profile import ServerProfile
 
 MEAN_SECONDS = 0.5
-"""Mean service time of a request alone on a server of speed 1."""
+"""Mean service time of a request that runs alone on a server of speed 1."""
 SLOTS = 4
+"""Requests that a server runs at full speed."""
 BATCH = 16
-"""Requests that a batching server serves together; its rate stops growing at SLOTS of them."""
+"""Maximum batch size of a batching server. Its throughput stops growing at `SLOTS` requests."""
 FAIL_SECONDS = 0.005
-MEMORY_RECENT = 8
+"""How long a failing server takes to return its error."""
+FAILING_DELAY_SECONDS = 1e9
+"""The expected delay of a failing server, which makes the oracle avoid it."""
+PROBE_SAMPLES = 8
+"""Recent latencies that a server keeps for each in-flight count, to answer Prequal's probes."""
 
 
 class Job:
-    """One request. `work` is in seconds on a server of speed 1; `token` is whatever the chooser wants back."""
+    """One request. `work` is in seconds on a server of speed 1, and `token` is for the balancer's own use."""
 
     __slots__ = ("arrived", "client", "in_flight_on_arrival", "server", "token", "work")
 
@@ -33,184 +43,147 @@ class Job:
 
 
 class Server:
-    """What both kinds share: counters as an exporter has them, and what a probe would answer."""
+    """A simulated server as balancers and Prometheus see it. Its counters include failed requests."""
 
-    kind = "slots"
+    profile: ServerProfile
 
-    def __init__(self, loop: EventLoop, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
+    def __init__(self, loop: EventLoop, index: int, speed: float, on_finished: Callable[[Job, bool], None]) -> None:
         self.loop = loop
         self.index = index
         self.name = f"s{index}"
         self.speed = speed
         self.speed_factor = 1.0
-        self.failing = False
         self.active = True
-        self.memory = 0.5
         self.in_flight = 0
-        self.completed = self.failed = 0
-        self.seconds = 0.0
-        self._finished = finished
-        self._busy_integral = 0.0
-        self._busy_at = 0.0
-        self._recent: dict[int, deque[float]] = {}
+        self.completed = 0
+        self.failed = 0
+        self.latency_seconds_sum = 0.0
+        self.engine = sim.Server(self.profile, on_finish=self._on_engine_finish)
+        self._on_finished = on_finished
+        self._jobs: dict[int, Job] = {}  # by the id of the engine's request
+        self._wakeup_at = inf
+        self._recent_latencies: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=PROBE_SAMPLES))
+
+    @property
+    def current_speed(self) -> float:
+        """The nominal speed, including any slowdown."""
+        return self.speed * self.speed_factor
 
     def accept(self, job: Job) -> None:
+        """Submit a job to the engine. If the engine rejects it, the job fails after `FAIL_SECONDS`."""
         job.server = self.index
         job.in_flight_on_arrival = self.in_flight
         self.in_flight += 1
-        if self.failing:
-            self.loop.call_at(self.loop.now + FAIL_SECONDS, self._leave, job, False)
+        tokens = self._tokens_for(job)
+        request = sim.Request(job.arrived, 0.0, tokens, tokens)
+        self.engine.advance_to(self.loop.now)
+        if self.engine.submit(request):
+            self._jobs[id(request)] = job
         else:
-            self._enter(job)
+            self.loop.call_at(self.loop.now + FAIL_SECONDS, self._complete, job, False)
+        self._schedule_wakeup()
 
     def set_speed_factor(self, factor: float) -> None:
-        """Work goes on at `factor` of the speed from now on."""
+        """Run at this fraction of the nominal speed from now on."""
+        self.engine.advance_to(self.loop.now)
         self.speed_factor = factor
+        self._apply_speed()
+        self._schedule_wakeup()
 
     def busy_seconds(self) -> float:
-        """∫ utilisation dt so far."""
-        self._integrate()
-        return self._busy_integral
+        """Return the integral of the utilisation so far, where a full batch is a utilisation of 1."""
+        self.engine.advance_to(self.loop.now)
+        return self.engine.cpu_seconds / self.profile.cpu_cores
 
     def expected_seconds(self) -> float:
-        """What one more request would take on average, known exactly: the oracle's view."""
-        raise NotImplementedError
+        """Return the mean latency that one more request would have, which only the oracle can know."""
+        return FAILING_DELAY_SECONDS if self.engine.failing else self._expected_latency()
 
     def latency_at_load(self) -> float | None:
-        """Median of recent response times at about the present number inside: what Prequal's probe answers."""
-        if not self._recent:
+        """Answer a Prequal probe: the median recent latency at the in-flight count nearest to the current one."""
+        if not self._recent_latencies:
             return None
-        inside = self.in_flight
-        recent = self._recent.get(inside)
-        if recent is None:
-            recent = self._recent[min(self._recent, key=lambda known: abs(known - inside))]
-        return median(recent)
+        in_flight = self.in_flight
+        if in_flight not in self._recent_latencies:
+            in_flight = min(self._recent_latencies, key=lambda known: abs(known - self.in_flight))
+        return median(self._recent_latencies[in_flight])
 
-    def _utilisation(self) -> float:
+    def _tokens_for(self, job: Job) -> float:
         raise NotImplementedError
 
-    def _enter(self, job: Job) -> None:
+    def _apply_speed(self) -> None:
         raise NotImplementedError
 
-    def _integrate(self) -> None:
-        now = self.loop.now
-        self._busy_integral += self._utilisation() * (now - self._busy_at)
-        self._busy_at = now
+    def _expected_latency(self) -> float:
+        raise NotImplementedError
 
-    def _leave(self, job: Job, ok: bool) -> None:
+    def _schedule_wakeup(self) -> None:
+        """Make sure that the event loop advances the engine no later than its next event."""
+        # Rounding can put the event at the present instant, to which the engine has already advanced.
+        event_at = max(self.engine.predict_next_event(), nextafter(self.loop.now, inf))
+        if event_at < self._wakeup_at:
+            self._wakeup_at = event_at
+            self.loop.call_at(event_at, self._wake_up)
+
+    def _wake_up(self) -> None:
+        if self.loop.now != self._wakeup_at:
+            return  # superseded by an earlier wakeup
+        self._wakeup_at = inf
+        self.engine.advance_to(self.loop.now)
+        self._schedule_wakeup()
+
+    def _on_engine_finish(self, request: sim.Request) -> None:
+        self._complete(self._jobs.pop(id(request)), ok=True)
+
+    def _complete(self, job: Job, ok: bool) -> None:
+        """Record the job's outcome, and report it to the client."""
+        latency = self.loop.now - job.arrived
         self.in_flight -= 1
-        took = self.loop.now - job.arrived
         self.completed += 1
         self.failed += not ok
-        self.seconds += took
-        recent = self._recent.get(job.in_flight_on_arrival)
-        if recent is None:
-            recent = self._recent[job.in_flight_on_arrival] = deque(maxlen=MEMORY_RECENT)
-        recent.append(took)
-        self._finished(job, ok)
+        self.latency_seconds_sum += latency
+        self._recent_latencies[job.in_flight_on_arrival].append(latency)
+        self._on_finished(job, ok)
 
 
 class SlotServer(Server):
-    """SLOTS requests at a time, first come, first served. A change of speed counts for those that start after it."""
+    """Runs `SLOTS` requests at a time behind a FIFO queue.
 
-    def __init__(self, loop: EventLoop, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
-        super().__init__(loop, index, speed, finished)
-        self._busy = 0
-        self._queue: deque[Job] = deque()
+    A request keeps the speed at which it started, so the speed scales its work rather than the engine's steps.
+    """
 
-    def _utilisation(self) -> float:
-        return self._busy / SLOTS
+    profile = ServerProfile(((1, 1.0), (SLOTS, 1.0)), max_batch_size=SLOTS, cpu_cores=SLOTS)
 
-    def _enter(self, job: Job) -> None:
-        if self._busy < SLOTS:
-            self._integrate()
-            self._busy += 1
-            self._start(job)
-        else:
-            self._queue.append(job)
+    def _tokens_for(self, job: Job) -> float:
+        return job.work / self.current_speed
 
-    def _start(self, job: Job) -> None:
-        self.loop.call_at(self.loop.now + job.work / (self.speed * self.speed_factor), self._end, job)
+    def _apply_speed(self) -> None:
+        for request in self.engine.queue:
+            request.remaining_tokens = self._tokens_for(self._jobs[id(request)])
 
-    def _end(self, job: Job) -> None:
-        if self._queue:
-            self._start(self._queue.popleft())
-        else:
-            self._integrate()
-            self._busy -= 1
-        self._leave(job, True)
-
-    def expected_seconds(self) -> float:
-        if self.failing:
-            return 1e9
-        service = MEAN_SECONDS / (self.speed * self.speed_factor)
-        waiting = len(self._queue) + 1 if self._busy >= SLOTS else 0
-        return service * (1.0 + waiting / SLOTS)
+    def _expected_latency(self) -> float:
+        service_seconds = MEAN_SECONDS / self.current_speed
+        queue_position = len(self.engine.queue) + 1 if self.engine.batch_size >= SLOTS else 0
+        return service_seconds * (1.0 + queue_position / SLOTS)
 
 
 class BatchServer(Server):
-    """Up to BATCH requests together: each goes at full speed up to SLOTS of them, then they share what SLOTS would get."""
+    """Runs up to `BATCH` requests together: at full speed up to `SLOTS` of them, and by processor sharing beyond."""
 
-    kind = "batch"
+    profile = ServerProfile(((1, 1.0), (SLOTS, 1.0), (BATCH, BATCH / SLOTS)), max_batch_size=BATCH, cpu_cores=BATCH)
 
-    def __init__(self, loop: EventLoop, index: int, speed: float, finished: Callable[[Job, bool], None]) -> None:
-        super().__init__(loop, index, speed, finished)
-        self._batch: list[tuple[float, int, Job]] = []
-        self._queue: deque[Job] = deque()
-        self._progress = 0.0
-        self._progress_at = 0.0
-        self._version = 0
-        self._order = 0
+    def __init__(self, loop: EventLoop, index: int, speed: float, on_finished: Callable[[Job, bool], None]) -> None:
+        super().__init__(loop, index, speed, on_finished)
+        self._apply_speed()
 
-    def _utilisation(self) -> float:
-        return len(self._batch) / BATCH
+    def _tokens_for(self, job: Job) -> float:
+        return job.work
 
-    def _rate(self, count: int) -> float:
-        return self.speed * self.speed_factor * min(1.0, SLOTS / count) if count else 0.0
+    def _apply_speed(self) -> None:
+        self.engine.speed = self.current_speed
 
-    def _advance(self) -> None:
-        self._integrate()
-        now = self.loop.now
-        self._progress += self._rate(len(self._batch)) * (now - self._progress_at)
-        self._progress_at = now
-
-    def set_speed_factor(self, factor: float) -> None:
-        self._advance()
-        self.speed_factor = factor
-        self._plan()
-
-    def _enter(self, job: Job) -> None:
-        if len(self._batch) >= BATCH:
-            self._queue.append(job)
-            return
-        self._advance()
-        self._join(job)
-        self._plan()
-
-    def _join(self, job: Job) -> None:
-        self._order += 1
-        heappush(self._batch, (self._progress + job.work, self._order, job))
-
-    def _plan(self) -> None:
-        self._version += 1
-        if self._batch:
-            left = max(0.0, self._batch[0][0] - self._progress) / self._rate(len(self._batch))
-            self.loop.call_at(self.loop.now + left, self._end, self._version)
-
-    def _end(self, version: int) -> None:
-        if version != self._version:
-            return
-        self._advance()
-        _, _, job = heappop(self._batch)
-        if self._queue:
-            self._join(self._queue.popleft())
-        self._plan()
-        self._leave(job, True)
-
-    def expected_seconds(self) -> float:
-        if self.failing:
-            return 1e9
-        count = len(self._batch) + 1
-        speed = self.speed * self.speed_factor
-        served = MEAN_SECONDS / (speed * min(1.0, SLOTS / min(count, BATCH)))
-        return served + len(self._queue) * MEAN_SECONDS / (SLOTS * speed)
+    def _expected_latency(self) -> float:
+        batch_size = min(self.engine.batch_size + 1, BATCH)
+        service_seconds = MEAN_SECONDS / (self.current_speed * min(1.0, SLOTS / batch_size))
+        queue_seconds = len(self.engine.queue) * MEAN_SECONDS / (SLOTS * self.current_speed)
+        return service_seconds + queue_seconds

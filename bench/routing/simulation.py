@@ -159,9 +159,9 @@ class Simulation:
                 server.set_speed_factor(0.25)
             case "usual":
                 server.set_speed_factor(1.0)
-                server.failing = False
+                server.engine.failing = False
             case "fail":
-                server.failing = True
+                server.engine.failing = True
             case "dark":
                 self.scraper.blackout = True
             case "light":

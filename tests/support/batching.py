@@ -1,48 +1,40 @@
-"""LLM servers that answer in batches, as their exporters show them: counters that know all, gauges that know one instant."""
+"""Simulated LLM servers under Poisson load, for tests that feed their counters to the controller."""
 
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
 
-STEP_SECONDS = 0.1
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request, Server
+
+ARRIVAL_INTERVAL_SECONDS = 0.1
+PROFILE = ServerProfile(step_curve=((0, 0.02), (16, 0.04)), output_tokens=50.0, max_batch_size=1024)
+"""A token takes 20 ms, and another 20 ms for every 16 requests in the batch."""
 
 
-@dataclass
-class Server:
-    """The more answers it writes at once, the slower each of them.
-
-    Args:
-        speed: 1 is the usual server, 0.5 half as fast.
-        left: tokens that each running answer still needs, and the seconds it has run.
-        count, seconds: answers so far, and the sum of their response times.
-    """
-
-    speed: float = 1.0
-    left: list[list[float]] = field(default_factory=list)
-    count: int = 0
-    seconds: float = 0.0
-
-    def run(self, arrivals: int, rng: random.Random) -> None:
-        """One step, with so many new requests."""
-        self.left += [[rng.expovariate(1 / 50), 0.0] for _ in range(arrivals)]
-        tokens = STEP_SECONDS * self.speed * 50.0 / (1.0 + len(self.left) / 16.0)
-        for answer in self.left:
-            answer[0] -= tokens
-            answer[1] += STEP_SECONDS
-        done = [seconds for tokens, seconds in self.left if tokens <= 0.0]
-        self.left = [answer for answer in self.left if answer[0] > 0.0]
-        self.count, self.seconds = self.count + len(done), self.seconds + sum(done)
+def make_server(speed: float = 1.0) -> Server:
+    """Create a server that slows down as its batch grows. A speed of 0.5 is half as fast."""
+    return Server(PROFILE, speed=speed)
 
 
 def serve(
     servers: dict[str, Server], rate: float, shares: dict[str, float], seconds: float, rng: random.Random
 ) -> None:
-    """So long, requests come by chance and go to the servers by their shares."""
-    for _ in range(round(seconds / STEP_SECONDS)):
+    """Run the servers for `seconds` under `rate` requests/s, which are split among them by `shares`."""
+    for _ in range(round(seconds / ARRIVAL_INTERVAL_SECONDS)):
         for name, server in servers.items():
-            mean, arrivals = rate * shares[name] * STEP_SECONDS, 0
-            left = rng.expovariate(1.0)
-            while left < mean:
-                arrivals, left = arrivals + 1, left + rng.expovariate(1.0)
-            server.run(arrivals, rng)
+            arrivals = draw_poisson(rate * shares[name] * ARRIVAL_INTERVAL_SECONDS, rng)
+            for _ in range(arrivals):
+                tokens = rng.expovariate(1 / PROFILE.output_tokens)
+                server.submit(Request(server.at, 0.0, tokens, tokens))
+            server.advance_to(server.at + ARRIVAL_INTERVAL_SECONDS)
+
+
+def draw_poisson(mean: float, rng: random.Random) -> int:
+    """Draw a count from the Poisson distribution with this mean."""
+    count = 0
+    elapsed = rng.expovariate(1.0)
+    while elapsed < mean:
+        count += 1
+        elapsed += rng.expovariate(1.0)
+    return count

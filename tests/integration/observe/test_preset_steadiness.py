@@ -5,7 +5,7 @@ import time
 from statistics import pstdev
 
 import pytest
-from support.batching import Server, serve
+from support.batching import make_server, serve
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab_controller.clients.deadline import Deadline
@@ -21,16 +21,16 @@ SCRAPES = 80
 
 def exported(server):
     """What vLLM exports of such a server: two counters, and gauges that show one instant."""
-    yield "vllm:e2e_request_latency_seconds_count", server.count
-    yield "vllm:e2e_request_latency_seconds_sum", server.seconds
-    yield "vllm:num_requests_running", len(server.left)
+    yield "vllm:e2e_request_latency_seconds_count", server.finished
+    yield "vllm:e2e_request_latency_seconds_sum", server.latency_seconds_sum
+    yield "vllm:num_requests_running", server.batch_size
     yield "vllm:num_requests_waiting", 0
-    yield "vllm:kv_cache_usage_perc", len(server.left) / 60
+    yield "vllm:kv_cache_usage_perc", server.batch_size / 60
 
 
 def past(began):
     """Twenty minutes, scraped every 15 s."""
-    rng, servers, lines = random.Random(1), {"a": Server(), "b": Server()}, {}
+    rng, servers, lines = random.Random(1), {"a": make_server(), "b": make_server()}, {}
     for scrape in range(SCRAPES):
         serve(servers, 10.0, {"a": 0.5, "b": 0.5}, 15.0, rng)
         for pod, server in servers.items():

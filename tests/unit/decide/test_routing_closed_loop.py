@@ -5,7 +5,7 @@ from statistics import fmean, pstdev
 
 import pytest
 from decide_world import instance, policy, snapshot, weights
-from support.batching import Server, serve
+from support.batching import make_server, serve
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Signal
@@ -18,10 +18,10 @@ WINDOW = 4
 def run(rate, speeds, shares, slots=None, **spec):
     """Return the share of `a` at each tick of 15 minutes. `slots` is the concurrency that saturates a CPU."""
     rules, rng, memory, scraped, found = policy(routing={}, **spec), random.Random(1), PolicyState(), [], []
-    servers = {name: Server(speed) for name, speed in speeds.items()}
+    servers = {name: make_server(speed) for name, speed in speeds.items()}
     for tick in range(60):
         serve(servers, rate, shares, 15.0, rng)
-        scraped.append({name: (server.count, server.seconds) for name, server in servers.items()})
+        scraped.append({name: (server.finished, server.latency_seconds_sum) for name, server in servers.items()})
         if tick < WINDOW:
             continue
         fleet = []
