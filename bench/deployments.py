@@ -25,7 +25,7 @@ import yaml
 
 from bench.idle import exporter
 from bench.report import Report
-from bench.zero.world import deployment
+from bench.zero.environment import deployment
 from lab.cluster.binaries import find_binaries
 from lab.cluster.control_plane import Cluster
 from lab.cluster.gitops import ArgoCd, Deployer, Flux, Helm, Kubectl, Manifest

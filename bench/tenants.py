@@ -24,7 +24,7 @@ from redis import Redis
 
 from bench.fuzz.cluster import SHARED as NAMESPACE
 from bench.fuzz.cluster import THEIRS, Cluster
-from bench.fuzz.odd import TEXTS
+from bench.fuzz.mutation import TEXTS
 from bench.fuzz.policies import HONEST, honest, hostile, text
 from bench.fuzz.prometheus import SHARED, Prometheus, answering
 from bench.fuzz.run import INTERVAL_SECONDS, START, Broken, quiet

@@ -13,7 +13,7 @@ from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
-from lab.slow import slowed
+from lab.throttle import slowed
 from trimtab import Balancer
 
 SLOWDOWN = 8

@@ -26,7 +26,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from lab.connections import Client
-from lab.gate import Gate
+from lab.limiter import Gate
 from lab.pickers import LeastInFlight, Picker, RoundRobin
 from trimtab import AsyncBalancer, NoEndpoints
 from trimtab.contract import Keys, QueueKeys

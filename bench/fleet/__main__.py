@@ -13,10 +13,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from bench.fleet.lab import AFTER, BEFORE, SIDES, Story, play
+from bench.fleet.harness import AFTER, BEFORE, SIDES, Story, play
 from bench.report import Cell, Report
-from lab.demo import script
-from lab.demo.tally import spread
+from lab.demo import scenario
+from lab.demo.results import spread
 from lab.fleet import Make
 from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB
 
@@ -33,14 +33,14 @@ def capacity(makes: Sequence[Make]) -> float:
 
 def unequal() -> Story:
     """Return the scenario for the demo's fleet, loaded to 60 % of its capacity after the slowdown."""
-    makes = script.MAKES[: script.REPLICAS]
-    lost = makes[0].capacity() * (1.0 - 1.0 / script.SLOWDOWN)
+    makes = scenario.MAKES[: scenario.REPLICAS]
+    lost = makes[0].capacity() * (1.0 - 1.0 / scenario.SLOWDOWN)
     return Story(makes, LOAD * (capacity(makes) - lost))
 
 
 def alike() -> Story:
     """Return the scenario for five identical servers, loaded to 60 % of their initial capacity."""
-    makes = (Make(script.SLOTS, 2 * script.SERVICE_SECONDS),) * 5
+    makes = (Make(scenario.SLOTS, 2 * scenario.SERVICE_SECONDS),) * 5
     return Story(makes, LOAD * capacity(makes))
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any
 
-from bench.fuzz.odd import TEXTS, changed
+from bench.fuzz.mutation import TEXTS, changed
 from trimtab_controller.errors import NotFound, Rejected
 
 SHARED, THEIRS = "models", "theirs"

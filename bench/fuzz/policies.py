@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from bench.fuzz.cluster import SHARED, THEIRS
-from bench.fuzz.odd import changed
+from bench.fuzz.mutation import changed
 
 HONEST = (f"{SHARED}/good", f"{SHARED}/plain")
 _DURATIONS = ("1s", "15s", "1m", "1h", "364d")

@@ -14,7 +14,7 @@ from unittest import mock
 import requests
 
 from bench.fuzz.cluster import PODS, address
-from bench.fuzz.odd import TEXTS, changed, odd
+from bench.fuzz.mutation import TEXTS, changed, odd
 
 SHARED = "http://prometheus:9090"
 THEIRS = tuple(f"http://theirs-{n}" for n in range(4))

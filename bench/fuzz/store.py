@@ -10,7 +10,7 @@ from typing import Any
 
 import redis
 
-from bench.fuzz.odd import TEXTS, changed
+from bench.fuzz.mutation import TEXTS, changed
 from trimtab_controller.act.publish import SCRIPT as PUBLISH_SCRIPT
 from trimtab_controller.limiter.redis import SCRIPT as LIMIT_SCRIPT
 

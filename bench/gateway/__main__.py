@@ -18,8 +18,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.fleet.__main__ import cells, unequal
-from bench.fleet.lab import AFTER, BEFORE, NAMESPACE, play
-from bench.gateway.fronts import check_counts, gateways, plain
+from bench.fleet.harness import AFTER, BEFORE, NAMESPACE, play
+from bench.gateway.proxies import check_counts, gateways, plain
 from bench.idle import cpu_seconds
 from bench.report import Report
 from lab.connections import Client

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from bench.fleet.lab import NAMESPACE, Story, World, running
-from bench.gateway.fronts import check_counts
+from bench.fleet.harness import NAMESPACE, Story, World, running
+from bench.gateway.proxies import check_counts
 from bench.report import Report
 from lab.connections import Client
 from lab.fleet import Make

@@ -31,7 +31,7 @@ from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
-from lab.slow import slowed, tree
+from lab.throttle import slowed, tree
 from trimtab.contract import Keys, parse_ranking
 from trimtab_controller.policy.schema import LoadPolicy
 

@@ -20,7 +20,7 @@ from bench.real.__main__ import World
 from bench.real.servers import PORT, SERVERS, TINY, install
 from bench.report import Report
 from lab.connections import Client
-from lab.demo.tally import spread
+from lab.demo.results import spread
 from lab.pickers import Claim, RoundRobin
 from trimtab import AsyncBalancer
 

@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 
 from lab.ports import free_port
 from lab.process import Process
-from lab.slow import tree
+from lab.throttle import tree
 
 CPU = {"own": lambda seconds: seconds, "pinned": lambda _: time.monotonic(), "idle": lambda seconds: seconds / 20.0}[
     os.environ.get("BENCH_CPU", "own")

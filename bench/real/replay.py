@@ -34,7 +34,7 @@ from lab.fleet import free_network
 from lab.load import SIGMA
 from lab.process import Process, http_ready
 from lab.prometheus import PrometheusServer, Target
-from lab.slow import beside
+from lab.throttle import beside
 from trimtab_controller.commands.replay.history_file import HistoryFile, fetch_histories
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.files import PolicyFile

@@ -17,7 +17,7 @@ import time
 from math import isnan
 
 from bench.replay.fleet import Given, Recorder, days, policy, read_back, shaped
-from bench.replay.shown import show
+from bench.replay.trace_report import show
 from bench.report import Report
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Keda

@@ -26,7 +26,7 @@ from bench.report import Report
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import simulate_scaling
 from lab.prometheus import PrometheusServer
-from lab.slow import tree
+from lab.throttle import tree
 from trimtab_controller.model.metric_history import MINUTE
 
 FLEET, HOURS, SECONDS = "cache", 4, 10 * 86400

@@ -9,7 +9,7 @@ chosen afterwards: the cheapest that misses the SLO as rarely as Trimtab. BENCH_
 arrivals of the same trace; BENCH_FLEETS (all) chooses; BENCH_SCRAPE (15) is the scrape interval. With BENCH_DURING, something happens after half an
 hour: `outage`, Prometheus is away for five minutes; `rollout`, all replicas are replaced, one after the other. With `prompts`, they are 2.5 times as long from the 15th to
 the 25th minute. With BENCH_PAST (hours), it is only asked
-what the first hour costs when Trimtab begins with a past (`bench/replay/start.py`).
+what the first hour costs when Trimtab begins with a past (`bench/replay/warm_start.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from bench.replay import start
+from bench.replay import warm_start
 from bench.report import Report
 from bench.scaling import synthetic
 from bench.scaling.frontier import cheapest_within
@@ -167,7 +167,7 @@ def main() -> int:
     fleets = os.environ.get("BENCH_FLEETS", ",".join(PROFILES)).split(",")
     seeds, scrape = int(os.environ.get("BENCH_SEEDS", "1")), float(os.environ.get("BENCH_SCRAPE", "15"))
     if os.environ.get("BENCH_PAST"):
-        return start.compare([t for t in traces.values() if t], fleets, scrape)
+        return warm_start.compare([t for t in traces.values() if t], fleets, scrape)
     report = Report("scaling")
     cases = [(t, fleet, seed) for t in traces.values() if t for fleet in fleets for seed in range(1, seeds + 1)]
     compared = []

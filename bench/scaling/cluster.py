@@ -28,7 +28,7 @@ from bench.scaling.pods import NAMESPACE, SimulatedPods, serve_metrics
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import BUSY_CORES, MAX_REPLICAS, MIN_REPLICAS, SYNC_SECONDS, simulate_scaling
 from bench.scaling.traces import Trace
-from bench.zero.world import deployment, start_daemon
+from bench.zero.environment import deployment, start_daemon
 from lab.cluster.control_plane import Cluster
 from lab.cluster.keda import VERSION, Keda
 from lab.process import wait_until

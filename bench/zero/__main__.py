@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 
 from bench.report import Report
-from bench.zero.world import INTERVAL_SECONDS, NAMESPACE, START_SECONDS, World, wait_asleep
+from bench.zero.environment import INTERVAL_SECONDS, NAMESPACE, START_SECONDS, World, wait_asleep
 from lab.connections import Client
 from trimtab import AsyncBalancer
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from random import Random
 
 from bench.report import Report
-from bench.zero.world import NAMESPACE, START_SECONDS, World, wait_asleep
+from bench.zero.environment import NAMESPACE, START_SECONDS, World, wait_asleep
 from lab.connections import Client
 from lab.gateway import Gateway
 from trimtab import AsyncBalancer, AsyncRequestQueue

@@ -24,8 +24,8 @@ from lab.cluster.binaries import Binaries, find_binaries
 from lab.cluster.certificates import FRONT_PROXY_NAME, write_certificates
 from lab.cluster.kubelet import NODE, Hooks, Kubelet
 from lab.cluster.metrics import EXTERNAL, ROOT, External, MetricsServer
-from lab.cluster.numbers import PodNumbers
 from lab.cluster.plane import Plane
+from lab.cluster.pod_usage import PodNumbers
 from lab.cluster.processes import Processes, StartError, free_ports
 from lab.process import READY_WITHIN_SECONDS
 

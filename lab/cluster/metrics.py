@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from lab.cluster.api import ApiError, KubeApi
 from lab.cluster.certificates import FRONT_PROXY_NAME
-from lab.cluster.numbers import PodNumbers
+from lab.cluster.pod_usage import PodNumbers
 
 GROUP = "metrics.k8s.io"
 VERSION = f"{GROUP}/v1beta1"

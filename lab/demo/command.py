@@ -15,9 +15,9 @@ from types import FrameType
 
 from rich.console import Console
 
-from lab.demo import replayed, script, summary
-from lab.demo.stage import Stage
-from lab.demo.tally import Tail, Tally
+from lab.demo import backtest, scenario, summary
+from lab.demo.environment import Stage
+from lab.demo.results import Tail, Tally
 from lab.demo.view import View, observe
 from lab.load import Phase
 from lab.process import LabError
@@ -63,13 +63,13 @@ def _play(folder: Path, view: View, json_file: str | None, *, keep: bool) -> int
     with _uninterrupted_end(Stage(folder, view.say)) as stage:
         tally = Tally()
         _story(stage, tally, view)
-        result = summary.as_json(tally, script.PHASES, stage.kubernetes)
-        for line in summary.lines(tally, script.PHASES, stage.kubernetes):
+        result = summary.as_json(tally, scenario.PHASES, stage.kubernetes)
+        for line in summary.lines(tally, scenario.PHASES, stage.kubernetes):
             view.say(line)
         if tally.began_at is not None:
             view.say("")
-            lasted = sum(phase.seconds for phase in script.PHASES)
-            for line in replayed.lines(stage.prometheus.url, stage.policy, stage.hpa(), tally.began_at, lasted):
+            lasted = sum(phase.seconds for phase in scenario.PHASES)
+            for line in backtest.lines(stage.prometheus.url, stage.policy, stage.hpa(), tally.began_at, lasted):
                 view.say(line)
         if json_file is not None:
             Path(json_file).write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
@@ -84,9 +84,9 @@ def _story(stage: Stage, tally: Tally, view: View) -> None:
     view.say(f"watch it in a browser: {stage.urls()['page']}")
     view.say(f"one URL for the model servers, for curl and OpenAI's clients: {stage.url}/v1")
     view.say(f"  curl {stage.url}/v1/completions -d '{{}}'")
-    stage.play(script.PHASES)
-    total = sum(phase.seconds for phase in script.PHASES)
-    slow_from = _start_of(script.SLOW)
+    stage.play(scenario.PHASES)
+    total = sum(phase.seconds for phase in scenario.PHASES)
+    slow_from = _start_of(scenario.SLOW)
     slowed = ""
     with view.playing():
         while stage.load.running():
@@ -95,7 +95,7 @@ def _story(stage: Stage, tally: Tally, view: View) -> None:
             if tally.began_at is not None:
                 elapsed = time.time() - tally.began_at
                 if not slowed and elapsed >= slow_from:
-                    slowed = stage.slow_down(script.SLOWED, script.SLOWDOWN)
+                    slowed = stage.slow_down(scenario.SLOWED, scenario.SLOWDOWN)
                 phase = _phase_at(elapsed)
                 view.show(observe(stage, tally, phase=phase, elapsed=elapsed, total=total, slowed=slowed))
             stage.load.wait(EVERY_SECONDS)
@@ -115,7 +115,7 @@ def _keep(stage: Stage, view: View) -> None:
     """Keep all components running under the initial load until Ctrl-C."""
     # The checks have already run, so Ctrl-C at any point here is a normal exit.
     with contextlib.suppress(KeyboardInterrupt):
-        stage.play(script.KEPT)
+        stage.play(scenario.KEPT)
         view.say("\nStill running, with load; Ctrl-C stops everything.")
         for name, url in stage.urls().items():
             view.say(f"  {name + ':':<14} {url}")
@@ -130,13 +130,13 @@ def _keep(stage: Stage, view: View) -> None:
 
 
 def _phase_at(elapsed: float) -> Phase:
-    started = (phase for phase in reversed(script.PHASES) if elapsed >= _start_of(phase.name))
-    return next(started, script.PHASES[0])
+    started = (phase for phase in reversed(scenario.PHASES) if elapsed >= _start_of(phase.name))
+    return next(started, scenario.PHASES[0])
 
 
 def _start_of(name: str) -> float:
     """Return the seconds from the start of the load to the named phase."""
-    return sum(phase.seconds for phase in takewhile(lambda phase: phase.name != name, script.PHASES))
+    return sum(phase.seconds for phase in takewhile(lambda phase: phase.name != name, scenario.PHASES))
 
 
 def _check_writable(json_file: str | None) -> None:

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from itertools import groupby
 from typing import Any
 
-from lab.demo import script
-from lab.demo.tally import Change, Tally
+from lab.demo import scenario
+from lab.demo.results import Change, Tally
 from lab.load import GATEWAY, ROUND_ROBIN, Phase
 
 LATE_SECONDS = 0.02
@@ -34,7 +34,7 @@ class Check:
 
 def checks(tally: Tally) -> list[Check]:
     """Evaluate the checks that determine the demo's exit status."""
-    trimtab, in_turn = (tally.spread(side, script.JUDGED).p99 for side in (GATEWAY, ROUND_ROBIN))
+    trimtab, in_turn = (tally.spread(side, scenario.JUDGED).p99 for side in (GATEWAY, ROUND_ROBIN))
     limits = [change for change in tally.changes if change.moves_limit]
     bounds = [change for change in tally.changes if change.moves_bounds]
     unexplained = [change for change in tally.changes if not change.reason]
@@ -54,18 +54,18 @@ def as_json(tally: Tally, phases: Sequence[Phase], kubernetes: str) -> dict[str,
             "phase": phase.name,
             "seconds": phase.seconds,
             "rate": phase.rate,
-            "judged": phase.name in script.JUDGED,
-            **{side: asdict(tally.spread(side, [phase.name])) for side in script.SIDES},
+            "judged": phase.name in scenario.JUDGED,
+            **{side: asdict(tally.spread(side, [phase.name])) for side in scenario.SIDES},
         }
         for phase in phases
     ]
     overall = {
         side: {
-            **asdict(tally.spread(side, script.JUDGED)),
-            "failed": tally.failed(side, script.JUDGED),
+            **asdict(tally.spread(side, scenario.JUDGED)),
+            "failed": tally.failed(side, scenario.JUDGED),
             "unfinished": tally.unfinished(side),
         }
-        for side in script.SIDES
+        for side in scenario.SIDES
     }
     return {
         "compared": COMPARED,
@@ -84,14 +84,14 @@ def lines(tally: Tally, phases: Sequence[Phase], kubernetes: str) -> Iterator[st
     yield "Decisions that changed something"
     yield from _decisions(tally)
     yield ""
-    yield f"Response times ({' | '.join(script.SIDES)})"
+    yield f"Response times ({' | '.join(scenario.SIDES)})"
     yield f"  {'phase':<12} {'requests':>8}   {'p50':>25}   {'p95':>25}   {'p99':>25}"
     for phase in phases:
-        note = "" if phase.name in script.JUDGED else "   (not judged)"
+        note = "" if phase.name in scenario.JUDGED else "   (not judged)"
         yield f"  {phase.name:<12} {_columns(tally, [phase.name])}{note}"
-    yield f"  {'all judged':<12} {_columns(tally, script.JUDGED)}"
-    for side in script.SIDES:
-        yield f"  {side}: {tally.failed(side, script.JUDGED)} failed, {tally.unfinished(side)} unanswered at the end"
+    yield f"  {'all judged':<12} {_columns(tally, scenario.JUDGED)}"
+    for side in scenario.SIDES:
+        yield f"  {side}: {tally.failed(side, scenario.JUDGED)} failed, {tally.unfinished(side)} unanswered at the end"
     yield ""
     yield from _wrapped(COMPARED)
     late = tally.late()
@@ -138,7 +138,7 @@ def _short(change: Change) -> str:
 
 
 def _columns(tally: Tally, phases: Iterable[str]) -> str:
-    spreads = [tally.spread(side, phases) for side in script.SIDES]
+    spreads = [tally.spread(side, phases) for side in scenario.SIDES]
     times = ([seconds(getattr(spread, name)) for spread in spreads] for name in ("p50", "p95", "p99"))
     return f"{spreads[-1].count:>8}   " + "   ".join(" |".join(f"{each:>7}" for each in row) for row in times)
 

@@ -12,10 +12,10 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from lab.demo import script
-from lab.demo.stage import Stage
+from lab.demo import scenario
+from lab.demo.environment import Stage
+from lab.demo.results import Change, Spread, Tally
 from lab.demo.summary import change_line, seconds
-from lab.demo.tally import Change, Spread, Tally
 from lab.load import GATEWAY, Phase
 
 WINDOW_SECONDS = 5.0
@@ -55,7 +55,7 @@ def observe(stage: Stage, tally: Tally, *, phase: Phase, elapsed: float, total: 
     by_instance = {row["instance"]: row for row in ranking.get("endpoints", ())}
     since = elapsed - WINDOW_SECONDS
     fleets = {GATEWAY: stage.fleet, **stage.twins}
-    twins = [{server.name: server.endpoint for server in fleets[side].servers()} for side in script.SIDES]
+    twins = [{server.name: server.endpoint for server in fleets[side].servers()} for side in scenario.SIDES]
     rows = []
     for server in stage.fleet.servers():
         published = by_instance.get(server.name, {})
@@ -77,7 +77,7 @@ def observe(stage: Stage, tally: Tally, *, phase: Phase, elapsed: float, total: 
         rows=tuple(rows),
         limit=stage.limit(),
         hpa=stage.hpa(),
-        spreads={side: tally.spread(side, [phase.name]) for side in script.SIDES},
+        spreads={side: tally.spread(side, [phase.name]) for side in scenario.SIDES},
         changes=tuple(change for change in tally.changes if not change.is_weight)[-LAST_CHANGES:],
     )
 
@@ -140,7 +140,7 @@ def _screen(moment: Moment) -> Group:
     )
     servers = Table(title=title, title_justify="left", expand=False)
     servers.add_column("model server")
-    for name in ("speed", "weight", *(f"{side}\n/s    mean" for side in script.SIDES)):
+    for name in ("speed", "weight", *(f"{side}\n/s    mean" for side in scenario.SIDES)):
         servers.add_column(name, justify="right")
     servers.add_column("state")
     for row in moment.rows:

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from lab.cluster.api import ApiError
-from lab.cluster.numbers import PodNumbers
+from lab.cluster.pod_usage import PodNumbers
 from lab.emulator.ownership import now
 from lab.emulator.selectors import matches_labels, written
 from lab.emulator.store import Object, Store

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from lab.cluster.api import ApiError, KubeApi
 from lab.cluster.kubelet import Hooks, Kubelet
-from lab.cluster.numbers import PodNumbers
 from lab.cluster.plane import Plane
+from lab.cluster.pod_usage import PodNumbers
 from lab.emulator.controllers import Controllers
 from lab.emulator.faults import Faults
 from lab.emulator.server import Router, Server

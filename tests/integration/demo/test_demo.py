@@ -11,8 +11,8 @@ import pytest
 from support.eventually import eventually
 
 from lab import process
-from lab.demo import command, script
-from lab.demo.stage import Stage
+from lab.demo import command, scenario
+from lab.demo.environment import Stage
 from lab.load import Phase
 from lab.process import LabError, Process
 from trimtab_controller.errors import ConfigError
@@ -20,7 +20,7 @@ from trimtab_controller.errors import ConfigError
 pytestmark = pytest.mark.realtime
 STAND_IN = Path(__file__).with_name("stand_in.py")
 PHASES = tuple(
-    Phase(phase.name, seconds, 25.0) for phase, seconds in zip(script.PHASES, (0.5, 1.0, 3.5, 1.0), strict=True)
+    Phase(phase.name, seconds, 25.0) for phase, seconds in zip(scenario.PHASES, (0.5, 1.0, 3.5, 1.0), strict=True)
 )
 
 
@@ -38,8 +38,8 @@ def stages(monkeypatch):
         eventually(lambda: self.ranking() is not None)
 
     monkeypatch.setattr(Stage, "_start_controller", start_stand_in)
-    monkeypatch.setattr("lab.demo.stage.find_binaries", lambda: "none for this test")
-    monkeypatch.setattr(script, "PHASES", PHASES)
+    monkeypatch.setattr("lab.demo.environment.find_binaries", lambda: "none for this test")
+    monkeypatch.setattr(scenario, "PHASES", PHASES)
     return made
 
 
@@ -70,11 +70,11 @@ def test_demo_finishes_and_leaves_no_process_running(stages, left_running, tmp_p
     assert by_name["the limit changed at least once"]
     assert by_name["the HPA's bounds changed at least once"]
     assert [phase["phase"] for phase in result["phases"]] == [phase.name for phase in PHASES]
-    counts = {result["overall"][side]["count"] for side in script.SIDES}
+    counts = {result["overall"][side]["count"] for side in scenario.SIDES}
     assert len(counts) == 1
     assert counts.pop() > 80
     assert result["kubernetes"] == "emulated"
-    assert [result["overall"][side]["failed"] for side in script.SIDES] == [0, 0, 0]
+    assert [result["overall"][side]["failed"] for side in scenario.SIDES] == [0, 0, 0]
     text = capsys.readouterr().out
     assert "limit 32 -> 40 (the stand-in says so)" in text
     assert "minReplicas 4 -> 5 (the stand-in says so)" in text
@@ -88,8 +88,8 @@ def test_the_real_controller_ranks_the_demo_fleet_and_creates_its_hpa(tmp_path):
 
     with Stage(tmp_path, lambda _line: None) as stage:
         stage.play((Phase("steady", 60.0, 40.0),))
-        eventually(lambda: len(measured_latencies()) == script.REPLICAS and stage.hpa())
-        assert stage.hpa()["spec"]["minReplicas"] == script.REPLICAS
+        eventually(lambda: len(measured_latencies()) == scenario.REPLICAS and stage.hpa())
+        assert stage.hpa()["spec"]["minReplicas"] == scenario.REPLICAS
 
 
 def interrupt_when(condition, number):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lab.gate import Gate
+from lab.limiter import Gate
 from lab.load import ROUND_ROBIN, TRIMTAB, Phase, Plan, arrivals
 
 PHASES = (Phase("calm", 50.0, 20.0), Phase("busy", 50.0, 60.0))

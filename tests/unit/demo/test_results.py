@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lab.demo.tally import Change, Spread, Tail, Tally, percentile, spread
+from lab.demo.results import Change, Spread, Tail, Tally, percentile, spread
 from lab.load import ROUND_ROBIN, TRIMTAB
 
 FINITE = st.floats(0, 1e6)

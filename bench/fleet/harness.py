@@ -13,8 +13,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from lab.demo import script
-from lab.demo.tally import Tail
+from lab.demo import scenario
+from lab.demo.results import Tail
 from lab.fleet import Fleet, Make, Server, free_network
 from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB, Phase, Plan
 from lab.ports import free_port
@@ -61,7 +61,7 @@ class Story:
     makes: tuple[Make, ...]
     rate: float
     seconds: tuple[float, float, float] = (15.0, 20.0, 40.0)
-    times: float = script.SLOWDOWN
+    times: float = scenario.SLOWDOWN
 
     def phases(self) -> tuple[Phase, ...]:
         """Return the load generator's phases."""

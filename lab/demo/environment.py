@@ -15,7 +15,7 @@ from typing import Any, Self
 from lab.cluster.binaries import find_binaries
 from lab.cluster.control_plane import Cluster
 from lab.cluster.kubelet import Hooks
-from lab.demo import script
+from lab.demo import scenario
 from lab.emulator.emulator import Emulator
 from lab.fleet import Fleet, Server, free_network
 from lab.gateway import Gateway, start_plain_envoy, write_servers
@@ -26,8 +26,8 @@ from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
 from trimtab.contract import Keys
 
-HPAS = f"/apis/autoscaling/v2/namespaces/{script.NAMESPACE}/horizontalpodautoscalers"
-DEPLOYMENTS = f"/apis/apps/v1/namespaces/{script.NAMESPACE}/deployments"
+HPAS = f"/apis/autoscaling/v2/namespaces/{scenario.NAMESPACE}/horizontalpodautoscalers"
+DEPLOYMENTS = f"/apis/apps/v1/namespaces/{scenario.NAMESPACE}/deployments"
 READINGS_SECONDS = 1.0
 
 
@@ -96,10 +96,10 @@ class Stage:
         """Start the load generator, which exits after the last phase. Its first row records the start time."""
         plan = Plan(
             phases=phases,
-            contestants={side: str(self._list(side)) for side in script.SIDES},
+            contestants={side: str(self._list(side)) for side in scenario.SIDES},
             redis_url=self.redis.url,
-            policy=script.POLICY,
-            seed=script.SEED,
+            policy=scenario.POLICY,
+            seed=scenario.SEED,
         )
         self._loads += 1
         path = self.folder / f"load-{self._loads}.json"
@@ -121,18 +121,18 @@ class Stage:
 
     def ranking(self) -> dict[str, Any] | None:
         """Return the ranking published in Redis, or None if there is none."""
-        text = self._redis.get(Keys(script.POLICY).ranking)
+        text = self._redis.get(Keys(scenario.POLICY).ranking)
         return json.loads(text) if isinstance(text, str) else None
 
     def limit(self) -> int | None:
         """Return the concurrency limit published in Redis, or None if there is none."""
-        text = self._redis.get(Keys(script.POLICY).limit)
+        text = self._redis.get(Keys(scenario.POLICY).limit)
         return int(text) if isinstance(text, str) else None
 
     def hpa(self) -> dict[str, Any] | None:
         """Return the demo's HPA from the API server, or None if it does not exist."""
         items = self._api.get(HPAS)["items"]
-        return next((item for item in items if item["metadata"]["name"] == script.HPA), None)
+        return next((item for item in items if item["metadata"]["name"] == scenario.HPA), None)
 
     def urls(self) -> dict[str, str]:
         """Return the address of each component, by display name."""
@@ -156,7 +156,7 @@ class Stage:
                 raise LabError(f"{process.name} ended with status {process.returncode()}; its last lines:\n  {lines}")
 
     def _start(self) -> None:
-        port = script.PORT
+        port = scenario.PORT
         try:
             network = free_network(port, fleets=3)
         except LabError:  # another program listens on this port on all addresses
@@ -168,19 +168,19 @@ class Stage:
         self._redis = self._stack.enter_context(self.redis.client())
         lists = {ROUND_ROBIN: self._list_in_turn, LEAST_REQUEST: self._list_for_envoy}
         self.twins = {
-            side: Fleet(self.folder / side, f"{network}.{number}", port, script.MAKES, changed)
+            side: Fleet(self.folder / side, f"{network}.{number}", port, scenario.MAKES, changed)
             for number, (side, changed) in enumerate(lists.items(), start=1)
         }
         for fleet in self.twins.values():
             self._stack.callback(fleet.close)
-        self.fleet = Fleet(self.folder / "fleet", f"{network}.0", port, script.MAKES, self._list_fleet)
+        self.fleet = Fleet(self.folder / "fleet", f"{network}.0", port, scenario.MAKES, self._list_fleet)
         self._stack.callback(self.fleet.close)
         self._start_cluster()
-        self._say(f"starting {script.REPLICAS} model servers for each side, as pods of a Deployment")
-        self._api.post("/api/v1/namespaces", {"metadata": {"name": script.NAMESPACE}})
-        self._api.post(DEPLOYMENTS, script.deployment())
-        wait_until(self._is_ready, READY_WITHIN_SECONDS, f"{script.REPLICAS} ready pods")
-        self.policy = script.policy_text(port)
+        self._say(f"starting {scenario.REPLICAS} model servers for each side, as pods of a Deployment")
+        self._api.post("/api/v1/namespaces", {"metadata": {"name": scenario.NAMESPACE}})
+        self._api.post(DEPLOYMENTS, scenario.deployment())
+        wait_until(self._is_ready, READY_WITHIN_SECONDS, f"{scenario.REPLICAS} ready pods")
+        self.policy = scenario.policy_text(port)
         self._start_controller(port)
         self._start_envoys()
 
@@ -199,13 +199,13 @@ class Stage:
         self._stack.callback(self.cluster.stop)
         # Kill the servers before the cluster stops, or its kubelet would drain them one by one.
         self._stack.callback(self._close_fleets)
-        self.cluster.metrics.set(script.NAMESPACE, "*", Usage(self.fleet).cores, 1e9)
+        self.cluster.metrics.set(scenario.NAMESPACE, "*", Usage(self.fleet).cores, 1e9)
         self._api = self.cluster.api()
 
     def _start_controller(self, port: int) -> None:
         self._say("starting the controller")
         self.policies.mkdir()
-        (self.policies / f"{script.SERVICE}.yaml").write_text(script.policy_text(port), encoding="utf-8")
+        (self.policies / f"{scenario.SERVICE}.yaml").write_text(scenario.policy_text(port), encoding="utf-8")
         self.listen = f"127.0.0.1:{free_port()}"
         flags = {
             "policies": self.policies,
@@ -225,7 +225,7 @@ class Stage:
         self._say("starting two Envoys: one alone, one with Trimtab's picker")
         port = free_port()
         self._stack.enter_context(start_plain_envoy(self.folder / "envoy", port=port, servers=self._servers))
-        self.url = self._stack.enter_context(Gateway(self.folder / "gateway", script.POLICY, self.redis.url)).url
+        self.url = self._stack.enter_context(Gateway(self.folder / "gateway", scenario.POLICY, self.redis.url)).url
         for side, url in ((LEAST_REQUEST, f"http://127.0.0.1:{port}"), (GATEWAY, self.url)):
             self._list(side).write_text(json.dumps([url]), encoding="utf-8")
 
@@ -242,8 +242,8 @@ class Stage:
         self._stack.callback(self.controller.stop)
 
     def _is_ready(self) -> bool:
-        status = self._api.get(f"{DEPLOYMENTS}/{script.SERVICE}").get("status", {})
-        return int(status.get("readyReplicas", 0)) >= script.REPLICAS
+        status = self._api.get(f"{DEPLOYMENTS}/{scenario.SERVICE}").get("status", {})
+        return int(status.get("readyReplicas", 0)) >= scenario.REPLICAS
 
     def _pod_starts(self, pod: dict[str, Any]) -> str:
         name = pod["metadata"]["name"]
@@ -277,5 +277,5 @@ class Stage:
         write_servers(self._servers, [server.endpoint for server in servers])
 
     def _list_fleet(self, servers: list[Server]) -> None:
-        labels = {"namespace": script.NAMESPACE, "service": script.SERVICE}
+        labels = {"namespace": scenario.NAMESPACE, "service": scenario.SERVICE}
         self.prometheus.set_targets([Target(server.address, {"pod": server.name, **labels}) for server in servers])

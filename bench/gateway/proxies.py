@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.fleet.lab import NAMESPACE, Front
+from bench.fleet.harness import NAMESPACE, Front
 from bench.report import Report
 from lab.gateway import Gateway, start_plain_envoy, write_servers
 from lab.ports import free_port
