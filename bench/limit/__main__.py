@@ -1,8 +1,8 @@
-"""`make bench-limit`: the adaptive limit beside published ones, 20 seeds, one update per control period.
+"""`make bench-limit`: compare Trimtab's adaptive concurrency limit with published algorithms.
 
-The figure is goodput, completions within the SLO, as a share of what a limit that knows the fleet's knee at each instant gets.
-Ours runs on three disjoint sets of 20 seeds, and every check is the worst of the three; the others run on the first set.
-BENCH_SEED says where the first set begins (0).
+Each value is goodput (completions within the SLO), relative to that of an oracle that always knows the fleet's knee.
+Trimtab runs on three disjoint sets of 20 seeds, and each check takes the worst set. The other algorithms run on the
+first set, which starts at BENCH_SEED (0).
 """
 
 from __future__ import annotations
@@ -16,26 +16,27 @@ from bench.report import Report
 FIRST_SEED = int(os.environ.get("BENCH_SEED", "0"))
 SEED_SETS = [range(FIRST_SEED + 1000 * i, FIRST_SEED + 1000 * i + 20) for i in range(3)]
 CHANGE_PERIOD = 40
-"""The period at which capacity changes, where it does."""
+"""The period at which capacity or demand changes, in the scenarios where it does."""
 KNEE = 100.0
 ORACLE_KNEE_FRACTIONS = (0.9, 1.0, 1.1, 1.2, 1.3)
 
 
 def constant_knee(_: int) -> float:
+    """Return the same capacity for every period."""
     return KNEE
 
 
 STEADY = {f"noise {noise:.0%}": Scenario(240, constant_knee, start=KNEE, noise=noise) for noise in (0.05, 0.15, 0.30)}
 SCENARIOS = {
     "reach": Scenario(120, constant_knee),
-    # As a daemon starts: at perInstance x instances, a guess that is too low, with the noise of some 100 completions.
+    # Controller start-up: the default limit is too low, and the noise is that of about 100 completions per period.
     "start": Scenario(120, constant_knee, start=32.0, noise=0.15, default=32),
     "fall": Scenario(80, lambda p: KNEE if p < CHANGE_PERIOD else 40.0, start=KNEE),
     "rise": Scenario(80, lambda p: 40.0 if p < CHANGE_PERIOD else KNEE, start=40.0),
     **STEADY,
     "erosion": Scenario(140, lambda p: KNEE * 0.99 ** max(0, p - CHANGE_PERIOD), start=KNEE),
     "timeouts": Scenario(90, constant_knee, start=KNEE, stuck=CHANGE_PERIOD),
-    # An hour at 15 s, after it has settled under load.
+    # An hour of light load in periods of 15 s, after the limit has settled under full load.
     "idle": Scenario(
         CHANGE_PERIOD + 240, constant_knee, start=KNEE, demand=lambda p: None if p < CHANGE_PERIOD else 20.0
     ),
@@ -43,6 +44,7 @@ SCENARIOS = {
 
 
 def measure(name: str, seeds: range) -> dict[str, float]:
+    """Return an algorithm's relative goodput in each scenario, its limit after timeouts, and its growth when idle."""
     results = {}
     for key, scenario in SCENARIOS.items():
         runs = [run_scenario(name, scenario, seed) for seed in seeds]
@@ -56,6 +58,7 @@ def measure(name: str, seeds: range) -> dict[str, float]:
 
 
 def main() -> int:
+    """Run all algorithms, print the comparison, and return the exit code."""
     report = Report("limit")
     ours = [measure("ours", seeds) for seeds in SEED_SETS]
     for seeds, results in zip(SEED_SETS, ours, strict=True):

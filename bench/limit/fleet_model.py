@@ -6,7 +6,7 @@ throughput (Little's law). Independent lognormal noise multiplies the service ti
 a limiter can observe is noisy.
 
 This model does not use `lab/sim`: it has no individual requests or servers. The benchmark sets the knee, the noise and
-the overload penalty directly, and evaluates millions of periods.
+the overload penalty directly, and evaluates over a million periods.
 """
 
 from __future__ import annotations
@@ -17,18 +17,20 @@ from math import erf, exp, log, log1p, sqrt
 
 SERVICE_SECONDS = 0.5
 SLO_SECONDS = 1.5
-"""For the 95th percentile; 1.5 times what it is with nothing waiting."""
+"""The SLO for the p95 latency: about 1.5 times the p95 without queueing."""
 TIMEOUT_SECONDS = 5.0
 KNEE_SHARPNESS = 8.0
+"""Exponent of the smooth minimum of in-flight count and knee. Higher values round the curve less."""
 OVERLOAD_PENALTY = 0.1
+"""Relative growth of the service time at twice the knee."""
 LATENCY_SIGMA = sqrt(log1p(0.5**2))
-"""Of response times within one period: lognormal with coefficient of variation 0.5, mean 1."""
+"""Latencies within a period are lognormal, with a coefficient of variation of 0.5."""
 P95_OVER_MEAN = exp(1.645 * LATENCY_SIGMA - LATENCY_SIGMA * LATENCY_SIGMA / 2)
 
 
 @dataclass(frozen=True)
 class PeriodStats:
-    """One period. Means; requests and seconds; `goodput` is completions/s within the SLO."""
+    """The means of one control period. `goodput` is completions/s within the SLO, and latencies are in seconds."""
 
     in_flight: float
     throughput: float
@@ -39,12 +41,21 @@ class PeriodStats:
 
 
 class FleetModel:
+    """A fleet whose service time has the coefficient of variation `noise` from period to period."""
+
     def __init__(self, seed: int, noise: float) -> None:
         self.rng = random.Random(seed)
         self.sigma = sqrt(log1p(noise * noise))
 
     def run_period(self, limit: float, knee: float, demand: float | None, *, stuck: bool = False) -> PeriodStats:
-        """One period at `limit`; `demand` is how many would be in flight without it, None for a backlog without end."""
+        """Compute one control period under this limit.
+
+        Args:
+            limit: the concurrency limit.
+            knee: the fleet's capacity, in concurrent requests.
+            demand: requests that would be in flight without a limit, or None for an endless backlog.
+            stuck: whether every request times out.
+        """
         noise_factor = exp(self.sigma * self.rng.gauss(0.0, 1.0) - self.sigma * self.sigma / 2)
         in_flight = limit if demand is None else min(limit, demand)
         if stuck:

@@ -1,8 +1,8 @@
-"""`make bench-limit-real`: the adaptive limit on real processes, beside every static one worth trying.
+"""`make bench-limit-real`: compare the adaptive concurrency limit with static limits, on real processes.
 
-A real Redis and Prometheus, the queue, two worker processes, four model servers whose knee is known (their slots), and the
-daemon. A backlog never ends. Half-way each server loses half of its slots. Goodput and response times are read from the
-queue's own counters: completions/s within the SLO, and the 95th percentile.
+The testbed has real Redis and Prometheus, the queue with an endless backlog, two worker processes, the controller, and
+four model servers with a known number of slots. Halfway through, each server loses half of its slots. Goodput
+(completions/s within the SLO) and p95 latency come from the queue's own counters.
 """
 
 from __future__ import annotations
@@ -30,15 +30,20 @@ from trimtab.contract import Keys
 from trimtab.queue import Inspection, Window, between
 from trimtab.queue.counters import bucket_bound_seconds
 
-SERVERS, SLOTS, SERVICE_SECONDS, WORKERS = 4, 6, 0.2, 2
+SERVERS = 4
+SLOTS = 6
+SERVICE_SECONDS = 0.2
+WORKERS = 2
 KNEE = SERVERS * SLOTS
 SLO_BUCKET = 37
 SLO_SECONDS = bucket_bound_seconds(SLO_BUCKET)
-"""0.61 s: three times the mean, and a bound of the queue's histogram, so that goodput is counted and not guessed."""
+"""0.61 s, three times the mean. It is a bucket bound of the queue's histogram, so goodput is counted exactly."""
 BACKLOG = 2000
 STATIC_LIMITS = (16, 20, 24, 28, 32, 40)
 STATIC_LIMITS_HALVED = (8, 12, 16, 20)
-SETTLE_SECONDS, STATIC_SECONDS, ADAPTIVE_SECONDS = 3.0, 9.0, 40.0
+SETTLE_SECONDS = 3.0
+STATIC_SECONDS = 9.0
+ADAPTIVE_SECONDS = 40.0
 REACH_SECONDS, REACT_SECONDS = 30.0, 15.0
 KEY, QUEUE = "models/model-service", "requests"
 LABELS = {"namespace": "models", "service": "model-service"}
@@ -58,6 +63,8 @@ POLICY = {
 
 @dataclass(frozen=True)
 class Result:
+    """One measurement: rates in requests/s, the p95 latency in seconds, and the mean limit."""
+
     goodput: float
     throughput: float
     p95: float
@@ -65,7 +72,7 @@ class Result:
 
 
 class Testbed:
-    """Everything but the daemon, which runs only while `adaptive()` is open."""
+    """All processes of the benchmark except the controller, which runs only inside `adaptive()`."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.folder = folder
@@ -90,19 +97,25 @@ class Testbed:
         stack.callback(stop.set)
 
     def _produce(self, stop: threading.Event) -> None:
+        """Refill the backlog until stopped."""
         while not stop.wait(0.2):
             missing = BACKLOG - self.queue.inspect().waiting
             for _ in range(0, max(missing, 0), 500):
                 self.queue.enqueue_many([b""] * 500)
 
     def inspect_queue(self) -> Inspection:
+        """Read the queue's counters."""
         return self.queue.inspect()
 
     def limit(self) -> int:
+        """Read the current concurrency limit from Redis, or 0 if there is none."""
         return int(self.client.get(Keys(KEY).limit) or 0)
 
     def measure(self, seconds: float) -> Result:
-        start, end, limits = self.inspect_queue(), time.monotonic() + seconds, []
+        """Measure goodput, throughput, p95 latency and the mean limit for this many seconds."""
+        start = self.inspect_queue()
+        end = time.monotonic() + seconds
+        limits = []
         while time.monotonic() < end:
             time.sleep(0.25)
             limits.append(self.limit())
@@ -114,19 +127,21 @@ class Testbed:
         return Result(good / window.seconds, window.completions_per_second, p95, sum(limits) / len(limits))
 
     def measure_static(self, limit: int) -> Result:
+        """Set a fixed limit, wait for the system to settle, and measure."""
         self.queue.set_limit(limit)
-        wait_until(lambda: self.inspect_queue().in_flight <= limit, 60, "what is in flight to follow the limit")
-        # One response time more, so that nothing from before the limit is measured.
+        wait_until(lambda: self.inspect_queue().in_flight <= limit, 60, "the in-flight count to reach the limit")
+        # Wait one more latency, so that no request from before the change is measured.
         time.sleep(SETTLE_SECONDS + limit * SERVICE_SECONDS / KNEE)
         return self.measure(STATIC_SECONDS)
 
     def set_slots(self, slots: int) -> None:
+        """Change the number of slots of every model server."""
         for server in self.fleet.servers():
             server.lab(slots=slots)
 
     @contextmanager
     def adaptive(self) -> Iterator[None]:
-        """The daemon, from its default limit."""
+        """Run the controller, starting from its default limit."""
         self.client.delete(Keys(KEY).limit)
         policies = self.folder / "policies"
         policies.mkdir()
@@ -145,6 +160,7 @@ class Testbed:
 
 
 def add_row(report: Report, name: str, result: Result, knee: int) -> None:
+    """Add one measurement to the report."""
     report.row(
         limit=name,
         knee=knee,
@@ -156,6 +172,7 @@ def add_row(report: Report, name: str, result: Result, knee: int) -> None:
 
 
 def main() -> int:
+    """Measure the static and adaptive limits, print the comparison, and return the exit code."""
     report = Report("limit-real")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))

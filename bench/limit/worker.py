@@ -1,6 +1,6 @@
-"""A worker as a user would write it: `python -m bench.limit.worker POLICY QUEUE REDIS ENDPOINT...`.
+"""A queue worker as a user would write it: `python -m bench.limit.worker POLICY QUEUE REDIS ENDPOINT...`.
 
-It takes as many requests as the queue's limit lets it, and gives each to the model server with the fewest of its own.
+It takes as many jobs as the queue's limit allows, and sends each to the endpoint where it has the fewest in flight.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from trimtab import AsyncRequestQueue
 from trimtab.queue import Job
 
 MAX_CONCURRENCY = 500
-"""Requests at a time in this process: above any limit that the bench sets, divided by its workers."""
+"""Concurrent jobs in this process: high enough that the workers never cap a limit that the benchmark sets."""
 
 
 async def main(policy: str, name: str, redis: str, *endpoints: str) -> None:
+    """Process jobs from the queue until the process is stopped."""
     client = Client("/predict")
     in_flight = dict.fromkeys(endpoints, 0)
 

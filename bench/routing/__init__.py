@@ -1,1 +1,1 @@
-"""Routing in virtual time: the shipped decisions and the shipped choice, beside their peers. `python -m bench.routing`."""
+"""Compare Trimtab's load balancing with other algorithms in virtual time: `python -m bench.routing`."""

@@ -1,10 +1,14 @@
-"""`make bench-routing`: the tables and the picture in docs/internals/, and one check per promise.
+"""`make bench-routing`: compare the p99 latency of load balancing algorithms, and check Trimtab's targets.
 
-BENCH_SEEDS (5) seeds a cell, from BENCH_FIRST_SEED (1) on; BENCH_ONLY a part of a setting's name, and then that folder stays as it is.
-BENCH_CLOSE_SEEDS (30) seeds where Trimtab is held against Prequal and the oracles on the unequal fleet: there seeds differ by half, the promise
-is a matter of a few percent, and five seeds answer it a tenth too high or too low.
-Figures are medians over the seeds. Runs are spread over the machine's cores, all settings with the first seed first. With BENCH_CACHE=FOLDER
-what was played is kept there, so that an interrupted bench goes on where it was: a new folder for new code.
+A full run writes its tables to out/routing-results.md and redraws docs/internals/routing.svg. Values are medians over
+the seeds. Runs are spread over all cores, in the order of their seeds.
+
+Environment variables:
+    BENCH_SEEDS (5): seeds per table cell, starting at BENCH_FIRST_SEED (1).
+    BENCH_CLOSE_SEEDS (30): seeds for the comparison with Prequal and the oracles on the unequal fleet. Runs there
+        differ by half and the target is a few percent, so five seeds would be off by a tenth.
+    BENCH_ONLY: run only the scenarios whose name contains this text, and write no files.
+    BENCH_CACHE: a folder for finished runs, so that an interrupted benchmark resumes. Use a new one for new code.
 """
 
 from __future__ import annotations
@@ -92,7 +96,9 @@ Cell = tuple[str, Scenario, type[Balancer], int]
 def run_all(
     parts: Iterable[tuple[str, dict[str, Scenario], tuple[type[Balancer], ...]]],
 ) -> dict[str, dict[str, dict[str, list[Result]]]]:
-    """Results by part, setting, chooser and seed; of each part without the choosers that it leaves out."""
+    """Run each group of (title, scenarios, excluded balancers). Return results by title, scenario, balancer and
+    seed.
+    """
     found: dict[str, dict[str, dict[str, list[Result]]]] = {}
     cells: list[Cell] = []
     for title, scenarios, excluded in parts:
@@ -121,6 +127,7 @@ def run_all(
 
 
 def _run_cell(cell: Cell) -> tuple[str, str, Result]:
+    """Run one scenario with one balancer and seed, or load its result from the cache."""
     where, scenario, balancer, seed = cell
     cache_file = Path(CACHE) / sha256(f"{scenario} {balancer.name} {seed}".encode()).hexdigest() if CACHE else None
     if cache_file is not None and cache_file.exists():
@@ -136,6 +143,7 @@ def _run_cell(cell: Cell) -> tuple[str, str, Result]:
 
 
 def median_p99(results: list[Result], seeds: range = SEEDS) -> float:
+    """Return the median p99 latency of the runs with these seeds."""
     return median(r.p99 for r in results[: len(seeds)])
 
 
@@ -146,6 +154,7 @@ def _describe_seeds(seeds: range) -> str:
 def check_against(
     report: Report, results: dict[str, dict[str, list[Result]]], peer: str, limit: float, seeds: range = SEEDS
 ) -> None:
+    """Check in each scenario that Trimtab's p99 is at most `limit` times the peer's."""
     for name, by_balancer in results.items():
         theirs = min(median_p99(by_balancer[other], seeds) for other in (ORACLES if peer == "the oracle" else (peer,)))
         ratio = median_p99(by_balancer[Trimtab.name], seeds) / theirs
@@ -153,21 +162,21 @@ def check_against(
 
 
 def check_weighted_random(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
-    """Readers that draw by weight do better by ours than by gRPC's rule on the same data."""
+    """Check that a random draw does no worse with Trimtab's weights than with gRPC's A58 weights."""
     for name, by_balancer in results.items():
         ratio = median_p99(by_balancer[WeightedRandom.name]) / median_p99(by_balancer[RandomA58.name])
         report.check(f"{name}: any language, p99 / {RandomA58.name}", round(ratio, 3), "<= 1", ratio <= 1.0)
 
 
 def check_weighted_p2c(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
-    """Readers that count their own requests do no worse by the weights than those that only draw."""
+    """Check that weighted P2C on a reader's own in-flight counts does no worse than a weighted random draw."""
     for name, by_balancer in results.items():
         ratio = median_p99(by_balancer[WeightedP2C.name]) / median_p99(by_balancer[WeightedRandom.name])
         report.check(f"{name}: own counts, p99 / {WeightedRandom.name}", round(ratio, 3), "<= 1", ratio <= 1.0)
 
 
 def check_scale_out(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
-    """After a step of the load, published weights are no worse than equal shares that know of each new pod at once."""
+    """Check that after a load step, published weights keep up with a uniform draw that sees new pods at once."""
     for name, by_balancer in results.items():
         ours, theirs = (median(r.mean for r in by_balancer[c.name]) for c in (WeightedRandom, UniformRandom))
         report.check(
@@ -179,6 +188,7 @@ def check_scale_out(report: Report, results: dict[str, dict[str, list[Result]]])
 
 
 def check_against_probeless(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
+    """Check that Trimtab's p99 is within 5 % of the best algorithm that does not probe the servers."""
     for name, by_balancer in results.items():
         best = min((median_p99(by_balancer[c.name]), c.name) for c in WITHOUT_PROBES if c.name in by_balancer)
         ratio = median_p99(by_balancer[Trimtab.name]) / best[0]
@@ -186,9 +196,10 @@ def check_against_probeless(report: Report, results: dict[str, dict[str, list[Re
 
 
 def check_sinkhole(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
+    """Check that a server that fails fast loses its traffic within two scrapes."""
     if "fails fast" not in results:
         return
-    # Two scrapes of 5 s later, and what is sent in the 5 s after that.
+    # The 5 s interval that starts two scrapes after the failure.
     slot = int((SINKHOLE_AT + 2 * OTHER_SCENARIOS["fails fast"].scrape) / 5.0)
     shares = [r.shares[slot][5] / sum(r.shares[slot]) for r in results["fails fast"][Trimtab.name]]
     limit = FLOOR_SHARE / 10 + 0.01
@@ -198,6 +209,7 @@ def check_sinkhole(report: Report, results: dict[str, dict[str, list[Result]]]) 
 
 
 def markdown_table(title: str, results: dict[str, dict[str, list[Result]]]) -> list[str]:
+    """Format the p99 latencies as Markdown lines, with the best result other than the oracles' in bold."""
     names = [c.name for c in BALANCERS if all(c.name in by_balancer for by_balancer in results.values())]
     lines = [f"### {title}", "", "| p99, s | " + " | ".join(names) + " |", "|---|" + "---|" * len(names)]
     for scenario, by_balancer in results.items():
@@ -209,6 +221,7 @@ def markdown_table(title: str, results: dict[str, dict[str, list[Result]]]) -> l
 
 
 def main() -> int:
+    """Run all scenarios, print the comparison, and return the exit code."""
     report = Report("routing")
     parts = run_all(
         (

@@ -1,4 +1,4 @@
-"""How others choose. Each is as good as we know how to make it; a chooser sees only what its original would see."""
+"""The load balancing algorithms that Trimtab is compared with. Each sees only what its original would see."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bench.routing.servers import Job, Server
 
 
 class Balancer:
-    """Picks a server for each request and hears how it went. `tick` comes at the daemon's interval."""
+    """A load balancing algorithm, with the state of all its clients."""
 
     name = ""
     probes = False
@@ -30,20 +30,23 @@ class Balancer:
         self.on_membership_change()
 
     def on_membership_change(self) -> None:
-        """Servers came or went."""
+        """Refresh the list of active servers after one was added or removed."""
         self.active = [s.index for s in self.servers if s.active]
 
     def choose(self, job: Job) -> int:
+        """Return the index of the server that receives this job."""
         raise NotImplementedError
 
     def on_finished(self, job: Job, ok: bool, seconds: float) -> None:
-        """A request is over."""
+        """Record the outcome and latency of a job."""
 
     def tick(self) -> None:
-        """The control loop's turn."""
+        """Do periodic work, once per control interval."""
 
 
 class RoundRobin(Balancer):
+    """Round robin, from a random start for each client."""
+
     name = "round robin"
 
     def __init__(self, *args: Any) -> None:
@@ -56,7 +59,7 @@ class RoundRobin(Balancer):
 
 
 class LeastMeanLatency(Balancer):
-    """The article's: least mean of the last 100 response times, kept in one place; no data is 0; ties go to the first."""
+    """The lowest mean of the last 100 latencies, shared by all clients. No data counts as 0; ties go to the first."""
 
     name = "least mean latency"
 
@@ -65,17 +68,17 @@ class LeastMeanLatency(Balancer):
         self._last: list[deque[float]] = [deque(maxlen=100) for _ in self.servers]
         self._mean = [0.0] * len(self.servers)
 
-    def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
+    def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         return min(self.active, key=self._mean.__getitem__)
 
-    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - shared interface
         last = self._last[job.server]
         last.append(seconds)
         self._mean[job.server] = sum(last) / len(last)
 
 
 class WeightedRoundRobin(Balancer):
-    """Weights made from scraped data at each tick; clients follow them by earliest deadline, from a random start."""
+    """Earliest-deadline-first scheduling from a random start, by weights computed from scrapes at each tick."""
 
     def __init__(self, *args: Any) -> None:
         self._schedules: list[list[tuple[float, int]]] = []
@@ -90,10 +93,11 @@ class WeightedRoundRobin(Balancer):
         self._install()
 
     def compute_weights(self) -> dict[int, float]:
-        """By server; those without data are left out and get the mean."""
+        """Return the weights by server index. Servers without data are omitted, and receive the mean weight."""
         raise NotImplementedError
 
     def _install(self) -> None:
+        """Recompute the weights, and restart every client's schedule."""
         known = {i: w for i, w in self.compute_weights().items() if w > 0.0}
         mean = sum(known.values()) / len(known) if known else 1.0
         self._weights = {i: known.get(i, mean) for i in self.active}
@@ -111,6 +115,8 @@ class WeightedRoundRobin(Balancer):
 
 
 class InverseLatency(WeightedRoundRobin):
+    """Weights inversely proportional to the scraped mean latency."""
+
     name = "1 / latency"
 
     def compute_weights(self) -> dict[int, float]:
@@ -119,7 +125,7 @@ class InverseLatency(WeightedRoundRobin):
 
 
 class A58(WeightedRoundRobin):
-    """gRPC's weighted round robin: qps ÷ (utilisation + errors/qps); without two usable reports it is round robin."""
+    """gRPC's weighted round robin: qps / (utilisation + errors/qps). Plain round robin with fewer than two reports."""
 
     name = "A58 weights"
 
@@ -133,25 +139,25 @@ class A58(WeightedRoundRobin):
 
 
 class RandomA58(A58):
-    """The same weights for a client that draws: each endpoint with a probability of its weight."""
+    """A random draw by the A58 weights."""
 
     name = "A58 weights, drawn"
 
-    def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
+    def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         return weighted_draw(self._weights, self.rng)
 
 
 class UniformRandom(Balancer):
-    """Draws without weights."""
+    """A uniform random draw."""
 
     name = "equal shares, drawn"
 
-    def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
+    def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         return self.rng.choice(self.active)
 
 
 class LeastRequest(Balancer):
-    """Envoy's: the less loaded of two, by what this client has in flight."""
+    """Envoy's least request: the less loaded of two random servers, by the client's own in-flight counts."""
 
     name = "least request P2C"
 
@@ -166,12 +172,12 @@ class LeastRequest(Balancer):
         in_flight[chosen] += 1
         return chosen
 
-    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - shared interface
         self._in_flight[job.client][job.server] -= 1
 
 
 class PeakEwma(Balancer):
-    """Finagle's: the cheaper of two by peak-sensitive latency × (in flight + 1), this client's own; decay 10 s."""
+    """Finagle's peak EWMA: the cheaper of two servers by the client's own latency x (in flight + 1); decays in 10 s."""
 
     name = "peak EWMA P2C"
     TAU = 10.0
@@ -199,7 +205,7 @@ class PeakEwma(Balancer):
     def on_finished(self, job: Job, ok: bool, seconds: float) -> None:
         client, i, now = job.client, job.server, self.loop.now
         self._in_flight[client][i] -= 1
-        # A failure counts as very slow, as Finagle's failure accrual would see to.
+        # A failure counts as very slow, which approximates Finagle's failure accrual.
         seconds = seconds if ok else max(seconds, 60.0)
         decay = exp((self._at[client][i] - now) / self.TAU)
         cost = self._cost[client][i]
@@ -208,14 +214,17 @@ class PeakEwma(Balancer):
 
 
 class Prequal(Balancer):
-    """Google's: a pool of 16 probes per client, 3 per request, hot above the 0.84 quantile of requests in flight.
+    """Google's Prequal: a pool of 16 probes per client, 3 per request, hot above the 0.84 quantile of in-flight counts.
 
-    Favoured: probes cost nothing, answer at once, and are sent before the choice instead of after it.
+    The model favours it: probes are free and instant, and are sent before the choice instead of after it.
     """
 
     name = "Prequal (free probes)"
     probes = True
-    POOL, PROBES, QUANTILE, LIFE_SECONDS = 16, 3, 0.84, 1.0
+    POOL = 16
+    PROBES = 3
+    QUANTILE = 0.84
+    LIFE_SECONDS = 1.0
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -245,7 +254,7 @@ class Prequal(Balancer):
         return int(best[1])
 
     def _remove(self, pool: list[list[float]], hot: float, client: int) -> None:
-        """One per request, the oldest and the worst in turn, but never the last few."""
+        """Drop one probe, alternating between the oldest and the worst, unless only a few are left."""
         if len(pool) <= self.PROBES:
             return
         if self._oldest_next[client]:
@@ -261,33 +270,33 @@ class Prequal(Balancer):
             return 1e9
         return server.latency_at_load() or 0.0
 
-    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - shared interface
         if not ok:
             self._failed[job.client][job.server] = self.loop.now
 
 
 class ShortestDelay(Balancer):
-    """The oracle: all queues and true speeds at this very instant; the least expected delay. No real client can know this."""
+    """An oracle that picks the lowest expected delay, from every server's true speed and current queue."""
 
     name = "oracle (shortest delay)"
     probes = True
 
-    def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
+    def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         servers, draw = self.servers, self.rng.random
         return min(self.active, key=lambda i: (servers[i].expected_seconds(), draw()))
 
 
 class ShortestQueue(Balancer):
-    """The other oracle: fewest requests inside, known at this very instant."""
+    """An oracle that picks the server with the fewest requests in flight at this instant."""
 
     name = "oracle (shortest queue)"
     probes = True
 
-    def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
+    def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         servers, draw = self.servers, self.rng.random
         return min(self.active, key=lambda i: (servers[i].in_flight, draw()))
 
 
 def weighted_draw(weights: Mapping[int, float], rng: Random) -> int:
-    """One of them, with a probability of its weight."""
+    """Draw a server index with a probability proportional to its weight."""
     return rng.choices(list(weights), list(weights.values()))[0]

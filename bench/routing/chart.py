@@ -1,4 +1,4 @@
-"""One picture: p99 over load by chooser, drawn by hand so that it needs no library."""
+"""Draw the chart of p99 latency by load as SVG, without a plotting library."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WIDTH, HEIGHT, LEFT, TOP, RIGHT, BOTTOM = 860, 460, 70, 50, 240, 60
 
 
 def render_chart(title: str, loads: Sequence[float], lines: Mapping[str, Sequence[float]]) -> str:
-    """An SVG document. `lines`: by chooser, p99 in seconds for each load; the axis is logarithmic."""
+    """Return an SVG document with a logarithmic axis. `lines` holds each balancer's p99 in seconds for each load."""
     low, high = log10(2.0), log10(max(max(values) for values in lines.values()) * 1.2)
     across = (WIDTH - LEFT - RIGHT) / (loads[-1] - loads[0])
 
@@ -35,7 +35,8 @@ def render_chart(title: str, loads: Sequence[float], lines: Mapping[str, Sequenc
         return HEIGHT - BOTTOM - (log10(max(seconds, 2.0)) - low) / (high - low) * (HEIGHT - TOP - BOTTOM)
 
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="13">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
+        'font-family="sans-serif" font-size="13">',
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#fff"/>',
         f'<text x="{LEFT}" y="26" font-size="16">{escape(title)}</text>',
     ]

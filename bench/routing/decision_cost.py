@@ -1,4 +1,4 @@
-"""How long one tick's routing decision takes for a large fleet, in CPU seconds."""
+"""Measure the CPU time of one tick's routing decision for a large fleet."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ TICKS = 5
 
 
 def measure_routing_cpu_seconds(count: int) -> float:
-    """The least of a few ticks: what the work itself costs, whatever else the machine does."""
+    """Return the CPU seconds to route `count` instances: the fastest of several ticks, to exclude machine noise."""
     rng = Random(1)
     policy, state = build_policy(15.0, 60.0), PolicyState()
-    tune_garbage_collector()  # as the daemon does
+    tune_garbage_collector()  # as the controller does
     fastest = float("inf")
     for tick in range(TICKS):
         instances = []

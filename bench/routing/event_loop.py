@@ -1,4 +1,4 @@
-"""Virtual time: events in order, nothing else."""
+"""A discrete-event loop in virtual time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class EventLoop:
-    """The clock and the list of what is still to happen. Events of one instant run in the order they were made."""
+    """A virtual clock and its pending events. Simultaneous events run in the order in which they were scheduled."""
 
     __slots__ = ("_events", "_order", "now")
 
@@ -18,10 +18,13 @@ class EventLoop:
         self._order = 0
 
     def call_at(self, when: float, action: Callable[..., None], *args: Any) -> None:
+        """Schedule `action(*args)` at this time."""
         heappush(self._events, (when, self._order, action, args))
         self._order += 1
 
     def call_every(self, first: float, period: float, action: Callable[[], None]) -> None:
+        """Schedule the action at `first`, and then once per period."""
+
         def again(when: float) -> None:
             action()
             self.call_at(when + period, again, when + period)
@@ -29,6 +32,7 @@ class EventLoop:
         self.call_at(first, again, first)
 
     def run_until(self, until: float) -> None:
+        """Run all events up to and including this time."""
         events = self._events
         while events and events[0][0] <= until:
             self.now, _, action, args = heappop(events)

@@ -1,7 +1,8 @@
-"""Heartbeats in virtual time: what each client knows of the others, as the session and the script in Redis make it.
+"""A model of the heartbeats through which clients share their load in Redis, in virtual time.
 
-A beat that changes nothing is not played, and what a client reads is worked out when it picks: the sum of all rows as it stood at its last beat.
-That is what beating all the time would give, at a hundredth of the events.
+Heartbeats that change nothing are skipped. What a client reads is computed only when it picks a server, from the sum of
+all clients' rows at its last heartbeat. This is equivalent to simulating every heartbeat, with about a hundredth of the
+events.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _MIN_FAILURE_WEIGHT = 0.05
 
 
 class _EndpointLoad:
-    """Of one endpoint: requests in flight, and answers and work, which fade."""
+    """One endpoint's in-flight count, and its exponentially decaying sums of completions and work."""
 
     __slots__ = ("at", "count", "in_flight", "work")
 
@@ -33,6 +34,7 @@ class _EndpointLoad:
         self.at = self.count = self.work = 0.0
 
     def add(self, now: float, in_flight: int, count: float, work: float) -> None:
+        """Decay the sums to this time, and add the changes."""
         decay = exp((self.at - now) / TAU_SECONDS)
         self.at = now
         self.in_flight += in_flight
@@ -40,12 +42,13 @@ class _EndpointLoad:
         self.work = self.work * decay + work
 
     def served(self, now: float) -> tuple[float, float]:
+        """Return the completions and the work, decayed to this time."""
         decay = exp((self.at - now) / TAU_SECONDS)
         return self.count * decay, self.work * decay
 
 
 class HeartbeatModel:
-    """Clients that beat every `period` seconds, each at a phase of its own."""
+    """The shared state of clients that send a heartbeat every `period` seconds, each with its own phase."""
 
     def __init__(
         self, loop: EventLoop, selectors: Sequence[Selector], names: Sequence[str], period: float, rng: Random
@@ -59,7 +62,7 @@ class HeartbeatModel:
         self._total = {name: _EndpointLoad() for name in names}
         self._own = [{name: _EndpointLoad() for name in names} for _ in selectors]
         self._log: deque[tuple[float, dict[str, int]]] = deque([(0.0, dict.fromkeys(names, 0))])
-        """By time, what all had in flight from then on."""
+        """The total in-flight counts after each recent write, with its time."""
         self._pending: list[list[tuple[float, str, int, float, float]]] = [[] for _ in selectors]
         self._failures: dict[int, tuple[float, dict[str, float]]] = {}
         self._read_at = [-1.0] * len(selectors)
@@ -69,17 +72,17 @@ class HeartbeatModel:
             0,
         )
         self._rows_at_recompute: dict[int | None, dict[str, _EndpointLoad]] = {}
-        """Rows, and for None the total, as they were when all was last summed anew: those that were written since."""
+        """The rows written since the last recomputation, as they were before it. The key None holds the total."""
 
     def record_change(self, client: int, name: str, in_flight: int, count: float = 0.0, work: float = 0.0) -> None:
-        """Something changed in a client's row; others may know from its next beat on."""
+        """Queue a change to a client's row, which its next heartbeat publishes."""
         pending = self._pending[client]
         if not pending:
             self._loop.call_at(self._last_heartbeat_at(client) + self.period, self._write, client)
         pending.append((self._loop.now, name, in_flight, count, work))
 
     def refresh_peer_load(self, client: int) -> None:
-        """The client is about to pick: let it know what it read at its last beat."""
+        """Give a client's selector the peer load that it would have read at its last heartbeat."""
         now, selector = self._loop.now, self._selectors[client]
         at = self._last_heartbeat_at(client)
         if not self.up:
@@ -95,13 +98,13 @@ class HeartbeatModel:
         selector.set_peer_load(counts, self._peer_completions(client), self.period, failed)
 
     def _peer_in_flight(self, client: int, at: float) -> dict[str, float]:
-        """What the others had in flight at that time."""
-        own = self._own[client]  # as it was at that time: a client writes at its beats only
+        """Return the other clients' in-flight counts at this time, by endpoint."""
+        own = self._own[client]  # still current, because a client writes only at its heartbeats
         snapshot = self._log[bisect_right(self._log, at + 1e-6, key=itemgetter(0)) - 1][1]
         return {name: float(in_flight - own[name].in_flight) for name, in_flight in snapshot.items()}
 
     def _peer_failures(self, client: int) -> dict[str, float]:
-        """The others' recent failures."""
+        """Return the other clients' recent failures, decayed, by endpoint."""
         failed: dict[str, float] = {}
         for writer, (when, failures) in self._failures.items():
             decay = exp((when - self._loop.now) / FAILURE_TAU_SECONDS)
@@ -111,7 +114,7 @@ class HeartbeatModel:
         return failed
 
     def _peer_completions(self, client: int) -> dict[str, tuple[float, float]]:
-        """What the others saw served, when all was last summed anew."""
+        """Return the other clients' completions and work as of the last recomputation, by endpoint."""
         now, completions, snapshot = self._loop.now, {}, self._recompute_snapshot()
         own = snapshot.get(client, self._own[client])
         for name, total in snapshot.get(None, self._total).items():
@@ -121,6 +124,7 @@ class HeartbeatModel:
         return completions
 
     def _recompute_snapshot(self) -> dict[int | None, dict[str, _EndpointLoad]]:
+        """Return the rows saved since the last recomputation, discarding them once a new one is due."""
         if (epoch := floor(self._loop.now / self._recompute_seconds)) != self._recompute_epoch:
             self._recompute_epoch, self._rows_at_recompute = epoch, {}
         return self._rows_at_recompute
@@ -130,6 +134,7 @@ class HeartbeatModel:
         return phase + floor((self._loop.now - phase) / self.period + 1e-9) * self.period
 
     def _write(self, client: int) -> None:
+        """Publish a client's queued changes, or retry after one period if Redis is down."""
         now = self._loop.now
         if not self.up:
             self._loop.call_at(now + self.period, self._write, client)
@@ -140,8 +145,8 @@ class HeartbeatModel:
                 snapshot[owner] = {name: copy(one) for name, one in row.items()}
         for when, name, in_flight, count, work in self._pending[client]:
             decay = exp((when - now) / TAU_SECONDS)
-            for row in (self._total[name], self._own[client][name]):
-                row.add(now, in_flight, count * decay, work * decay)
+            for load in (self._total[name], self._own[client][name]):
+                load.add(now, in_flight, count * decay, work * decay)
         self._pending[client].clear()
         self._log.append((now, {name: total.in_flight for name, total in self._total.items()}))
         failures = self._selectors[client].recent_failures()

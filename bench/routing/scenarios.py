@@ -1,4 +1,4 @@
-"""What is compared: fleets, loads and mishaps, each with the promise that it is there to test."""
+"""The fleets, loads and incidents on which the load balancers are compared."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ OTHER_SCENARIOS = {
 
 
 def _scale_out(before: int, after: int, rate: float, grown: float) -> Scenario:
-    """Equal pods of 40 requests/s, read as the default policy does; measured from the step on."""
+    """Build a load step on equal pods of 40 requests/s, with the default scrape interval, measured from the step."""
     quick = 5.0
     return Scenario(
         speeds=(quick,) * after,

@@ -1,4 +1,4 @@
-"""What a Prometheus would know: counters as last scraped, rates over a window, and how old they are."""
+"""A model of Prometheus: periodic scrapes of the servers' counters, and rates over a window."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench.routing.servers import Server
 
 @dataclass(frozen=True, slots=True)
 class InstanceSignals:
-    """One instance's signals now; None where there is no data. Rates are over the window."""
+    """One instance's signals over the window, or None where there is no data. `age` is that of the last scrape."""
 
     age: float
     rate: float | None
@@ -24,7 +24,7 @@ class InstanceSignals:
 
 
 class Scraper:
-    """Scrapes each server with a phase of its own. A utilisation may cover a longer time than the other signals, as cAdvisor's does."""
+    """Scrapes each server with its own phase. Utilisation may use a longer window, as cAdvisor's CPU metric does."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Scraper:
         self._samples[server.index].append(sample)
 
     def query(self, index: int) -> InstanceSignals | None:
-        """The signals of one server; None when nothing was scraped inside the window."""
+        """Return one server's signals, or None if it was not scraped within the window."""
         kept, now = self._samples[index], self._loop.now
         while kept and kept[0][0] < now - self._retention_seconds:
             kept.popleft()

@@ -1,4 +1,4 @@
-"""One run: a fleet, a load, a chooser, and what may happen on the way. Seeded; the same arrivals for every chooser."""
+"""Simulate one scenario with one load balancer. For a given seed, every balancer receives the same arrivals."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ from bench.routing.scrape import Scraper
 from bench.routing.servers import MEAN_SECONDS, SLOTS, BatchServer, Job, Server, SlotServer
 
 UNEQUAL = (1.0,) * 4 + (0.7,) * 3 + (0.5,) * 2 + (0.25,)
-MEAN_SLOW_SECONDS, MEAN_NORMAL_SECONDS, SLOWDOWN_FACTOR = 30.0, 60.0, 0.5
+MEAN_SLOW_SECONDS = 30.0
+MEAN_NORMAL_SECONDS = 60.0
+SLOWDOWN_FACTOR = 0.5
 FAILED_SECONDS = 60.0
-"""What a failed request counts as: a client that waits for a timeout."""
+"""The latency that is charged for a failed request, as if the client had waited for a timeout."""
 HPA_SECONDS, HPA_TARGET = 15.0, 0.7
 WORK_SIGMA = sqrt(log(2.0))
 PARETO_SHAPE = 1.5
@@ -23,31 +25,34 @@ PARETO_SHAPE = 1.5
 
 @dataclass(frozen=True)
 class Scenario:
-    """What a run is made of. `load` is a share of the fleet's mean capacity; `scrape` and `seconds` in seconds."""
+    """The fleet, the load and the incidents of a run."""
 
     speeds: tuple[float, ...] = UNEQUAL
     antagonists: bool = True
+    """Whether noisy neighbours slow each server down at random times."""
     load: float = 0.75
+    """The arrival rate, as a fraction of the fleet's mean capacity."""
     clients: int = 20
     scrape: float = 5.0
+    """The scrape interval in seconds."""
     seconds: float = 420.0
     warmup_seconds: float = 100.0
     batching: bool = False
     heavy_tailed: bool = False
     standby_servers: int = 0
-    """Servers at the end of `speeds` that are not there at the start."""
+    """The number of servers at the end of `speeds` that are inactive at the start."""
     events: tuple[tuple[float, str, int], ...] = ()
-    """(seconds, what, which server): see `Run._happen`."""
+    """(time, event, server index) for each incident; see `Simulation._apply_event`."""
     routing: tuple[tuple[str, object], ...] = ()
     long_cpu_window: bool = False
-    """Whether the utilisation covers twice the time that the rate does."""
+    """Whether utilisation is averaged over twice the window of the rate."""
     surge: tuple[float, float] = (0.0, 1.0)
-    """(seconds, factor): the load grows at once, and an HPA brings the idle servers."""
+    """(time, factor) of a load step, after which an HPA activates the standby servers."""
 
 
 @dataclass
 class Result:
-    """Seconds, shares, counts."""
+    """Latencies in seconds, the fraction of requests that failed, and the number left unfinished."""
 
     p50: float = 0.0
     p99: float = 0.0
@@ -56,13 +61,13 @@ class Result:
     failed: float = 0.0
     unfinished: int = 0
     peak: float = 0.0
-    """Largest share of one server in any 5 s, over its fair share by capacity."""
+    """The largest traffic share of any server in any 5 s, relative to its share of the capacity."""
     shares: dict[int, list[int]] = field(default_factory=dict)
-    """Requests by 5 s of arrival and server."""
+    """Requests per server, by 5 s interval of arrival."""
 
 
 class Simulation:
-    """Builds the loop, plays it, measures."""
+    """One run: the servers, the scraper and the balancer on one event loop."""
 
     def __init__(self, scenario: Scenario, balancer_class: Callable[..., Balancer], seed: int) -> None:
         self.scenario = scenario
@@ -86,6 +91,7 @@ class Simulation:
         self.result = Result()
 
     def run(self) -> Result:
+        """Schedule the load and the incidents, run to the end, and return the measurements."""
         scenario, loop = self.scenario, self.loop
         self._rate = scenario.load * sum(s.speed for s in self.servers if s.active) * SLOTS / MEAN_SECONDS
         if scenario.antagonists:
@@ -103,6 +109,7 @@ class Simulation:
         return self._measure()
 
     def _arrive(self) -> None:
+        """Route one new request, and schedule the next arrival."""
         loop, draw = self.loop, self._arrivals
         if self.scenario.heavy_tailed:
             # Pareto of mean MEAN_SECONDS, cut at 100 times it, which changes the mean by a few percent only.
@@ -133,6 +140,7 @@ class Simulation:
             self._latencies.append(seconds if ok else FAILED_SECONDS)
 
     def _toggle_slowdown(self, server: Server) -> None:
+        """Start or end a server's slowdown, and schedule the next change."""
         slow = server.speed_factor != SLOWDOWN_FACTOR
         server.set_speed_factor(SLOWDOWN_FACTOR if slow else 1.0)
         mean = MEAN_SLOW_SECONDS if slow else MEAN_NORMAL_SECONDS
@@ -142,7 +150,7 @@ class Simulation:
         self._rate *= self.scenario.surge[1]
 
     def _scale_out(self) -> None:
-        """One sync of an HPA on the mean CPU since its last one; what it asks for serves by the next."""
+        """Run one HPA sync on the mean utilisation since the last. New servers are ready before the next sync."""
         active = [s for s in self.servers if s.active]
         busy = {s.index: s.busy_seconds() for s in active}
         utilisation = sum(busy[i] - self._busy.get(i, 0.0) for i in busy) / HPA_SECONDS / len(active)
@@ -152,7 +160,8 @@ class Simulation:
             for server in idle[: ceil(len(active) * utilisation / HPA_TARGET) - len(active)]:
                 self.loop.call_at(self.loop.now + HPA_SECONDS - 1.0, self._apply_event, "come", server.index)
 
-    def _apply_event(self, event: str, server_index: int) -> None:  # noqa: C901 - a table of mishaps
+    def _apply_event(self, event: str, server_index: int) -> None:  # noqa: C901 - one case per event
+        """Apply one of the scenario's incidents."""
         server = self.servers[server_index]
         match event:
             case "slow":
@@ -187,6 +196,7 @@ class Simulation:
                 raise ValueError(event)
 
     def _measure(self) -> Result:
+        """Summarise the requests after the warm-up. Unfinished requests count with their age."""
         scenario, result = self.scenario, self.result
         waiting = [
             scenario.seconds - j.arrived for j in self._in_flight.values() if j.arrived >= scenario.warmup_seconds
@@ -206,12 +216,12 @@ class Simulation:
 
 
 def run_scenario(scenario: Scenario, balancer_class: Callable[..., Balancer], seed: int) -> Result:
-    """Play one setting with one chooser."""
+    """Simulate one scenario with one balancer. A controller-based balancer gets the scenario's policy settings."""
     if hasattr(balancer_class, "interval"):
         fields = {
             "interval": min(scenario.scrape, 15.0),
             "window": 4.0 * scenario.scrape,
             "routing": {**dict(balancer_class.routing), **dict(scenario.routing)},  # type: ignore[attr-defined]
         }
-        balancer_class = type(balancer_class.__name__, (balancer_class,), fields)  # type: ignore[call-arg, arg-type]
+        balancer_class = type(balancer_class.__name__, (balancer_class,), fields)  # type: ignore[arg-type]
     return Simulation(scenario, balancer_class, seed).run()

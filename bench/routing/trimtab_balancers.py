@@ -1,4 +1,4 @@
-"""Trimtab itself: `decide()` on small snapshots, and the client library's own `Selector`, with virtual time for a clock."""
+"""Trimtab's load balancers: the real `decide()` and the client library's `Selector`, run in virtual time."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 
 DELIVERY_SECONDS = 0.1
-"""From a publish to its use: one message and one read."""
+"""The delay until a client uses published weights: one notification and one read."""
 EPOCH = 1_790_000_000.0
 
 
 def build_policy(interval: float, window: float, routing: Mapping[str, Any] | None = None) -> LoadPolicy:
+    """Return a routing policy with this control interval and signal window, in seconds."""
     return LoadPolicy.model_validate(
         {
             "apiVersion": "trimtab/v1",
@@ -42,7 +43,7 @@ def build_policy(interval: float, window: float, routing: Mapping[str, Any] | No
 
 
 class ControllerBalancer(Balancer):
-    """The controller alone; a subclass is the reader of what it publishes."""
+    """Runs the controller at each tick. Subclasses model the clients that read its published weights."""
 
     routing: Mapping[str, Any] = {}
     interval = 5.0
@@ -57,7 +58,7 @@ class ControllerBalancer(Balancer):
         self.policy = build_policy(self.interval, self.window, self.routing)
 
     def install(self, weights: Sequence[tuple[str, float]]) -> None:
-        """Let the readers know, each in its time."""
+        """Deliver published weights to the clients, after a delay."""
         raise NotImplementedError
 
     def tick(self) -> None:
@@ -70,6 +71,7 @@ class ControllerBalancer(Balancer):
             self.install(weights)
 
     def snapshot(self, now: float) -> ServiceSnapshot:
+        """Build the controller's view of the active servers from their scrapes."""
         instances = []
         for i in self.active:
             row = self.scraper.query(i)
@@ -97,7 +99,7 @@ class ControllerBalancer(Balancer):
 
 
 class WeightedRandom(ControllerBalancer):
-    """What docs/redis.md asks of a reader: draw an endpoint with a probability of its weight. It knows nothing else."""
+    """The minimal reader of docs/redis.md: it draws an endpoint at random by its weight."""
 
     name = "any language"
 
@@ -106,7 +108,7 @@ class WeightedRandom(ControllerBalancer):
         self._index = {server.name: server.index for server in self.servers}
         self._weights = dict.fromkeys(self.active, 1.0)
 
-    def choose(self, job: Job) -> int:  # noqa: ARG002 - every chooser's form
+    def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         return weighted_draw(self._weights, self.rng)
 
     def install(self, weights: Sequence[tuple[str, float]]) -> None:
@@ -115,7 +117,7 @@ class WeightedRandom(ControllerBalancer):
 
 
 class WeightedP2C(WeightedRandom):
-    """The same for a reader that counts its own requests: of two that are drawn, the one with fewer of them for its weight."""
+    """A reader that draws two endpoints by weight, and picks the one with fewer of its own requests per weight."""
 
     name = "any language, own counts"
 
@@ -130,16 +132,16 @@ class WeightedP2C(WeightedRandom):
         in_flight[chosen] += 1
         return chosen
 
-    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - shared interface
         self._in_flight[job.client][job.server] -= 1
 
 
 class Trimtab(ControllerBalancer):
-    """The whole product. The heartbeat's period is the shipped one unless a subclass says so."""
+    """The controller together with the Python client library, including shared in-flight counts."""
 
     name = "Trimtab"
     heartbeat: float | None = None
-    """Seconds between two heartbeats of a client; None for what the client library makes of the number of clients, 0 for none."""
+    """Seconds between a client's heartbeats. None uses the client library's own period, and 0 disables them."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -165,7 +167,7 @@ class Trimtab(ControllerBalancer):
             self.heartbeats.record_change(job.client, ticket.endpoint, 1)
         return self._index[ticket.endpoint]
 
-    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - every chooser's form
+    def on_finished(self, job: Job, ok: bool, seconds: float) -> None:  # noqa: ARG002 - shared interface
         ticket: Ticket = job.token  # type: ignore[assignment]
         before = ticket.slot.speed.evidence(self.loop.now)
         ticket.release(ok)
@@ -189,7 +191,7 @@ class WithoutHeartbeat(Trimtab):
 
 
 class OneHeartbeat(Trimtab):
-    """The frontier: as rare as a fleet of a thousand clients has them."""
+    """Heartbeats as rare as those of a fleet with a thousand clients."""
 
     name = "Trimtab, 1 heartbeat/s"
     heartbeat = 1.0

@@ -1,15 +1,20 @@
-"""`make bench-scaling TRACE=path[,path]`: Trimtab with its shipped policies beside HPAs, KEDA and an oracle.
+"""`make bench-scaling TRACE=path[,path]`: compare Trimtab's shipped policies with the HPA, KEDA and an oracle.
 
-Each trace runs on eight fleets (`profiles.py`): `cache`, `slots`, `few`, `computing` and `room` are LLM servers under `policies/vllm.yaml`, `answers` is
-one that tells only whole answers, `refusing` the same with a limit, `web` is one under `policies/fastapi.yaml`. A trace gives the shape alone; its mean keeps seven replicas just within the SLO. It may also be
-`synthetic:NAME[:SEED]` (waves, event, steps, noise, hump).
+Each trace runs on the eight fleets of `profiles.py`. A trace provides only the shape of the load: it is scaled so that
+its mean keeps seven replicas just within the SLO. `synthetic:NAME[:SEED]` generates a trace, where NAME is waves,
+event, steps, noise or hump.
 
-KEDA scales on running requests, with ten targets from a sixth of what a replica holds at its SLO to a little more than that. The best one is
-chosen afterwards: the cheapest that misses the SLO as rarely as Trimtab. BENCH_HOURS (1) cuts long traces; BENCH_SEEDS (1) makes other
-arrivals of the same trace; BENCH_FLEETS (all) chooses; BENCH_SCRAPE (15) is the scrape interval. With BENCH_DURING, something happens after half an
-hour: `outage`, Prometheus is away for five minutes; `rollout`, all replicas are replaced, one after the other. With `prompts`, they are 2.5 times as long from the 15th to
-the 25th minute. With BENCH_PAST (hours), it is only asked
-what the first hour costs when Trimtab begins with a past (`bench/replay/warm_start.py`).
+KEDA scales on running requests, with ten targets from a sixth of a replica's in-flight count at the SLO to slightly
+above it. The baseline is chosen in hindsight: the cheapest target with no more SLO violations than Trimtab.
+
+Environment variables:
+    BENCH_HOURS (1): truncates long traces.
+    BENCH_SEEDS (1): number of arrival sequences to draw from each trace.
+    BENCH_FLEETS (all): comma-separated fleets to run.
+    BENCH_SCRAPE (15): scrape interval in seconds.
+    BENCH_DURING: an incident. After half an hour, `outage` stops Prometheus for five minutes, and `rollout` replaces
+        all replicas one by one. `prompts` makes prompts 2.5 times as long from minute 15 to 25.
+    BENCH_PAST: hours of history. Measures only the cost of the first hour after a warm start (`bench/replay`).
 """
 
 from __future__ import annotations
@@ -36,24 +41,31 @@ from bench.scaling.traces import Trace, read_trace
 from trimtab_controller.hpa_model.sync import Controller
 
 MEAN_LOAD_REPLICAS = 7.0
-"""Replicas that the mean of a trace keeps just within the SLO."""
+"""The mean load of every trace, in replicas that are just within the SLO."""
 TARGET_FRACTIONS = tuple(0.16 * 1.25**n for n in range(10))
-"""Of the requests that a replica has inside there."""
+"""KEDA's candidate targets, as fractions of a replica's in-flight count at its knee."""
 TUNED_HPA = Controller(tolerance=0.05)
-"""Up at once and down after five minutes, as an HPA does, but less tolerant."""
+"""The baselines' HPA controller: the default behaviour, with a lower tolerance."""
 PROCESSES = 2
 INCIDENT_AT = 1800.0
-"""When something happens."""
+"""Start of the outage or rollout, in seconds."""
 OURS = "Trimtab"
-UNTUNED, STEERED = "KEDA running 16", "KEDA running 16, steered by Trimtab"
-"""An untuned target."""
-MAX_MEDIAN_COST_RATIO, MAX_COST_RATIO, MAX_OVERSHOOT = 1.05, 1.15, 1.3
-BASELINE_VIOLATION_RATIO, MAX_VIOLATION_RATIO = 0.02, 0.05
-"""Of the requests over the SLO: where the best target keeps the first, Trimtab has to keep the second."""
+UNTUNED = "KEDA running 16"
+STEERED = "KEDA running 16, steered by Trimtab"
+MAX_MEDIAN_COST_RATIO = 1.05
+MAX_COST_RATIO = 1.15
+MAX_OVERSHOOT = 1.3
+BASELINE_VIOLATION_RATIO = 0.02
+MAX_VIOLATION_RATIO = 0.05
+"""Trimtab must stay within this wherever the best baseline stays within `BASELINE_VIOLATION_RATIO`."""
 
 
 class CaseResult(NamedTuple):
-    """Trimtab in one case. `hours`: over those of the best target, and `baseline_violation_ratio` is that one's; None when each one misses more."""
+    """Trimtab's result for one trace, fleet and seed.
+
+    `hours` is its replica-hours relative to the best baseline's. That and `baseline_violation_ratio` are None if every
+    baseline violates the SLO more often than Trimtab.
+    """
 
     hours: float | None
     violation_ratio: float
@@ -62,7 +74,7 @@ class CaseResult(NamedTuple):
 
 
 def scaler_factories(fleet: str, trace: Trace, scrape: float) -> dict[str, Callable[[], Scaler]]:
-    """All that are compared, by name."""
+    """Return a factory for each scaler to compare, by name."""
     profile = PROFILES[fleet]
     factories: dict[str, Callable[[], Scaler]] = {
         OURS: partial(Trimtab, profile, scrape),
@@ -90,7 +102,7 @@ def run_scaler(
     first: int | None = None,
     during: str | None = None,
 ) -> Outcome:
-    """One scaler's. Unless `first` says otherwise, the replicas at the start are 70 % full."""
+    """Simulate one scaler on one fleet. `first` is the initial replica count, by default enough for 70 % load."""
     profile = PROFILES[fleet]
     shaped = trace.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps)
     first = first or max(1, round(shaped(0.0) / profile.knee.rps / 0.7))
@@ -98,38 +110,51 @@ def run_scaler(
     scaler = scaler_factories(fleet, shaped, scrape_seconds)[name]()
     during = during or os.environ.get("BENCH_DURING")
     profile = replace(profile, long_prompt_interval=(900.0, 1500.0)) if during == "prompts" else profile
+    outage = (lambda at: INCIDENT_AT <= at < INCIDENT_AT + 300.0) if during == "outage" else None
+    rollout_at = INCIDENT_AT if during == "rollout" else inf
     return simulate_scaling(
-        shaped, profile, scaler, initial_replicas=first, seed=seed, scrape_seconds=scrape_seconds, controller=controller,
-        down=(lambda at: INCIDENT_AT <= at < INCIDENT_AT + 300.0) if during == "outage" else None,
-        rollout_at=INCIDENT_AT if during == "rollout" else inf,
-    )  # fmt: skip
+        shaped,
+        profile,
+        scaler,
+        initial_replicas=first,
+        seed=seed,
+        scrape_seconds=scrape_seconds,
+        controller=controller,
+        down=outage,
+        rollout_at=rollout_at,
+    )
 
 
 def report_case(report: Report, trace: Trace, fleet: str, seed: int, outcomes: Mapping[str, Outcome]) -> CaseResult:
-    """The rows of one case."""
+    """Add the rows of one case to the report, and compare Trimtab with the best baseline."""
     ours = outcomes[OURS]
     tuned = {
         name: o for name, o in outcomes.items() if name not in {OURS, "oracle", "KEDA waiting 5", UNTUNED, STEERED}
     }
-    best, shaped = (
-        cheapest_within(tuned, ours.violation_ratio),
-        trace.scaled_to_mean(MEAN_LOAD_REPLICAS * PROFILES[fleet].knee.rps),
-    )
+    best = cheapest_within(tuned, ours.violation_ratio)
+    shaped = trace.scaled_to_mean(MEAN_LOAD_REPLICAS * PROFILES[fleet].knee.rps)
     for name in (OURS, best, "HPA CPU 70 %", "KEDA waiting 5", UNTUNED, STEERED, "oracle"):
         if name is not None and name in outcomes:
             o = outcomes[name]
             report.row(
-                scaler=name, trace=trace.name, fleet=fleet, seed=seed,
-                hours=round(o.hours, 1), over_slo_percent=round(100.0 * o.violation_ratio, 1), most_replicas=max(o.replicas), over_need=round(o.overshoot(shaped, PROFILES[fleet]), 2),
-            )  # fmt: skip
-    hours, theirs = (
-        (None, None) if best is None else (ours.hours / outcomes[best].hours, outcomes[best].violation_ratio)
-    )
-    return CaseResult(hours, ours.violation_ratio, theirs, ours.overshoot(shaped, PROFILES[fleet]))
+                scaler=name,
+                trace=trace.name,
+                fleet=fleet,
+                seed=seed,
+                hours=round(o.hours, 1),
+                over_slo_percent=round(100.0 * o.violation_ratio, 1),
+                most_replicas=max(o.replicas),
+                over_need=round(o.overshoot(shaped, PROFILES[fleet]), 2),
+            )
+    overshoot = ours.overshoot(shaped, PROFILES[fleet])
+    if best is None:
+        return CaseResult(None, ours.violation_ratio, None, overshoot)
+    baseline = outcomes[best]
+    return CaseResult(ours.hours / baseline.hours, ours.violation_ratio, baseline.violation_ratio, overshoot)
 
 
 def check_targets(report: Report, cases: Sequence[CaseResult]) -> None:
-    """The checks of all cases."""
+    """Check cost, SLO violations and overshoot across all cases."""
     hours = [case.hours for case in cases if case.hours is not None] or [1.0]
     label = "replica-hours of Trimtab / of the best target that misses no more"
     report.check(
@@ -152,12 +177,14 @@ def check_targets(report: Report, cases: Sequence[CaseResult]) -> None:
 
 
 def load_trace(name: str, hours: float) -> Trace | None:
+    """Generate or read the named trace, or return None if it does not exist."""
     if name.startswith(synthetic.PREFIX):
         return synthetic.make_trace(name) if name.split(":")[1] in synthetic.SHAPES else None
     return read_trace(Path(name), hours) if Path(name).is_file() else None
 
 
 def main() -> int:
+    """Run every case, print the comparison, and return the exit code."""
     names = [p for p in (os.environ.get("TRACE") or ",".join(sys.argv[1:])).split(",") if p]
     traces = {name: load_trace(name, float(os.environ.get("BENCH_HOURS", "1"))) for name in names}
     missing = [name for name, trace in traces.items() if trace is None]

@@ -1,10 +1,12 @@
-"""`make bench-scaling.cluster`: an hour of `bench-scaling` on a real control plane, with pods that take 60 s to serve.
+"""`make bench-scaling.cluster`: repeat a scaling scenario on a real control plane, with a cold start of 60 s.
 
-The daemon, Prometheus with the preset's queries, the API server with a ScaledObject CRD and the HPA controller are real. The servers are
-simulated (`pods.py`), and KEDA's operator is a stand-in. Side by side, with the same requests: Trimtab with an HPA of its own, Trimtab over
-an untuned ScaledObject, and ScaledObjects alone. Beside each stands what `bench-scaling` says of the same case.
+The controller, Prometheus with the preset's queries, the API server with a ScaledObject CRD and the HPA controller are
+real. The servers are simulated (`pods.py`), and KEDA's operator is a stand-in. Three setups receive the same requests:
+Trimtab with its own HPA, Trimtab steering an untuned ScaledObject, and ScaledObjects alone. Each result is reported
+next to that of the pure simulation.
 
-TRACE (synthetic:waves), BENCH_FLEETS (cache; one LLM server) and BENCH_MINUTES (60) choose. The daemon's log stays in out/.
+TRACE (synthetic:waves), BENCH_FLEETS (cache; one LLM profile) and BENCH_MINUTES (60) select the scenario. The
+controller's log is kept in out/.
 """
 
 from __future__ import annotations
@@ -35,15 +37,16 @@ from lab.process import wait_until
 from lab.prometheus import PrometheusServer
 from lab.redis import RedisServer
 
-WARM_SECONDS, UNTUNED_TARGET = 60.0, 16
+WARM_SECONDS = 60.0
+UNTUNED_TARGET = 16
 OURS, STEERED = "trimtab", "keda-steered"
 POLLS_PER_SYNC = 5
-"""Of KEDA and of Prometheus' discovery, within a sync of the HPA."""
+"""How often KEDA reconciles and Prometheus' targets are updated in each sync period of the HPA."""
 LOG = Path("out/scaling-cluster.log")
 
 
 def build_policy(name: str) -> dict[str, Any]:
-    """As shipped, but for names and bounds."""
+    """Return the shipped vLLM policy, with this service's name and the benchmark's replica bounds."""
     document: dict[str, Any] = yaml.safe_load((scalers.POLICIES / "vllm.yaml").read_text())
     spec = document["spec"]
     document["metadata"]["name"] = spec["instances"]["selector"]["service"] = spec["concurrency"]["queue"] = name
@@ -55,6 +58,7 @@ def build_policy(name: str) -> dict[str, Any]:
 
 
 def build_scaled_object(name: str, target: int, prometheus: str) -> dict[str, Any]:
+    """Return a ScaledObject that scales the Deployment to `target` running requests per replica."""
     query = f'sum(vllm:num_requests_running{{service="{name}"}})'
     trigger = {
         "type": "prometheus",
@@ -70,7 +74,7 @@ def build_scaled_object(name: str, target: int, prometheus: str) -> dict[str, An
 
 
 def run(pods: SimulatedPods, trace: Trace, targets: dict[str, int], first: int) -> None:
-    """Until the trace ends. All that scale begin with its first request."""
+    """Start the cluster and all scalers, and replay the trace in real time. Results are left in `pods.outcomes`."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
         address = stack.enter_context(serve_metrics(pods))
@@ -108,6 +112,7 @@ def run(pods: SimulatedPods, trace: Trace, targets: dict[str, int], first: int) 
 
 
 def main() -> int:
+    """Run the scenario on the cluster and in simulation, print both, and return the exit code."""
     name, hours = os.environ.get("TRACE", "synthetic:waves"), float(os.environ.get("BENCH_MINUTES", "60")) / 60.0
     profile, trace = PROFILES[os.environ.get("BENCH_FLEETS", "cache")], load_trace(name, hours)
     if trace is None:
@@ -128,9 +133,13 @@ def main() -> int:
         scaler = models.get(name) or scalers.Keda("running", tuned[name])
         model = simulate_scaling(trace, profile, scaler, initial_replicas=first, warm_seconds=WARM_SECONDS)
         report.row(
-            scaler=name, hours=real.hours, over_slo_percent=100.0 * real.violation_ratio, over_need=real.overshoot(trace, profile),
-            simulated_hours=model.hours, simulated_percent=100.0 * model.violation_ratio,
-        )  # fmt: skip
+            scaler=name,
+            hours=real.hours,
+            over_slo_percent=100.0 * real.violation_ratio,
+            over_need=real.overshoot(trace, profile),
+            simulated_hours=model.hours,
+            simulated_percent=100.0 * model.violation_ratio,
+        )
     for name in models:
         ours = pods.outcomes[name]
         best = cheapest_within({other: pods.outcomes[other] for other in tuned}, ours.violation_ratio)

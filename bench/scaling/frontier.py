@@ -1,4 +1,4 @@
-"""The cheapest of many outcomes that misses as few requests, or fewer."""
+"""Select the baseline for a cost comparison at equal or better SLO attainment."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from bench.scaling.service import Outcome
 
 
 def cheapest_within(outcomes: Mapping[str, Outcome], max_violation_ratio: float) -> str | None:
-    """The name of it; None when each one misses more."""
+    """Return the name of the outcome with the fewest replica-hours within this violation ratio, or None."""
     return min(
         (name for name, outcome in outcomes.items() if outcome.violation_ratio <= max_violation_ratio),
         key=lambda name: outcomes[name].hours,

@@ -1,4 +1,4 @@
-"""Simulated servers as the pods of a real control plane: they follow the clock, and a real Prometheus scrapes them."""
+"""Simulated servers that act as the pods of a real control plane, in real time, scraped by a real Prometheus."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ NAMESPACE = "models"
 
 
 class SimulatedPods:
-    """Of several services, each of which gets the same requests. The kubelet, Prometheus and the bench call from threads of their own."""
+    """The pods of several services that all receive the same requests.
+
+    Thread-safe: the kubelet, Prometheus and the benchmark each call from their own threads.
+    """
 
     def __init__(self, profile: ServerProfile, services: Iterable[str], warm_seconds: float) -> None:
         self._profile, self._warm_seconds = profile, warm_seconds
@@ -29,15 +32,15 @@ class SimulatedPods:
         self._replicas: dict[str, Replica] = {}
         self._lock, self._started_at = threading.Lock(), time.monotonic()
         self._arrivals: list[Request] = []
-        """The next one last."""
+        """In reverse order, so that the next arrival can be popped."""
         self.outcomes = {name: Outcome() for name in self._services}
 
     def hooks(self) -> Hooks:
-        """For the kubelet."""
+        """Return the kubelet hooks that start and stop a simulated server with each pod."""
         return Hooks(self._start, self._stop, ready_after_seconds=self._warm_seconds)
 
     def start_traffic(self, trace: Trace) -> None:
-        """Requests come from now on."""
+        """Schedule the trace's requests, starting now."""
         with self._caught_up() as at:
             self._arrivals = [
                 Request(at + r.at, r.input_tokens, r.output_tokens, r.remaining_tokens)
@@ -46,7 +49,7 @@ class SimulatedPods:
             self._arrivals.reverse()
 
     def record_replicas(self, seconds: float) -> None:
-        """The replicas that there are have run for so long."""
+        """Record each service's replica count, and charge it for this many seconds."""
         with self._caught_up():
             for name, service in self._services.items():
                 outcome = self.outcomes[name]
@@ -54,20 +57,20 @@ class SimulatedPods:
                 outcome.replicas.append(len(service.pods))
 
     def count_violations(self) -> None:
-        """Count the requests that missed the SLO."""
+        """Store each service's SLO violations in its outcome."""
         with self._caught_up() as at:
             for name, service in self._services.items():
                 self.outcomes[name].slo_violations = service.slo_violations(at)
 
     def targets(self, address: str) -> list[Target]:
-        """Those that serve, each with a path of its own at that address."""
+        """Return a scrape target for each ready pod, with its own path at this address."""
         with self._caught_up():
             pods = [(name, pod.name) for name, service in self._services.items() for pod in service.ready]
         labels = ({"service": name, "pod": pod, "instance": pod, "__metrics_path__": f"/{pod}"} for name, pod in pods)
         return [Target(address, {"namespace": NAMESPACE, **own}) for own in labels]
 
     def metrics(self, pod: str) -> bytes:
-        """What one shows now."""
+        """Return a pod's current metrics in the Prometheus text format."""
         with self._caught_up() as at:
             server = self._replicas[pod].server
             server.advance_to(at)
@@ -75,7 +78,10 @@ class SimulatedPods:
 
     @contextmanager
     def _caught_up(self) -> Iterator[float]:
-        """The instant, with all requests sent that came before it: a busy machine delays none of them."""
+        """Take the lock, send all requests that are due, and yield the current time.
+
+        Requests keep their scheduled arrival times, so a busy machine does not delay them.
+        """
         with self._lock:
             at = time.monotonic() - self._started_at
             while self._arrivals and self._arrivals[-1].at <= at:
@@ -104,7 +110,7 @@ class SimulatedPods:
 
 @contextmanager
 def serve_metrics(pods: SimulatedPods) -> Iterator[str]:
-    """The address at which they show their metrics."""
+    """Serve the pods' metrics over HTTP on loopback, and yield the address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -114,7 +120,7 @@ def serve_metrics(pods: SimulatedPods) -> Iterator[str]:
             self.wfile.write(pods.metrics(self.path.lstrip("/")))
 
         def log_message(self, *_: object) -> None:
-            """Quiet."""
+            """Suppress the access log."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()

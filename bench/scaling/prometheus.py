@@ -1,4 +1,4 @@
-"""What Prometheus answers to the queries of the presets `vllm`, `tgi` and `fastapi` about simulated servers, from their scrapes in the policy's window."""
+"""Emulate Prometheus' results for the queries of the `vllm`, `tgi` and `fastapi` presets, from simulated scrapes."""
 
 from __future__ import annotations
 
@@ -13,25 +13,28 @@ from trimtab_controller.model.snapshot import Instance
 from trimtab_controller.policy.signals import Signals
 
 LOOKBACK_SECONDS = 300.0
-"""So long the last scrape of a series answers for now."""
+"""Prometheus' lookback delta: how long the last sample of a series remains current."""
 CPU_WINDOW_SECONDS = 120.0
-"""What `presets/kubernetes.yaml` asks for."""
+"""The window of the CPU query in `presets/kubernetes.yaml`."""
 NO_SERIES, IDLE = Absent("no series answered"), Absent("idle: no requests in the window")
 
 
 def latest_scrapes(pods: Iterable[Replica], at: float) -> list[ServerMetrics]:
-    """The last scrape of each, as an instant vector has them."""
+    """Return each pod's last scrape within the lookback delta, as an instant vector would."""
     return [pod.scrapes[-1] for pod in pods if pod.scrapes and pod.scrapes[-1].at > at - LOOKBACK_SECONDS]
 
 
 def rate_extrapolation_factor(scrapes: Sequence[ServerMetrics], at: float, window: float) -> float:
-    """What an increase between the first and the last scrape in a window becomes as a `rate()`: per second of the window, reaching a little past them."""
+    """Return the factor that turns a counter's increase across these scrapes into its `rate()` over the window.
+
+    Like Prometheus, this extrapolates from the first and last scrape towards the edges of the window.
+    """
     first, last = scrapes[0].at, scrapes[-1].at
     scrape_interval = (last - first) / (len(scrapes) - 1)
     max_gap = 1.1 * scrape_interval
     to_start, to_end = first - (at - window), at - last
     increase = scrapes[-1].finished - scrapes[0].finished
-    # A counter is not taken to have been below zero.
+    # Prometheus does not extrapolate a counter below zero.
     seconds_to_zero = (last - first) * scrapes[0].finished / increase if increase else inf
     covered_seconds = last - first
     covered_seconds += min(to_start if to_start < max_gap else scrape_interval / 2.0, seconds_to_zero) + (
@@ -41,7 +44,7 @@ def rate_extrapolation_factor(scrapes: Sequence[ServerMetrics], at: float, windo
 
 
 def histogram_quantile(share: float, bounds: Sequence[float], before: Sequence[float], after: Sequence[float]) -> float:
-    """`histogram_quantile` over the increase of each bucket."""
+    """Estimate a quantile from the increase of each bucket, as PromQL's `histogram_quantile` does."""
     counts = [b - a for a, b in zip(before, after, strict=True)]
     rank, seen = share * sum(counts), 0.0
     for number, count in enumerate(counts[:-1]):
@@ -59,7 +62,7 @@ WEB_SIGNALS = (*COMMON_SIGNALS, Signal.LATENCY_QUANTILE, Signal.CPU, Signal.ARRI
 
 
 def query_signals(pod: Replica, at: float, config: Signals, profile: ServerProfile) -> dict[Signal, Sample]:
-    """The samples of one instance."""
+    """Return one pod's samples for the signals that its preset defines."""
     window = config.window
     defined = (
         WEB_SIGNALS if profile.cpu_cores else END_TO_END_SIGNALS if profile.ttft_slo_seconds == inf else LLM_SIGNALS
@@ -111,7 +114,7 @@ def _sample(value: float | None, age: float, fresh_seconds: float) -> Sample:
 
 
 def observe_instances(observation: Observation, config: Signals, profile: ServerProfile) -> tuple[Instance, ...]:
-    """The fleet as Kubernetes and Prometheus show it."""
+    """Return the fleet as the controller would observe it through Kubernetes and Prometheus."""
     at = observation.at
     return tuple(
         Instance(

@@ -1,4 +1,7 @@
-"""`make bench-scaling.rules`: what each rule of demand is for. One at a time is switched off, in a case that needs it; means of three seeds."""
+"""`make bench-scaling.rules`: an ablation study of the scaling rules.
+
+Each rule is disabled in turn, in a scenario that needs it. Results are the means of three seeds.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,13 @@ SEEDS = (1, 2, 3)
 
 
 class Ablation(NamedTuple):
-    """With the values `overrides` in its module, it does nothing. `first`: replicas at the start, where not as many as are needed; `during`: as BENCH_DURING."""
+    """One rule, and the scenario that shows its effect.
+
+    Args:
+        overrides: attributes to patch in `module` in order to disable the rule.
+        first: initial replica count, if it differs from what the load needs.
+        during: an incident, with the values of BENCH_DURING.
+    """
 
     name: str
     trace: str
@@ -37,7 +46,7 @@ class Ablation(NamedTuple):
 
 
 class Figures(NamedTuple):
-    """Replica-hours, percent of the requests over the SLO, replicas that were stopped before they served, and the most over those that were needed."""
+    """Replica-hours, percentage of SLO violations, replicas stopped before they were ready, and overshoot."""
 
     hours: float
     percent: float
@@ -48,70 +57,84 @@ class Figures(NamedTuple):
         return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.wasted_starts:.0f}, {self.overshoot:.1f} x"
 
     def clearly_worse_than(self, other: Figures) -> bool:
-        """By a twentieth of the hours, by one request in a hundred, by three replicas, or by half of those that are needed."""
+        """Return whether this is worse by 5 % in cost, 1 point in violations, 3 wasted starts or 0.5 in overshoot."""
         costs = self.hours >= 1.05 * other.hours or self.overshoot >= other.overshoot + 0.5
         return costs or self.percent >= other.percent + 1.0 or self.wasted_starts >= other.wasted_starts + 3
 
 
 def _without_ceiling(*args: Any, **options: Any) -> CapacityState | None:
+    """Learn the capacity as usual, but discard the throughput ceiling."""
     state = learn_capacity(*args, **options)
     return state and replace(state, throughput_ceiling=None)
 
 
 ABLATIONS = (
     Ablation(
-        "arrivals are counted, not a rate",
+        "count arrivals instead of reading a rate",
         "event",
         "cache",
         prometheus,
         {"LLM_SIGNALS": {*prometheus.LLM_SIGNALS} - {Signal.ARRIVED}},
     ),
-    Ablation("half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
-    Ablation("a rise is above the last three minutes", "hump", "computing", forecast, {"TREND_BASELINE_SECONDS": 0.0}),
-    Ablation("what usually comes on top", "waves", "web", forecast, {"TYPICAL_RISE_QUANTILE": 0.0}),
-    Ablation("but not while the load stands still", "event:2", "computing", forecast, {"RECENT_RANGE_SECONDS": inf}),
-    Ablation("what waits in the servers", "noise", "slots", demand, {"_waiting_in_servers": lambda *_: 0.0}, first=4),
-    Ablation("at most a fifth above what arrives", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
+    Ablation("add half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
     Ablation(
-        "what was needed is kept for five minutes",
+        "count a rise only above the three-minute peak", "hump", "computing", forecast, {"TREND_BASELINE_SECONDS": 0.0}
+    ),
+    Ablation("add the recurring rise", "waves", "web", forecast, {"TYPICAL_RISE_QUANTILE": 0.0}),
+    Ablation(
+        "omit the recurring rise while load is flat", "event:2", "computing", forecast, {"RECENT_RANGE_SECONDS": inf}
+    ),
+    Ablation(
+        "add the backlog inside the servers", "noise", "slots", demand, {"_waiting_in_servers": lambda *_: 0.0}, first=4
+    ),
+    Ablation("cap the forecast at 20 % above arrivals", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
+    Ablation(
+        "retain the need for five minutes",
         "waves",
         "cache",
         demand,
         {"sliding_window_max": lambda _, now, at, __: ((at, now),)},
     ),
-    Ablation("less than a tenth is not taken away", "hump", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}),
-    Ablation("the line of token times", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
-    Ablation("it is followed a little at a time", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
+    Ablation("ignore decreases below 10 %", "hump", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}),
+    Ablation("regress ITL on batch size", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
+    Ablation("limit extrapolation of the regression", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
     Ablation(
-        "70 % full, where a server says how full it is", "event", "web", replica_capacity, {"UTILISATION_TARGET": 0.0}
+        "target 70 % utilisation where it is reported", "event", "web", replica_capacity, {"UTILISATION_TARGET": 0.0}
     ),
     Ablation(
-        "while the SLO has room, more is tried",
+        "probe higher throughput while the SLO has headroom",
         "waves",
         "room",
         replica_capacity,
         {"MIN_PROBE_FACTOR": 1.0, "MAX_PROBE_FACTOR": 1.0},
     ),
     Ablation(
-        "but not just after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}
+        "pause probing after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}
     ),
-    Ablation("up to 40 % more near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
-    Ablation("not past three times the token time", "hump", "computing", replica_capacity, {"MAX_ITL_SLOWDOWN": inf}),
-    Ablation("where the SLO broke is remembered", "event", "web", learning, {"learn_capacity": _without_ceiling}),
-    Ablation("so is where requests begin to wait", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
+    Ablation("probe up to 40 % near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
     Ablation(
-        "a cliff below the usual work is tried again",
+        "stop probing at 3 times the single-request ITL",
+        "hump",
+        "computing",
+        replica_capacity,
+        {"MAX_ITL_SLOWDOWN": inf},
+    ),
+    Ablation("cap the target after an SLO violation", "event", "web", learning, {"learn_capacity": _without_ceiling}),
+    Ablation("cap the target where queueing starts", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
+    Ablation(
+        "re-probe a cap below the usual load",
         "noise",
         "cache",
         replica_capacity,
-        {"_lift_ceiling": lambda cliff, *_: cliff},
+        {"_lift_ceiling": lambda ceiling, *_: ceiling},
         during="prompts",
     ),
-    Ablation("refused requests break the SLO", "waves", "refusing", Slo, {"most_failed": inf}),
+    Ablation("count rejected requests as violations", "waves", "refusing", Slo, {"most_failed": inf}),
 )
 
 
 def measure(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:
+    """Run Trimtab on a synthetic trace, and return the mean figures of all seeds."""
     shape, profile = synthetic.make_trace(synthetic.PREFIX + trace), PROFILES[fleet]
     runs = [run_scaler(shape, fleet, OURS, seed, 15.0, first=first, during=during) for seed in SEEDS]
     per_run = [
@@ -127,6 +150,7 @@ def measure(trace: str, fleet: str, first: int | None, during: str | None) -> Fi
 
 
 def main() -> int:
+    """Check that disabling each rule makes the result clearly worse, and return the exit code."""
     report, shipped = Report("scaling, rule by rule"), cache(measure)
     for rule in ABLATIONS:
         with_it = shipped(rule.trace, rule.fleet, rule.first, rule.during)

@@ -1,4 +1,4 @@
-"""What scales a fleet: HPAs and KEDA as people set them and with their best target, an oracle, and Trimtab with the policy that it ships."""
+"""The autoscalers to compare: an HPA on CPU, KEDA on requests, an oracle, and Trimtab with its shipped policies."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ from trimtab_controller.scaler.triggers import REQUESTS
 
 POLICIES = Path(__file__).parents[2] / "policies"
 CPU_WINDOW_SECONDS = 30.0
-"""What the metrics API's CPU covers."""
+"""The window of the metrics API's CPU usage."""
 REQUESTED_CORES = 8.0
-"""By the pod of an LLM server."""
+"""The CPU request of an LLM server's pod."""
 
 
 def pod_cpu_metrics(observation: Observation, profile: ServerProfile) -> dict[str, PodMetric]:
-    """What the metrics API shows of each pod that serves."""
+    """Return the CPU usage of each ready pod, as the metrics API would report it."""
     return {
         pod.name: PodMetric(round(1000.0 * _cpu_utilisation(pod, profile)), observation.at, CPU_WINDOW_SECONDS)
         for pod in observation.ready
@@ -57,7 +57,7 @@ def pod_cpu_metrics(observation: Observation, profile: ServerProfile) -> dict[st
 
 
 def _cpu_utilisation(pod: Replica, profile: ServerProfile) -> float:
-    """Used, as a share of what is requested."""
+    """Return the pod's CPU usage as a fraction of its request."""
     if not profile.cpu_cores:
         return BUSY_CORES / REQUESTED_CORES
     recent = [s for s in pod.scrapes if s.at > pod.scrapes[-1].at - 2.0 * CPU_WINDOW_SECONDS]
@@ -77,7 +77,7 @@ class Hpa:
 
 
 class Keda:
-    """KEDA's Prometheus trigger on requests that run, or that wait: `sum(...)`, shared out by `target`."""
+    """KEDA's Prometheus trigger on the sum of the `running` or `waiting` gauge, with a `target` per replica."""
 
     def __init__(self, gauge: str, target: float) -> None:
         self._gauge, self._target = gauge, target
@@ -88,7 +88,7 @@ class Keda:
 
 
 class Oracle:
-    """Knows what will arrive and what a replica serves, and starts each replica so that it serves in time."""
+    """Knows the future load and a replica's capacity, and starts each replica just in time."""
 
     def __init__(self, trace: Trace, rps_per_replica: float) -> None:
         lookahead_steps = int((COLD_START_SECONDS * 1.1 + SYNC_SECONDS) / 5.0) + 1
@@ -101,7 +101,7 @@ class Oracle:
 
 
 class Trimtab:
-    """decide() as the daemon runs it, with a policy as shipped but for names and bounds. Its writes stand from the next sync on."""
+    """The controller's `decide()` with a shipped policy, in which only the target's name and the bounds are changed."""
 
     scaler = HPA
 
@@ -120,17 +120,18 @@ class Trimtab:
         )
         self.customize_policy(scaling)
         self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(document), scrape_seconds)
-        self._profile, self._state = profile, PolicyState()
+        self._profile = profile
+        self._state = PolicyState()
         self.queue: Reading[QueueView] = NotAsked()
         self.reasons: list[str] = []
-        """Why minReplicas moved."""
+        """The reason for each change of minReplicas."""
 
     @staticmethod
     def customize_policy(scaling: dict[str, Any]) -> None:
-        """What else the policy says."""
+        """Edit the policy's `scaling` section in place. A hook for subclasses."""
 
     def warm_start(self, past: ReplicasState, now: float) -> None:
-        """With what was known at this instant, which is 0 here."""
+        """Start from a state that was learned up to `now`, which becomes time 0 of the simulation."""
         assert past.capacity is not None
         assert past.arrivals is not None
         minutes = tuple((at - now, rate) for at, rate in past.arrivals.rate_history)
@@ -141,11 +142,19 @@ class Trimtab:
         self._state = replace(self._state, replicas=known)
 
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
-        replicas, cpu_metrics = len(observation.pods), pod_cpu_metrics(observation, self._profile)
+        replicas = len(observation.pods)
+        cpu_metrics = pod_cpu_metrics(observation, self._profile)
         cpu_percent = sum(metric.value_milli for metric in cpu_metrics.values()) // (10 * max(len(cpu_metrics), 1))
         view = HpaView(
-            self._hpa, name="m", current_replicas=replicas, desired_replicas=replicas, adopted=True, created=self.scaler == HPA, cpu_percent=cpu_percent, scaler=self.scaler,
-        )  # fmt: skip
+            self._hpa,
+            name="m",
+            current_replicas=replicas,
+            desired_replicas=replicas,
+            adopted=True,
+            created=self.scaler == HPA,
+            cpu_percent=cpu_percent,
+            scaler=self.scaler,
+        )
         instances = observe_instances(observation, self._policy.spec.signals, self._profile)
         service = ServiceSnapshot(
             self._policy.key,
@@ -166,7 +175,7 @@ class Trimtab:
 
 
 class TrimtabOverKeda(Trimtab):
-    """KEDA's trigger on running requests, whose target and minimum the same policy moves. It begins untuned."""
+    """Trimtab steering the target and the minimum of a KEDA trigger on running requests, from an untuned start."""
 
     scaler = SCALED_OBJECT
 
@@ -176,6 +185,7 @@ class TrimtabOverKeda(Trimtab):
 
     @staticmethod
     def customize_policy(scaling: dict[str, Any]) -> None:
+        """Point the policy at a ScaledObject, and let it tune the request target instead of a CPU target."""
         del scaling["cpu"]
         scaling["scaleTargetRef"]["kind"] = "ScaledObject"
         scaling["requests"] = {"between": [4, 1000]}

@@ -1,7 +1,7 @@
-"""A service of model servers under a trace: who gets each request, what Prometheus scrapes, and what an autoscaler makes of it.
+"""Simulate a service under a trace: load balancing, scraping, and an autoscaler that acts through an HPA.
 
-Every request is simulated (`lab/sim/server.py`). A new replica takes `COLD_START_SECONDS` until it serves, and shows nothing before it was scraped. Arrivals
-and sizes of requests come from the seed, and are the same for every scaler.
+Every request is simulated (`lab/sim`). A new replica is ready after `COLD_START_SECONDS`, and has no metrics until it
+is scraped. Arrival times and request sizes depend only on the seed, so every scaler receives the same requests.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from trimtab_controller.hpa_model.sync import Controller, Hpa, SyncInputs, sync
 SYNC_SECONDS = 15.0
 COLD_START_SECONDS = 180.0
 RETENTION_SECONDS = 600.0
-"""Of scrapes."""
+"""How long scrapes are kept."""
 MIN_REPLICAS, MAX_REPLICAS = 1, 60
 BUSY_CORES = 1.3
-"""Of a vLLM pod, whatever its load."""
+"""The CPU usage of a vLLM pod, which does not depend on its load."""
 LONG_PROMPT_FACTOR = 2.5
 """How much longer prompts are during a profile's `long_prompt_interval`."""
 INPUT_SIGMA = 0.98
-"""Spread of the lengths of prompts, as a logarithm: Azure's conversations of 2023."""
+"""Standard deviation of the logarithm of the prompt length, as in Azure's 2023 conversation trace."""
 
 
 @dataclass(slots=True)
 class Replica:
-    """One pod. `scraped_at`: when it is scraped next."""
+    """One pod. `scraped_at` is the time of its next scrape."""
 
     name: str
     created_at: float
@@ -49,20 +49,20 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What may be seen at one instant: pods as Kubernetes lists them, the oldest first, each with what Prometheus has of it."""
+    """What a scaler can see at one time: the pods, oldest first, each with its scrapes."""
 
     at: float
     pods: Sequence[Replica]
 
     @property
     def ready(self) -> list[Replica]:
-        """Those that serve."""
+        """The pods that are ready."""
         return [pod for pod in self.pods if pod.ready_at <= self.at]
 
 
 @dataclass
 class Outcome:
-    """Replica-hours (asked for, so warming ones cost too), requests, those over the SLO, and replicas at each sync."""
+    """The result of a run. `hours` is replica-hours including cold starts, and `replicas` has one count per sync."""
 
     hours: float = 0.0
     requests: int = 0
@@ -71,11 +71,12 @@ class Outcome:
 
     @property
     def violation_ratio(self) -> float:
+        """The fraction of requests that violated the SLO."""
         return self.slo_violations / max(self.requests, 1)
 
     @property
     def wasted_starts(self) -> int:
-        """Replicas that were stopped again before they served."""
+        """The number of replicas that were stopped before they became ready."""
         started, count = [-inf] * self.replicas[0], 0
         for number, replicas in enumerate(self.replicas):
             count += sum((number - at) * SYNC_SECONDS < COLD_START_SECONDS for at in started[replicas:])
@@ -83,45 +84,52 @@ class Outcome:
         return count
 
     def overshoot(self, trace: Trace, profile: ServerProfile) -> float:
-        """The most replicas at any time over those that the load needs from seven minutes before until ten after, but for the first quarter of an hour."""
+        """Return the highest ratio of running to needed replicas, excluding the first 15 minutes.
+
+        The need at any time is its peak from seven minutes earlier to ten minutes later.
+        """
         need = [ceil(trace(SYNC_SECONDS * n) / (0.9 * profile.knee.rps)) for n in range(len(self.replicas) + 1)]
-        most = (max(need[max(n - 28, 0) : n + 41]) for n in range(60, len(self.replicas)))
-        return max((count / max(of, 1) for count, of in zip(self.replicas[60:], most, strict=True)), default=0.0)
+        syncs_per_minute = round(60.0 / SYNC_SECONDS)
+        highest = 0.0
+        for n in range(15 * syncs_per_minute, len(self.replicas)):
+            peak_need = max(need[n - 7 * syncs_per_minute : n + 10 * syncs_per_minute + 1])
+            highest = max(highest, self.replicas[n] / max(peak_need, 1))
+        return highest
 
 
 class Scaler(Protocol):
-    """The HPA's bounds for the next sync, its metric, and what that shows."""
+    """An autoscaler. A call returns the HPA's minimum and maximum, its metric, and that metric's current value."""
 
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]: ...
 
 
 OutageSchedule = Callable[[float], bool]
-"""Whether Prometheus is down at an instant."""
+"""Returns whether Prometheus is down at a given time."""
 
 
 def generate_requests(trace: Trace, profile: ServerProfile, seed: int) -> Iterator[Request]:
-    """The arrivals: by chance, around the trace's rate."""
-    rng, at = random.Random(seed), 0.0
+    """Yield Poisson arrivals that follow the trace's rate, with lognormal input and output lengths."""
+    rng = random.Random(seed)
+    at = 0.0
     peak_rps = 1.2 * max(trace.rate) * trace.scale
-    median_input, median_output = (
-        profile.input_tokens / exp(INPUT_SIGMA**2 / 2.0),
-        profile.output_tokens / exp(profile.output_sigma**2 / 2.0),
-    )
+    median_input = profile.input_tokens / exp(INPUT_SIGMA**2 / 2.0)
+    median_output = profile.output_tokens / exp(profile.output_sigma**2 / 2.0)
+    long_from, long_until = profile.long_prompt_interval
     while at < trace.seconds:
         at += rng.expovariate(peak_rps)
         if at < trace.seconds and rng.random() * peak_rps < trace(at):
             tokens = max(1.0, rng.lognormvariate(0.0, profile.output_sigma) * median_output)
-            prompt_factor = (
-                LONG_PROMPT_FACTOR if profile.long_prompt_interval[0] <= at < profile.long_prompt_interval[1] else 1.0
-            )
+            prompt_factor = LONG_PROMPT_FACTOR if long_from <= at < long_until else 1.0
             yield Request(at, rng.lognormvariate(0.0, INPUT_SIGMA) * median_input * prompt_factor, tokens, tokens)
 
 
 class Service:
-    """The replicas, and the way of a request to one of them."""
+    """The replicas of one service, with their load balancer and their scrapes."""
 
     def __init__(self, profile: ServerProfile, scrape_seconds: float, seed: int) -> None:
-        self._profile, self._scrape_seconds, self._rng = profile, scrape_seconds, random.Random(f"{seed}:service")
+        self._profile = profile
+        self._scrape_seconds = scrape_seconds
+        self._rng = random.Random(f"{seed}:service")
         self._names = count()
         self.pods: list[Replica] = []
         self.terminated: list[Replica] = []
@@ -129,7 +137,7 @@ class Service:
         self.down: OutageSchedule = lambda _: False
 
     def resize(self, replicas: int, at: float, warm_seconds: float = COLD_START_SECONDS) -> None:
-        """The youngest go first, as a ReplicaSet has it; they finish what they have."""
+        """Scale to this many replicas. As in a ReplicaSet, the newest are removed first; they finish their requests."""
         while len(self.pods) > replicas:
             self.terminated.append(self.pods.pop())
         while len(self.pods) < replicas:
@@ -140,19 +148,20 @@ class Service:
         self.update_ready(at)
 
     def step_rollout(self, since: float, at: float, warm_seconds: float = COLD_START_SECONDS) -> None:
-        """The next step of a roll-out: once all serve, the oldest of those from before it is replaced."""
+        """Replace the oldest pod that was created before `since`, once all pods are ready."""
         if len(self.ready) == len(self.pods) and self.pods[0].created_at < since:
             self.terminated.append(self.pods.pop(0))
             self.resize(len(self.pods) + 1, at, warm_seconds)
 
     def update_ready(self, at: float) -> None:
-        """Replicas whose time has come."""
+        """Refresh the list of pods that are ready at this time."""
         self.ready = [pod for pod in self.pods if pod.ready_at <= at]
 
     def send(self, request: Request) -> None:
-        """To the one of two with fewer requests inside."""
+        """Route a request to the less loaded of two random ready replicas."""
         at, ready, rng = request.at, self.ready, self._rng
-        one, other = ready[int(rng.random() * len(ready))].server, ready[int(rng.random() * len(ready))].server
+        one = ready[int(rng.random() * len(ready))].server
+        other = ready[int(rng.random() * len(ready))].server
         for server in (one, other):
             if server.next_event_at <= at:
                 server.advance_to(at)
@@ -161,14 +170,14 @@ class Service:
         chosen.submit(request)
 
     def slo_violations(self, at: float) -> int:
-        """Requests over the SLO until then, with those that are still inside."""
+        """Count the SLO violations up to this time, including in-flight requests that are already overdue."""
         servers = [pod.server for pod in (*self.pods, *self.terminated)]
         for server in servers:
             server.advance_to(at)
         return sum(server.slo_violations + server.overdue for server in servers)
 
     def scrape(self, until: float) -> None:
-        """All scrapes that are due."""
+        """Take all scrapes that are due, except during an outage of Prometheus."""
         for pod in self.ready:
             while pod.scraped_at <= until:
                 if not self.down(pod.scraped_at):
@@ -192,8 +201,18 @@ def simulate_scaling(
     rollout_at: float = inf,
     controller: Controller | None = None,
 ) -> Outcome:
-    """What a scaler makes of a trace, over an HPA. `initial_replicas`: replicas that serve at the start; `rollout_at`: when a roll-out begins."""
-    service, outcome, history = Service(profile, scrape_seconds, seed), Outcome(), History()
+    """Run a trace against a service that the scaler controls through an HPA, and return its cost and SLO violations.
+
+    Args:
+        initial_replicas: replicas that are ready at the start.
+        warm_seconds: mean duration of a cold start.
+        down: when Prometheus is unavailable.
+        rollout_at: when a rollout of all replicas begins.
+        controller: settings of the HPA controller, if not the defaults.
+    """
+    service = Service(profile, scrape_seconds, seed)
+    outcome = Outcome()
+    history = History()
     service.down = down or service.down
     service.resize(initial_replicas, -2.0 * COLD_START_SECONDS, warm_seconds)
     service.update_ready(0.0)
@@ -202,7 +221,7 @@ def simulate_scaling(
     at = 0.0
     while at < trace.seconds:
         outcome.hours += len(service.pods) * SYNC_SECONDS / 3600.0
-        # Scrapes fall between requests: a second is short enough.
+        # Steps of one second interleave scrapes and requests closely enough.
         for _ in range(int(SYNC_SECONDS)):
             at += 1.0
             while request is not None and request.at <= at:
@@ -231,4 +250,5 @@ def simulate_scaling(
 
 
 def _hpa_pod(pod: Replica, at: float) -> Pod:
+    """Convert a replica to the HPA model's view of a pod."""
     return Pod(pod.name, ready=pod.ready_at <= at, started_at=pod.created_at, ready_changed_at=min(pod.ready_at, at))

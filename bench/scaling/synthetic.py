@@ -1,6 +1,6 @@
-"""Traces of the shapes that real ones have, made from a seed: what holds on one trace should hold on others like it.
+"""Seeded one-hour traces with the shapes of real traffic, named `synthetic:NAME[:SEED]`.
 
-`synthetic:NAME[:SEED]`, an hour each. None of them is fitted to a recorded trace.
+They test whether a result generalises beyond one trace. None is fitted to a recorded trace.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MINUTES = 60
 
 
 def noise(rng: random.Random) -> Trace:
-    """Few requests, counted by the minute and scaled up with all their noise, over slow waves."""
+    """Generate slow waves with the sampling noise of a low-traffic service that is counted per minute."""
     waves = [(rng.uniform(0.07, 0.2), rng.uniform(18.0, 70.0), rng.uniform(0.0, 2.0 * pi)) for _ in range(3)]
     base, rates = rng.uniform(4.0, 8.0), []
     for minute in range(MINUTES + 1):
@@ -26,7 +26,7 @@ def noise(rng: random.Random) -> Trace:
 
 
 def hump(rng: random.Random) -> Trace:
-    """A day pressed into an hour, with a small step every five minutes; a rate a second."""
+    """Generate a daily cycle compressed into an hour, with a random walk and a small step every five minutes."""
     phase, size, cycles = rng.uniform(0.0, 2.0 * pi), rng.uniform(0.2, 0.45), rng.choice((1, 1, 2))
     walk, step, rates = 0.0, 0.0, []
     for second in range(MINUTES * 60 + 1):
@@ -37,13 +37,13 @@ def hump(rng: random.Random) -> Trace:
 
 
 def waves(rng: random.Random) -> Trace:
-    """Up and down by half, within about a quarter of an hour."""
+    """Generate a sine wave with an amplitude of 50 % and a period of about 15 minutes."""
     period, phase = rng.uniform(12.0, 18.0), rng.uniform(0.0, 2.0 * pi)
     return _evenly_spaced(10.0, [1.0 + 0.5 * sin(2.0 * pi * n / 6.0 / period + phase) for n in range(6 * MINUTES + 1)])
 
 
 def event(rng: random.Random) -> Trace:
-    """Twice, something fills a quiet service within minutes, and leaves it a quarter of an hour later."""
+    """Generate two surges on a quiet service, each rising within minutes and lasting about 15 minutes."""
     size, rise = rng.uniform(3.0, 6.0), rng.uniform(2.0, 4.0)
     starts = (rng.uniform(6.0, 12.0), rng.uniform(33.0, 40.0))
     lasts = rng.uniform(12.0, 18.0)
@@ -56,7 +56,7 @@ def event(rng: random.Random) -> Trace:
 
 
 def steps(rng: random.Random) -> Trace:
-    """Levels that change at once: the worst that can come, with nothing to see ahead."""
+    """Generate abrupt level changes, the worst case for a forecast."""
     rates, level, left = [], 1.0, 0
     for _ in range(MINUTES + 1):
         if left == 0:
@@ -76,7 +76,7 @@ SHAPES: dict[str, Callable[[random.Random], Trace]] = {
 
 
 def make_trace(name: str) -> Trace:
-    """The trace of `synthetic:NAME[:SEED]`."""
+    """Generate the trace named `synthetic:NAME[:SEED]`."""
     shape, _, seed = name.removeprefix(PREFIX).partition(":")
     made = SHAPES[shape](random.Random(f"{shape}:{seed or 1}"))
     return Trace(name.replace(":", "-"), made.at, made.rate)

@@ -1,4 +1,4 @@
-"""Request rates over time from the formats in which public traces come."""
+"""Read request rates over time from the formats of public traces."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BIN_SECONDS = 60.0
 
 @dataclass(frozen=True)
 class Trace:
-    """Requests/s at instants `at`, linear in between, times `scale`. Only the shape counts: `scaled_to_mean` gives it a size."""
+    """A request rate over time: `rate` times `scale` at the times `at`, interpolated linearly. Call it with a time."""
 
     name: str
     at: list[float]
@@ -21,17 +21,18 @@ class Trace:
     scale: float = 1.0
 
     def scaled_to_mean(self, rate: float) -> Trace:
-        """The same shape with so many requests/s on average."""
+        """Return the same shape, scaled to this mean in requests/s."""
         mean = sum(self.rate) / len(self.rate)
         return replace(self, scale=rate / mean if mean > 0.0 else 1.0)
 
     def truncated(self, hours: float) -> Trace:
-        """Its first hours."""
+        """Return the first hours of the trace."""
         end = bisect_right(self.at, hours * 3600.0)
         return replace(self, at=self.at[:end], rate=self.rate[:end])
 
     @property
     def seconds(self) -> float:
+        """The duration of the trace."""
         return self.at[-1]
 
     def __call__(self, seconds: float) -> float:
@@ -42,7 +43,7 @@ class Trace:
 
 
 def read_trace(path: Path, hours: float) -> Trace:
-    """A trace: rows of `t_s,req_per_s`, one `TIMESTAMP` a request, or one rate a second; cut after so many hours."""
+    """Read the first hours of a trace: rows of `t_s,req_per_s`, one `TIMESTAMP` per request, or one rate per second."""
     with path.open(newline="") as file:
         header = file.readline()
         rows = (
@@ -61,9 +62,10 @@ def read_trace(path: Path, hours: float) -> Trace:
 
 
 def _bin_arrivals(instants: list[float]) -> tuple[list[float], list[float]]:
+    """Count arrivals per minute, and return the midpoint and the rate of each bin."""
     first = min(instants)
     counts = [0] * (int((max(instants) - first) / BIN_SECONDS) + 1)
     for instant in instants:
         counts[int((instant - first) / BIN_SECONDS)] += 1
-    counts = counts[:-1]  # the last one is not full
+    counts = counts[:-1]  # the last bin is incomplete
     return [BIN_SECONDS * (n + 0.5) for n in range(len(counts))], [c / BIN_SECONDS for c in counts]

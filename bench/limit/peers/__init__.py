@@ -1,1 +1,1 @@
-"""Published limit algorithms, written anew from their formulas, with their defaults: one update per control period."""
+"""Published concurrency limiters, reimplemented from their formulas and defaults, and updated once per period."""

@@ -1,6 +1,6 @@
-"""AIMD, as in Netflix's concurrency-limits (AIMDLimit): x 0.9 on a drop or a slow answer, else + 1.
+"""AIMD, as in Netflix's concurrency-limits (AIMDLimit): multiply by 0.9 on a drop or a slow response, else add 1.
 
-Its timeout is given as an oracle's: 1.5 times the response time with nothing waiting. The published 5 s never fires here.
+The timeout is tuned in its favour, to 1.5 times the latency without queueing. The default of 5 s would never fire.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ class Aimd:
         self.limit = initial
 
     def update(self, stats: PeriodStats) -> float:
+        """Return the limit for the next period."""
         if stats.timed_out or stats.mean_latency > TIMEOUT:
             self.limit = float(int(self.limit * BACKOFF))
         elif 2 * stats.in_flight >= self.limit:

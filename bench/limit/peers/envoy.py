@@ -1,7 +1,7 @@
 """Envoy's adaptive_concurrency (gradient controller): g = clamp(1.25 minRTT / rtt, 0.5, 2); L' = L g + sqrt(L g).
 
-minRTT is measured anew every 60 periods (+ up to 15 % jitter), and after 5 updates in a row at the floor, with the limit pinned to 3
-meanwhile: what arrives above that is refused.
+minRTT is probed every 60 periods (plus up to 15 % jitter), and after 5 consecutive updates at the minimum limit. During
+a probe, the limit is pinned to 3 and excess requests are rejected.
 """
 
 from __future__ import annotations
@@ -23,15 +23,20 @@ class Envoy:
         self.limit = initial
         self.limit_before_probe = initial
         self.min_rtt: float | None = None
-        self.periods_to_probe, self.updates_at_floor = 0, 0
+        self.periods_to_probe = 0
+        self.updates_at_floor = 0
 
     def update(self, stats: PeriodStats) -> float:
+        """Return the limit for the next period. `periods_to_probe` is -1 during a probe."""
         if self.periods_to_probe == 0:
-            self.limit_before_probe, self.limit, self.periods_to_probe = self.limit, MIN_LIMIT, -1
+            self.limit_before_probe = self.limit
+            self.limit = MIN_LIMIT
+            self.periods_to_probe = -1
         elif self.periods_to_probe < 0:
             self.min_rtt = stats.mean_latency
             self.limit = max(self.limit_before_probe, MIN_LIMIT)
-            self.periods_to_probe, self.updates_at_floor = round(PROBE_PERIODS * (1 + self.rng.uniform(0, JITTER))), 0
+            self.periods_to_probe = round(PROBE_PERIODS * (1 + self.rng.uniform(0, JITTER)))
+            self.updates_at_floor = 0
         elif self.min_rtt is not None:
             self.periods_to_probe -= 1
             gradient = min(max(self.min_rtt * BUFFER / stats.mean_latency, 0.5), 2.0)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from bench.limit.fleet_model import PeriodStats
 
-SMOOTHING, QUEUE, TOLERANCE = 0.2, 4.0, 1.5
+SMOOTHING = 0.2
+QUEUE = 4.0
+TOLERANCE = 1.5
 LONG_WINDOW, WARMUP = 600, 10
 MIN_LIMIT, MAX_LIMIT = 1.0, 1000.0
-"""The published 20 and 200 would end the run at a bound; with these the algorithm itself is seen."""
+"""Wider than the default bounds of 20 and 200, which would hide the algorithm's own behaviour."""
 
 
 class Gradient2:
@@ -16,6 +18,7 @@ class Gradient2:
         self.long_rtt, self.count = 0.0, 0
 
     def update(self, stats: PeriodStats) -> float:
+        """Return the limit for the next period."""
         short_rtt = stats.mean_latency
         self.count += 1
         if self.count <= WARMUP:

@@ -19,6 +19,7 @@ class Vegas:
         self.probes, self.jitter = 0, self.rng.uniform(0.5, 1.0)
 
     def update(self, stats: PeriodStats) -> float:
+        """Return the limit for the next period."""
         self.probes += 1
         if self.jitter * PROBE_MULTIPLIER * self.limit <= self.probes:
             self.probes, self.jitter = 0, self.rng.uniform(0.5, 1.0)
