@@ -66,7 +66,9 @@ SEEDS = range(FIRST_SEED, FIRST_SEED + int(os.environ.get("BENCH_SEEDS", "5")))
 CLOSE_SEEDS = range(FIRST_SEED, FIRST_SEED + max(len(SEEDS), int(os.environ.get("BENCH_CLOSE_SEEDS", "30"))))
 ONLY = os.environ.get("BENCH_ONLY", "")
 CACHE = os.environ.get("BENCH_CACHE", "")
-DOCS = Path(__file__).parents[2] / "docs" / "internals"
+ROOT = Path(__file__).parents[2]
+TABLES_FILE = ROOT / "out" / "routing-results.md"
+CHART_FILE = ROOT / "docs" / "internals" / "routing.svg"
 WITHOUT_PROBES: tuple[type[Balancer], ...] = (RoundRobin, LeastMeanLatency, InverseLatency, A58, LeastRequest, PeakEwma)
 BALANCERS: tuple[type[Balancer], ...] = (
     *(
@@ -220,6 +222,39 @@ def markdown_table(title: str, results: dict[str, dict[str, list[Result]]]) -> l
     return [*lines, ""]
 
 
+def write_tables(report: Report, parts: dict[str, dict[str, dict[str, list[Result]]]]) -> None:
+    """Write the checks and the latency tables as Markdown."""
+    lines = [
+        "# Routing benchmark",
+        "",
+        f"Medians of {_describe_seeds(SEEDS)}. The first six checks use {_describe_seeds(CLOSE_SEEDS)}.",
+        "",
+        "### Checks",
+        "",
+        "| check | measured | target | met |",
+        "|---|---|---|---|",
+    ]
+    for check in report.checks:
+        met = "yes" if check["ok"] else "no"
+        lines.append(f"| {check['name']} | {text(check['value'])} | {check['target']} | {met} |")
+    lines.append("")
+    for title, results in parts.items():
+        lines += markdown_table(title, results)
+    TABLES_FILE.parent.mkdir(exist_ok=True)
+    TABLES_FILE.write_text("\n".join(lines))
+
+
+def write_chart(unequal: dict[str, dict[str, list[Result]]]) -> None:
+    """Redraw the documentation's chart of p99 latency by load on the unequal fleet."""
+    curves = {
+        balancer.name: [median_p99(by_balancer[balancer.name]) for by_balancer in unequal.values()]
+        for balancer in BALANCERS
+        if balancer is not ShortestQueue
+    }
+    title = "Unequal fleet with antagonists, 20 clients, scrape every 5 s"
+    CHART_FILE.write_text(render_chart(title, LOADS, curves))
+
+
 def main() -> int:
     """Run all scenarios, print the comparison, and return the exit code."""
     report = Report("routing")
@@ -258,28 +293,8 @@ def main() -> int:
         seconds <= MAX_ROUTING_CPU_SECONDS,
     )
     if not ONLY:
-        lines = [line for title, results in parts.items() for line in markdown_table(title, results)]
-        checks = [
-            f"| {c['name']} | {text(c['value'])} | {c['target']} | {'yes' if c['ok'] else 'no'} |"
-            for c in report.checks
-        ]
-        head = [
-            "# Routing: measured",
-            "",
-            f"Made by `make bench-routing`; medians of {_describe_seeds(SEEDS)}, of the first six promises {_describe_seeds(CLOSE_SEEDS)}. See routing.md.",
-            "",
-        ]
-        table = ["### Promises", "", "| promise | measured | target | met |", "|---|---|---|---|", *checks, ""]
-        (DOCS / "routing-results.md").write_text(
-            "\n".join([*head, "![p99 over load](routing.svg)", "", *table, *lines])
-        )
-        curves = {
-            c.name: [median_p99(by_balancer[c.name]) for by_balancer in unequal.values()]
-            for c in BALANCERS
-            if c is not ShortestQueue
-        }
-        title = "Unequal fleet with antagonists, 20 clients, scrape every 5 s"
-        (DOCS / "routing.svg").write_text(render_chart(title, LOADS, curves))
+        write_tables(report, parts)
+        write_chart(unequal)
     return report.finish()
 
 
