@@ -71,18 +71,18 @@ TABLES_FILE = ROOT / "out" / "routing-results.md"
 CHART_FILE = ROOT / "docs" / "internals" / "routing.svg"
 WITHOUT_PROBES: tuple[type[Balancer], ...] = (RoundRobin, LeastMeanLatency, InverseLatency, A58, LeastRequest, PeakEwma)
 BALANCERS: tuple[type[Balancer], ...] = (
-    *(
-        Trimtab,
-        FourHeartbeats,
-        OneHeartbeat,
-        WithoutHeartbeat,
-        WeightedRandom,
-        WeightedP2C,
-        RandomA58,
-        UniformRandom,
-        *WITHOUT_PROBES,
-    ),
-    *(Prequal, ShortestQueue, ShortestDelay),
+    Trimtab,
+    FourHeartbeats,
+    OneHeartbeat,
+    WithoutHeartbeat,
+    WeightedRandom,
+    WeightedP2C,
+    RandomA58,
+    UniformRandom,
+    *WITHOUT_PROBES,
+    Prequal,
+    ShortestQueue,
+    ShortestDelay,
 )
 RARE_HEARTBEATS = (FourHeartbeats, OneHeartbeat)
 ORACLES = (ShortestQueue.name, ShortestDelay.name)
@@ -167,14 +167,14 @@ def check_weighted_random(report: Report, results: dict[str, dict[str, list[Resu
     """Check that a random draw does no worse with Trimtab's weights than with gRPC's A58 weights."""
     for name, by_balancer in results.items():
         ratio = median_p99(by_balancer[WeightedRandom.name]) / median_p99(by_balancer[RandomA58.name])
-        report.check(f"{name}: any language, p99 / {RandomA58.name}", round(ratio, 3), "<= 1", ratio <= 1.0)
+        report.check(f"{name}: weighted random, p99 / {RandomA58.name}", round(ratio, 3), "<= 1", ratio <= 1.0)
 
 
 def check_weighted_p2c(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
     """Check that weighted P2C on a reader's own in-flight counts does no worse than a weighted random draw."""
     for name, by_balancer in results.items():
         ratio = median_p99(by_balancer[WeightedP2C.name]) / median_p99(by_balancer[WeightedRandom.name])
-        report.check(f"{name}: own counts, p99 / {WeightedRandom.name}", round(ratio, 3), "<= 1", ratio <= 1.0)
+        report.check(f"{name}: weighted P2C, p99 / {WeightedRandom.name}", round(ratio, 3), "<= 1", ratio <= 1.0)
 
 
 def check_scale_out(report: Report, results: dict[str, dict[str, list[Result]]]) -> None:
@@ -182,7 +182,7 @@ def check_scale_out(report: Report, results: dict[str, dict[str, list[Result]]])
     for name, by_balancer in results.items():
         ours, theirs = (median(r.mean for r in by_balancer[c.name]) for c in (WeightedRandom, UniformRandom))
         report.check(
-            f"{name}: any language, mean / {UniformRandom.name}",
+            f"{name}: weighted random, mean / {UniformRandom.name}",
             round(ours / theirs, 3),
             "<= 1.2",
             ours <= 1.2 * theirs,
@@ -261,11 +261,11 @@ def main() -> int:
     parts = run_all(
         (
             ("Unequal fleet, 20 clients, scrape every 5 s", UNEQUAL_FLEET, ()),
-            ("The same with 200 clients", MANY_CLIENTS, RARE_HEARTBEATS),
-            ("The same with a scrape every 15 s", SLOW_SCRAPES, RARE_HEARTBEATS),
-            ("The same with requests of 0.1 s, a fifth as long", SHORT_REQUESTS, SKIPPED_FOR_SHORT_REQUESTS),
+            ("Unequal fleet, 200 clients", MANY_CLIENTS, RARE_HEARTBEATS),
+            ("Unequal fleet, scrape every 15 s", SLOW_SCRAPES, RARE_HEARTBEATS),
+            ("Unequal fleet, requests of 0.1 s", SHORT_REQUESTS, SKIPPED_FOR_SHORT_REQUESTS),
             ("Equal fleet", EQUAL_FLEET, RARE_HEARTBEATS),
-            ("Other fleets and mishaps, load 0.75 unless said", OTHER_SCENARIOS, RARE_HEARTBEATS),
+            ("Other fleets and incidents, at load 0.75 by default", OTHER_SCENARIOS, RARE_HEARTBEATS),
             ("The load grows in one step, and an HPA adds pods", SCALE_OUT, RARE_HEARTBEATS),
         )
     )

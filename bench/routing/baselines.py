@@ -127,7 +127,7 @@ class InverseLatency(WeightedRoundRobin):
 class A58(WeightedRoundRobin):
     """gRPC's weighted round robin: qps / (utilisation + errors/qps). Plain round robin with fewer than two reports."""
 
-    name = "A58 weights"
+    name = "A58"
 
     def compute_weights(self) -> dict[int, float]:
         weights = {}
@@ -141,7 +141,7 @@ class A58(WeightedRoundRobin):
 class RandomA58(A58):
     """A random draw by the A58 weights."""
 
-    name = "A58 weights, drawn"
+    name = "A58, random"
 
     def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         return weighted_draw(self._weights, self.rng)
@@ -150,7 +150,7 @@ class RandomA58(A58):
 class UniformRandom(Balancer):
     """A uniform random draw."""
 
-    name = "equal shares, drawn"
+    name = "uniform random"
 
     def choose(self, job: Job) -> int:  # noqa: ARG002 - shared interface
         return self.rng.choice(self.active)

@@ -14,7 +14,7 @@ COLOURS = {
     "Prequal (free probes)": "#36c",
     "oracle (shortest delay)": "#888",
     "round robin": "#c33",
-    "A58 weights": "#a5c",
+    "A58": "#a5c",
     "least request P2C": "#c80",
     "peak EWMA P2C": "#b70",
     "1 / latency": "#966",
@@ -35,8 +35,10 @@ def render_chart(title: str, loads: Sequence[float], lines: Mapping[str, Sequenc
         return HEIGHT - BOTTOM - (log10(max(seconds, 2.0)) - low) / (high - low) * (HEIGHT - TOP - BOTTOM)
 
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
-        'font-family="sans-serif" font-size="13">',
+        (
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
+            'font-family="sans-serif" font-size="13">'
+        ),
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#fff"/>',
         f'<text x="{LEFT}" y="26" font-size="16">{escape(title)}</text>',
     ]

@@ -101,7 +101,7 @@ class ControllerBalancer(Balancer):
 class WeightedRandom(ControllerBalancer):
     """The minimal reader of docs/redis.md: it draws an endpoint at random by its weight."""
 
-    name = "any language"
+    name = "weighted random"
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -119,7 +119,7 @@ class WeightedRandom(ControllerBalancer):
 class WeightedP2C(WeightedRandom):
     """A reader that draws two endpoints by weight, and picks the one with fewer of its own requests per weight."""
 
-    name = "any language, own counts"
+    name = "weighted P2C"
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
