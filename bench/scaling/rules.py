@@ -129,7 +129,7 @@ ABLATIONS = (
         {"_lift_ceiling": lambda ceiling, *_: ceiling},
         during="prompts",
     ),
-    Ablation("count rejected requests as violations", "waves", "refusing", Slo, {"most_failed": inf}),
+    Ablation("count rejected requests as violations", "waves", "refusing", Slo, {"max_error_ratio": inf}),
 )
 
 
