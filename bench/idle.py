@@ -98,7 +98,7 @@ def deployment(name: str) -> dict[str, Any]:
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}
 
 
-def plane_for(folder: Path) -> tuple[Cluster | Emulator, str]:
+def start_control_plane(folder: Path) -> tuple[Cluster | Emulator, str]:
     found = find_binaries()
     if isinstance(found, str):
         print(f"bench-idle: {found}; using the emulator")
@@ -106,7 +106,7 @@ def plane_for(folder: Path) -> tuple[Cluster | Emulator, str]:
     return Cluster.start(folder, binaries=found, hpa_sync_seconds=15.0), "real"
 
 
-def pods_of(plane: Cluster | Emulator) -> list[tuple[str, str]]:
+def list_ready_pods(plane: Cluster | Emulator) -> list[tuple[str, str]]:
     pods = plane.api().get(f"/api/v1/namespaces/{NAMESPACE}/pods")["items"]
     return [(pod["metadata"]["labels"]["app"], pod["metadata"]["name"]) for pod in pods if _ready(pod)]
 
@@ -126,13 +126,13 @@ def memory_mb(pid: int) -> dict[str, float]:
     return {"now": kib["VmRSS"] / 1024, "peak": kib["VmHWM"] / 1024}
 
 
-def metric(url: str, line: str) -> float:
+def read_metric(url: str, line: str) -> float:
     with urllib.request.urlopen(url, timeout=60) as answer:
         found = [text for text in answer.read().decode().splitlines() if text.startswith(line + " ")]
     return float(found[0].rpartition(" ")[2]) if found else 0.0
 
 
-def scraped(url: str) -> int:
+def count_up_targets(url: str) -> int:
     with urllib.request.urlopen(f"{url}/api/v1/query?query=sum(up)", timeout=5) as answer:
         result = json.load(answer)["data"]["result"]
     return int(result[0]["value"][1]) if result else 0
@@ -148,26 +148,26 @@ def main() -> int:
             (policies / f"{n}.yaml").write_text(
                 POLICY.format(n=n, interval=INTERVAL_SECONDS, adaptive=str(ADAPTIVE).lower())
             )
-        plane, kind = plane_for(folder / "plane")
+        plane, kind = start_control_plane(folder / "plane")
         stack.callback(plane.stop)
         api = plane.api()
         api.post("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
         plane.metrics.set(NAMESPACE, "*", 0.7, 5e8)
         for n in range(POLICIES):
             api.post(f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments", deployment(f"service-{n}"))
-        wait_until(lambda: len(pods_of(plane)) == POLICIES * INSTANCES, 120, "100 ready pods")
+        wait_until(lambda: len(list_ready_pods(plane)) == POLICIES * INSTANCES, 120, "100 ready pods")
         port = stack.enter_context(exporter())
         targets = [
             Target(
                 f"127.0.0.1:{port}", {"__metrics_path__": f"/{pod}", "namespace": NAMESPACE, "service": app, "pod": pod}
             )
-            for app, pod in pods_of(plane)
+            for app, pod in list_ready_pods(plane)
         ]
         prometheus = stack.enter_context(
             PrometheusServer.start(folder / "prometheus", targets=targets, scrape_interval="5s")
         )
         # A controller that starts before the first scrape would report that the preset has no series.
-        wait_until(lambda: scraped(prometheus.url) == POLICIES * INSTANCES, 60, "every target's first scrape")
+        wait_until(lambda: count_up_targets(prometheus.url) == POLICIES * INSTANCES, 60, "every target's first scrape")
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         for n in range(POLICIES if ADAPTIVE else 0):
             with RequestQueue(f"{NAMESPACE}/service-{n}", name=f"queue-{n}", redis=redis.url) as queue:
@@ -175,7 +175,7 @@ def main() -> int:
                 queue.complete(queue.take()[0])
         listen = free_port()
         url = f"http://127.0.0.1:{listen}/metrics"
-        daemon = stack.enter_context(
+        controller = stack.enter_context(
             Process.start(
                 "trimtab",
                 [
@@ -189,14 +189,18 @@ def main() -> int:
             )
         )  # fmt: skip
         # The first publishes and the making of ten HPAs are changes, not idling: wait for them and the window to fill.
-        wait_until(lambda: metric(url, 'trimtab_ticks_total{result="ok"}') >= 6, 240, "six quiet ticks")
-        started, cpu, ticks = time.monotonic(), cpu_seconds(daemon.pid), metric(url, 'trimtab_ticks_total{result="ok"}')
+        wait_until(lambda: read_metric(url, 'trimtab_ticks_total{result="ok"}') >= 6, 240, "six quiet ticks")
+        started, cpu, ticks = (
+            time.monotonic(),
+            cpu_seconds(controller.pid),
+            read_metric(url, 'trimtab_ticks_total{result="ok"}'),
+        )
         time.sleep(MEASURED_SECONDS)
         elapsed = time.monotonic() - started
-        percent = 100.0 * (cpu_seconds(daemon.pid) - cpu) / elapsed
-        memory = memory_mb(daemon.pid)
-        done = metric(url, 'trimtab_ticks_total{result="ok"}') - ticks
-        requests = int(metric(url, 'trimtab_actions_total{actuator="hpa",result="done"}'))
+        percent = 100.0 * (cpu_seconds(controller.pid) - cpu) / elapsed
+        memory = memory_mb(controller.pid)
+        done = read_metric(url, 'trimtab_ticks_total{result="ok"}') - ticks
+        requests = int(read_metric(url, 'trimtab_actions_total{actuator="hpa",result="done"}'))
         log = [json.loads(line) for line in (folder / "daemon.log").read_text().splitlines() if line.startswith("{")]
         late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
         report.row(
@@ -204,7 +208,7 @@ def main() -> int:
             instances=POLICIES * INSTANCES, seconds=round(elapsed), ticks=done,
             cpu_percent=round(percent, 2), ms_cpu_per_tick=round(10 * percent * elapsed / max(done, 1.0), 1),
             memory_mb=round(memory["now"], 1), peak_mb=round(memory["peak"], 1), hpa_writes=requests,
-            limit_writes=int(metric(url, 'trimtab_actions_total{actuator="limit",result="done"}')),
+            limit_writes=int(read_metric(url, 'trimtab_actions_total{actuator="limit",result="done"}')),
         )  # fmt: skip
         expected = int(elapsed / INTERVAL_SECONDS)
         report.check("quiet ticks while measured", done, f">= {expected - 1}", done >= expected - 1)

@@ -29,9 +29,9 @@ from lab.ports import free_port
 from lab.process import Process, http_ready
 from lab.redis import RedisServer
 
-SIZES = {500: (256.0, 1.5), 2000: (384.0, 4.0)}
+LIMITS_BY_SIZE = {500: (256.0, 1.5), 2000: (384.0, 4.0)}
 """Limits on memory in MB (manifests/base allows 256) and on CPU seconds per tick, by number of policies."""
-RATIO = 0.36
+MAX_CPU_RATIO = 0.36
 """The limit on CPU per policy relative to 95a846f: 4 s for 2,000 policies where that takes 5.6 s for 1,000."""
 INSTANCES = 20
 TICKS = int(os.environ.get("BENCH_TICKS", "8"))
@@ -62,7 +62,7 @@ VALUES = (
 """Sample values by query substring. The first match wins."""
 
 
-class Answers(BaseHTTPRequestHandler):
+class SyntheticPrometheus(BaseHTTPRequestHandler):
     """A synthetic Prometheus that returns similar values for all instances of each service in a query.
 
     Each response is rendered once as a template, and later responses substitute new values.
@@ -106,8 +106,8 @@ class Answers(BaseHTTPRequestHandler):
 
 def serve(port: int, policies: int, namespaces: int) -> None:
     """Run the synthetic Prometheus until the process is killed."""
-    Answers.namespaces = {f"service-{n}": namespace(n, namespaces) for n in range(policies)}
-    ThreadingHTTPServer(("127.0.0.1", port), Answers).serve_forever()
+    SyntheticPrometheus.namespaces = {f"service-{n}": namespace(n, namespaces) for n in range(policies)}
+    ThreadingHTTPServer(("127.0.0.1", port), SyntheticPrometheus).serve_forever()
 
 
 def namespace(n: int, namespaces: int) -> str:
@@ -122,10 +122,10 @@ def scrape(url: str) -> list[float]:
     return [float(values[name]) for name in (f"{ticks}_count", f"{ticks}_sum", done)]
 
 
-def measure(report: Report, size: int, namespaces: int, beside: str = "") -> float:
+def measure(report: Report, size: int, namespaces: int, other_checkout: str = "") -> float:
     """Measure one configuration and return its CPU seconds per policy and tick.
 
-    Checks are skipped if `beside` names another checkout.
+    Checks are skipped if `other_checkout` names another checkout.
     """
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-bench-")))
@@ -146,36 +146,36 @@ def measure(report: Report, size: int, namespaces: int, beside: str = "") -> flo
         url = f"http://127.0.0.1:{listen}/metrics"
         flags = [f"--policies={policies}", f"--prometheus-url={prometheus}", f"--redis-url={redis.url}"]
         flags += ["--kubernetes=off", f"--listen=127.0.0.1:{listen}", "--log-format=json"]
-        daemon = stack.enter_context(
+        controller = stack.enter_context(
             Process.start(
                 "trimtab",
-                ["env", f"--chdir={beside or '.'}", sys.executable, "-m", "controller", "run", *flags],
+                ["env", f"--chdir={other_checkout or '.'}", sys.executable, "-m", "controller", "run", *flags],
                 log=folder / "daemon.log",
                 ready=http_ready(f"http://127.0.0.1:{listen}/healthz"),
             )
         )
         time.sleep(2.7 * INTERVAL_SECONDS)
         before = after = scrape(url)
-        cpu, started = cpu_seconds(daemon.pid), time.monotonic()
+        cpu, started = cpu_seconds(controller.pid), time.monotonic()
         for turn in range(1, TICKS + 1):
             time.sleep(max(0.0, started + turn * INTERVAL_SECONDS - time.monotonic()))
             after = scrape(url)
         ticks, seconds, published = (now - was for now, was in zip(after, before, strict=True))
-        used, elapsed = cpu_seconds(daemon.pid) - cpu, time.monotonic() - started
-        peak = memory_mb(daemon.pid)["peak"]
+        used, elapsed = cpu_seconds(controller.pid) - cpu, time.monotonic() - started
+        peak = memory_mb(controller.pid)["peak"]
         log = [json.loads(line) for line in (folder / "daemon.log").read_text().splitlines() if line.startswith("{")]
         late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
         for line in late[:3]:
             print(str(line)[:300], file=sys.stderr)
     report.row(
-        daemon=beside or "this", namespaces=namespaces, policies=size, instances=size * INSTANCES, ticks=ticks,
+        daemon=other_checkout or "this", namespaces=namespaces, policies=size, instances=size * INSTANCES, ticks=ticks,
         cpu_s_per_tick=round(used / max(ticks, 1.0), 2), seconds_per_tick=round(seconds / max(ticks, 1.0), 2),
         cpu_percent=round(100 * used / elapsed, 1), peak_mb=round(peak, 1),
     )  # fmt: skip
-    if beside:
+    if other_checkout:
         return used / max(published, 1.0)
     where = f"{size} policies, {namespaces} namespace{'s' if namespaces > 1 else ''}"
-    memory, cpu = SIZES[min(known for known in SIZES if known >= min(size, max(SIZES)))]
+    memory, cpu = LIMITS_BY_SIZE[min(known for known in LIMITS_BY_SIZE if known >= min(size, max(LIMITS_BY_SIZE)))]
     report.check(f"{where}: ticks", ticks, f">= {TICKS - 1}", ticks >= TICKS - 1)
     report.check(f"{where}: publishes a tick", published / max(ticks, 1), f"{size}", published == ticks * size)
     report.check(f"{where}: missed ticks and problems", len(late), "0", not late)
@@ -186,13 +186,18 @@ def measure(report: Report, size: int, namespaces: int, beside: str = "") -> flo
 
 def main() -> int:
     report = Report("many")
-    sizes = [int(asked)] if (asked := os.environ.get("BENCH_POLICIES")) else [*SIZES]
+    sizes = [int(asked)] if (asked := os.environ.get("BENCH_POLICIES")) else [*LIMITS_BY_SIZE]
     other = measure(report, 1000, 1, beside) if (beside := os.environ.get("BENCH_BESIDE")) else None
     for size in sizes:
-        for namespaces in (1, size) if size == min(SIZES) else (1,):
+        for namespaces in (1, size) if size == min(LIMITS_BY_SIZE) else (1,):
             seconds = measure(report, size, namespaces)
     if other:
-        report.check(f"CPU of a policy, of that of {beside}", seconds / other, f"<= {RATIO}", seconds <= RATIO * other)
+        report.check(
+            f"CPU of a policy, of that of {beside}",
+            seconds / other,
+            f"<= {MAX_CPU_RATIO}",
+            seconds <= MAX_CPU_RATIO * other,
+        )
     return report.finish()
 
 

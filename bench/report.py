@@ -12,7 +12,7 @@ from typing import Any
 Cell = str | int | float | None
 
 
-def machine() -> dict[str, Any]:
+def describe_machine() -> dict[str, Any]:
     """Describe the machine, including its load average, which indicates how reliable the results are."""
     return {
         "cores": os.cpu_count(),
@@ -39,7 +39,7 @@ class Report:
 
     def __init__(self, bench: str) -> None:
         self.bench = bench
-        self.machine = machine()
+        self.machine = describe_machine()
         self.rows: list[dict[str, Cell]] = []
         self.checks: list[dict[str, Any]] = []
 

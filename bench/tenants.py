@@ -22,12 +22,12 @@ from unittest import mock
 
 from redis import Redis
 
+from bench.fuzz.cluster import HOSTILE_NAMESPACE, FakeKubeApi
 from bench.fuzz.cluster import SHARED as NAMESPACE
-from bench.fuzz.cluster import THEIRS, Cluster
 from bench.fuzz.mutation import TEXTS
-from bench.fuzz.policies import HONEST, honest, hostile, text
-from bench.fuzz.prometheus import SHARED, Prometheus, answering
-from bench.fuzz.run import INTERVAL_SECONDS, START, Broken, quiet
+from bench.fuzz.policies import BENIGN_POLICIES, build_benign_policies, build_hostile_policy, serialize_policy
+from bench.fuzz.prometheus import SHARED, FakePrometheus, patch_prometheus
+from bench.fuzz.run import INTERVAL_SECONDS, START, InvariantError, discard_logs
 from bench.report import Report
 from lab.redis import RedisServer
 from trimtab.contract import Keys
@@ -39,11 +39,11 @@ TICKS = int(os.environ.get("BENCH_TICKS", "10000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
 FILES = 3
 """The number of the hostile team's policy files."""
-REWRITTEN = 20
+TICKS_PER_REWRITE = 20
 """The mean number of ticks between rewrites of each hostile policy file."""
 SETTLED_SHARE = 0.1
 """The fraction of ticks after which the memory baseline is taken, once the caches have filled."""
-MOST_GROWTH = 0.05
+MAX_MEMORY_GROWTH = 0.05
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class Outcome:
         return self.bytes / self.settled_bytes - 1.0
 
 
-def play(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: int = SEED) -> Outcome:
+def run_ticks(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: int = SEED) -> Outcome:
     """Run the given number of ticks, checking isolation after each.
 
     Raises:
@@ -68,37 +68,39 @@ def play(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: int = 
     """
     teams = {
         key: number
-        for number, key in enumerate([*HONEST, *(f"{n}/odd{i}" for n in (NAMESPACE, THEIRS) for i in range(FILES))])
+        for number, key in enumerate(
+            [*BENIGN_POLICIES, *(f"{n}/odd{i}" for n in (NAMESPACE, HOSTILE_NAMESPACE) for i in range(FILES))]
+        )
     }
-    odd, rng, settled = frozenset(teams) - set(HONEST), Random(seed), 0
-    cluster = Cluster(Random(f"{seed} kubernetes"), teams, odd)
-    for number, made in enumerate(honest()):
+    hostile_keys, rng, settled = frozenset(teams) - set(BENIGN_POLICIES), Random(seed), 0
+    cluster = FakeKubeApi(Random(f"{seed} kubernetes"), teams, hostile_keys)
+    for number, made in enumerate(build_benign_policies()):
         (folder / f"honest{number}.yaml").write_text(json.dumps(made))
-    with daemon(folder, redis_url, cluster, Prometheus(seed, teams, odd)) as app:
+    with build_controller(folder, redis_url, cluster, FakePrometheus(seed, teams, hostile_keys)) as app:
         first: Any = None
         for tick in range(1, ticks + 1):
-            _harm(rng, folder, redis, sorted(odd))
-            cluster.begin()
+            _inject_corruption(rng, folder, redis, sorted(hostile_keys))
+            cluster.begin_tick()
             app.loop.now = lambda at=START + tick * INTERVAL_SECONDS: at  # type: ignore[misc]
             app._ticked_at.clear()  # noqa: SLF001 - each policy is due: the clock of this run is its own
             app.tick()
             app.turn()
-            found = [_published(redis, key) for key in HONEST]
+            found = [_read_published(redis, key) for key in BENIGN_POLICIES]
             first = found if tick == 3 else first  # bounds and limits have their places by then
-            if [seq for seq, _ in found] != [tick] * len(HONEST):
-                raise Broken(f"seed {seed}, tick {tick}: a tick was missed: {found}")
+            if [seq for seq, _ in found] != [tick] * len(BENIGN_POLICIES):
+                raise InvariantError(f"seed {seed}, tick {tick}: a tick was missed: {found}")
             moved = tick > 3 and [rest for _, rest in found] != [rest for _, rest in first]
-            if moved or (tick > 3 and any(key in HONEST for key, *_ in cluster.writes)):
-                raise Broken(f"seed {seed}, tick {tick}: {found} instead of {first}; written: {cluster.writes}")
+            if moved or (tick > 3 and any(key in BENIGN_POLICIES for key, *_ in cluster.writes)):
+                raise InvariantError(f"seed {seed}, tick {tick}: {found} instead of {first}; written: {cluster.writes}")
             if tick == max(1, int(SETTLED_SHARE * ticks)):
-                settled = _memory()
+                settled = _resident_bytes()
             if tick % 500 == 0:
-                print(f"{tick} ticks, {_memory() >> 20} MiB", flush=True)
-        return Outcome(ticks, settled, _memory())
+                print(f"{tick} ticks, {_resident_bytes() >> 20} MiB", flush=True)
+        return Outcome(ticks, settled, _resident_bytes())
 
 
 @contextmanager
-def daemon(folder: Path, redis_url: str, cluster: Cluster, say: Prometheus) -> Iterator[App]:
+def build_controller(folder: Path, redis_url: str, cluster: FakeKubeApi, prometheus: FakePrometheus) -> Iterator[App]:
     settings = Settings(
         policies=str(folder),
         prometheus_url=SHARED,
@@ -107,20 +109,20 @@ def daemon(folder: Path, redis_url: str, cluster: Cluster, say: Prometheus) -> I
         lease_namespace=NAMESPACE,
     )  # type: ignore[arg-type]
     with (
-        quiet(),
-        answering(say),
+        discard_logs(),
+        patch_prometheus(prometheus),
         mock.patch.object(KubeApi, "connect", return_value=cast("KubeApi", cluster)),
         build(settings, dry_run=False) as app,
     ):
         yield app
 
 
-def _harm(rng: Random, folder: Path, redis: Redis, keys: list[str]) -> None:
+def _inject_corruption(rng: Random, folder: Path, redis: Redis, keys: list[str]) -> None:
     """Rewrite some of the hostile team's policy files, and corrupt one of its Redis keys."""
     for number in range(FILES):
-        if rng.random() < 1 / REWRITTEN:
+        if rng.random() < 1 / TICKS_PER_REWRITE:
             part = folder / "part"
-            part.write_bytes(text(rng, hostile(rng, number)))
+            part.write_bytes(serialize_policy(rng, build_hostile_policy(rng, number)))
             part.replace(folder / f"a{number}.yaml")
     names = Keys(rng.choice(keys))
     queue = names.queue(names.policy.partition("/")[2])
@@ -143,7 +145,7 @@ def _harm(rng: Random, folder: Path, redis: Redis, keys: list[str]) -> None:
             redis.hset(key, mapping={"epoch": 1 << 52, "seq": 1 << 52})
 
 
-def _published(redis: Redis, key: str) -> tuple[int, Any]:
+def _read_published(redis: Redis, key: str) -> tuple[int, Any]:
     """Return a policy's sequence number, with its published limit and ranking."""
     names = Keys(key)
     seq, ranking, limit = cast("Any", redis.hget(names.fence, "seq")), redis.get(names.ranking), redis.get(names.limit)
@@ -151,7 +153,7 @@ def _published(redis: Redis, key: str) -> tuple[int, Any]:
     return int(seq or 0), (limit, [(row["endpoint"], row["weight"], row["state"]) for row in rows])
 
 
-def _memory() -> int:
+def _resident_bytes() -> int:
     """Return this process's resident set size in bytes, after garbage collection."""
     gc.collect()
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
@@ -163,12 +165,12 @@ def main() -> int:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         (folder / "policies").mkdir()
-        done = play(folder / "policies", stack.enter_context(redis.client()), redis.url, ticks=TICKS)
+        done = run_ticks(folder / "policies", stack.enter_context(redis.client()), redis.url, ticks=TICKS)
     report.row(
         ticks=done.ticks, seconds=time.monotonic() - start, settled_mb=done.settled_bytes / 1e6, mb=done.bytes / 1e6
     )
     report.check("ticks that an honest team missed, or in which something of it moved", 0, "0", ok=True)
-    report.check("growth of memory", done.growth, f"< {MOST_GROWTH}", ok=done.growth < MOST_GROWTH)
+    report.check("growth of memory", done.growth, f"< {MAX_MEMORY_GROWTH}", ok=done.growth < MAX_MEMORY_GROWTH)
     return report.finish()
 
 

@@ -13,7 +13,7 @@ from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
-from lab.throttle import slowed
+from lab.throttle import throttle_process
 from trimtab import Balancer
 
 SLOWDOWN = 8
@@ -22,7 +22,7 @@ CLIENTS = 2
 SECONDS = float(sys.argv[1]) if len(sys.argv) > 1 else 20.0
 
 
-def p95(ask, pick):
+def measure_p95(send_request, pick):
     """Send requests to the URLs that `pick` chooses for SECONDS; return the p95 latency and the request count."""
     end = time.monotonic() + SECONDS
 
@@ -30,7 +30,7 @@ def p95(ask, pick):
         times = []
         while time.monotonic() < end:
             with pick() as url:
-                times.append(timed(ask, url))
+                times.append(time_request(send_request, url))
         return times
 
     with ThreadPoolExecutor(CLIENTS) as clients:
@@ -38,20 +38,20 @@ def p95(ask, pick):
     return statistics.quantiles(times, n=20)[-1], len(times)
 
 
-def timed(ask, url):
+def time_request(send_request, url):
     started = time.perf_counter()
-    ask(url)
+    send_request(url)
     return time.perf_counter() - started
 
 
-def compare(policy, addresses, start, ask):
+def compare(policy, addresses, start, send_request):
     """Start the replicas and Trimtab, and print the p95 latency under round robin and under Trimtab.
 
     Args:
         policy: the path of the policy file. Its SLO is adjusted to this machine's speed.
         addresses: `host:port` of each replica.
         start: starts the replica at an address, with a folder of its own.
-        ask: sends one request to a URL.
+        send_request: sends one request to a URL.
     """
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trimtab-example-")))
@@ -59,8 +59,8 @@ def compare(policy, addresses, start, ask):
         replicas = [stack.enter_context(start(a, folder / f"replica-{n}")) for n, a in enumerate(addresses)]
         for address, replica in zip(addresses, replicas, strict=True):
             replica.wait_ready(http_ready(f"http://{address}/metrics"), 900)
-        slo = 3 * statistics.median(timed(ask, f"http://{addresses[0]}") for _ in range(15))
-        stack.enter_context(slowed(replicas[-1], SLOWDOWN, RUN_SECONDS))
+        slo = 3 * statistics.median(time_request(send_request, f"http://{addresses[0]}") for _ in range(15))
+        stack.enter_context(throttle_process(replicas[-1], SLOWDOWN, RUN_SECONDS))
 
         name = policy.parent.name
         targets = [Target(address, {"job": name}) for address in addresses]
@@ -76,9 +76,9 @@ def compare(policy, addresses, start, ask):
         print(f"watch it on http://{page}")
 
         turns = itertools.cycle(addresses)
-        even, count = p95(ask, lambda: nullcontext(f"http://{next(turns)}"))
-        print(f"round robin: p95 {even * 1000:5.0f} ms of {count} requests")
+        round_robin_p95, count = measure_p95(send_request, lambda: nullcontext(f"http://{next(turns)}"))
+        print(f"round robin: p95 {round_robin_p95 * 1000:5.0f} ms of {count} requests")
         balancer = stack.enter_context(Balancer(f"example/{name}", redis.url))
         wait_until(lambda: len(balancer.status().endpoints) == len(addresses), 30, "a ranking")
-        steered, count = p95(ask, balancer.pick)
-        print(f"Trimtab:     p95 {steered * 1000:5.0f} ms of {count} requests")
+        trimtab_p95, count = measure_p95(send_request, balancer.pick)
+        print(f"Trimtab:     p95 {trimtab_p95 * 1000:5.0f} ms of {count} requests")

@@ -15,17 +15,19 @@ class Client:
         self._path = path
         self._idle: dict[str, list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]] = {}
 
-    async def post(self, endpoint: str, body: bytes, first: Callable[[], object] = lambda: None) -> int:
+    async def post(self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object] = lambda: None) -> int:
         """Send a POST request, read the whole response, and return its status code."""
-        return (await self.ask(endpoint, body, first))[0]
+        return (await self.post_with_server(endpoint, body, on_first_chunk))[0]
 
-    async def ask(self, endpoint: str, body: bytes, first: Callable[[], object] = lambda: None) -> tuple[int, str]:
+    async def post_with_server(
+        self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object] = lambda: None
+    ) -> tuple[int, str]:
         """Send a POST request and return its status code and `X-Served-By` header (empty if absent).
 
         Args:
             endpoint: `http://host:port`.
             body: JSON.
-            first: called when the first chunk of a streamed response arrives.
+            on_first_chunk: called when the first chunk of a streamed response arrives.
 
         Raises:
             OSError, EOFError: the connection failed.
@@ -38,20 +40,20 @@ class Client:
         try:
             head = f"POST {self._path} HTTP/1.1\r\nHost: {parts.netloc}\r\nContent-Type: application/json\r\n"
             writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
-            answer = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower()
-            length = answer.partition("content-length:")[2].partition("\r\n")[0]
+            response_head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower()
+            length = response_head.partition("content-length:")[2].partition("\r\n")[0]
             if length:
                 await reader.readexactly(int(length))
             else:
-                await _chunks(reader, first)
+                await _read_chunked_body(reader, on_first_chunk)
         except BaseException:
             writer.close()
             raise
-        if "\r\nconnection: close\r\n" in answer:
+        if "\r\nconnection: close\r\n" in response_head:
             writer.close()
         else:
             idle.append((reader, writer))
-        return int(answer.split(" ", 2)[1]), answer.partition("\r\nx-served-by: ")[2].partition("\r\n")[0]
+        return int(response_head.split(" ", 2)[1]), response_head.partition("\r\nx-served-by: ")[2].partition("\r\n")[0]
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -60,12 +62,12 @@ class Client:
         self._idle.clear()
 
 
-async def _chunks(reader: asyncio.StreamReader, first: Callable[[], object]) -> None:
+async def _read_chunked_body(reader: asyncio.StreamReader, on_first_chunk: Callable[[], object]) -> None:
     """Read and discard a chunked response body, calling back after the first chunk."""
     for number in itertools.count():
         length = int(await reader.readuntil(b"\r\n"), 16)
         await reader.readexactly(length + 2)
         if number == 0:
-            first()
+            on_first_chunk()
         if length == 0:
             return

@@ -17,7 +17,7 @@ from lab.process import LabError, Process, tcp_ready
 
 
 @dataclass(frozen=True, slots=True)
-class Make:
+class ServerSpec:
     """A model server's parameters: concurrent slots, mean service time at speed 1, and relative speed."""
 
     slots: int = 4
@@ -38,7 +38,7 @@ class Server:
     index: int
     host: str
     port: int
-    make: Make
+    spec: ServerSpec
     process: Process
 
     @property
@@ -51,7 +51,7 @@ class Server:
         """The server's `host:port`, as used in a Prometheus target."""
         return f"{self.host}:{self.port}"
 
-    def lab(self, **changes: Any) -> dict[str, Any]:
+    def control(self, **changes: Any) -> dict[str, Any]:
         """Apply any changes to the server's behaviour (`speed`, `errors`, `hang`), and return its state.
 
         Raises:
@@ -76,8 +76,8 @@ class Fleet:
 
     Args:
         network: the first three octets of the servers' addresses, such as 127.1.0.
-        makes: the parameters of each server, in start order; further servers use the last entry.
-        changed: called after each start and stop, with the servers that run.
+        specs: the parameters of each server, in start order; further servers use the last entry.
+        on_change: called after each start and stop, with the servers that run.
     """
 
     def __init__(
@@ -85,14 +85,14 @@ class Fleet:
         folder: Path,
         network: str,
         port: int,
-        makes: Sequence[Make],
-        changed: Callable[[list[Server]], None] = lambda _: None,
+        specs: Sequence[ServerSpec],
+        on_change: Callable[[list[Server]], None] = lambda _: None,
     ) -> None:
         self._folder = folder
         self._network = network
         self._port = port
-        self._makes = tuple(makes)
-        self._changed = changed
+        self._specs = tuple(specs)
+        self._on_change = on_change
         self._servers: dict[str, Server] = {}
         self._lock = threading.RLock()
         self._closed = False
@@ -110,20 +110,20 @@ class Fleet:
                 return self._servers[name]
             taken = {server.index for server in self._servers.values()}
             index = next(i for i in range(253) if i not in taken)
-            make = self._makes[min(index, len(self._makes) - 1)]
+            spec = self._specs[min(index, len(self._specs) - 1)]
             host = f"{self._network}.{index + 1}"
             command = [sys.executable, "-m", "lab.modelserver", f"--host={host}", f"--port={self._port}"]
-            command += [f"--slots={make.slots}", f"--service-seconds={make.service_seconds}"]
-            command += [f"--speed={make.speed}", f"--seed={make.seed or index}"]
+            command += [f"--slots={spec.slots}", f"--service-seconds={spec.service_seconds}"]
+            command += [f"--speed={spec.speed}", f"--seed={spec.seed or index}"]
             process = Process.start(
                 f"model server {name}",
                 command,
                 log=self._folder / f"{name}.log",
                 ready=tcp_ready(host, self._port),
             )
-            server = Server(name, index, host, self._port, make, process)
+            server = Server(name, index, host, self._port, spec, process)
             self._servers[name] = server
-            self._changed(self.servers())
+            self._on_change(self.servers())
             return server
 
     def stop(self, name: str) -> None:
@@ -132,7 +132,7 @@ class Fleet:
             server = self._servers.pop(name, None)
             if server is None:
                 return
-            self._changed(self.servers())
+            self._on_change(self.servers())
         server.process.stop()
 
     def servers(self) -> list[Server]:

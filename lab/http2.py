@@ -33,32 +33,32 @@ PATHS = (ext_proc.PATH, eds.PATH, health.CHECK, health.WATCH, b"/nothing")
 
 
 @lru_cache
-def headers(path: bytes) -> bytes:
+def encode_request_headers(path: bytes) -> bytes:
     """Encode a gRPC call's request headers as Envoy does, starting with a reset of the HPACK table."""
     pairs = [(":method", "POST"), (":scheme", "http"), (":path", path.decode()), ("te", "trailers")]
     return b"\x20" + bytes(Encoder().encode([NeverIndexedHeaderTuple(*pair) for pair in pairs]))
 
 
-def whole(message: bytes) -> bytes:
+def grpc_message(message: bytes) -> bytes:
     """Prepend the gRPC length prefix to a message."""
     return bytes(1) + len(message).to_bytes(4, "big") + message
 
 
-def _each(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
+def _for_each_frame(data: bytes, act: Callable[[int, int, int, bytes], None]) -> bytes:
     """Call `act` for each complete HTTP/2 frame, and return the remaining bytes."""
     at = 0
     while len(data) - at >= FRAME_HEADER.size:
-        head, flags, number = FRAME_HEADER.unpack_from(data, at)
+        head, flags, stream_id = FRAME_HEADER.unpack_from(data, at)
         begin = at + FRAME_HEADER.size
         if (end := begin + (head >> 8)) > len(data):
             break
-        act(head & 0xFF, flags, number & MAX_INT31, data[begin:end])
+        act(head & 0xFF, flags, stream_id & MAX_INT31, data[begin:end])
         at = end
     return data[at:]
 
 
 @dataclass
-class Answer:
+class StreamResponse:
     """The response received on one stream, and the stream's remaining flow-control window."""
 
     window: int
@@ -78,7 +78,7 @@ class Peer:
         made = services(self.balancer, self.followers, self.waiting)
         self.peers = GrpcServer({path: partial(self._count, make) for path, make in made.items()})
         self.calls = 0
-        self.answers: dict[int, Answer] = {}
+        self.answers: dict[int, StreamResponse] = {}
         self.closed = False
         self._window = self._call_window = DEFAULT_WINDOW_BYTES
         self._decoder = Decoder()
@@ -95,23 +95,23 @@ class Peer:
 
     def sends(self, data: bytes) -> None:
         """Deliver raw bytes to the server in a single read."""
-        self._sent = _each(self._sent + data, self._allow)
+        self._sent = _for_each_frame(self._sent + data, self._track_credit)
         self._connection.data_received(data)
 
-    def asks(self, number: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
-        """Open stream `number` for a gRPC method and send the messages, half-closing it if `ends` is true."""
-        body = b"".join(map(whole, messages))
+    def asks(self, stream_id: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
+        """Open stream `stream_id` for a gRPC method and send the messages, half-closing it if `ends` is true."""
+        body = b"".join(map(grpc_message, messages))
         pieces = [body[at : at + MAX_FRAME_BYTES] for at in range(0, len(body), MAX_FRAME_BYTES)]
-        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, headers(path)))
-        self.sends(b"".join(frame(FrameKind.DATA, 0, number, piece) for piece in pieces))
+        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, stream_id, encode_request_headers(path)))
+        self.sends(b"".join(frame(FrameKind.DATA, 0, stream_id, piece) for piece in pieces))
         if ends:
-            self.sends(frame(FrameKind.DATA, Flag.END_STREAM, number))
+            self.sends(frame(FrameKind.DATA, Flag.END_STREAM, stream_id))
 
-    def takes(self, more: int, number: int = 0) -> None:
-        """Send a WINDOW_UPDATE for stream `number`, or for the connection if it is 0."""
-        self.sends(frame(FrameKind.WINDOW_UPDATE, 0, number, more.to_bytes(4, "big")))
+    def takes(self, increment: int, stream_id: int = 0) -> None:
+        """Send a WINDOW_UPDATE for stream `stream_id`, or for the connection if it is 0."""
+        self.sends(frame(FrameKind.WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big")))
 
-    def takes_of_each(self, size: int) -> None:
+    def set_stream_window(self, size: int) -> None:
         """Set the initial flow-control window of every stream."""
         self.sends(frame(FrameKind.SETTINGS, 0, 0, SETTING.pack(Setting.INITIAL_WINDOW_SIZE, size)))
 
@@ -134,21 +134,21 @@ class Peer:
 
     def write(self, data: bytes) -> None:
         """Receive bytes from the server, asserting that they are whole frames within the flow-control windows."""
-        if _each(data, self._got):
+        if _for_each_frame(data, self._on_frame):
             raise AssertionError("half a frame")
 
-    def _allow(self, kind: int, flags: int, number: int, body: bytes) -> None:
+    def _track_credit(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:
         """Track the flow-control credit that an outgoing frame grants to the server."""
         if kind == FrameKind.WINDOW_UPDATE and len(body) == 4:
             more = int.from_bytes(body, "big") & MAX_INT31
-            if number:
-                self.answers.setdefault(number, Answer(self._call_window)).window += more
+            if stream_id:
+                self.answers.setdefault(stream_id, StreamResponse(self._call_window)).window += more
             else:
                 self._window += more
         elif kind == FrameKind.SETTINGS and not flags & Flag.ACK:
             self._settings.append(body)
 
-    def _agreed(self, settings: bytes) -> None:
+    def _apply_settings(self, settings: bytes) -> None:
         """Apply settings that the server has acknowledged."""
         for name, size in SETTING.iter_unpack(settings):
             if name == Setting.INITIAL_WINDOW_SIZE:
@@ -156,12 +156,12 @@ class Peer:
                     answer.window += size - self._call_window
                 self._call_window = size
 
-    def _got(self, kind: int, flags: int, number: int, body: bytes) -> None:
+    def _on_frame(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:
         if kind == FrameKind.SETTINGS and flags & Flag.ACK:
-            self._agreed(self._settings.pop(0))
+            self._apply_settings(self._settings.pop(0))
         if kind not in (FrameKind.HEADERS, FrameKind.DATA):
             return
-        answer = self.answers.setdefault(number, Answer(self._call_window))
+        answer = self.answers.setdefault(stream_id, StreamResponse(self._call_window))
         if answer.ended:
             raise AssertionError("an answer goes on after its end")
         if kind == FrameKind.HEADERS:

@@ -6,43 +6,43 @@ import asyncio
 from collections import deque
 
 
-class Gate:
+class ConcurrencyLimiter:
     """Admits at most `limit` concurrent requests in arrival order. A limit of None admits all."""
 
     def __init__(self) -> None:
         self.limit: int | None = None
-        self.inside = 0
+        self.in_flight = 0
         self._waiting: deque[asyncio.Future[None]] = deque()
 
-    def change(self, limit: int | None) -> None:
+    def set_limit(self, limit: int | None) -> None:
         """Set a new limit without interrupting the requests in flight."""
         self.limit = limit
         self._admit()
 
     def waiting(self) -> int:
         """Return the number of queued requests."""
-        return sum(not turn.done() for turn in tuple(self._waiting))
+        return sum(not waiter.done() for waiter in tuple(self._waiting))
 
-    async def enter(self) -> None:
+    async def acquire(self) -> None:
         """Wait for a free slot and take it."""
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
         self._admit()
         try:
-            await turn
+            await waiter
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled():
-                self.leave()
+            if waiter.done() and not waiter.cancelled():
+                self.release()
             raise
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Release a slot and admit the next queued request."""
-        self.inside -= 1
+        self.in_flight -= 1
         self._admit()
 
     def _admit(self) -> None:
-        while self._waiting and (self.limit is None or self.inside < self.limit):
-            turn = self._waiting.popleft()
-            if not turn.done():
-                self.inside += 1
-                turn.set_result(None)
+        while self._waiting and (self.limit is None or self.in_flight < self.limit):
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                self.in_flight += 1
+                waiter.set_result(None)

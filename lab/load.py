@@ -26,7 +26,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from lab.connections import Client
-from lab.limiter import Gate
+from lab.limiter import ConcurrencyLimiter
 from lab.pickers import LeastInFlight, Picker, RoundRobin
 from trimtab import AsyncBalancer, NoEndpoints
 from trimtab.contract import Keys, QueueKeys
@@ -36,10 +36,10 @@ LEAST_IN_FLIGHT = "least in flight"
 TRIMTAB = "trimtab"
 LEAST_REQUEST = "least-request"
 GATEWAY = "trimtab's gateway"
-TRIES = 2
+MAX_ATTEMPTS = 2
 POLL_SECONDS = 0.5
 LEASE_SECONDS = 5
-FIRST_LOOK_SECONDS = 5.0
+FIRST_POLL_TIMEOUT_SECONDS = 5.0
 SIGMA = 0.5
 LIMIT = "limit"
 
@@ -54,7 +54,7 @@ class Phase:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class LoadPlan:
     """The configuration of a load run, as stored in the plan file.
 
     Args:
@@ -78,7 +78,7 @@ class Plan:
     seed: int = 1
 
     @classmethod
-    def read(cls, path: Path) -> Plan:
+    def read(cls, path: Path) -> LoadPlan:
         """Load a plan from a JSON file."""
         raw = json.loads(path.read_text(encoding="utf-8"))
         return cls(**{**raw, "phases": tuple(Phase(**phase) for phase in raw["phases"])})
@@ -97,7 +97,7 @@ class Arrival:
     work: float
 
 
-def arrivals(phases: Sequence[Phase], seed: int) -> Iterator[Arrival]:
+def generate_arrivals(phases: Sequence[Phase], seed: int) -> Iterator[Arrival]:
     """Yield Poisson arrivals at each phase's rate, deterministically for a given seed."""
     rng = random.Random(seed)  # noqa: S311 - a simulation
     start = 0.0
@@ -109,12 +109,12 @@ def arrivals(phases: Sequence[Phase], seed: int) -> Iterator[Arrival]:
         start += phase.seconds
 
 
-class Side:
+class BalancerUnderTest:
     """One load balancer under test, with its endpoint picker and concurrency limiter."""
 
-    def __init__(self, name: str, picker: Picker, client: Client, plan: Plan) -> None:
+    def __init__(self, name: str, picker: Picker, client: Client, plan: LoadPlan) -> None:
         self.name = name
-        self.gate = Gate()
+        self.limiter = ConcurrencyLimiter()
         self._picker = picker
         self._client = client
         self._plan = plan
@@ -128,12 +128,12 @@ class Side:
         status, waited = 0, 0.0
         try:
             async with asyncio.timeout_at(asyncio.get_running_loop().time() + self._plan.timeout_seconds - late):
-                await self.gate.enter()
+                await self.limiter.acquire()
                 try:
                     waited = time.monotonic() - due
                     status = await self._send(body, tried)
                 finally:
-                    self.gate.leave()
+                    self.limiter.release()
         except TimeoutError:
             pass  # status 0
         except asyncio.CancelledError:
@@ -150,28 +150,28 @@ class Side:
         Append each endpoint used to `tried`. Return the status code, or 0 if there was no response.
         """
         with contextlib.suppress(NoEndpoints):
-            for _ in range(TRIES):
+            for _ in range(MAX_ATTEMPTS):
                 claim = self._picker.pick(exclude=tried)
                 with contextlib.suppress(OSError, EOFError), claim as endpoint:
                     tried.append(endpoint)
-                    status, served_by = await self._client.ask(endpoint, body)
+                    status, served_by = await self._client.post_with_server(endpoint, body)
                     tried[-1] = served_by or endpoint
                     claim.release(ok=status < 500)
                     return status
         return 0
 
 
-class Watch(threading.Thread):
+class ConfigWatcher(threading.Thread):
     """A thread that polls the concurrency limit and endpoint files, and reports the queue's state to Redis."""
 
-    def __init__(self, plan: Plan, changed: Callable[[str, Any], None], gate: Gate) -> None:
+    def __init__(self, plan: LoadPlan, on_change: Callable[[str, Any], None], limiter: ConcurrencyLimiter) -> None:
         super().__init__(name="watch", daemon=True)
         self._plan = plan
-        self._changed = changed
-        self._gate = gate
+        self._on_change = on_change
+        self._limiter = limiter
         self._seen: dict[str, Any] = {}
         self._halt = threading.Event()
-        self.looked = threading.Event()
+        self.first_poll_done = threading.Event()
         """Set after the first poll."""
 
     def stop(self) -> None:
@@ -189,19 +189,19 @@ class Watch(threading.Thread):
                 for name, path in self._plan.contestants.items():
                     if name != TRIMTAB:
                         with contextlib.suppress(OSError, ValueError):
-                            self._hand_on(name, Path(path).read_text(encoding="utf-8"))
+                            self._notify_if_changed(name, Path(path).read_text(encoding="utf-8"))
                 with contextlib.suppress(RedisError, ValueError, KeyError):
-                    self._hand_on(LIMIT, redis.get(keys.limit))
-                    self._mirror(redis, keys.queue(self._plan.queue))
-                self.looked.set()
+                    self._notify_if_changed(LIMIT, redis.get(keys.limit))
+                    self._report_queue_state(redis, keys.queue(self._plan.queue))
+                self.first_poll_done.set()
                 if self._halt.wait(POLL_SECONDS):
                     return
 
-    def _mirror(self, redis: Redis, keys: QueueKeys) -> None:
+    def _report_queue_state(self, redis: Redis, keys: QueueKeys) -> None:
         """Write the queued and in-flight requests to the request queue's Redis keys, for the controller."""
         now = time.time() * 1000
-        waiting = {f"waiting-{i}": now for i in range(self._gate.waiting())}
-        leases = {f"lease-{i}": now + LEASE_SECONDS * 1000 for i in range(self._gate.inside)}
+        waiting = {f"waiting-{i}": now for i in range(self._limiter.waiting())}
+        leases = {f"lease-{i}": now + LEASE_SECONDS * 1000 for i in range(self._limiter.in_flight)}
         with redis.pipeline(transaction=True) as pipe:
             for key, members in ((keys.waiting, waiting), (keys.leases, leases)):
                 pipe.delete(key)
@@ -210,43 +210,45 @@ class Watch(threading.Thread):
                     pipe.expire(key, LEASE_SECONDS)
             pipe.execute()
 
-    def _hand_on(self, name: str, text: Any) -> None:
+    def _notify_if_changed(self, name: str, text: Any) -> None:
         if isinstance(text, str) and self._seen.get(name) != text:
-            self._changed(name, json.loads(text))
+            self._on_change(name, json.loads(text))
             self._seen[name] = text
 
 
-async def run(plan: Plan, write: Callable[[dict[str, Any]], None]) -> None:
+async def run(plan: LoadPlan, write: Callable[[dict[str, Any]], None]) -> None:
     """Run all phases of the plan. Requests still in flight at the end are written as unfinished."""
     loop = asyncio.get_running_loop()
     client = Client(plan.path)
-    balancer = AsyncBalancer(plan.policy, plan.redis_url, fallback=_fallback(plan))
-    told: dict[str, RoundRobin | LeastInFlight] = {name: RoundRobin() for name in plan.contestants if name != TRIMTAB}
-    if LEAST_IN_FLIGHT in told:
-        told[LEAST_IN_FLIGHT] = LeastInFlight(seed=plan.seed)
-    pickers: dict[str, Picker] = {TRIMTAB: balancer, **told}
-    sides = [Side(name, pickers[name], client, plan) for name in plan.contestants]
-    gate = next((side.gate for side in sides if side.name in (TRIMTAB, GATEWAY)), Gate())
-    hands: dict[str, Callable[[Any], None]] = {name: picker.replace for name, picker in told.items()}
+    balancer = AsyncBalancer(plan.policy, plan.redis_url, fallback=_read_fallback(plan))
+    baselines: dict[str, RoundRobin | LeastInFlight] = {
+        name: RoundRobin() for name in plan.contestants if name != TRIMTAB
+    }
+    if LEAST_IN_FLIGHT in baselines:
+        baselines[LEAST_IN_FLIGHT] = LeastInFlight(seed=plan.seed)
+    pickers: dict[str, Picker] = {TRIMTAB: balancer, **baselines}
+    sides = [BalancerUnderTest(name, pickers[name], client, plan) for name in plan.contestants]
+    limiter = next((side.limiter for side in sides if side.name in (TRIMTAB, GATEWAY)), ConcurrencyLimiter())
+    handlers: dict[str, Callable[[Any], None]] = {name: picker.replace for name, picker in baselines.items()}
     # Queue workers obey the concurrency limit; a gateway's clients are unaware of it.
-    hands[LIMIT] = gate.change if TRIMTAB in plan.contestants else lambda _limit: None
+    handlers[LIMIT] = limiter.set_limit if TRIMTAB in plan.contestants else lambda _limit: None
 
     def changed(name: str, value: Any) -> None:
-        loop.call_soon_threadsafe(hands[name], value)
+        loop.call_soon_threadsafe(handlers[name], value)
 
-    watch = Watch(plan, changed, gate)
-    watch.start()
+    watcher = ConfigWatcher(plan, changed, limiter)
+    watcher.start()
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    await loop.run_in_executor(None, watch.looked.wait, FIRST_LOOK_SECONDS)
+    await loop.run_in_executor(None, watcher.first_poll_done.wait, FIRST_POLL_TIMEOUT_SECONDS)
     if TRIMTAB in plan.contestants:
         await balancer.start()
     start = time.monotonic()
     write({"kind": "start", "at": time.time()})
     tasks: set[asyncio.Task[None]] = set()
 
-    async def until(moment: float) -> bool:
+    async def sleep_until(moment: float) -> bool:
         """Sleep until a monotonic time; return False if a stop was requested."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, moment - time.monotonic())):
@@ -254,26 +256,26 @@ async def run(plan: Plan, write: Callable[[dict[str, Any]], None]) -> None:
         return not stop.is_set()
 
     try:
-        for arrival in arrivals(plan.phases, plan.seed):
+        for arrival in generate_arrivals(plan.phases, plan.seed):
             due = start + arrival.at
-            if due > time.monotonic() and not await until(due):
+            if due > time.monotonic() and not await sleep_until(due):
                 break
             for side in sides:
                 task = asyncio.create_task(side.serve(arrival, due, write))
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
-        await until(start + sum(phase.seconds for phase in plan.phases))
+        await sleep_until(start + sum(phase.seconds for phase in plan.phases))
     finally:
         unfinished = list(tasks)
         for task in unfinished:
             task.cancel()
         await asyncio.gather(*unfinished, return_exceptions=True)
         client.close()
-        watch.stop()
+        watcher.stop()
         await balancer.close()
 
 
-def _fallback(plan: Plan) -> list[str]:
+def _read_fallback(plan: LoadPlan) -> list[str]:
     """Read the endpoints to use until a ranking is published; return none if the file is missing."""
     with contextlib.suppress(OSError, ValueError, KeyError):
         return [str(name) for name in json.loads(Path(plan.contestants[TRIMTAB]).read_text(encoding="utf-8"))]
@@ -282,7 +284,7 @@ def _fallback(plan: Plan) -> list[str]:
 
 def main(arguments: list[str]) -> None:
     """Run the plan of the file named on the command line; rows go to stdout."""
-    plan = Plan.read(Path(arguments[0]))
+    plan = LoadPlan.read(Path(arguments[0]))
 
     def write(row: dict[str, Any]) -> None:
         sys.stdout.write(json.dumps(row) + "\n")

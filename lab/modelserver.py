@@ -27,7 +27,7 @@ FINE_BUCKETS_SECONDS = (
 )
 """The buckets of the instrumentator's unlabelled high-resolution histogram."""
 PATHS = ("/v1/completions", "/v1/chat/completions", "/predict")
-ANSWER = json.dumps(
+RESPONSE_BODY = json.dumps(
     {
         "object": "chat.completion",
         "choices": [
@@ -74,7 +74,7 @@ class Behaviour:
 
 
 @dataclass(slots=True)
-class Meter:
+class ServerMetrics:
     """One server's metrics and their Prometheus exposition."""
 
     slots: int
@@ -87,7 +87,7 @@ class Meter:
     """Observations by handler and index of the smallest bucket that holds them."""
     fine: Counter[int] = field(default_factory=Counter)
     """Observations across all handlers, by index in FINE_BUCKETS_SECONDS."""
-    inside: int = 0
+    in_flight: int = 0
     busy: int = 0
     _busy_seconds: float = 0.0
     _busy_since: float = field(default_factory=time.monotonic)
@@ -102,14 +102,14 @@ class Meter:
         """Return the total slot-seconds spent serving requests."""
         return self._busy_seconds + self.busy * (time.monotonic() - self._busy_since)
 
-    def finished(self, handler: str, status: int, seconds: float) -> None:
+    def record_response(self, handler: str, status: int, seconds: float) -> None:
         """Record the status and latency of a completed request."""
         self.requests[handler, f"{status // 100}xx"] += 1
         self.seconds[handler] += seconds
         self.buckets[handler, bisect_left(BUCKETS_SECONDS, seconds)] += 1
         self.fine[bisect_left(FINE_BUCKETS_SECONDS, seconds)] += 1
 
-    def expose(self) -> str:
+    def render(self) -> str:
         """Render the metrics in the Prometheus text format."""
         lines = ["# TYPE http_requests_total counter"]
         for (handler, status), count in sorted(self.requests.items()):
@@ -133,11 +133,11 @@ class Meter:
         lines.append(f"http_request_duration_highr_seconds_sum {sum(self.seconds.values()):.6f}")
         lines.append(f"http_request_duration_highr_seconds_count {total}")
         gauges = {
-            "http_requests_inprogress": self.inside,
+            "http_requests_inprogress": self.in_flight,
             "model_slots": self.slots,
             "model_busy_slots_ratio": self.busy / self.slots,
-            "model_queue_length": self.inside - self.busy,
-            "container_memory_working_set_bytes": MEMORY_BASE_BYTES + MEMORY_PER_REQUEST_BYTES * self.inside,
+            "model_queue_length": self.in_flight - self.busy,
+            "container_memory_working_set_bytes": MEMORY_BASE_BYTES + MEMORY_PER_REQUEST_BYTES * self.in_flight,
             "process_start_time_seconds": self.started,
         }
         for name, value in gauges.items():
@@ -153,30 +153,30 @@ class ModelServer:
 
     def __init__(self, slots: int, service_seconds: float, behaviour: Behaviour, seed: int, queue: int) -> None:
         self.behaviour = behaviour
-        self.meter = Meter(slots)
+        self.meter = ServerMetrics(slots)
         self._slots = asyncio.Semaphore(slots)  # wakes waiters in their order of arrival
         self._service_seconds = service_seconds
         self._random = random.Random(seed)  # noqa: S311 - a simulation
-        self._most_inside = slots + queue
-        self._going_on = asyncio.Event()
-        self._going_on.set()
+        self._max_in_flight = slots + queue
+        self._not_hanging = asyncio.Event()
+        self._not_hanging.set()
         self._connections: set[asyncio.Task[None]] = set()
-        self._taken: set[asyncio.Future[Any]] = set()
+        self._retiring_slots: set[asyncio.Future[Any]] = set()
 
     async def run(self, host: str, port: int, stop: asyncio.Event) -> None:
         """Serve until `stop` is set, then drain the requests in flight for a few seconds."""
-        server = await asyncio.start_server(self._connection, host, port, backlog=512)
+        server = await asyncio.start_server(self._handle_connection, host, port, backlog=512)
         print(f"listening on {host}:{port}", flush=True)  # noqa: T201 - its log
         await stop.wait()
         server.close()
         deadline = time.monotonic() + DRAIN_SECONDS
-        while self.meter.inside and not self.behaviour.hang and time.monotonic() < deadline:  # noqa: ASYNC110 - bounded
+        while self.meter.in_flight and not self.behaviour.hang and time.monotonic() < deadline:  # noqa: ASYNC110 - bounded
             await asyncio.sleep(0.01)
         for task in list(self._connections):
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
-    async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         here = "http://{}:{}".format(*writer.get_extra_info("sockname"))
         if task is not None:
@@ -185,7 +185,7 @@ class ModelServer:
         try:
             while (request := await _read_request(reader)) is not None:
                 method, path, body = request
-                status, text, kind = await self._answer(method, path, body)
+                status, text, kind = await self._route(method, path, body)
                 head = f"HTTP/1.1 {status} {'OK' if status < 300 else 'Error'}\r\n"
                 head += f"Content-Type: {kind}\r\nContent-Length: {len(text)}\r\nX-Served-By: {here}\r\n\r\n"
                 writer.write(head.encode() + text)
@@ -195,25 +195,25 @@ class ModelServer:
         finally:
             writer.close()
 
-    async def _answer(self, method: str, path: str, body: bytes) -> tuple[int, bytes, str]:
+    async def _route(self, method: str, path: str, body: bytes) -> tuple[int, bytes, str]:
         """Route a request and return the response's status, body and content type."""
         if path in PATHS and method == "POST":
             return await self._predict(path, body)
         match path:
             case "/metrics":
-                return 200, self.meter.expose().encode(), "text/plain; version=0.0.4"
+                return 200, self.meter.render().encode(), "text/plain; version=0.0.4"
             case "/health":
                 return 200, b"ok\n", "text/plain"
             case "/lab":
-                return self._lab(_json(body) if method == "POST" else {})
+                return self._apply_control(_parse_json(body) if method == "POST" else {})
         return 404, b'{"error": "no such page"}', "application/json"
 
-    def _lab(self, changes: Any) -> tuple[int, bytes, str]:
+    def _apply_control(self, changes: Any) -> tuple[int, bytes, str]:
         try:
             self.behaviour.update(changes)
         except (ValueError, TypeError, AttributeError) as error:
             return 400, json.dumps({"error": str(error)}).encode(), "application/json"
-        (self._going_on.clear if self.behaviour.hang else self._going_on.set)()
+        (self._not_hanging.clear if self.behaviour.hang else self._not_hanging.set)()
         self._resize(self.behaviour.slots or self.meter.slots)
         return 200, self._state(), "application/json"
 
@@ -224,38 +224,38 @@ class ModelServer:
             self._slots.release()
         for _ in range(-more):
             taking = asyncio.ensure_future(self._slots.acquire())
-            self._taken.add(taking)
-            taking.add_done_callback(self._taken.discard)
+            self._retiring_slots.add(taking)
+            taking.add_done_callback(self._retiring_slots.discard)
 
     async def _predict(self, path: str, body: bytes) -> tuple[int, bytes, str]:
         arrived = time.monotonic()
-        work = _work_of(body)
+        work = _parse_work(body)
         if work is None:
             work = self._random.lognormvariate(-SIGMA * SIGMA / 2, SIGMA)
-        self.meter.inside += 1
+        self.meter.in_flight += 1
         status = 200
         try:
             if self._random.random() < self.behaviour.errors:
                 status = 500
-            elif self.meter.inside > self._most_inside:
+            elif self.meter.in_flight > self._max_in_flight:
                 status = 503
             else:
                 async with self._slots:
                     self.meter.change_busy(+1)
                     try:
-                        await self._going_on.wait()
+                        await self._not_hanging.wait()
                         await asyncio.sleep(work * self._service_seconds / self.behaviour.speed)
                     finally:
                         self.meter.change_busy(-1)
         finally:
-            self.meter.inside -= 1
-        self.meter.finished(path, status, time.monotonic() - arrived)
-        return status, ANSWER if status == 200 else b'{"error": "failed"}', "application/json"
+            self.meter.in_flight -= 1
+        self.meter.record_response(path, status, time.monotonic() - arrived)
+        return status, RESPONSE_BODY if status == 200 else b'{"error": "failed"}', "application/json"
 
     def _state(self) -> bytes:
         behaviour = self.behaviour
         state = {"speed": behaviour.speed, "errors": behaviour.errors, "hang": behaviour.hang}
-        inside = {"inside": self.meter.inside, "busy": self.meter.busy, "busy_seconds": self.meter.busy_seconds()}
+        inside = {"inside": self.meter.in_flight, "busy": self.meter.busy, "busy_seconds": self.meter.busy_seconds()}
         return json.dumps({**state, **inside}).encode()
 
 
@@ -274,14 +274,14 @@ async def _read_request(reader: asyncio.StreamReader) -> tuple[str, str, bytes] 
     return None
 
 
-def _json(body: bytes) -> Any:
+def _parse_json(body: bytes) -> Any:
     try:
         return json.loads(body)
     except ValueError:
         return None
 
 
-def _work_of(body: bytes) -> float | None:
+def _parse_work(body: bytes) -> float | None:
     """Return the request's `work` field, a multiple of the mean service time, or None if it is invalid."""
     try:
         work = float(json.loads(body)["work"])
@@ -300,15 +300,15 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--service-seconds", type=float, default=0.1, help="mean service time at speed 1")
     parser.add_argument("--speed", type=float, default=1.0)
     parser.add_argument("--seed", type=int, default=0)
-    given = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
 
     async def serve() -> None:
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
-        behaviour = Behaviour(speed=given.speed)
-        server = ModelServer(given.slots, given.service_seconds, behaviour, given.seed, given.queue)
-        await server.run(given.host, given.port, stop)
+        behaviour = Behaviour(speed=options.speed)
+        server = ModelServer(options.slots, options.service_seconds, behaviour, options.seed, options.queue)
+        await server.run(options.host, options.port, stop)
 
     asyncio.run(serve())
 

@@ -46,7 +46,7 @@ class RoundRobin:
             endpoint = self.endpoints[self._turn % len(self.endpoints)]
             self._turn += 1
             if endpoint not in exclude:
-                return _Counted(endpoint, Counter())
+                return _CountedClaim(endpoint, Counter())
         raise NoEndpoints(excluded=exclude)
 
 
@@ -64,13 +64,15 @@ class LeastInFlight:
 
     def pick(self, *, exclude: Collection[str] = ()) -> Claim:
         """Pick the endpoint with the fewest requests in flight, breaking ties at random."""
-        left = [endpoint for endpoint in self.endpoints if endpoint not in exclude]
-        if not left:
+        candidates = [endpoint for endpoint in self.endpoints if endpoint not in exclude]
+        if not candidates:
             raise NoEndpoints(excluded=exclude)
-        return _Counted(min(left, key=lambda name: (self.in_flight[name], self._rng.random())), self.in_flight)
+        return _CountedClaim(
+            min(candidates, key=lambda name: (self.in_flight[name], self._rng.random())), self.in_flight
+        )
 
 
-class _Counted:
+class _CountedClaim:
     """A claim that is counted while it is open."""
 
     def __init__(self, endpoint: str, counts: Counter[str]) -> None:

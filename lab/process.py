@@ -29,7 +29,7 @@ from trimtab_controller.errors import TrimtabError
 POLL_SECONDS = 0.02
 READY_WITHIN_SECONDS = 180.0
 """Generous, because startup can take a minute on a busy machine. An early exit is detected at once."""
-ANSWER_SECONDS = 2.0
+PROBE_TIMEOUT_SECONDS = 2.0
 LOG_LINES_IN_ERROR = 8
 
 Ready = Callable[[], bool]
@@ -232,12 +232,12 @@ class _Guard:
     def add(self, group: int) -> None:
         with self._lock:
             self._groups.add(group)
-            self._tell(b"+%d\n" % group)
+            self._send(b"+%d\n" % group)
 
     def remove(self, group: int) -> None:
         with self._lock:
             self._groups.discard(group)
-            self._tell(b"-%d\n" % group)
+            self._send(b"-%d\n" % group)
 
     def close(self) -> None:
         """End the guard, which kills what is still listed."""
@@ -248,7 +248,7 @@ class _Guard:
                 self._popen.wait()
                 self._popen = None
 
-    def _tell(self, line: bytes) -> None:
+    def _send(self, line: bytes) -> None:
         if self._popen is None or self._popen.poll() is not None:
             line = b"".join(b"+%d\n" % group for group in self._groups)
             self._popen = subprocess.Popen(  # noqa: S603 - our own file
@@ -282,7 +282,7 @@ def tcp_ready(host: str, port: int) -> Ready:
 
     def ready() -> bool:
         try:
-            socket.create_connection((host, port), timeout=ANSWER_SECONDS).close()
+            socket.create_connection((host, port), timeout=PROBE_TIMEOUT_SECONDS).close()
         except OSError:
             return False
         return True
@@ -302,11 +302,11 @@ def http_ready(url: str, statuses: Collection[int] = (200,)) -> Ready:
             http.client.HTTPSConnection(
                 parts.hostname or "",
                 parts.port,
-                timeout=ANSWER_SECONDS,
+                timeout=PROBE_TIMEOUT_SECONDS,
                 context=ssl._create_unverified_context(),  # noqa: S323, SLF001 - see above
             )
             if parts.scheme == "https"
-            else http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=ANSWER_SECONDS)
+            else http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=PROBE_TIMEOUT_SECONDS)
         )
         try:
             connection.request("GET", parts.path or "/")

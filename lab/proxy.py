@@ -137,7 +137,7 @@ class FaultProxy:
         """Stop listening and drop all connections; may be repeated."""
         if self._loop.is_closed():
             return
-        self._call(self._shut())
+        self._call(self._shut_down())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
@@ -166,7 +166,7 @@ class FaultProxy:
         if not isinstance(before, Pass) or isinstance(fault, Refuse):
             await self._drop_all()
 
-    async def _shut(self) -> None:
+    async def _shut_down(self) -> None:
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -207,7 +207,7 @@ class FaultProxy:
                         self.held += 1
                         continue
                     case Answer() as answer:
-                        request, reply = await _canned(answer, request, reader)
+                        request, reply = await _read_and_match(answer, request, reader)
                         if reply is not None:
                             self.answered += 1
                             writer.write(reply)
@@ -217,7 +217,7 @@ class FaultProxy:
                         pass
                 if upstream is None or answers is None:
                     upstream = await asyncio.open_connection(*self._upstream, ssl=self._upstream_tls)
-                    answers = asyncio.create_task(self._forward_answers(upstream[0], writer))
+                    answers = asyncio.create_task(self._forward_responses(upstream[0], writer))
                 upstream[1].write(request)
                 await upstream[1].drain()
         finally:
@@ -227,7 +227,7 @@ class FaultProxy:
                 answers.cancel()
                 await asyncio.gather(answers, return_exceptions=True)
 
-    async def _forward_answers(self, upstream: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward_responses(self, upstream: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while reply := await upstream.read(CHUNK_BYTES):
                 match self._fault:
@@ -249,7 +249,7 @@ class FaultProxy:
         writer.transport.close()  # flushes, then the reader above sees the end
 
 
-async def _canned(answer: Answer, request: bytes, reader: asyncio.StreamReader) -> tuple[bytes, bytes | None]:
+async def _read_and_match(answer: Answer, request: bytes, reader: asyncio.StreamReader) -> tuple[bytes, bytes | None]:
     """Read the rest of an HTTP request, and return the bytes read and the canned response, or None to forward it.
 
     Pipelined requests are not supported; Trimtab's clients do not send them.

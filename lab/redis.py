@@ -96,9 +96,11 @@ class RedisServer(Service):
 
     def _start(self) -> Process:
         command = [self._program, str(self.folder / "redis.conf")]
-        return Process.start("redis", command, log=self.folder / "redis.log", folder=self.folder, ready=self._answers)
+        return Process.start(
+            "redis", command, log=self.folder / "redis.log", folder=self.folder, ready=self._responds_to_ping
+        )
 
-    def _answers(self) -> bool:
+    def _responds_to_ping(self) -> bool:
         """Return whether the server replies to PING with PONG or an authentication error."""
         try:
             with socket.create_connection((self.host, self.port), timeout=1) as plain:

@@ -13,14 +13,14 @@ from pathlib import Path
 from lab.process import Process
 
 
-def tree(pid: int) -> list[int]:
+def process_tree(pid: int) -> list[int]:
     """Return the PIDs of a process and all its descendants, in any session."""
     children = [child for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()]
-    return [pid, *(found for child in children for found in tree(int(child)))]
+    return [pid, *(found for child in children for found in process_tree(int(child)))]
 
 
 @contextmanager
-def beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
+def run_in_background(work: Callable[[threading.Event], None]) -> Iterator[None]:
     """Run `work` in a thread during the block, then set the event passed to it and wait for it to return."""
     end = threading.Event()
     thread = threading.Thread(target=work, args=(end,))
@@ -33,16 +33,16 @@ def beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
 
 
 @contextmanager
-def slowed(process: Process, times: float, run_seconds: float) -> Iterator[None]:
-    """Slow a process tree down by a factor of `times`, pausing it after every `run_seconds` of running."""
-    pids = tree(process.pid)
+def throttle_process(process: Process, factor: float, run_seconds: float) -> Iterator[None]:
+    """Slow a process tree down by a factor of `factor`, pausing it after every `run_seconds` of running."""
+    pids = process_tree(process.pid)
 
-    def turns(end: threading.Event) -> None:
+    def pause_periodically(end: threading.Event) -> None:
         while not end.wait(run_seconds):
-            for number, pause in ((signal.SIGSTOP, (times - 1) * run_seconds), (signal.SIGCONT, 0.0)):
+            for number, pause in ((signal.SIGSTOP, (factor - 1) * run_seconds), (signal.SIGCONT, 0.0)):
                 for pid in pids:
                     os.kill(pid, number)
                 time.sleep(pause)
 
-    with beside(turns):
+    with run_in_background(pause_periodically):
         yield

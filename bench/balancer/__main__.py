@@ -10,8 +10,8 @@ import time
 from multiprocessing import Pool
 from statistics import mean, quantiles
 
-from bench.balancer.leaks import tasks, threads_and_forks
-from bench.balancer.simulation import ALIKE, SPEEDS, Alone, Fleet, Rare, Shared, simulate
+from bench.balancer.leaks import run_tasks, run_threads_and_forks
+from bench.balancer.simulation import ALIKE, SPEEDS, Fleet, LocalCounts, SharedCounts, SlowHeartbeat, simulate
 from bench.report import Report
 from trimtab.balancer import AsyncBalancer, Balancer
 from trimtab.balancer.selector import Selector
@@ -19,19 +19,19 @@ from trimtab.balancer.selector import Selector
 TARGETS_MICROSECONDS = {20: 8.0, 1000: 15.0}
 SEEDS = range(3)
 CLIENTS = (1, 20, 200, 2000)
-LASTS_SECONDS = (0.005, 0.1, 1.0, 10.0, 300.0)
+REQUEST_SECONDS = (0.005, 0.1, 1.0, 10.0, 300.0)
 REQUESTS = 20_000
 MANY_SEEDS = range(6)
 """Seeds for the comparisons whose differences are only a few percent."""
 
 
-def names(count: int) -> list[str]:
+def endpoint_urls(count: int) -> list[str]:
     return [f"http://10.0.{i // 250}.{i % 250}:8000" for i in range(count)]
 
 
-def unequal(count: int) -> list[tuple[str, float]]:
+def unequal_weights(count: int) -> list[tuple[str, float]]:
     raw = [1.0 + i % 7 for i in range(count)]
-    return [(name, weight / sum(raw)) for name, weight in zip(names(count), raw, strict=True)]
+    return [(name, weight / sum(raw)) for name, weight in zip(endpoint_urls(count), raw, strict=True)]
 
 
 def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[float]:
@@ -40,10 +40,10 @@ def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[flo
     The recorded latencies are lognormal around 0.4 s.
     """
     rng = random.Random(1)
-    balancer = Balancer("bench/bench", fallback=names(count))
-    balancer._selector.install(unequal(count))  # noqa: SLF001 - weights without a Redis
+    balancer = Balancer("bench/bench", fallback=endpoint_urls(count))
+    balancer._selector.install(unequal_weights(count))  # noqa: SLF001 - weights without a Redis
     open_tickets = [balancer.pick() for _ in range(held)]
-    for name in names(count):
+    for name in endpoint_urls(count):
         balancer.record(name, rng.lognormvariate(-1.0, 0.7))
     seconds = [rng.lognormvariate(-1.0, 0.7) for _ in range(1000)]
     clock, took = time.perf_counter_ns, []
@@ -58,7 +58,7 @@ def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[flo
     return took
 
 
-def picking(report: Report) -> None:
+def measure_pick_latency(report: Report) -> None:
     for count, target in TARGETS_MICROSECONDS.items():
         for load, held in (("idle", 0), ("4 in flight each", 4 * count)):
             gc.collect()
@@ -69,10 +69,10 @@ def picking(report: Report) -> None:
             )
 
 
-def shares(report: Report, picks: int = 200_000) -> None:
+def measure_traffic_shares(report: Report, picks: int = 200_000) -> None:
     for count in (5, 20):
         core = Selector(random=random.Random(1).random)
-        weights = dict(unequal(count))
+        weights = dict(unequal_weights(count))
         core.install(weights.items())
         seen = dict.fromkeys(weights, 0)
         for _ in range(picks):
@@ -85,33 +85,33 @@ def shares(report: Report, picks: int = 200_000) -> None:
         report.check(f"largest distance of a share from its weight, {count} endpoints", error, "<= 0.02", error <= 0.02)
 
 
-def leaking(report: Report, picks: int = 1_000_000) -> None:
+def measure_leaks(report: Report, picks: int = 1_000_000) -> None:
     started = time.monotonic()
-    here, children = threads_and_forks(Balancer("bench/bench", fallback=names(20)), picks * 3 // 5)
-    in_tasks = asyncio.run(tasks(AsyncBalancer("bench/bench", fallback=names(20)), picks * 2 // 5))
+    here, children = run_threads_and_forks(Balancer("bench/bench", fallback=endpoint_urls(20)), picks * 3 // 5)
+    in_tasks = asyncio.run(run_tasks(AsyncBalancer("bench/bench", fallback=endpoint_urls(20)), picks * 2 // 5))
     report.row(what=f"leak test, {picks:,} picks", seconds=time.monotonic() - started)
     for what, value in (("threads", here), ("forked children", children), ("tasks", in_tasks)):
         report.check(f"still counted after {picks:,} picks, {what}", value, "= 0", value == 0)
 
 
-def sharing(report: Report) -> None:
+def measure_shared_counts(report: Report) -> None:
     p99: dict[tuple[str, int, bool], float] = {}
     for fleet, speeds, slowdowns in (("unequal", SPEEDS, True), ("alike", ALIKE, False)):
         for clients in (1, 20, 200):
-            for chooser in (Alone, Shared, Rare):
+            for chooser in (LocalCounts, SharedCounts, SlowHeartbeat):
                 which = Fleet(clients, speeds=speeds, slowdowns=slowdowns)
                 runs = [simulate(which, chooser, seed) for seed in SEEDS]
-                if chooser is not Rare:
-                    p99[fleet, clients, chooser is Shared] = mean(run["p99"] for run in runs)
+                if chooser is not SlowHeartbeat:
+                    p99[fleet, clients, chooser is SharedCounts] = mean(run["p99"] for run in runs)
                 report.row(
                     what=f"simulated, {fleet}, {clients} clients, {chooser.name}",
                     p99_s=mean(run["p99"] for run in runs),
                     mean_s=mean(run["mean"] for run in runs),
                 )
-    for chooser in (Alone, Shared):
+    for chooser in (LocalCounts, SharedCounts):
         failed = mean(simulate(Fleet(200, 0.5, failing=0), chooser, seed)["failed_ratio"] for seed in SEEDS)
         report.row(what=f"simulated, one fails fast, 200 clients, {chooser.name}", failed_ratio=failed)
-        if chooser is Shared:
+        if chooser is SharedCounts:
             report.check("share of an endpoint that fails fast (weight 0.14)", failed, "<= 0.02", failed <= 0.02)
     gain = p99["unequal", 200, True] / p99["unequal", 200, False]
     report.check("p99 with shared counts / without, unequal, 200 clients", gain, "<= 0.7", gain <= 0.7)
@@ -121,13 +121,13 @@ def sharing(report: Report) -> None:
     report.check("p99 with shared counts / without, alike, worst", cost, "<= 1.15", cost <= 1.15)
 
 
-def harmless(report: Report) -> None:
+def measure_stale_counts(report: Report) -> None:
     """Check that stale shared counts do not raise latency, for 1 to 2,000 clients and requests of 5 ms to 5 min."""
-    cells = [(clients, lasts) for lasts in LASTS_SECONDS for clients in CLIENTS]
+    cells = [(clients, lasts) for lasts in REQUEST_SECONDS for clients in CLIENTS]
     jobs = [
         (Fleet(clients, slowdowns=False, lasts=lasts, requests=REQUESTS), chooser, seed)
         for clients, lasts in cells
-        for chooser in (Alone, Shared)
+        for chooser in (LocalCounts, SharedCounts)
         for seed in MANY_SEEDS
     ]
     with Pool() as pool:
@@ -145,7 +145,13 @@ def harmless(report: Report) -> None:
 
 def main() -> int:
     report = Report("balancer")
-    for part in (picking, shares, leaking, sharing, harmless):
+    for part in (
+        measure_pick_latency,
+        measure_traffic_shares,
+        measure_leaks,
+        measure_shared_counts,
+        measure_stale_counts,
+    ):
         part(report)
     return report.finish()
 

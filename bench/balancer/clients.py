@@ -25,29 +25,29 @@ from trimtab.contract import Endpoint, Keys, ranking_document
 
 POLICY = "models/llm"
 CLIENTS, PROCESSES, SERVERS = int(os.environ.get("BENCH_CLIENTS", "1000")), 4, 20
-LASTS_SECONDS, SETTLES_SECONDS, WATCHED_SECONDS = 0.5, 30.0, 30.0
-MOST_CORES = 0.1
+REQUEST_SECONDS, WARM_UP_SECONDS, MEASURED_SECONDS = 0.5, 30.0, 30.0
+MAX_REDIS_CORES = 0.1
 
 
-async def use(url: str, ends: Ends) -> None:
+async def run_client(url: str, stop: Ends) -> None:
     """Run one client, which sends requests back to back until stopped."""
     async with AsyncBalancer(POLICY, redis=url, fallback=["http://10.0.0.0:8000"]) as balancer:
-        while not ends.is_set():
+        while not stop.is_set():
             with balancer.pick():
-                await asyncio.sleep(random.expovariate(1.0 / LASTS_SECONDS))
+                await asyncio.sleep(random.expovariate(1.0 / REQUEST_SECONDS))
 
 
-def clients(url: str, ends: Ends) -> None:
+def run_clients(url: str, stop: Ends) -> None:
     """Run one process's share of the clients."""
 
     async def together() -> None:
-        await asyncio.gather(*(use(url, ends) for _ in range(CLIENTS // PROCESSES)))
+        await asyncio.gather(*(run_client(url, stop) for _ in range(CLIENTS // PROCESSES)))
 
     asyncio.run(together())
 
 
 def main() -> int:
-    report, ends = Report("clients"), Event()
+    report, stop = Report("clients"), Event()
     servers = [Endpoint(f"http://10.0.0.{n}:8000", f"llm-{n}", n + 1, 1 / SERVERS, "serving") for n in range(SERVERS)]
     ranking = ranking_document(
         policy=POLICY, seq=1, published_at=time.time(), valid_for=900.0, limit=None, panic=False, endpoints=servers
@@ -56,20 +56,22 @@ def main() -> int:
         client = redis.Redis.from_url(server.url)
         client.set(Keys(POLICY).ranking, ranking)
         pid = server.process.pid
-        programs = [Process(target=clients, args=(server.url, ends)) for _ in range(PROCESSES)]
+        programs = [Process(target=run_clients, args=(server.url, stop)) for _ in range(PROCESSES)]
         for program in programs:
             program.start()
-        time.sleep(SETTLES_SECONDS)
+        time.sleep(WARM_UP_SECONDS)
         began, used, calls = time.monotonic(), cpu_seconds(pid), client.info("commandstats")["cmdstat_evalsha"]["calls"]
-        time.sleep(WATCHED_SECONDS)
+        time.sleep(MEASURED_SECONDS)
         seconds = time.monotonic() - began
         cores = (cpu_seconds(pid) - used) / seconds
         heartbeats = client.info("commandstats")["cmdstat_evalsha"]["calls"] - calls
-        ends.set()
+        stop.set()
         for program in programs:
             program.join()
     report.row(clients=CLIENTS, servers=SERVERS, redis_cores=round(cores, 3), heartbeats_per_s=heartbeats / seconds)
-    report.check(f"{CLIENTS} clients: cores of Redis", round(cores, 3), f"<= {MOST_CORES}", cores <= MOST_CORES)
+    report.check(
+        f"{CLIENTS} clients: cores of Redis", round(cores, 3), f"<= {MAX_REDIS_CORES}", cores <= MAX_REDIS_CORES
+    )
     return report.finish()
 
 

@@ -13,36 +13,36 @@ from trimtab.balancer import AsyncBalancer, Balancer
 from trimtab.balancer.base import BalancerBase
 
 
-class Oops(Exception):
+class SimulatedError(Exception):
     pass
 
 
-def dropped(balancer: BalancerBase) -> None:
+def drop_ticket(balancer: BalancerBase) -> None:
     balancer.pick()
 
 
-def released_twice(balancer: BalancerBase) -> None:
+def release_twice(balancer: BalancerBase) -> None:
     ticket = balancer.pick()
     ticket.release(ok=False)
     ticket.release()
 
 
-def served(balancer: BalancerBase) -> None:
+def succeed(balancer: BalancerBase) -> None:
     with balancer.pick():
         pass
 
 
-def failed(balancer: BalancerBase) -> None:
+def fail(balancer: BalancerBase) -> None:
     with balancer.pick():
-        raise Oops
+        raise SimulatedError
 
 
-def interrupted(balancer: BalancerBase) -> None:
+def interrupt(balancer: BalancerBase) -> None:
     with balancer.pick():
         raise KeyboardInterrupt
 
 
-def abandoned(balancer: BalancerBase) -> None:
+def abandon_generator(balancer: BalancerBase) -> None:
     def tokens():  # noqa: ANN202 - one line
         with balancer.pick():
             yield 1
@@ -50,46 +50,46 @@ def abandoned(balancer: BalancerBase) -> None:
     next(tokens())
 
 
-WAYS = [dropped, released_twice, served, failed, interrupted, abandoned]
+REQUEST_ENDINGS = [drop_ticket, release_twice, succeed, fail, interrupt, abandon_generator]
 
 
-def requests(balancer: BalancerBase, count: int, seed: int) -> None:
+def run_requests(balancer: BalancerBase, count: int, seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(count):
-        with suppress(Oops, KeyboardInterrupt):
-            rng.choice(WAYS)(balancer)
+        with suppress(SimulatedError, KeyboardInterrupt):
+            rng.choice(REQUEST_ENDINGS)(balancer)
 
 
-def left(balancer: BalancerBase) -> int:
+def count_in_flight(balancer: BalancerBase) -> int:
     gc.collect()
     return sum(balancer.status().in_flight.values())
 
 
-def forked(balancer: BalancerBase, count: int, seed: int) -> int:
+def run_in_fork(balancer: BalancerBase, count: int, seed: int) -> int:
     """Run picks in a child forked mid-traffic, and return the child's final in-flight count."""
     child = os.fork()
     if child == 0:
         code = 99
         try:
-            requests(balancer, count, seed)
-            code = min(98, left(balancer))
+            run_requests(balancer, count, seed)
+            code = min(98, count_in_flight(balancer))
         finally:
             os._exit(code)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def threads_and_forks(balancer: Balancer, picks: int, forks: int = 10) -> tuple[int, int]:
+def run_threads_and_forks(balancer: Balancer, picks: int, forks: int = 10) -> tuple[int, int]:
     """Run picks in threads and forks; return the leaked counts of this process and of the children."""
-    threads = [threading.Thread(target=requests, args=(balancer, picks // 4, seed)) for seed in range(4)]
+    threads = [threading.Thread(target=run_requests, args=(balancer, picks // 4, seed)) for seed in range(4)]
     for thread in threads:
         thread.start()
-    in_children = sum(forked(balancer, 1000, seed) for seed in range(forks))
+    in_children = sum(run_in_fork(balancer, 1000, seed) for seed in range(forks))
     for thread in threads:
         thread.join()
-    return left(balancer), in_children
+    return count_in_flight(balancer), in_children
 
 
-async def tasks(balancer: AsyncBalancer, picks: int, batch: int = 1000) -> int:
+async def run_tasks(balancer: AsyncBalancer, picks: int, batch: int = 1000) -> int:
     """Run picks in tasks that are randomly cancelled, fail or time out; return the leaked in-flight count."""
     rng = random.Random(1)
 
@@ -97,7 +97,7 @@ async def tasks(balancer: AsyncBalancer, picks: int, batch: int = 1000) -> int:
         async with asyncio.timeout(0.0008), balancer.pick():
             await asyncio.sleep(rng.random() * 0.001)
             if rng.random() < 0.2:
-                raise Oops
+                raise SimulatedError
 
     for _ in range(picks // batch):
         group = [asyncio.create_task(request()) for _ in range(batch)]
@@ -105,4 +105,4 @@ async def tasks(balancer: AsyncBalancer, picks: int, batch: int = 1000) -> int:
         for task in rng.sample(group, batch // 5):
             task.cancel()
         await asyncio.gather(*group, return_exceptions=True)
-    return left(balancer)
+    return count_in_flight(balancer)

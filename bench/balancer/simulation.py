@@ -16,7 +16,7 @@ ALIKE = (1.0,) * 10
 SPEEDS = UNEQUAL
 
 
-class Shared(Trimtab):
+class SharedCounts(Trimtab):
     """Clients that share in-flight counts at the default heartbeat rate, with fixed weights."""
 
     name = "shared"
@@ -31,12 +31,12 @@ class Shared(Trimtab):
         """Do nothing, as there is no controller."""
 
 
-class Alone(Shared):
+class LocalCounts(SharedCounts):
     name = "alone"
     heartbeat = 0.0
 
 
-class Rare(Shared):
+class SlowHeartbeat(SharedCounts):
     """Clients with one heartbeat per second, the rate that applies to a thousand clients."""
 
     name = "shared, 1 beat/s"
@@ -60,7 +60,7 @@ class Fleet:
     requests: int = 0
 
 
-def simulate(fleet: Fleet, chooser: type[Shared], seed: int) -> dict[str, float]:
+def simulate(fleet: Fleet, chooser: type[SharedCounts], seed: int) -> dict[str, float]:
     """Run one simulation and return its latency statistics and failure ratio."""
     speeds = tuple(speed * MEAN_SECONDS / fleet.lasts for speed in fleet.speeds)
     seconds = 300.0

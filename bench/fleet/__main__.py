@@ -13,11 +13,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from bench.fleet.harness import AFTER, BEFORE, SIDES, Story, play
+from bench.fleet.harness import AFTER, BEFORE, SIDES, Scenario, run_scenario
 from bench.report import Cell, Report
 from lab.demo import scenario
-from lab.demo.results import spread
-from lab.fleet import Make
+from lab.demo.results import summarize_latencies
+from lab.fleet import ServerSpec
 from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB
 
 SEEDS = range(1, 1 + int(os.environ.get("BENCH_SEEDS", "3")))
@@ -26,25 +26,25 @@ LOAD = 0.6
 TARGETS = {ROUND_ROBIN: 0.6, LEAST_IN_FLIGHT: 0.9}
 
 
-def capacity(makes: Sequence[Make]) -> float:
+def capacity(specs: Sequence[ServerSpec]) -> float:
     """Return the total capacity of the servers in requests/s."""
-    return sum(make.capacity() for make in makes)
+    return sum(make.capacity() for make in specs)
 
 
-def unequal() -> Story:
+def unequal_scenario() -> Scenario:
     """Return the scenario for the demo's fleet, loaded to 60 % of its capacity after the slowdown."""
-    makes = scenario.MAKES[: scenario.REPLICAS]
-    lost = makes[0].capacity() * (1.0 - 1.0 / scenario.SLOWDOWN)
-    return Story(makes, LOAD * (capacity(makes) - lost))
+    specs = scenario.SERVER_SPECS[: scenario.REPLICAS]
+    lost = specs[0].capacity() * (1.0 - 1.0 / scenario.SLOWDOWN)
+    return Scenario(specs, LOAD * (capacity(specs) - lost))
 
 
-def alike() -> Story:
+def uniform_scenario() -> Scenario:
     """Return the scenario for five identical servers, loaded to 60 % of their initial capacity."""
-    makes = (Make(scenario.SLOTS, 2 * scenario.SERVICE_SECONDS),) * 5
-    return Story(makes, LOAD * capacity(makes))
+    specs = (ServerSpec(scenario.SLOTS, 2 * scenario.SERVICE_SECONDS),) * 5
+    return Scenario(specs, LOAD * capacity(specs))
 
 
-FLEETS = {"the demo's": unequal, "all alike": alike}
+FLEETS = {"the demo's": unequal_scenario, "all alike": uniform_scenario}
 
 
 def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> None:
@@ -54,7 +54,7 @@ def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> 
         p99 = {}
         for side in SIDES:
             each = [[row for row in rows if row.get("side") == side and row["phase"] in phases] for rows in runs]
-            found = cells(each)
+            found = latency_cells(each)
             report.row(fleet=name, when=when, side=side, **found)
             p99[side] = float(found["p99_s"] or "inf")
         if AFTER in phases:
@@ -63,10 +63,10 @@ def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> 
                 report.check(f"{name}, {when}: p99 / {rival}'s", ratio, f"<= {target}", ratio <= target)
 
 
-def cells(each: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Cell]:
+def latency_cells(each: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Cell]:
     """Pool the requests of all runs into table cells. Unfinished requests count with the time they had waited."""
     pooled = [row for rows in each for row in rows]
-    all_of = spread(row["seconds"] for row in pooled)
+    all_of = summarize_latencies(row["seconds"] for row in pooled)
     return {
         "requests": all_of.count,
         "failed": sum(row["status"] != 200 and not row.get("unfinished") for row in pooled),
@@ -74,8 +74,10 @@ def cells(each: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Cell]:
         "p50_s": _rounded(all_of.p50),
         "p95_s": _rounded(all_of.p95),
         "p99_s": _rounded(all_of.p99),
-        "p99_by_seed": " ".join(str(_rounded(spread(row["seconds"] for row in rows).p99)) for rows in each),
-        "late_p99_ms": round(1000.0 * (spread(row["late"] for row in pooled).p99 or 0.0), 1),
+        "p99_by_seed": " ".join(
+            str(_rounded(summarize_latencies(row["seconds"] for row in rows).p99)) for rows in each
+        ),
+        "late_p99_ms": round(1000.0 * (summarize_latencies(row["late"] for row in pooled).p99 or 0.0), 1),
     }
 
 
@@ -88,7 +90,7 @@ def main(names: Iterable[str] = tuple(FLEETS)) -> int:
     report = Report("fleet")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
         for number, name in enumerate(names):
-            runs = [play(FLEETS[name](), seed, Path(folder) / f"{number}-{seed}") for seed in SEEDS]
+            runs = [run_scenario(FLEETS[name](), seed, Path(folder) / f"{number}-{seed}") for seed in SEEDS]
             measure(report, name, runs)
     return report.finish()
 

@@ -14,9 +14,9 @@ from types import MappingProxyType
 from typing import Any
 
 from lab.demo import scenario
-from lab.demo.results import Tail
-from lab.fleet import Fleet, Make, Server, free_network
-from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB, Phase, Plan
+from lab.demo.results import JsonLinesTail
+from lab.fleet import Fleet, Server, ServerSpec, free_network
+from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB, LoadPlan, Phase
 from lab.ports import free_port
 from lab.process import LabError, Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
@@ -48,20 +48,20 @@ spec:
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
+class Scenario:
     """The parameters of one run.
 
     Args:
-        makes: the servers of each fleet. The first is slowed down.
+        server_specs: the servers of each fleet. The first is slowed down.
         rate: the constant requests/s sent to each load balancer.
         seconds: the durations of the warm-up, and of the phases before and after the slowdown.
-        times: the slowdown factor.
+        slowdown_factor: the slowdown factor.
     """
 
-    makes: tuple[Make, ...]
+    server_specs: tuple[ServerSpec, ...]
     rate: float
     seconds: tuple[float, float, float] = (15.0, 20.0, 40.0)
-    times: float = scenario.SLOWDOWN
+    slowdown_factor: float = scenario.SLOWDOWN
 
     def phases(self) -> tuple[Phase, ...]:
         """Return the load generator's phases."""
@@ -69,38 +69,38 @@ class Story:
         return tuple(Phase(name, seconds, self.rate) for name, seconds in zip(names, self.seconds, strict=True))
 
 
-Front = Callable[[Sequence[str], str, Path], AbstractContextManager[Sequence[str]]]
+ProxyLauncher = Callable[[Sequence[str], str, Path], AbstractContextManager[Sequence[str]]]
 """Starts proxies for a fleet, given its endpoints, the Redis URL and a folder. Yields the URLs for clients."""
 
 
-def play(
-    story: Story,
+def run_scenario(
+    run_spec: Scenario,
     seed: int,
     folder: Path,
     *,
     sides: Sequence[str] = SIDES,
     ranked: Mapping[str, str] = MappingProxyType({TRIMTAB: "model-service"}),
-    fronts: Mapping[str, Front] = MappingProxyType({}),
+    proxies: Mapping[str, ProxyLauncher] = MappingProxyType({}),
 ) -> list[dict[str, Any]]:
     """Run a scenario and return the load generator's rows.
 
     Args:
-        story: the fleet, load and slowdown.
+        run_spec: the fleet, load and slowdown.
         seed: the random seed of the arrivals.
         folder: a new folder for logs and configuration.
         sides: the load balancers to compare, each with its own fleet.
         ranked: the service name of each load balancer that uses the controller's ranking.
-        fronts: the proxies in front of a load balancer's fleet, if any.
+        proxies: the proxies in front of a load balancer's fleet, if any.
 
     Raises:
         LabError: a component did not start, or the load generator failed.
     """
     folder.mkdir()
-    with running(story, folder, sides, ranked, fronts) as world:
-        plan = Plan(
-            phases=story.phases(),
+    with start_environment(run_spec, folder, sides, ranked, proxies) as environment:
+        plan = LoadPlan(
+            phases=run_spec.phases(),
             contestants={side: str(folder / f"{side}.json") for side in sides},
-            redis_url=world.redis.url,
+            redis_url=environment.redis.url,
             policy=f"{NAMESPACE}/{ranked[TRIMTAB]}",
             seed=seed,
         )
@@ -108,13 +108,13 @@ def play(
         rows = folder / "rows.jsonl"
         command = [sys.executable, "-m", "lab.load", str(folder / "plan.json")]
         with Process.start("the load generator", command, log=folder / "load.log", stdout=rows) as load:
-            _slow_down(world.fleets, story, Tail(rows), load)
-            if load.wait(sum(story.seconds) + 60.0) != 0:
+            _slow_down(environment.fleets, run_spec, JsonLinesTail(rows), load)
+            if load.wait(sum(run_spec.seconds) + 60.0) != 0:
                 raise LabError("the load generator failed: " + " ".join(load.last_lines()))
         return [json.loads(line) for line in rows.read_text(encoding="utf-8").splitlines()]
 
 
-def _slow_down(fleets: Sequence[Sequence[Server]], story: Story, tail: Tail, load: Process) -> None:
+def _slow_down(fleets: Sequence[Sequence[Server]], run_spec: Scenario, tail: JsonLinesTail, load: Process) -> None:
     """Wait until the slowdown is due, then slow down the first server of each fleet."""
     began: list[float] = []
 
@@ -124,33 +124,33 @@ def _slow_down(fleets: Sequence[Sequence[Server]], story: Story, tail: Tail, loa
 
     wait_until(started, 30.0, "the load")
     if began:
-        load.wait(max(0.0, began[0] + story.seconds[0] + story.seconds[1] - time.time()))
+        load.wait(max(0.0, began[0] + run_spec.seconds[0] + run_spec.seconds[1] - time.time()))
     for first, *_ in fleets:
-        first.lab(speed=first.make.speed / story.times)
+        first.control(speed=first.spec.speed / run_spec.slowdown_factor)
 
 
 @dataclass
-class World:
+class Environment:
     """The running fleets, Redis and controller. A caller that kills the controller may start a new one."""
 
     fleets: list[list[Server]]
     redis: RedisServer
-    start_daemon: Callable[[], Process]
-    daemon: Process
+    start_controller: Callable[[], Process]
+    controller: Process
 
     def stop(self) -> None:
         """Stop the current controller process."""
-        self.daemon.stop()
+        self.controller.stop()
 
 
 @contextmanager
-def running(
-    story: Story,
+def start_environment(
+    run_spec: Scenario,
     folder: Path,
     sides: Sequence[str],
     ranked: Mapping[str, str],
-    fronts: Mapping[str, Front] = MappingProxyType({}),
-) -> Iterator[World]:
+    proxies: Mapping[str, ProxyLauncher] = MappingProxyType({}),
+) -> Iterator[Environment]:
     """Start the fleets, Prometheus, Redis and the controller, without Kubernetes or load."""
     with ExitStack() as stack:
         port = free_port()
@@ -159,8 +159,8 @@ def running(
         policies.mkdir()
         fleets, targets = {}, []
         for number, side in enumerate(sides):
-            fleet = stack.enter_context(Fleet(folder / side, f"{network}.{number}", port, story.makes))
-            fleets[side] = [fleet.start(f"server-{i}") for i in range(len(story.makes))]
+            fleet = stack.enter_context(Fleet(folder / side, f"{network}.{number}", port, run_spec.server_specs))
+            fleets[side] = [fleet.start(f"server-{i}") for i in range(len(run_spec.server_specs))]
             if service := ranked.get(side):  # the baselines use no metrics
                 labels = {"namespace": NAMESPACE, "service": service}
                 targets += [Target(server.address, {"pod": server.name, **labels}) for server in fleets[side]]
@@ -171,18 +171,18 @@ def running(
         flags = [f"--policies={policies}", f"--prometheus-url={prometheus.url}", f"--redis-url={redis.url}"]
         flags += ["--kubernetes=off", f"--listen={listen}", "--log-format=json", f"--journal={folder / 'journal'}"]
         # No ranking yet: servers without traffic have no series. Until there is one, the balancer uses its fallback.
-        start_daemon = partial(
+        start_controller = partial(
             Process.start,
             "the controller",
             [sys.executable, "-m", "controller", "run", *flags],
             log=folder / "controller.log",
             ready=http_ready(f"http://{listen}/healthz"),
         )
-        world = World(list(fleets.values()), redis, start_daemon, start_daemon())
-        stack.callback(world.stop)
+        environment = Environment(list(fleets.values()), redis, start_controller, start_controller())
+        stack.callback(environment.stop)
         for side, servers in fleets.items():
             endpoints: Sequence[str] = [server.endpoint for server in servers]
-            if side in fronts:
-                endpoints = stack.enter_context(fronts[side](endpoints, redis.url, folder / side))
+            if side in proxies:
+                endpoints = stack.enter_context(proxies[side](endpoints, redis.url, folder / side))
             (folder / f"{side}.json").write_text(json.dumps(endpoints), encoding="utf-8")
-        yield world
+        yield environment

@@ -10,7 +10,7 @@ import sys
 import time
 from dataclasses import fields
 
-from bench.fuzz.run import Broken, Tally, play
+from bench.fuzz.run import InvariantError, RoundCounts, run_round
 from bench.report import Report
 
 CASES = int(os.environ.get("BENCH_CASES", "1000000"))
@@ -19,13 +19,13 @@ FIRST = int(os.environ.get("BENCH_SEED", "1"))
 
 def main() -> int:
     if len(sys.argv) > 1:
-        print(play(int(sys.argv[1])))
+        print(run_round(int(sys.argv[1])))
         return 0
-    start, seed, whole, broken = time.monotonic(), FIRST, Tally(), 0
+    start, seed, whole, broken = time.monotonic(), FIRST, RoundCounts(), 0
     while whole.answers + whole.files < CASES:
         try:
-            whole += play(seed)
-        except Broken as error:
+            whole += run_round(seed)
+        except InvariantError as error:
             broken += 1
             print(f"MISS {str(error)[:2000]}", flush=True)
         seed += 1

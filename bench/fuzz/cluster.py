@@ -7,16 +7,16 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Any
 
-from bench.fuzz.mutation import TEXTS, changed
+from bench.fuzz.mutation import TEXTS, mutate
 from trimtab_controller.errors import NotFound, Rejected
 
-SHARED, THEIRS = "models", "theirs"
+SHARED, HOSTILE_NAMESPACE = "models", "theirs"
 """A namespace that all teams share, and one in which a whole list response may be malformed."""
 PODS = 3
 CREATED = "2026-01-01T00:00:00Z"
 _LIST = {"horizontalpodautoscalers": ("autoscaling/v2", "HorizontalPodAutoscalerList"), "pods": ("v1", "PodList")}
 _ANNOTATIONS = ("trimtab/policy", "trimtab/original", "trimtab/paused", "trimtab/installation")
-_MARKS = (
+_MALFORMED_ANNOTATIONS = (
     "[" * 100_000,
     '{"minReplicas":1e999}',
     '{"minReplicas":true,"maxReplicas":true}',
@@ -24,21 +24,21 @@ _MARKS = (
 )
 
 
-class Cluster:
+class FakeKubeApi:
     """A fake of the controller's Kubernetes client.
 
     Attributes:
-        writes: each HPA that was written since `begin`, as it was read, and what was applied.
+        writes: each HPA that was written since `begin_tick`, as it was read, and what was applied.
     """
 
-    def __init__(self, rng: Random, policies: Mapping[str, int], odd: frozenset[str]) -> None:
-        self._rng, self._odd, self._number = rng, odd, policies
+    def __init__(self, rng: Random, policies: Mapping[str, int], hostile: frozenset[str]) -> None:
+        self._rng, self._hostile, self._number = rng, hostile, policies
         self._hpas = {key: _hpa(key) for key in policies}
         self._seen: dict[str, Any] = {}
-        self.odd_answers = 0
+        self.fuzzed_responses = 0
         self.writes: list[tuple[str, Mapping[str, Any] | None, Mapping[str, Any]]] = []
 
-    def begin(self) -> None:
+    def begin_tick(self) -> None:
         """Start a new tick. Within a tick, repeated reads return the same response."""
         self._seen, self.writes = {}, []
 
@@ -82,55 +82,59 @@ class Cluster:
         parts = path.split("/")
         namespace = parts[parts.index("namespaces") + 1]
         if path.endswith("/scale"):
-            return self._changed(f"{namespace}/{parts[-2]}", _scale(f"{namespace}/{parts[-2]}"))
+            return self._maybe_mutate(f"{namespace}/{parts[-2]}", _scale(f"{namespace}/{parts[-2]}"))
         kind = next((kind for kind in _LIST if kind in parts), None)
         if kind is None:  # no other autoscaler is installed
             return None
         if parts[-1] != kind:
-            return self._one(f"{namespace}/{parts[-1]}")
+            return self._read_hpa(f"{namespace}/{parts[-1]}")
         if kind == "pods":
             services = (
                 [query["labelSelector"].removeprefix("app=")]
                 if "labelSelector" in query
-                else [k.partition("/")[2] for k in self._in(namespace)]
+                else [k.partition("/")[2] for k in self._policies_in(namespace)]
             )
             keys = [f"{namespace}/{service}" for service in services]
-            items = [self._pod(key, pod) for key in keys for pod in pods_of(key, self._number.get(key, 99))]
+            items = [self._pod(key, pod) for key in keys for pod in build_pods(key, self._number.get(key, 99))]
         else:
-            items = [found for key in self._in(namespace) if (found := self._one(key)) is not None]
+            items = [found for key in self._policies_in(namespace) if (found := self._read_hpa(key)) is not None]
         api, name = _LIST[kind]
         whole = {"apiVersion": api, "kind": name, "metadata": {}, "items": items}
-        return _object(changed(self._rng, whole), whole) if namespace == THEIRS and self._rng.random() < 0.1 else whole
+        return (
+            _object(mutate(self._rng, whole), whole)
+            if namespace == HOSTILE_NAMESPACE and self._rng.random() < 0.1
+            else whole
+        )
 
-    def _in(self, namespace: str) -> list[str]:
+    def _policies_in(self, namespace: str) -> list[str]:
         return [key for key in self._hpas if key.startswith(f"{namespace}/")]
 
     def _pod(self, key: str, pod: dict[str, Any]) -> Any:
         """Possibly mutate a pod, preserving the name and UID that the API server controls."""
-        found = self._changed(key, pod)
+        found = self._maybe_mutate(key, pod)
         if isinstance(metadata := found.get("metadata"), dict):
             return {**found, "metadata": {**metadata, "name": pod["metadata"]["name"], "uid": pod["metadata"]["uid"]}}
         return found
 
-    def _one(self, key: str) -> Any:
+    def _read_hpa(self, key: str) -> Any:
         """Return a policy's HPA, cached so that list and get agree within a tick."""
         if key not in self._seen:
             found = self._hpas.get(key)
-            self._seen[key] = found and self._changed(key, self._annotated(key, found))
+            self._seen[key] = found and self._maybe_mutate(key, self._annotated(key, found))
         return self._seen[key]
 
     def _annotated(self, key: str, found: dict[str, Any]) -> dict[str, Any]:
-        if key not in self._odd or self._rng.random() < 0.5:
+        if key not in self._hostile or self._rng.random() < 0.5:
             return found
         marks = {
             **found["metadata"]["annotations"],
-            self._rng.choice(_ANNOTATIONS): self._rng.choice((*TEXTS, *_MARKS)),
+            self._rng.choice(_ANNOTATIONS): self._rng.choice((*TEXTS, *_MALFORMED_ANNOTATIONS)),
         }
         return {**found, "metadata": {**found["metadata"], "annotations": marks}}
 
-    def _changed(self, key: str, thing: Any) -> Any:
-        self.odd_answers += key in self._odd
-        return _object(changed(self._rng, thing), thing) if key in self._odd and self._rng.random() < 0.3 else thing
+    def _maybe_mutate(self, key: str, thing: Any) -> Any:
+        self.fuzzed_responses += key in self._hostile
+        return _object(mutate(self._rng, thing), thing) if key in self._hostile and self._rng.random() < 0.3 else thing
 
 
 def _object(found: Any, instead: dict[str, Any]) -> dict[str, Any]:
@@ -138,7 +142,7 @@ def _object(found: Any, instead: dict[str, Any]) -> dict[str, Any]:
     return found if isinstance(found, dict) else instead
 
 
-def pods_of(key: str, number: int) -> list[dict[str, Any]]:
+def build_pods(key: str, number: int) -> list[dict[str, Any]]:
     """Build the pods of one policy's Deployment."""
     name = key.partition("/")[2]
     ready = {"type": "Ready", "status": "True", "lastTransitionTime": CREATED}
@@ -151,13 +155,18 @@ def pods_of(key: str, number: int) -> list[dict[str, Any]]:
                 "labels": {"app": name, "pod-template-hash": "5d4f8c7b9"},
                 "ownerReferences": [{"kind": "ReplicaSet", "name": f"{name}-5d4f8c7b9", "controller": True}],
             },
-            "status": {"phase": "Running", "podIP": address(number, n), "startTime": CREATED, "conditions": [ready]},
+            "status": {
+                "phase": "Running",
+                "podIP": pod_address(number, n),
+                "startTime": CREATED,
+                "conditions": [ready],
+            },
         }
         for n in range(1, PODS + 1)
     ]
 
 
-def address(number: int, pod: int) -> str:
+def pod_address(number: int, pod: int) -> str:
     """Return the IP address of a policy's pod."""
     return f"10.0.{number}.{pod}"
 

@@ -18,12 +18,12 @@ for _ in range(300):
 OTHERS: tuple[Any, ...] = (None, True, False, [], {}, [None], [[]], {"a": None}, {"": {}}, DEEP)
 
 
-def odd(rng: Random) -> Any:
+def edge_case_value(rng: Random) -> Any:
     """Return a random edge-case JSON value."""
     return rng.choice(rng.choice((TEXTS, NUMBERS, OTHERS)))
 
 
-def changed(rng: Random, value: Any) -> Any:
+def mutate(rng: Random, value: Any) -> Any:
     """Return a copy of a JSON value with one node replaced by an edge case, removed or duplicated."""
     if isinstance(value, dict) and value and rng.random() < 0.9:
         name = rng.choice(list(value))
@@ -31,11 +31,11 @@ def changed(rng: Random, value: Any) -> Any:
         if rng.random() < 0.1:
             del copy[name]
         else:
-            copy[name] = changed(rng, value[name])
+            copy[name] = mutate(rng, value[name])
         return copy
     if isinstance(value, list) and value and rng.random() < 0.9:
         place = rng.randrange(len(value))
         if rng.random() < 0.1:
             return [*value, value[place]]
-        return [*value[:place], changed(rng, value[place]), *value[place + 1 :]]
-    return odd(rng)
+        return [*value[:place], mutate(rng, value[place]), *value[place + 1 :]]
+    return edge_case_value(rng)

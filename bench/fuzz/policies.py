@@ -6,15 +6,15 @@ import json
 from random import Random
 from typing import Any
 
-from bench.fuzz.cluster import SHARED, THEIRS
-from bench.fuzz.mutation import changed
+from bench.fuzz.cluster import HOSTILE_NAMESPACE, SHARED
+from bench.fuzz.mutation import mutate
 
-HONEST = (f"{SHARED}/good", f"{SHARED}/plain")
+BENIGN_POLICIES = (f"{SHARED}/good", f"{SHARED}/plain")
 _DURATIONS = ("1s", "15s", "1m", "1h", "364d")
 _SIGNALS = ("latency", "latencyQuantile", "rate", "errors", "cpu", "memory", "utilisation", "inFlight", "queue")
 
 
-def document(key: str, **spec: Any) -> dict[str, Any]:
+def build_policy(key: str, **spec: Any) -> dict[str, Any]:
     """Build a policy with its own metrics, routing and concurrency limit."""
     namespace, _, name = key.partition("/")
     signals = {"rate": "team_rate", "latency": "team_latency", "inFlight": "team_in_flight"}
@@ -33,10 +33,10 @@ def document(key: str, **spec: Any) -> dict[str, Any]:
     }
 
 
-def honest() -> list[dict[str, Any]]:
+def build_benign_policies() -> list[dict[str, Any]]:
     """Build two well-behaved policies: one with a Kubernetes workload, and one known only from its metrics."""
-    good = document(
-        HONEST[0],
+    good = build_policy(
+        BENIGN_POLICIES[0],
         scaling={"scaleTargetRef": {"name": "good"}, "minReplicas": 3, "demand": {}},
         concurrency={"queue": "good", "adaptive": True},
     )
@@ -47,21 +47,21 @@ def honest() -> list[dict[str, Any]]:
         "endpoint": "http://{instance}",
         "allow": ["10.0.0.0/8"],
     }
-    return [good, document(HONEST[1], instances=where)]
+    return [good, build_policy(BENIGN_POLICIES[1], instances=where)]
 
 
-def hostile(rng: Random, number: int) -> dict[str, Any]:
+def build_hostile_policy(rng: Random, number: int) -> dict[str, Any]:
     """Build a valid policy with values from the whole range that the schema allows."""
-    key = f"{rng.choice((SHARED, THEIRS))}/odd{number}"
+    key = f"{rng.choice((SHARED, HOSTILE_NAMESPACE))}/odd{number}"
     name = key.partition("/")[2]
 
     def time() -> str:
         return rng.choice(_DURATIONS)
 
-    made = document(
+    policy = build_policy(
         key, slo={"latency": time(), "quantile": rng.choice((1e-9, 0.5, 0.95, 0.999999)), "errors": rng.random()}
     )
-    spec = made["spec"]
+    spec = policy["spec"]
     if rng.random() < 0.3:
         spec["instances"] |= {"key": "instance", "endpoint": "http://{instance}"}
     for signal in rng.sample(_SIGNALS, 3):
@@ -104,16 +104,16 @@ def hostile(rng: Random, number: int) -> dict[str, Any]:
             "demand": rng.choice((None, {}, {"drain": time()})),
         }
     if rng.random() < 0.05:  # what an honest policy has already
-        made["metadata"] = rng.choice((made["metadata"], {"name": "good", "namespace": SHARED}))
+        policy["metadata"] = rng.choice((policy["metadata"], {"name": "good", "namespace": SHARED}))
         spec["concurrency"]["queue"] = "good"
-    return made
+    return policy
 
 
-def text(rng: Random, made: dict[str, Any]) -> bytes:
+def serialize_policy(rng: Random, policy: dict[str, Any]) -> bytes:
     """Serialize a policy, corrupting it half of the time."""
     if rng.random() < 0.5:
-        return json.dumps(made).encode()
-    body = json.dumps(changed(rng, made)).encode()
+        return json.dumps(policy).encode()
+    body = json.dumps(mutate(rng, policy)).encode()
     if rng.random() < 0.1:
         place = rng.randrange(len(body))
         body = body[:place] + rng.choice((b"", b"\xff", b"&a *a", b"\n---\n", b"[" * 100)) + body[place + 1 :]

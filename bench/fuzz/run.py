@@ -14,10 +14,10 @@ from typing import Any, cast
 
 import structlog
 
-from bench.fuzz.cluster import Cluster
-from bench.fuzz.policies import HONEST, honest, hostile, text
-from bench.fuzz.prometheus import SHARED, Prometheus, answering
-from bench.fuzz.store import Store
+from bench.fuzz.cluster import FakeKubeApi
+from bench.fuzz.policies import BENIGN_POLICIES, build_benign_policies, build_hostile_policy, serialize_policy
+from bench.fuzz.prometheus import SHARED, FakePrometheus, patch_prometheus
+from bench.fuzz.store import FakeRedis
 from lab.clock import VirtualClock
 from trimtab.contract import Keys
 from trimtab_controller.act.actor import Actor
@@ -46,12 +46,12 @@ TICKS, TEAMS = 20, 30
 """The ticks in a round, and the hostile policies that run alongside the well-behaved ones."""
 
 
-class Broken(AssertionError):
+class InvariantError(AssertionError):
     """An invariant was violated."""
 
 
 @dataclass(frozen=True)
-class Tally:
+class RoundCounts:
     """The numbers of responses, files, decisions and writes that a round exercised."""
 
     answers: int = 0
@@ -59,12 +59,12 @@ class Tally:
     decisions: int = 0
     writes: int = 0
 
-    def __add__(self, other: Tally) -> Tally:
-        return Tally(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(Tally)))
+    def __add__(self, other: RoundCounts) -> RoundCounts:
+        return RoundCounts(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(RoundCounts)))
 
 
 @contextlib.contextmanager
-def quiet() -> Iterator[None]:
+def discard_logs() -> Iterator[None]:
     """Configure production logging, but discard its output."""
     import logging  # noqa: PLC0415
 
@@ -80,21 +80,21 @@ def quiet() -> Iterator[None]:
             structlog.reset_defaults()
 
 
-def play(seed: int, *, teams: int = TEAMS, ticks: int = TICKS) -> Tally:
+def run_round(seed: int, *, teams: int = TEAMS, ticks: int = TICKS) -> RoundCounts:
     """Run the fuzzing round for a seed, and return its counts.
 
     Raises:
         Broken: an invariant was violated; the message includes the seed.
     """
-    alone(ticks)
+    baseline_plans(ticks)
     try:
         return _Round(seed, teams, ticks).run()
     except Exception as error:
-        raise Broken(f"seed {seed}: {error}; again: python -m bench.fuzz {seed}") from error
+        raise InvariantError(f"seed {seed}: {error}; again: python -m bench.fuzz {seed}") from error
 
 
 @cache
-def alone(ticks: int) -> tuple[dict[str, Plan], ...]:
+def baseline_plans(ticks: int) -> tuple[dict[str, Plan], ...]:
     """Return each tick's plans for the well-behaved policies when no other policies exist."""
     round_ = _Round(0, 0, ticks)
     round_.run()
@@ -107,30 +107,34 @@ class _Round:
         self.rngs = {name: Random(f"{seed} {name}") for name in ("files", "redis", "kubernetes")}
         self.ticks = ticks
         self.clock = VirtualClock(START)
-        good = [PolicyFile(f"{n}.yaml", json.dumps(made).encode()) for n, made in enumerate(honest())]
-        last = load_files(good).policies
+        benign_files = [
+            PolicyFile(f"{n}.yaml", json.dumps(made).encode()) for n, made in enumerate(build_benign_policies())
+        ]
+        last = load_files(benign_files).policies
         files = self.rngs["files"]
-        odd = [PolicyFile(f"odd{n}.yaml", text(files, hostile(files, n))) for n in range(teams)]
-        found = load_files([*odd, *good], last)
-        self.files = len(odd)
+        hostile_files = [
+            PolicyFile(f"odd{n}.yaml", serialize_policy(files, build_hostile_policy(files, n))) for n in range(teams)
+        ]
+        found = load_files([*hostile_files, *benign_files], last)
+        self.files = len(hostile_files)
         self.policies = [item.policy for item in found.policies]
         in_force = {policy.key: policy for policy in self.policies}
-        _hold(all(in_force.get(item.policy.key) == item.policy for item in last), "an honest policy is not in force")
-        self.odd = frozenset(in_force) - set(HONEST)
-        self.number = {key: n for n, key in enumerate([*HONEST, *sorted(self.odd)])}
-        self.cluster = Cluster(self.rngs["kubernetes"], self.number, self.odd)
-        self.store = Store(self.rngs["redis"], self.odd)
-        self.say = Prometheus(seed, self.number, self.odd)
+        _require(all(in_force.get(item.policy.key) == item.policy for item in last), "an honest policy is not in force")
+        self.hostile = frozenset(in_force) - set(BENIGN_POLICIES)
+        self.number = {key: n for n, key in enumerate([*BENIGN_POLICIES, *sorted(self.hostile)])}
+        self.cluster = FakeKubeApi(self.rngs["kubernetes"], self.number, self.hostile)
+        self.store = FakeRedis(self.rngs["redis"], self.hostile)
+        self.prometheus = FakePrometheus(seed, self.number, self.hostile)
         self.plans: list[dict[str, Plan]] = []
         self.reports: list[TickReport] = []
         self.writes = 0
 
-    def run(self) -> Tally:
+    def run(self) -> RoundCounts:
         settings = Settings(prometheus_url=SHARED, kubernetes="off")  # type: ignore[arg-type]
         kube, metrics = cast("KubeApi", self.cluster), Metrics()
         with (
-            quiet(),
-            answering(self.say),
+            discard_logs(),
+            patch_prometheus(self.prometheus),
             contextlib.closing(Observer(settings, kube=kube, redis=self.store.client())) as observer,
         ):
             log = structlog.get_logger("trimtab")
@@ -139,7 +143,7 @@ class _Round:
                 metrics=metrics,
                 health=Health(INTERVAL_SECONDS),
                 systems=("Prometheus", "Redis", "Kubernetes"),
-                keep=_keep,
+                keep=_serialize_record,
             )
             with contextlib.closing(Actor(settings, kube=kube, redis=self.store.client())) as actor:
                 loop = Loop(observer, actor, SingleLeader(), reporter, now=self.clock.time)
@@ -151,23 +155,23 @@ class _Round:
                     LimitReporter(log, metrics),
                     self.clock,
                 )
-                loop.on_snapshot = (self._look,)
+                loop.on_snapshot = (self._predict_plans,)
                 for _ in range(self.ticks):
                     self._tick(loop, limits)
                 metrics.render()
-        return Tally(
-            answers=self.say.odd_answers + self.store.odd_answers + self.cluster.odd_answers,
+        return RoundCounts(
+            answers=self.prometheus.fuzzed_responses + self.store.fuzzed_responses + self.cluster.fuzzed_responses,
             files=self.files,
-            decisions=self.ticks * len(self.odd),
+            decisions=self.ticks * len(self.hostile),
             writes=self.writes,
         )
 
-    def _look(self, _policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
+    def _predict_plans(self, _policies: Sequence[LoadPolicy], snapshot: Snapshot) -> None:
         """Record what `trimtab plan` predicts for this snapshot, using only the stored state."""
-        beside = Loop(_Seen(snapshot), None, SingleLeader(), _Seen(snapshot), now=self.clock.time)
-        self.foretold = beside.tick(self.policies, Deadline.after(60.0)).plans
+        beside = Loop(_FixedSnapshot(snapshot), None, SingleLeader(), _FixedSnapshot(snapshot), now=self.clock.time)
+        self.predicted_plans = beside.tick(self.policies, Deadline.after(60.0)).plans
         scales = {key: known(service.scale) for key, service in snapshot.services.items()}
-        self.asked = {key: scale.spec_replicas for key, scale in scales.items() if scale is not None}
+        self.desired_replicas = {key: scale.spec_replicas for key, scale in scales.items() if scale is not None}
         self.intact = {
             key for key, text in snapshot.states.items() if text == self.store.values.get(Keys(key).state, "")
         }
@@ -175,31 +179,33 @@ class _Round:
     def _tick(self, loop: Loop, limits: LimitLoop) -> None:
         self.clock.advance(INTERVAL_SECONDS)
         self.store.ticks += 1
-        self.cluster.begin()
+        self.cluster.begin_tick()
         report = loop.tick(self.policies, Deadline.after(60.0))
-        for told, plan in zip(apply_outcomes(self.foretold, report.outcomes), report.plans, strict=True):
-            same = told == plan or plan.policy not in self.intact
-            _hold(same, f"tick {len(self.plans) + 1}: {plan.policy}: `plan` says {_moved(told, plan)}")
+        for predicted, plan in zip(apply_outcomes(self.predicted_plans, report.outcomes), report.plans, strict=True):
+            same = predicted == plan or plan.policy not in self.intact
+            _require(
+                same, f"tick {len(self.plans) + 1}: {plan.policy}: `plan` says {_describe_differences(predicted, plan)}"
+            )
         limits.on_snapshot(self.policies, report.snapshot)
         turn = limits.turn(self.policies, Deadline.after(60.0))
-        _hold(not report.bugs and not turn.bugs, f"bugs {report.bugs} {turn.bugs}")
+        _require(not report.bugs and not turn.bugs, f"bugs {report.bugs} {turn.bugs}")
         bugs = [o for o in report.outcomes if "bug" in o.detail]
-        _hold(not bugs, f"{bugs}")
+        _require(not bugs, f"{bugs}")
         plans = {plan.policy: plan for plan in report.plans}
-        self.plans.append({key: plans[key] for key in HONEST})
-        if self.odd:
-            for key, expected in alone(self.ticks)[len(self.plans) - 1].items():
-                moved = _moved(plans[key], expected)
-                _hold(not moved, f"tick {len(self.plans)}: {key} moves: {moved}")
+        self.plans.append({key: plans[key] for key in BENIGN_POLICIES})
+        if self.hostile:
+            for key, expected in baseline_plans(self.ticks)[len(self.plans) - 1].items():
+                moved = _describe_differences(plans[key], expected)
+                _require(not moved, f"tick {len(self.plans)}: {key} moves: {moved}")
         for policy in self.policies:
-            _check(policy, plans[policy.key], self.asked.get(policy.key, 0))
+            _check_plan(policy, plans[policy.key], self.desired_replicas.get(policy.key, 0))
         for key, read, body in self.cluster.writes:
             self.writes += 1
             _check_written(key, read, body)
 
 
 @dataclass(frozen=True)
-class _Seen:
+class _FixedSnapshot:
     """An observer that returns a fixed snapshot, and a reporter that reports nothing."""
 
     snapshot: Snapshot
@@ -211,7 +217,7 @@ class _Seen:
         """Discard the report."""
 
 
-def _moved(found: Plan, expected: Plan) -> str:
+def _describe_differences(found: Plan, expected: Plan) -> str:
     """Describe the differences between two plans; return an empty string if they are equal."""
     pairs = [(f.name, getattr(found, f.name), getattr(expected, f.name)) for f in fields(Plan)]
     return "; ".join(f"{name} {_diff(one, other)}" for name, one, other in pairs if one != other)
@@ -224,71 +230,71 @@ def _diff(found: object, expected: object) -> str:
     return f"{found} instead of {expected}"
 
 
-def _keep(at: float, record: Mapping[str, Any]) -> None:
+def _serialize_record(at: float, record: Mapping[str, Any]) -> None:
     """Serialize a record as the journal does, and discard it."""
     json.dumps({"at": at, **record}, ensure_ascii=False, default=str).encode(errors="replace")
 
 
-def _hold(held: bool, words: str) -> None:
-    if not held:
-        raise Broken(words)
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise InvariantError(message)
 
 
-def _whole(number: object, least: float, most: float) -> bool:
-    return type(number) is int and least <= number <= most
+def _is_int_in_range(number: object, low: float, high: float) -> bool:
+    return type(number) is int and low <= number <= high
 
 
-def _check(policy: LoadPolicy, plan: Plan, asked: int) -> None:
-    """Check that every number in a plan is in range. `asked` is the workload's desired replica count."""
+def _check_plan(policy: LoadPolicy, plan: Plan, desired_replicas: int) -> None:
+    """Check that every number in a plan is in range. `desired_replicas` is the workload's desired replica count."""
     spec, publish = policy.spec, plan.publish
     if publish is not None and publish.endpoints:
         rows, rules = publish.endpoints, spec.routing
         weights = [row.weight for row in rows]
-        _hold(rules is not None, f"{policy.key}: a ranking without the section")
-        _hold(
+        _require(rules is not None, f"{policy.key}: a ranking without the section")
+        _require(
             all(isfinite(w) and w >= 0.0 for w in weights) and abs(fsum(weights) - 1.0) < 1e-9,
             f"{policy.key}: weights {weights}",
         )
         served = sum(w > 0.0 for w in weights)
         given = 3.0 / (served + 2) if rules is None or rules.maxShare is None else rules.maxShare
-        _hold(
+        _require(
             max(weights) <= max(given, 1.0 / served) + 1e-9,
             f"{policy.key}: weights {weights}, and maxShare is {given}: {rows}",
         )
-        _hold(
+        _require(
             all(row.endpoint.isprintable() and " " not in row.endpoint for row in rows),
             f"{policy.key}: endpoints {rows}",
         )
     if publish is not None and spec.concurrency is not None:
         for limit in (publish.limit or None, publish.default_limit):  # 0 while no server is ready
-            in_range = limit is None or _whole(limit, spec.concurrency.min, spec.concurrency.max)
-            _hold(in_range, f"{policy.key}: limit {limit} outside {spec.concurrency.min}..{spec.concurrency.max}")
+            in_range = limit is None or _is_int_in_range(limit, spec.concurrency.min, spec.concurrency.max)
+            _require(in_range, f"{policy.key}: limit {limit} outside {spec.concurrency.min}..{spec.concurrency.max}")
     if plan.hpa is None or spec.scaling is None:
         return
     before, after, rules_ = plan.hpa.before, plan.hpa.after, spec.scaling
-    _hold(_whole(after.max_replicas, max(1, after.min_replicas), 1 << 31), f"{policy.key}: {after}")
-    _hold(all(_whole(target.percent, 1, 1 << 31) for target in after.targets), f"{policy.key}: {after}")
+    _require(_is_int_in_range(after.max_replicas, max(1, after.min_replicas), 1 << 31), f"{policy.key}: {after}")
+    _require(all(_is_int_in_range(target.percent, 1, 1 << 31) for target in after.targets), f"{policy.key}: {after}")
     if before is None:
         return
     for old, new, bound, free in (
         # Up to what is asked for anyway, minReplicas starts no pod.
-        (before.min_replicas, after.min_replicas, rules_.min, asked),
+        (before.min_replicas, after.min_replicas, rules_.min, desired_replicas),
         (before.max_replicas, after.max_replicas, rules_.max, 0),
     ):
-        _hold(
-            _whole(new, min(old, bound.floor), max(old, bound.ceiling)),
+        _require(
+            _is_int_in_range(new, min(old, bound.floor), max(old, bound.ceiling)),
             f"{policy.key}: {before} -> {after}, outside {bound}",
         )
         step = rules_.steps.of(old)
-        _hold(old - step <= new <= max(old + step, free), f"{policy.key}: {before} -> {after}, steps {rules_.steps}")
+        _require(old - step <= new <= max(old + step, free), f"{policy.key}: {before} -> {after}, steps {rules_.steps}")
 
 
 def _check_written(key: str, read: Mapping[str, Any] | None, body: Mapping[str, Any]) -> None:
     """Check that an HPA was not written on the basis of a malformed response."""
-    _hold(read is None or sound(read), f"{key}: {body['spec']} written after a malformed answer: {read}")
+    _require(read is None or is_well_formed(read), f"{key}: {body['spec']} written after a malformed answer: {read}")
 
 
-def sound(hpa: Mapping[str, Any]) -> bool:
+def is_well_formed(hpa: Mapping[str, Any]) -> bool:
     """Return whether the HPA fields that determine a write have the types that the API guarantees."""
     try:
         spec, status, metadata = hpa["spec"], hpa.get("status") or {}, hpa["metadata"]
@@ -307,6 +313,6 @@ def sound(hpa: Mapping[str, Any]) -> bool:
         return False
     return (
         hpa.get("kind", HPA) == HPA
-        and all(number is None or _whole(number, 0, (1 << 31) - 1) for number in numbers)
+        and all(number is None or _is_int_in_range(number, 0, (1 << 31) - 1) for number in numbers)
         and all(isinstance(word, str) for word in texts)
     )

@@ -10,35 +10,35 @@ from typing import Any
 
 import redis
 
-from bench.fuzz.mutation import TEXTS, changed
+from bench.fuzz.mutation import TEXTS, mutate
 from trimtab_controller.act.publish import SCRIPT as PUBLISH_SCRIPT
 from trimtab_controller.limiter.redis import SCRIPT as LIMIT_SCRIPT
 
 WRONG_TYPE = redis.ResponseError("WRONGTYPE Operation against a key holding the wrong kind of value")
 
 
-class Store:
-    """Redis keys and their text values. `odd` lists the policies whose replies may be corrupted."""
+class FakeRedis:
+    """Redis keys and their text values. `hostile` lists the policies whose replies may be corrupted."""
 
-    def __init__(self, rng: Random, odd: frozenset[str]) -> None:
-        self._rng, self._odd = rng, odd
+    def __init__(self, rng: Random, hostile: frozenset[str]) -> None:
+        self._rng, self._hostile = rng, hostile
         self.values: dict[str, Any] = {}
         self.published: dict[str, list[Any]] = {}
         self.ticks = 0
-        self.odd_answers = 0
+        self.fuzzed_responses = 0
 
     def reply(self, command: str, key: str, *arguments: Any) -> Any:
         """Return the reply to one pipelined command."""
-        honest = self._honest(command, key, *arguments)
+        benign = self._benign_reply(command, key, *arguments)
         policy = key.partition("{")[2].partition("}")[0]
-        self.odd_answers += policy in self._odd
+        self.fuzzed_responses += policy in self._hostile
         return (
-            honest
-            if command == "set" or policy not in self._odd or self._rng.random() < 0.6
-            else self._changed(command, honest)
+            benign
+            if command == "set" or policy not in self._hostile or self._rng.random() < 0.6
+            else self._maybe_mutate(command, benign)
         )
 
-    def _honest(self, command: str, key: str, *arguments: Any) -> Any:
+    def _benign_reply(self, command: str, key: str, *arguments: Any) -> Any:
         if command in ("zcard", "hexists"):
             return {"zcard": 3, "hexists": True}[command]
         if command == "set":
@@ -60,18 +60,18 @@ class Store:
             return [self.values.get(key, {}).get(name) for name in arguments]
         return self.values.get(key) if command == "get" else self.values.get(key, "")
 
-    def _changed(self, command: str, honest: Any) -> Any:
+    def _maybe_mutate(self, command: str, benign: Any) -> Any:
         rng = self._rng
         if rng.random() < 0.1:
             return WRONG_TYPE
         if command in ("zcard", "hexists"):
             return rng.choice((0, 1, 1 << 62))
         if command == "hmget":
-            return [rng.choice((value, None, _text(rng))) for value in honest]
+            return [rng.choice((value, None, _text(rng))) for value in benign]
         if command == "eval":
-            return [rng.choice((part, _text(rng), rng.choice(("1e308", "-1e308", "nan")))) for part in honest]
-        if honest and honest.startswith("{") and rng.random() < 0.8:
-            return json.dumps(changed(rng, json.loads(honest)))
+            return [rng.choice((part, _text(rng), rng.choice(("1e308", "-1e308", "nan")))) for part in benign]
+        if benign and benign.startswith("{") and rng.random() < 0.8:
+            return json.dumps(mutate(rng, json.loads(benign)))
         return rng.choice((_text(rng), "[" * 100_000, "", "1", str(rng.choice((1 << 53, -5, 10**6)))))
 
     def client(self, *, text: bool = True) -> Any:
@@ -87,7 +87,7 @@ def _text(rng: Random) -> str:
 class _Client:
     """The subset of redis-py's client that the controller uses."""
 
-    def __init__(self, store: Store, *, text: bool) -> None:
+    def __init__(self, store: FakeRedis, *, text: bool) -> None:
         self._store, self._text = store, text
 
     def pipeline(self, *, transaction: bool) -> _Pipeline:  # noqa: ARG002
@@ -131,40 +131,40 @@ class _Script:
 
 
 class _Pipeline:
-    def __init__(self, client: _Client, store: Store, *, text: bool) -> None:
+    def __init__(self, client: _Client, store: FakeRedis, *, text: bool) -> None:
         self._client, self._store, self._text = client, store, text
-        self._asked: list[tuple[Any, ...]] = []
+        self._commands: list[tuple[Any, ...]] = []
 
     def evalsha(self, _sha: str, count: int, *rest: Any) -> None:
-        self._asked.append((rest[:count], rest[count:]))
+        self._commands.append((rest[:count], rest[count:]))
 
     def getrange(self, key: str, _first: int, _last: int) -> None:
-        self._asked.append(("getrange", key))
+        self._commands.append(("getrange", key))
 
     def get(self, key: str) -> None:
-        self._asked.append(("get", key))
+        self._commands.append(("get", key))
 
     def hmget(self, key: str, *names: str) -> None:
-        self._asked.append(("hmget", key, *names))
+        self._commands.append(("hmget", key, *names))
 
     def set(self, key: str, value: str, *, px: int) -> None:  # noqa: ARG002
-        self._asked.append(("set", key, value))
+        self._commands.append(("set", key, value))
 
     def zcard(self, key: str) -> None:
-        self._asked.append(("zcard", key))
+        self._commands.append(("zcard", key))
 
     def hexists(self, key: str, _name: str) -> None:
-        self._asked.append(("hexists", key))
+        self._commands.append(("hexists", key))
 
     def execute_command(self, _command: str, _script: str, _count: int, key: str, *_rest: Any) -> None:
-        self._asked.append(("eval", key))
+        self._commands.append(("eval", key))
 
     def execute(self, *, raise_on_error: bool = True) -> list[Any]:  # noqa: ARG002
         replies = [
             self._store.reply(*asked)
             if isinstance(asked[0], str)
             else self._client.publish(keys=asked[0], args=asked[1])
-            for asked in self._asked
+            for asked in self._commands
         ]
         return replies if self._text else [_bytes(reply) for reply in replies]
 

@@ -17,13 +17,13 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from bench.fleet.__main__ import cells, unequal
-from bench.fleet.harness import AFTER, BEFORE, NAMESPACE, play
-from bench.gateway.proxies import check_counts, gateways, plain
+from bench.fleet.__main__ import latency_cells, unequal_scenario
+from bench.fleet.harness import AFTER, BEFORE, NAMESPACE, run_scenario
+from bench.gateway.proxies import check_no_leaked_counts, plain_envoys, trimtab_gateways
 from bench.idle import cpu_seconds
 from bench.report import Report
 from lab.connections import Client
-from lab.fleet import Fleet, Make, free_network
+from lab.fleet import Fleet, ServerSpec, free_network
 from lab.gateway import Gateway, hang_up_at_random
 from lab.load import TRIMTAB
 from lab.ports import free_port
@@ -33,39 +33,46 @@ SEEDS = range(1, 1 + int(os.environ.get("BENCH_SEEDS", "3")))
 ENVOYS = int(os.environ.get("BENCH_ENVOYS", "1"))
 ABORTS = int(os.environ.get("BENCH_ABORTS", "100000"))
 RATE_SECONDS = 10.0
-LIGHTER = 3
+TIME_SCALE = 3
 """Service time is multiplied and request rate divided by this, so that one machine can run all fleets."""
-AS_IT_COMES, BEST, GATEWAY = "Envoy, least-request", "Envoy, least-request, full scan", "Envoy, Trimtab's gateway"
+ENVOY_DEFAULT, ENVOY_FULL_SCAN, GATEWAY = (
+    "Envoy, least-request",
+    "Envoy, least-request, full scan",
+    "Envoy, Trimtab's gateway",
+)
 SERVICE = "gateway"
 SIDES = {
-    AS_IT_COMES: plain(ENVOYS),
-    BEST: plain(ENVOYS, selection_method="FULL_SCAN"),
-    GATEWAY: gateways(ENVOYS, SERVICE),
+    ENVOY_DEFAULT: plain_envoys(ENVOYS),
+    ENVOY_FULL_SCAN: plain_envoys(ENVOYS, selection_method="FULL_SCAN"),
+    GATEWAY: trimtab_gateways(ENVOYS, SERVICE),
 }
-TARGETS = {AS_IT_COMES: 0.8, BEST: 0.95, TRIMTAB: 1.1}
+TARGETS = {ENVOY_DEFAULT: 0.8, ENVOY_FULL_SCAN: 0.95, TRIMTAB: 1.1}
 
 
-def steering(report: Report, folder: Path) -> None:
+def compare_load_balancing(report: Report, folder: Path) -> None:
     """Compare latencies before and after the slowdown."""
-    story = unequal()
-    makes = tuple(replace(make, service_seconds=make.service_seconds * LIGHTER) for make in story.makes)
-    story = replace(story, makes=makes, rate=story.rate / LIGHTER)
+    scenario = unequal_scenario()
+    specs = tuple(replace(make, service_seconds=make.service_seconds * TIME_SCALE) for make in scenario.server_specs)
+    scenario = replace(scenario, server_specs=specs, rate=scenario.rate / TIME_SCALE)
     ranked = {GATEWAY: SERVICE, TRIMTAB: "client"}
     runs = [
-        play(story, seed, folder / str(seed), sides=(*SIDES, TRIMTAB), ranked=ranked, fronts=SIDES) for seed in SEEDS
+        run_scenario(scenario, seed, folder / str(seed), sides=(*SIDES, TRIMTAB), ranked=ranked, proxies=SIDES)
+        for seed in SEEDS
     ]
     for when in (BEFORE, AFTER):
         p95 = {}
         for side in (*SIDES, TRIMTAB):
-            found = cells([[row for row in rows if row.get("side") == side and row["phase"] == when] for rows in runs])
+            found = latency_cells(
+                [[row for row in rows if row.get("side") == side and row["phase"] == when] for rows in runs]
+            )
             report.row(when=when, side=side if side != TRIMTAB else "Trimtab's client", **found)
             p95[side] = float(found["p95_s"] or "inf")
-        for rival, target in TARGETS.items():
-            ratio = round(p95[GATEWAY] / p95[rival], 3)
-            report.check(f"{when}: p95 / that of {rival}", ratio, f"<= {target}", ratio <= target)
+        for baseline, target in TARGETS.items():
+            ratio = round(p95[GATEWAY] / p95[baseline], 3)
+            report.check(f"{when}: p95 / that of {baseline}", ratio, f"<= {target}", ratio <= target)
 
 
-async def one_by_one(urls: dict[str, str], count: int) -> dict[str, list[float]]:
+async def measure_sequential_latency(urls: dict[str, str], count: int) -> dict[str, list[float]]:
     """Send requests sequentially, alternating between the URLs, and return each URL's sorted latencies."""
     client, took = Client("/v1/completions"), {name: [] for name in urls}
     for _ in range(count):
@@ -77,7 +84,7 @@ async def one_by_one(urls: dict[str, str], count: int) -> dict[str, list[float]]
     return {name: sorted(seconds) for name, seconds in took.items()}
 
 
-async def rate(urls: Sequence[str], clients: int = 32, seconds: float = RATE_SECONDS) -> float:
+async def measure_throughput(urls: Sequence[str], clients: int = 32, seconds: float = RATE_SECONDS) -> float:
     """Return the throughput in requests/s of closed-loop clients spread over the URLs."""
     client, done, until = Client("/v1/completions"), 0, time.perf_counter() + seconds
 
@@ -92,23 +99,23 @@ async def rate(urls: Sequence[str], clients: int = 32, seconds: float = RATE_SEC
     return done / seconds
 
 
-def price(report: Report, folder: Path) -> None:
+def measure_overhead(report: Report, folder: Path) -> None:
     """Measure the picker's latency and CPU overhead, and check that in-flight counts do not leak."""
     port = free_port()
     with ExitStack() as stack:
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
-        fleet = stack.enter_context(Fleet(folder, f"{free_network(port, fleets=1)}.0", port, [Make(slots=64)]))
+        fleet = stack.enter_context(Fleet(folder, f"{free_network(port, fleets=1)}.0", port, [ServerSpec(slots=64)]))
         endpoints = [fleet.start(f"server-{n}").endpoint for n in range(4)]
-        fronts = {"Envoy alone": plain(1), "two gateways": gateways(2, SERVICE)}
+        fronts = {"Envoy alone": plain_envoys(1), "two gateways": trimtab_gateways(2, SERVICE)}
         urls = {name: stack.enter_context(f(endpoints, redis.url, folder / name)) for name, f in fronts.items()}
         gateway = Gateway(folder / "one", f"{NAMESPACE}/{SERVICE}", redis.url, fallback=endpoints)
         urls["with the picker"] = [stack.enter_context(gateway).url]
         first = {name: each[0] for name, each in urls.items()}
-        took = asyncio.run(one_by_one({"direct": endpoints[0], **first}, 2000))
+        took = asyncio.run(measure_sequential_latency({"direct": endpoints[0], **first}, 2000))
         for name, seconds in took.items():
             p50, p99 = (1000 * seconds[int(share * len(seconds))] for share in (0.5, 0.99))
             before = [cpu_seconds(process.pid) for process in (gateway.picker, gateway.envoy)]
-            most = asyncio.run(rate(urls[name])) if name in urls else None
+            most = asyncio.run(measure_throughput(urls[name])) if name in urls else None
             after = [cpu_seconds(process.pid) for process in (gateway.picker, gateway.envoy)]
             cells = {}
             if name == "with the picker" and most:
@@ -121,15 +128,15 @@ def price(report: Report, folder: Path) -> None:
             more = 1000 * (ours[int(share * len(ours))] - alone[int(share * len(alone))])
             report.check(f"the picker adds at p{share * 100:.0f}, ms", round(more, 2), f"<= {target}", more <= target)
         asyncio.run(hang_up_at_random(first["with the picker"], ABORTS))
-        check_counts(report, redis, f"{NAMESPACE}/{SERVICE}", f"{ABORTS} requests with clients that hang up")
+        check_no_leaked_counts(report, redis, f"{NAMESPACE}/{SERVICE}", f"{ABORTS} requests with clients that hang up")
 
 
 def main() -> int:
     """Run the overhead and load-balancing benchmarks, and return the exit code."""
     report = Report("gateway")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder:
-        price(report, Path(folder) / "price")
-        steering(report, Path(folder))
+        measure_overhead(report, Path(folder) / "price")
+        compare_load_balancing(report, Path(folder))
     return report.finish()
 
 

@@ -17,11 +17,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from bench.fleet.harness import NAMESPACE, Story, World, running
-from bench.gateway.proxies import check_counts
+from bench.fleet.harness import NAMESPACE, Environment, Scenario, start_environment
+from bench.gateway.proxies import check_no_leaked_counts
 from bench.report import Report
 from lab.connections import Client
-from lab.fleet import Make
+from lab.fleet import ServerSpec
 from lab.gateway import Gateway
 
 SECONDS = 60.0 * float(os.environ.get("BENCH_MINUTES", "20"))
@@ -30,57 +30,61 @@ SEED = int(os.environ.get("BENCH_SEED", "1"))
 SERVICE = "gateway"
 CLIENTS = 8
 """Clients per gateway."""
-PATIENCE_SECONDS = 60.0
-HANGS_UP = 0.1
+REQUEST_TIMEOUT_SECONDS = 60.0
+DISCONNECT_RATIO = 0.1
 """The fraction of requests whose client disconnects while sending, waiting or reading."""
 SIZES = (0, 0, 0, 1000, 100_000)
 
 Fault = tuple[str, Callable[[], object], Callable[[], object]]
 
 
-def faults(world: World, gateways: list[Gateway]) -> Iterator[Fault]:
+def generate_faults(environment: Environment, gateways: list[Gateway]) -> Iterator[Fault]:
     """Yield faults endlessly, each as a description, a function that injects it, and one that repairs it."""
     for gateway in itertools.cycle(gateways):
         yield "a picker dies", gateway.picker.kill, gateway.start_picker
-        yield "Redis dies", world.redis.stop, world.redis.restart
+        yield "Redis dies", environment.redis.stop, environment.redis.restart
         yield "a picker is frozen", gateway.picker.pause, gateway.picker.resume
-        yield "the daemon dies", world.daemon.kill, lambda: setattr(world, "daemon", world.start_daemon())
-        yield "Redis is frozen", world.redis.process.pause, world.redis.process.resume
-        yield "the daemon is frozen", world.daemon.pause, world.daemon.resume
+        yield (
+            "the daemon dies",
+            environment.controller.kill,
+            lambda: setattr(environment, "controller", environment.start_controller()),
+        )
+        yield "Redis is frozen", environment.redis.process.pause, environment.redis.process.resume
+        yield "the daemon is frozen", environment.controller.pause, environment.controller.resume
 
 
 class Traffic:
     """Closed-loop clients and their results.
 
-    `now` names the active fault. `failed` lists the requests that got no 200 although their client waited.
+    `active_fault` names the active fault. `failed` lists the requests that got no 200 although their client waited.
     """
 
     def __init__(self) -> None:
-        self.now = "nothing"
+        self.active_fault = "nothing"
         self.served: Counter[str] = Counter()
         self.failed: list[str] = []
-        self.ends = False
+        self.stopping = False
 
     async def client(self, url: str, rng: random.Random) -> None:
         """Send requests back to back until the run ends."""
         connections = Client("/v1/completions")
-        while not self.ends:
+        while not self.stopping:
             body = b'{"work": %.2f, "prompt": "%s"}' % (rng.expovariate(1.0), b"x" * rng.choice(SIZES))
-            leaves, began = rng.random() < HANGS_UP, self.now
+            leaves, began = rng.random() < DISCONNECT_RATIO, self.active_fault
             try:
-                async with asyncio.timeout(rng.uniform(0.0, 0.1) if leaves else PATIENCE_SECONDS):
+                async with asyncio.timeout(rng.uniform(0.0, 0.1) if leaves else REQUEST_TIMEOUT_SECONDS):
                     got: object = await connections.post(url, body)
             except (OSError, EOFError) as error:  # a timeout, too
                 got = None if leaves and isinstance(error, TimeoutError) else repr(error)
             if got == 200:
                 self.served[began] += 1
             elif got is not None:
-                self.failed.append(f"{began} -> {self.now}: {got}")
+                self.failed.append(f"{began} -> {self.active_fault}: {got}")
             await asyncio.sleep(rng.uniform(0.0, 0.05))
         connections.close()
 
 
-async def play(world: World, gateways: list[Gateway]) -> Traffic:
+async def run_chaos(environment: Environment, gateways: list[Gateway]) -> Traffic:
     """Inject each fault in turn under traffic, with equal periods of fault and recovery."""
     traffic, pause = Traffic(), SECONDS / FAULTS / 2
     clients = [
@@ -88,30 +92,30 @@ async def play(world: World, gateways: list[Gateway]) -> Traffic:
         for gateway in gateways
         for number in range(CLIENTS)
     ]
-    for what, breaks, mends in itertools.islice(faults(world, gateways), FAULTS):
-        traffic.now = what
-        await asyncio.to_thread(breaks)
+    for description, inject, repair in itertools.islice(generate_faults(environment, gateways), FAULTS):
+        traffic.active_fault = description
+        await asyncio.to_thread(inject)
         await asyncio.sleep(pause)
-        await asyncio.to_thread(mends)
-        traffic.now = "nothing"
+        await asyncio.to_thread(repair)
+        traffic.active_fault = "nothing"
         await asyncio.sleep(pause)
-    traffic.ends = True
+    traffic.stopping = True
     await asyncio.gather(*clients)
     return traffic
 
 
 def main() -> int:
     report = Report("gateway-chaos")
-    story = Story(makes=(Make(slots=16, service_seconds=0.05),) * 3, rate=0.0)
+    scenario = Scenario(server_specs=(ServerSpec(slots=16, service_seconds=0.05),) * 3, rate=0.0)
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
-        world = stack.enter_context(running(story, Path(folder), (SERVICE,), {SERVICE: SERVICE}))
-        endpoints = [server.endpoint for server in world.fleets[0]]
+        environment = stack.enter_context(start_environment(scenario, Path(folder), (SERVICE,), {SERVICE: SERVICE}))
+        endpoints = [server.endpoint for server in environment.fleets[0]]
         policy = f"{NAMESPACE}/{SERVICE}"
         gateways = [
-            stack.enter_context(Gateway(Path(folder) / name, policy, world.redis.url, fallback=endpoints))
+            stack.enter_context(Gateway(Path(folder) / name, policy, environment.redis.url, fallback=endpoints))
             for name in ("one", "two")
         ]
-        traffic = asyncio.run(play(world, gateways))
+        traffic = asyncio.run(run_chaos(environment, gateways))
         for what, served in traffic.served.items():
             report.row(broken=what, served=served)
         for line in traffic.failed[:20]:
@@ -120,7 +124,7 @@ def main() -> int:
         report.check(
             f"failed, of {served:,} requests with {FAULTS} faults", len(traffic.failed), "0", not traffic.failed
         )
-        check_counts(report, world.redis, policy, "all faults")
+        check_no_leaked_counts(report, environment.redis, policy, "all faults")
     return report.finish()
 
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.fleet.harness import NAMESPACE, Front
+from bench.fleet.harness import NAMESPACE, ProxyLauncher
 from bench.report import Report
 from lab.gateway import Gateway, start_plain_envoy, write_servers
 from lab.ports import free_port
@@ -17,7 +17,7 @@ from lab.redis import RedisServer
 from trimtab.contract import Keys
 
 
-def plain(count: int, **options: Any) -> Front:
+def plain_envoys(count: int, **options: Any) -> ProxyLauncher:
     """Return a launcher for `count` plain Envoys that use least-request with the given options."""
 
     @contextmanager
@@ -34,7 +34,7 @@ def plain(count: int, **options: Any) -> Front:
     return front
 
 
-def gateways(count: int, service: str) -> Front:
+def trimtab_gateways(count: int, service: str) -> ProxyLauncher:
     """Return a launcher for `count` Trimtab gateways that follow the service's ranking."""
 
     @contextmanager
@@ -49,9 +49,11 @@ def gateways(count: int, service: str) -> Front:
     return front
 
 
-def check_counts(report: Report, redis: RedisServer, policy: str, after: str, patience_seconds: float = 30.0) -> None:
+def check_no_leaked_counts(
+    report: Report, redis: RedisServer, policy: str, after: str, timeout_seconds: float = 30.0
+) -> None:
     """Check that the in-flight counts shared in Redis return to zero."""
-    left, until = None, time.monotonic() + patience_seconds
+    left, until = None, time.monotonic() + timeout_seconds
     with redis.client() as client:
         while left != {} and time.monotonic() < until:
             time.sleep(0.2)

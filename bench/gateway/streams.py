@@ -18,36 +18,36 @@ from typing import Any
 
 import trimtab_gateway
 from bench.report import Report
-from lab.http2 import PATHS, Peer, headers, whole
+from lab.http2 import PATHS, Peer, encode_request_headers, grpc_message
 from trimtab_gateway.envoy.protos import HealthCheckRequest, ProcessingRequest
 from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, SETTING, Flag, FrameKind, Setting, frame
 
 STREAMS = int(os.environ.get("BENCH_STREAMS", "1000000"))
 SEED = int(os.environ.get("BENCH_SEED", "1"))
 HANG_SECONDS = 10.0
-LOOKED_AT = 0.1
+TRACED_RATIO = 0.1
 """The fraction of connections that are traced for coverage, which is ten times slower."""
-OURS = str(Path(trimtab_gateway.__file__).parent)
+GATEWAY_PATH = str(Path(trimtab_gateway.__file__).parent)
 PARTS = ("request_headers", "response_headers", "request_body", "response_body", "request_trailers")
 MESSAGES = [ProcessingRequest(**{part: {}}).SerializeToString() for part in PARTS]
 MESSAGES += [HealthCheckRequest(service=name).SerializeToString() for name in ("", "readiness", "?")]
 MESSAGES += [ProcessingRequest(request_body={"body": bytes(40_000)}).SerializeToString(), b"\xff"]
-Piece = tuple[int, int, int | None, bytes]
+Frame = tuple[int, int, int | None, bytes]
 """A frame's type, flags, stream (0 is the newest, 1 the previous, None the connection) and payload."""
-USUAL: list[Piece] = [
-    (FrameKind.HEADERS, Flag.END_HEADERS, 0, headers(PATHS[0])),
-    (FrameKind.DATA, 0, 0, whole(MESSAGES[0])),
+SEED_FRAMES: list[Frame] = [
+    (FrameKind.HEADERS, Flag.END_HEADERS, 0, encode_request_headers(PATHS[0])),
+    (FrameKind.DATA, 0, 0, grpc_message(MESSAGES[0])),
 ]
 
 
-def pieces(rng: random.Random) -> list[Piece]:
+def generate_frames(rng: random.Random) -> list[Frame]:
     """Generate random frames, most of which are valid parts of a gRPC call."""
-    call, message = rng.choice((0, 0, 0, 1, 5)), whole(rng.choice(MESSAGES))
+    call, message = rng.choice((0, 0, 0, 1, 5)), grpc_message(rng.choice(MESSAGES))
     more = rng.choice((1, 1000, 1 << 20, 1 << 30)).to_bytes(4, "big")
     setting = SETTING.pack(Setting.INITIAL_WINDOW_SIZE, rng.choice((0, 10, 65535, 1 << 31)))
     (made,) = rng.choices(
         [
-            [(FrameKind.HEADERS, rng.choice((4, 4, 4, 5, 0)), 0, headers(rng.choice(PATHS)))],
+            [(FrameKind.HEADERS, rng.choice((4, 4, 4, 5, 0)), 0, encode_request_headers(rng.choice(PATHS)))],
             [(FrameKind.DATA, 0, call, message[at : at + 9000]) for at in range(0, len(message), 9000)],
             [(FrameKind.DATA, Flag.END_STREAM, call, rng.choice((b"", message[:MAX_FRAME_BYTES])))],
             [(FrameKind.WINDOW_UPDATE, 0, rng.choice((call, None)), more)],
@@ -60,13 +60,13 @@ def pieces(rng: random.Random) -> list[Piece]:
     return made
 
 
-def changed(sent: list[Piece], rng: random.Random) -> list[Piece]:
+def mutate_frames(sent: list[Frame], rng: random.Random) -> list[Frame]:
     """Return a copy of a frame sequence with a few random mutations."""
     sent = sent[:]
     for _ in range(rng.randrange(1, 5)):
         at, what = rng.randrange(len(sent)), rng.random()
         if what < 0.6:
-            sent[at:at] = pieces(rng)
+            sent[at:at] = generate_frames(rng)
         elif what < 0.7 and len(sent) > 1:
             del sent[at]
         elif what < 0.95:
@@ -77,7 +77,7 @@ def changed(sent: list[Piece], rng: random.Random) -> list[Piece]:
     return sent[:120]
 
 
-def written(sent: list[Piece]) -> bytes:
+def encode_frames(sent: list[Frame]) -> bytes:
     """Encode frames as bytes. Each HEADERS frame for the newest stream opens a new stream."""
     calls, out = 0, []
     for kind, flags, call, body in sent:
@@ -86,9 +86,9 @@ def written(sent: list[Piece]) -> bytes:
     return b"".join(out)
 
 
-def play(sent: list[Piece], rng: random.Random) -> int:
+def run_connection(sent: list[Frame], rng: random.Random) -> int:
     """Send the frames over one connection, check for leaks, and return the number of gRPC calls made."""
-    peer, data = Peer(), written(sent)
+    peer, data = Peer(), encode_frames(sent)
     while data:
         size = rng.choice((len(data), len(data), 1, 9, 1000))
         peer.sends(data[:size])
@@ -100,12 +100,12 @@ def play(sent: list[Piece], rng: random.Random) -> int:
     return peer.calls
 
 
-def reached(run: Callable[[], int]) -> tuple[int, set[int]]:
+def trace_coverage(run: Callable[[], int]) -> tuple[int, set[int]]:
     """Run a function under tracing; return its result and the gateway's line transitions that it covered."""
     steps: set[int] = set()
 
     def enter(called: FrameType, _event: str, _argument: Any) -> Any:
-        if not called.f_code.co_filename.startswith(OURS):
+        if not called.f_code.co_filename.startswith(GATEWAY_PATH):
             return None
         file, last = hash(called.f_code), 0
 
@@ -128,25 +128,29 @@ def main() -> int:
     """Fuzz until enough streams have run or one fails, and return the exit code."""
     report, rng, failed = Report("gateway-streams"), random.Random(SEED), []
     logging.getLogger("gateway").addFilter(lambda record: failed.append(record) or False)
-    kept = [USUAL * 10]
-    known: set[int] = set()
+    corpus = [SEED_FRAMES * 10]
+    covered: set[int] = set()
     calls, peers, slowest = 0, 0, 0.0
     while calls < STREAMS and not failed:
-        sent, looks = changed(rng.choice(kept[-100:]), rng), rng.random() < LOOKED_AT
+        sent, traced = mutate_frames(rng.choice(corpus[-100:]), rng), rng.random() < TRACED_RATIO
         began = time.process_time()
         try:
-            made, steps = reached(lambda sent=sent: play(sent, rng)) if looks else (play(sent, rng), set())
+            made, steps = (
+                trace_coverage(lambda sent=sent: run_connection(sent, rng))
+                if traced
+                else (run_connection(sent, rng), set())
+            )
         except Exception as error:  # noqa: BLE001 - it is what is sought
             failed.append(error)
         else:
             calls, peers = calls + made, peers + 1
-            if not steps <= known:
-                known |= steps
-                kept.append(sent)
+            if not steps <= covered:
+                covered |= steps
+                corpus.append(sent)
         slowest = max(slowest, time.process_time() - began)
         if failed:
-            print(failed, written(sent).hex(), file=sys.stderr)
-    report.row(calls=calls, peers=peers, kept=len(kept), steps=len(known), slowest_s=round(slowest, 3))
+            print(failed, encode_frames(sent).hex(), file=sys.stderr)
+    report.row(calls=calls, peers=peers, kept=len(corpus), steps=len(covered), slowest_s=round(slowest, 3))
     report.check("failures", len(failed), "0", not failed)
     report.check("longest time of one peer, CPU s", round(slowest, 2), f"<= {HANG_SECONDS}", slowest <= HANG_SECONDS)
     return report.finish()

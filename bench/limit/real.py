@@ -20,7 +20,7 @@ import yaml
 from redis import Redis
 
 from bench.report import Report
-from lab.fleet import Fleet, Make, free_network
+from lab.fleet import Fleet, ServerSpec, free_network
 from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
@@ -77,7 +77,7 @@ class Testbed:
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.folder = folder
         port = free_port()
-        make = Make(slots=SLOTS, service_seconds=SERVICE_SECONDS)
+        make = ServerSpec(slots=SLOTS, service_seconds=SERVICE_SECONDS)
         self.fleet = stack.enter_context(Fleet(folder, f"{free_network(port)}.0", port, (make,)))
         servers = [self.fleet.start(f"server-{i}") for i in range(SERVERS)]
         self.redis = stack.enter_context(RedisServer.start(folder / "redis"))
@@ -137,7 +137,7 @@ class Testbed:
     def set_slots(self, slots: int) -> None:
         """Change the number of slots of every model server."""
         for server in self.fleet.servers():
-            server.lab(slots=slots)
+            server.control(slots=slots)
 
     @contextmanager
     def adaptive(self) -> Iterator[None]:

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.queue.run import ROOT, Outcome, System, pair
+from bench.queue.run import ROOT, Outcome, System, start_pair
 from bench.report import Report
 from trimtab import RequestQueue
 from trimtab.errors import QueueFull
@@ -47,7 +47,7 @@ OTHERS = (
 INTERLEAVED = (NAIVE, BATCH, DRAMATIQ, SINGLE, BULLMQ)
 
 
-def throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
+def measure_throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
     """Measure throughput in short interleaved slices, so that background load affects all systems equally."""
     seen: dict[str, list[Outcome]] = {}
     with contextlib.ExitStack() as stack:
@@ -57,7 +57,7 @@ def throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
             if python is None:
                 continue
             try:
-                running[system.name] = stack.enter_context(pair(system, python, url, folder))
+                running[system.name] = stack.enter_context(start_pair(system, python, url, folder))
             except RuntimeError as error:
                 print(f"{system.name}: {error}")
                 continue
@@ -100,12 +100,12 @@ def throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
         report.check(name, value, f">= {least:g}", value is not None and value >= least)
 
 
-def latency(report: Report, url: str, folder: Path) -> None:
+def measure_latency(report: Report, url: str, folder: Path) -> None:
     for system in (NAIVE, SINGLE, ASYNC, DRAMATIQ, BULLMQ):
         python = system.python()
         if python is None:
             continue
-        with pair(system, python, url, folder) as running:
+        with start_pair(system, python, url, folder) as running:
             outcome = running.run(300, rate=50.0)
         report.row(
             system=f"{system.name}, 50 jobs/s", start_p50_ms=outcome.latency_p50_ms, start_p95_ms=outcome.latency_p95_ms
@@ -115,7 +115,7 @@ def latency(report: Report, url: str, folder: Path) -> None:
             report.check("enqueue to start p50 at 50 jobs/s, ms", value, "<= 1.5", value <= 1.5)
 
 
-def round_trips(report: Report, url: str) -> None:
+def measure_round_trips(report: Report, url: str) -> None:
     """Count Redis round trips per job under a backlog: enqueue all jobs, then drain the queue."""
     for name, size, take, most in (("a job", 1, 1, 2.0), ("a job, batch of 20", 50, 20, 0.15)):
         jobs = 2000
@@ -136,7 +136,7 @@ def round_trips(report: Report, url: str) -> None:
         report.check(f"round trips {name}", value, f"<= {most:g}", value <= most)
 
 
-def truth(report: Report, url: str) -> None:
+def measure_retry_after(report: Report, url: str) -> None:
     """Compare `retry_after` with the actual wait for room in a full queue that drains at a steady rate."""
     stop = threading.Event()
     with (
@@ -172,7 +172,7 @@ def truth(report: Report, url: str) -> None:
     report.check("retry_after: promise against the real wait, median error", value, "<= 0.2", value <= 0.2)
 
 
-def depth(report: Report, url: str) -> None:
+def measure_depth(report: Report, url: str) -> None:
     """Compare the latency of `take` on queues of a thousand and a million jobs, alternating between them."""
     depths = (1_000, 1_000_000)
     queues = [
@@ -200,7 +200,7 @@ def depth(report: Report, url: str) -> None:
 
 
 @contextlib.contextmanager
-def urgent(nice: int) -> Iterator[None]:
+def process_priority(nice: int) -> Iterator[None]:
     """Run the block, and the processes that it starts, at the given nice value."""
     before = os.getpriority(os.PRIO_PROCESS, 0)
     try:
@@ -213,7 +213,7 @@ def urgent(nice: int) -> Iterator[None]:
         os.setpriority(os.PRIO_PROCESS, 0, max(before, os.getpriority(os.PRIO_PROCESS, 0)))
 
 
-def soak(report: Report, folder: Path, seconds: float) -> None:
+def run_soak(report: Report, folder: Path, seconds: float) -> None:
     seen = chaos(folder / "chaos", seconds)
     report.row(system=f"soak {seconds:g} s", **seen)
     for name in ("unfinished", "over_limit"):
@@ -228,13 +228,13 @@ def main() -> int:
         folder = Path(name)
         (folder / "chaos").mkdir()
         (folder / "recovery").mkdir()
-        with urgent(int(os.environ.get("BENCH_NICE", "-10"))), RedisServer(folder / "redis") as server:
-            throughput(report, server.url, folder, int(os.environ.get("BENCH_ROUNDS", "20")))
-            latency(report, server.url, folder)
-            round_trips(report, server.url)
-            depth(report, server.url)
-            truth(report, server.url)
-        soak(report, folder, float(os.environ.get("BENCH_SOAK_SECONDS", "30")))
+        with process_priority(int(os.environ.get("BENCH_NICE", "-10"))), RedisServer(folder / "redis") as server:
+            measure_throughput(report, server.url, folder, int(os.environ.get("BENCH_ROUNDS", "20")))
+            measure_latency(report, server.url, folder)
+            measure_round_trips(report, server.url)
+            measure_depth(report, server.url)
+            measure_retry_after(report, server.url)
+        run_soak(report, folder, float(os.environ.get("BENCH_SOAK_SECONDS", "30")))
     return report.finish()
 
 

@@ -66,7 +66,7 @@ def cpu_us(process: int) -> float:
     return spent
 
 
-class Pair:
+class ProducerWorkerPair:
     """A producer and a worker, started and warm."""
 
     def __init__(self, system: System, python: str, url: str, folder: Path) -> None:
@@ -150,9 +150,9 @@ class Pair:
 
 
 @contextlib.contextmanager
-def pair(system: System, python: str, url: str, folder: Path) -> Iterator[Pair]:
+def start_pair(system: System, python: str, url: str, folder: Path) -> Iterator[ProducerWorkerPair]:
     """Start and warm up a producer and a worker, and kill them when the block ends."""
-    made = Pair(system, python, url, folder)
+    made = ProducerWorkerPair(system, python, url, folder)
     try:
         made.run(50, timeout_seconds=30)
         yield made

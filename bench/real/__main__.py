@@ -31,7 +31,7 @@ from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
-from lab.throttle import slowed, tree
+from lab.throttle import process_tree, throttle_process
 from trimtab.contract import Keys, parse_ranking
 from trimtab_controller.policy.schema import LoadPolicy
 
@@ -43,7 +43,7 @@ RUN_SECONDS = 0.01
 FIRST = "instance-0"
 
 
-def shipped(name: str) -> dict[str, Any]:
+def load_shipped_policy(name: str) -> dict[str, Any]:
     """Load the shipped policy for a preset, without the sections that need Kubernetes."""
     path = ROOT / f"policies/{name}.yaml"
     policy = yaml.safe_load((path if path.exists() else ROOT / "policies/fastapi.yaml").read_text())
@@ -53,7 +53,7 @@ def shipped(name: str) -> dict[str, Any]:
     return policy
 
 
-class World:
+class Environment:
     """The running model servers, Prometheus, Redis and controller."""
 
     def __init__(
@@ -73,11 +73,11 @@ class World:
             for i, host in enumerate(self.hosts)
         ]
         for process in self.servers:
-            prefer(process)
+            raise_priority(process)
         for host, process in zip(self.hosts, self.servers, strict=True):
             process.wait_ready(http_ready(f"http://{host}:{PORT}{server.health}"), START_SECONDS)
-            prefer(process)  # and what it has started
-        policy = shipped(server.policy)
+            raise_priority(process)  # and what it has started
+        policy = load_shipped_policy(server.policy)
         policy["spec"].update(spec)
         self.policy = LoadPolicy.model_validate(policy)
         labels = policy["spec"]["instances"]["selector"]
@@ -114,7 +114,7 @@ class World:
         endpoints, plan, rows = (self.folder / name for name in ("endpoints.json", "plan.json", "rows.jsonl"))
         endpoints.write_text(json.dumps([f"http://{host}:{PORT}" for host in self.hosts]))
         server = self.server
-        load.Plan(
+        load.LoadPlan(
             phases=(load.Phase("all", seconds, len(self.hosts) * server.rate),),
             contestants={load.ROUND_ROBIN: str(endpoints)},
             redis_url=self.redis.url,
@@ -125,7 +125,7 @@ class World:
         ).write(plan)
         command = [sys.executable, "-m", "lab.load", str(plan)]
         process = Process.start("the load", command, log=self.folder / "load.log", stdout=rows)
-        prefer(process)
+        raise_priority(process)
         wait_until(lambda: rows.exists() and rows.stat().st_size > 0, 60.0, "the load")
         return process
 
@@ -169,36 +169,38 @@ class World:
         print(f"{path.relative_to(ROOT)} has its metrics", flush=True)
 
 
-def prefer(process: Process) -> None:
+def raise_priority(process: Process) -> None:
     """Raise a process tree's scheduling priority, so that background work does not distort the results.
 
     The autogroup is set too, because Linux divides CPU between sessions first.
     """
     nice = int(os.environ.get("BENCH_NICE", "-10"))
     with suppress(OSError):
-        for pid in tree(process.pid):
+        for pid in process_tree(process.pid):
             os.setpriority(os.PRIO_PROCESS, pid, nice)
             Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
 
 def half_speed(process: Process) -> AbstractContextManager[None]:
     """Return a context manager that pauses the process for half of the time."""
-    return slowed(process, 2.0, RUN_SECONDS)
+    return throttle_process(process, 2.0, RUN_SECONDS)
 
 
-def speeds(answers: list[tuple[int, float, float]], since: float, until: float) -> tuple[list[float], list[float]]:
+def instance_stats(
+    answers: list[tuple[int, float, float]], since: float, until: float
+) -> tuple[list[float], list[float]]:
     """Return each instance's throughput in requests/s and mean latency over an interval."""
     seconds = [[length for number, end, length in answers if number == n and since < end <= until] for n in range(2)]
     return [len(s) / (until - since) for s in seconds], [statistics.fmean(s) if s else float("nan") for s in seconds]
 
 
-def measure(report: Report, world: World, phase: str, shares: dict[float, float], most: float) -> None:
+def measure(report: Report, environment: Environment, phase: str, shares: dict[float, float], most: float) -> None:
     """Report one phase, checking that the weights match the latencies with a standard deviation up to `most`."""
-    answers, window = world.answers(), world.policy.spec.signals.window
-    rates, lengths = speeds(answers, min(shares), max(shares))
+    answers, window = environment.answers(), environment.policy.spec.signals.window
+    rates, lengths = instance_stats(answers, min(shares), max(shares))
     true = []
     for at in shares:
-        _, (first, second) = speeds(answers, at - window, at)
+        _, (first, second) = instance_stats(answers, at - window, at)
         true.append(second / (first + second))
     mean, spread, right = statistics.fmean(shares.values()), statistics.stdev(shares.values()), statistics.fmean(true)
     report.row(
@@ -225,17 +227,17 @@ def main() -> int:
     programs, version = install(name)
     report = Report(f"real {version}")
     with ExitStack() as stack:
-        world = World(name, programs, stack)
-        world.capture(ENVIRONMENTS / "captured" / f"{name}.txt", version)
-        stack.enter_context(world.load(2 * (SETTLE_SECONDS + seconds) + 60.0))
+        environment = Environment(name, programs, stack)
+        environment.capture(ENVIRONMENTS / "captured" / f"{name}.txt", version)
+        stack.enter_context(environment.load(2 * (SETTLE_SECONDS + seconds) + 60.0))
         for phase, slowed, most in (
             ("equal", nullcontext(), 0.05),
-            ("half speed", half_speed(world.servers[0]), 0.06),
+            ("half speed", half_speed(environment.servers[0]), 0.06),
         ):
             with slowed:
-                settling = world.shares(SETTLE_SECONDS)
+                settling = environment.shares(SETTLE_SECONDS)
                 print(f"{phase}, settling", *(f"{share:.2f}" for share in settling.values()), flush=True)
-                measure(report, world, phase, world.shares(seconds), most)
+                measure(report, environment, phase, environment.shares(seconds), most)
     return report.finish()
 
 

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
-from bench.real.__main__ import World
+from bench.real.__main__ import Environment
 from bench.real.servers import PORT, SERVERS, TINY, install
 from bench.report import Report
 from lab.connections import Client
-from lab.demo.results import spread
+from lab.demo.results import summarize_latencies
 from lab.pickers import Claim, RoundRobin
 from trimtab import AsyncBalancer
 
@@ -63,11 +63,11 @@ class Chats:
     async def _chat(self, times: random.Random) -> None:
         """Run one user's conversations back to back, until cancelled."""
         while True:
-            key, said = str(random.random()), random.choices(range(3, 500), k=FIRST_TOKENS)
+            key, prompt = str(random.random()), random.choices(range(3, 500), k=FIRST_TOKENS)
             for _ in range(times.randint(1, 2 * TURNS)):
                 await asyncio.sleep(times.expovariate(1.0 / PAUSE_SECONDS))
-                said += random.choices(range(3, 500), k=TURN_TOKENS)
-                await self._turn(key, said)
+                prompt += random.choices(range(3, 500), k=TURN_TOKENS)
+                await self._turn(key, prompt)
 
     async def _turn(self, key: str, prompt: list[int]) -> None:
         body = {"model": "tiny", "prompt": prompt, "max_tokens": ANSWER_TOKENS, "stream": True}
@@ -82,9 +82,9 @@ class Chats:
         assert status == 200, status
 
 
-async def play(report: Report, world: World) -> None:
-    async with AsyncBalancer(world.policy.key, world.redis.url) as balancer:
-        turns = RoundRobin([f"http://{host}:{PORT}" for host in world.hosts])
+async def compare_balancers(report: Report, environment: Environment) -> None:
+    async with AsyncBalancer(environment.policy.key, environment.redis.url) as balancer:
+        turns = RoundRobin([f"http://{host}:{PORT}" for host in environment.hosts])
         ways: dict[str, Callable[[str], Claim]] = {
             "round robin": lambda _: turns.pick(),
             "pick()": lambda _: balancer.pick(),
@@ -92,14 +92,14 @@ async def play(report: Report, world: World) -> None:
         }
         firsts: dict[str, list[float]] = {way: [] for way in ways}
         for way in (*ways, *reversed(ways)):
-            chats, settled = Chats(ways[way], world.server.path), time.monotonic() + SETTLE_SECONDS
+            chats, settled = Chats(ways[way], environment.server.path), time.monotonic() + SETTLE_SECONDS
             await chats.run(SETTLE_SECONDS + SECONDS)
             found = [took for at, took in chats.firsts if at > settled]
-            print(way, spread(found), flush=True)
+            print(way, summarize_latencies(found), flush=True)
             firsts[way] += found
     p95, rates = {}, {}
     for way, found in firsts.items():
-        seen = spread(found)
+        seen = summarize_latencies(found)
         p95[way], rates[way] = seen.p95 or float("inf"), seen.count / (2 * SECONDS)
         report.row(way=way, answered_per_s=round(rates[way], 2), ttft_p50_s=seen.p50, ttft_p95_s=seen.p95)
     *others, ours = ways
@@ -112,7 +112,7 @@ def main() -> int:
     programs, version = install("vllm")
     report = Report(f"real chats, {version}")
     with ExitStack() as stack:
-        asyncio.run(play(report, World("chats", programs, stack)))
+        asyncio.run(compare_balancers(report, Environment("chats", programs, stack)))
     return report.finish()
 
 

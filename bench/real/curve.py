@@ -22,7 +22,7 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from bench.real.__main__ import START_SECONDS, prefer
+from bench.real.__main__ import START_SECONDS, raise_priority
 from bench.real.servers import PORT, SERVERS, install, start
 from bench.report import Report
 from bench.scaling.service import generate_requests
@@ -129,7 +129,7 @@ def main() -> int:
     report, host = Report(f"the simulated server beside {version}"), f"{free_network(PORT, addresses=1, fleets=1)}.0.1"
     with tempfile.TemporaryDirectory() as folder, start("vllm", programs, host, Path(folder) / "vllm") as server:
         server.wait_ready(http_ready(f"http://{host}:{PORT}/health"), START_SECONDS)
-        prefer(server)
+        raise_priority(server)
         compare(report, Vllm(f"http://{host}:{PORT}"), float(os.environ.get("BENCH_SECONDS", "60")))
     return report.finish()
 

@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 
 from lab.ports import free_port
 from lab.process import Process
-from lab.throttle import tree
+from lab.throttle import process_tree
 
 CPU = {"own": lambda seconds: seconds, "pinned": lambda _: time.monotonic(), "idle": lambda seconds: seconds / 20.0}[
     os.environ.get("BENCH_CPU", "own")
@@ -69,7 +69,7 @@ class Kubelet(Collector, AbstractContextManager["Kubelet"]):
 def usage(pid: int) -> tuple[float, float]:
     """Return the CPU seconds and resident bytes of a process and its descendants."""
     seconds = used = 0.0
-    for each in tree(pid):
+    for each in process_tree(pid):
         with suppress(OSError):  # it has ended
             times = Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split()[11:15]
             seconds += sum(map(int, times)) / TICKS

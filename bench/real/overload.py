@@ -16,11 +16,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from bench.real.__main__ import World, half_speed
+from bench.real.__main__ import Environment, half_speed
 from bench.real.servers import PORT, install
 from bench.report import Report
 from lab.connections import Client
-from lab.demo.results import spread
+from lab.demo.results import summarize_latencies
 from lab.load import SIGMA
 from trimtab import AsyncRequestQueue, QueueFull
 from trimtab.contract import Keys
@@ -34,11 +34,11 @@ SPEC = {
     "slo": {SLO: f"{SLO_SECONDS:g}s"},
     "concurrency": {"queue": "requests", "perInstance": 32, "min": 1, "max": 500, "adaptive": True},
 }
-FIRST_RATE, GROWTH, OVER = 20.0, 1.4, 1.5
+FIRST_RATE, GROWTH, OVERLOAD_FACTOR = 20.0, 1.4, 1.5
 STEP_SECONDS, SECONDS = 20.0, 90.0
 
 
-async def offer(send: Callable[[], Awaitable[Any]], rate: float, seconds: float) -> None:
+async def offer_load(send: Callable[[], Awaitable[Any]], rate: float, seconds: float) -> None:
     """Send Poisson arrivals at `rate` requests/s for the given time, then wait for the responses."""
     at = began = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
@@ -48,13 +48,15 @@ async def offer(send: Callable[[], Awaitable[Any]], rate: float, seconds: float)
             tasks.create_task(send())
 
 
-class Asker:
+class LoadClient:
     """Sends requests and records each one's completion time and latency, or its TTFT if streamed."""
 
-    def __init__(self, world: World) -> None:
-        self._endpoint, self._server = f"http://{world.hosts[0]}:{PORT}", world.server
-        self._client = Client(world.server.path)
-        self._body = world.server.body.replace("{", '{"stream": true, ', 1) if SLO == "ttft" else world.server.body
+    def __init__(self, environment: Environment) -> None:
+        self._endpoint, self._server = f"http://{environment.hosts[0]}:{PORT}", environment.server
+        self._client = Client(environment.server.path)
+        self._body = (
+            environment.server.body.replace("{", '{"stream": true, ', 1) if SLO == "ttft" else environment.server.body
+        )
         self._answers: list[tuple[float, float]] = []
 
     async def ask(self, _: object = None) -> bytes:
@@ -70,40 +72,40 @@ class Asker:
 
     def since(self, at: float) -> tuple[float, float]:
         """Return the throughput in requests/s and the p95 latency since the monotonic time `at`."""
-        found = spread(seconds for end, seconds in self._answers if end > at)
+        found = summarize_latencies(seconds for end, seconds in self._answers if end > at)
         return found.count / (time.monotonic() - at), found.p95 or float("inf")
 
 
-async def play(report: Report, world: World) -> None:
-    asker = Asker(world)
+async def run_overload(report: Report, environment: Environment) -> None:
+    load_client = LoadClient(environment)
 
     def row(what: str, rate: float, since: float) -> float:
-        answered, p95 = asker.since(since)
-        with world.redis.client() as client:
-            limit = int(client.get(Keys(world.policy.key).limit) or 0)
+        answered, p95 = load_client.since(since)
+        with environment.redis.client() as client:
+            limit = int(client.get(Keys(environment.policy.key).limit) or 0)
         report.row(what=what, per_s=round(rate, 1), answered_per_s=round(answered, 1), p95_s=round(p95, 2), limit=limit)
         return p95
 
     for step in itertools.count():
         rate, began = FIRST_RATE * GROWTH**step, time.monotonic()
-        await offer(asker.ask, rate, STEP_SECONDS)
+        await offer_load(load_client.ask, rate, STEP_SECONDS)
         if row("no limit", rate, began) > SLO_SECONDS:
             break
     began = time.monotonic()
-    await offer(asker.ask, OVER * rate, STEP_SECONDS)
-    row("no limit", OVER * rate, began)
-    queue = AsyncRequestQueue(world.policy.key, name="requests", redis=world.redis.url, max_length=200)
+    await offer_load(load_client.ask, OVERLOAD_FACTOR * rate, STEP_SECONDS)
+    row("no limit", OVERLOAD_FACTOR * rate, began)
+    queue = AsyncRequestQueue(environment.policy.key, name="requests", redis=environment.redis.url, max_length=200)
     async with queue:
-        workers = asyncio.create_task(queue.work(asker.ask, concurrency=SPEC["concurrency"]["max"]))
+        workers = asyncio.create_task(queue.work(load_client.ask, concurrency=SPEC["concurrency"]["max"]))
 
         async def enqueue() -> None:
             with suppress(QueueFull):
                 await queue.enqueue(b"")
 
-        await offer(enqueue, OVER * rate, SETTLE_SECONDS)
+        await offer_load(enqueue, OVERLOAD_FACTOR * rate, SETTLE_SECONDS)
         began = time.monotonic()
-        await offer(enqueue, OVER * rate, SECONDS)
-        p95 = row("behind the queue", OVER * rate, began)
+        await offer_load(enqueue, OVERLOAD_FACTOR * rate, SECONDS)
+        p95 = row("behind the queue", OVERLOAD_FACTOR * rate, began)
         workers.cancel()
         with suppress(asyncio.CancelledError):
             await workers
@@ -115,9 +117,9 @@ def main() -> int:
     programs, version = install("vllm")
     report = Report(f"real overload, {version}, SLO {SLO} {SLO_SECONDS:g} s")
     with ExitStack() as stack:
-        world = World("vllm", programs, stack, count=1, spec=SPEC)
-        with half_speed(world.servers[0]):
-            asyncio.run(play(report, world))
+        environment = Environment("vllm", programs, stack, count=1, spec=SPEC)
+        with half_speed(environment.servers[0]):
+            asyncio.run(run_overload(report, environment))
     return report.finish()
 
 

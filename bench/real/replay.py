@@ -24,7 +24,7 @@ from pathlib import Path
 
 import yaml
 
-from bench.real.__main__ import START_SECONDS, prefer, shipped
+from bench.real.__main__ import START_SECONDS, load_shipped_policy, raise_priority
 from bench.real.kubelet import usage
 from bench.real.servers import PORT, SERVERS, install, start
 from bench.replay.fleet import days
@@ -34,7 +34,7 @@ from lab.fleet import free_network
 from lab.load import SIGMA
 from lab.process import Process, http_ready
 from lab.prometheus import PrometheusServer, Target
-from lab.throttle import beside
+from lab.throttle import run_in_background
 from trimtab_controller.commands.replay.history_file import HistoryFile, fetch_histories
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.files import PolicyFile
@@ -43,33 +43,33 @@ from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.settings import Settings, Url
 
 SERVICES = ("one", "two", "three", "four", "five")
-PART, LOOK_SECONDS, SAVED_SECONDS = 0.1, 0.01, 0.02
+CPU_QUOTA_CORES, POLL_SECONDS, MAX_BURST_SECONDS = 0.1, 0.01, 0.02
 """The CPU quota in cores, the polling period, and the most unused quota that carries over."""
 DAY_HOURS, SLO_SECONDS, WORK = 0.2, 1.0, 0.2
 """Answers are short, so that a tenth of a core gives enough of them for a percentile in each minute."""
-AT_ONCE, TRY_SECONDS, GIVE_UP_SECONDS = 16, 30.0, 10.0
+PROBE_CONCURRENCY, PROBE_SECONDS, TIMEOUT_SECONDS = 16, 30.0, 10.0
 
 
 @contextmanager
-def limited(processes: list[Process]) -> Iterator[None]:
+def enforce_cpu_quota(processes: list[Process]) -> Iterator[None]:
     """Enforce a CPU quota on each process by pausing it whenever it has used up its share."""
 
     def watch(end: threading.Event) -> None:
         used, left, last = dict[Process, float](), dict.fromkeys(processes, 0.0), time.monotonic()
-        while not end.wait(LOOK_SECONDS):
+        while not end.wait(POLL_SECONDS):
             now = time.monotonic()
             for process in processes:
                 seconds = used.get(process, inf)
                 with suppress(OSError):  # one of its threads has ended just now
                     seconds = usage(process.pid)[0]
-                left[process] = min(left[process] + PART * (now - last), SAVED_SECONDS)
+                left[process] = min(left[process] + CPU_QUOTA_CORES * (now - last), MAX_BURST_SECONDS)
                 left[process] -= max(0.0, seconds - used.get(process, seconds))
                 used[process] = seconds
                 process.signal(signal.SIGCONT if left[process] > 0.0 else signal.SIGSTOP)
             last = now
 
     try:
-        with beside(watch):
+        with run_in_background(watch):
             yield
     finally:
         for process in processes:
@@ -83,41 +83,41 @@ class Users:
         self._server, self._endpoint = SERVERS[kind], f"http://{host}:{PORT}"
         self._client, self._rng, self._seed = Client(self._server.path), random.Random(seed), seed
 
-    async def ask(self) -> None:
+    async def send_request(self) -> None:
         """Send one request, and wait for its response or a timeout."""
         work = WORK * self._server.usual * self._rng.lognormvariate(-SIGMA * SIGMA / 2, SIGMA)
         with suppress(OSError, EOFError, TimeoutError):
-            async with asyncio.timeout(GIVE_UP_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await self._client.post(self._endpoint, (self._server.body % work).encode())
 
-    async def limit(self) -> float:
+    async def measure_capacity(self) -> float:
         """Measure the server's saturated throughput in requests/s."""
-        ends, done = time.monotonic() + TRY_SECONDS, 0
+        ends, done = time.monotonic() + PROBE_SECONDS, 0
 
         async def one() -> None:
             nonlocal done
             while time.monotonic() < ends:
-                await self.ask()
+                await self.send_request()
                 done += 1
 
-        await asyncio.gather(*(one() for _ in range(AT_ONCE)))
-        return done / TRY_SECONDS
+        await asyncio.gather(*(one() for _ in range(PROBE_CONCURRENCY)))
+        return done / PROBE_SECONDS
 
-    async def come(self, minutes: int) -> float:
+    async def send_daily_load(self, minutes: int) -> float:
         """Send open-loop load in a daily pattern, and return the server's measured capacity in requests/s."""
-        limit, days_ = await self.limit(), days(round(minutes / 60 / DAY_HOURS) + 1, DAY_HOURS, self._seed)
+        limit, days_ = await self.measure_capacity(), days(round(minutes / 60 / DAY_HOURS) + 1, DAY_HOURS, self._seed)
         at = began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             while (minute := int(at - began) // MINUTE) < minutes:
                 at += self._rng.expovariate(limit * days_.rate[minute])
                 await asyncio.sleep(at - time.monotonic())
-                tasks.create_task(self.ask())
+                tasks.create_task(self.send_request())
         return limit
 
 
 def policy(kind: str, name: str) -> PolicyFile:
     """Build a service's policy file from the shipped policy."""
-    given = shipped(SERVERS[kind].policy)
+    given = load_shipped_policy(SERVERS[kind].policy)
     given["metadata"]["name"] = given["spec"]["instances"]["selector"]["service"] = name
     given["spec"]["slo"] = {"latency": f"{SLO_SECONDS:g}s"}
     del given["spec"]["concurrency"]
@@ -127,7 +127,7 @@ def policy(kind: str, name: str) -> PolicyFile:
 async def record(kind: str, hosts: list[str], minutes: int) -> list[float]:
     """Send load to all servers, and return each one's capacity in requests/s."""
     users = [Users(kind, host, seed) for seed, host in enumerate(hosts, 1)]
-    return await asyncio.gather(*(each.come(minutes) for each in users))
+    return await asyncio.gather(*(each.send_daily_load(minutes) for each in users))
 
 
 def main() -> int:
@@ -147,10 +147,10 @@ def main() -> int:
         ]
         for name, host, server in zip(SERVICES, hosts, servers, strict=True):
             server.wait_ready(http_ready(f"http://{host}:{PORT}{SERVERS[kind].health}"), START_SECONDS)
-            prefer(server)
+            raise_priority(server)
             labels = {"namespace": "models", "service": name, "pod": f"{name}-0"}
             targets.append(Target(f"{host}:{SERVERS[kind].metrics_port}", labels))
-        stack.enter_context(limited(servers))
+        stack.enter_context(enforce_cpu_quota(servers))
         prometheus = stack.enter_context(
             PrometheusServer.start(folder / "prometheus", targets=targets, scrape_interval="5s", retention="1d")
         )

@@ -26,7 +26,7 @@ from bench.report import Report
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import simulate_scaling
 from lab.prometheus import PrometheusServer
-from lab.throttle import tree
+from lab.throttle import process_tree
 from trimtab_controller.model.metric_history import MINUTE
 
 FLEET, HOURS, SECONDS = "cache", 4, 10 * 86400
@@ -69,7 +69,7 @@ def replay(prometheus: PrometheusServer, services: int, until: str) -> tuple[byt
     with printed.open("wb") as file, subprocess.Popen(command, stdout=file) as process:
         while process.poll() is None:
             with suppress(OSError, KeyError):  # one has ended just now
-                most = max(most, sum(memory_mb(pid)["peak"] for pid in tree(process.pid)))
+                most = max(most, sum(memory_mb(pid)["peak"] for pid in process_tree(process.pid)))
             time.sleep(0.2)
     return printed.read_bytes(), time.monotonic() - began, most
 

@@ -30,7 +30,7 @@ from bench.scaling.pods import NAMESPACE, SimulatedPods, serve_metrics
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import BUSY_CORES, MAX_REPLICAS, MIN_REPLICAS, SYNC_SECONDS, simulate_scaling
 from bench.scaling.traces import Trace
-from bench.zero.environment import deployment, start_daemon
+from bench.zero.environment import deployment, start_controller
 from lab.cluster.control_plane import Cluster
 from lab.cluster.keda import VERSION, Keda
 from lab.process import wait_until
@@ -97,7 +97,7 @@ def run(pods: SimulatedPods, trace: Trace, targets: dict[str, int], first: int) 
             (folder / f"policies/{name}.yaml").write_text(json.dumps(build_policy(name)))
         LOG.parent.mkdir(exist_ok=True)
         LOG.unlink(missing_ok=True)
-        stack.enter_context(start_daemon(folder / "policies", prometheus.url, redis.url, cluster, LOG))
+        stack.enter_context(start_controller(folder / "policies", prometheus.url, redis.url, cluster, LOG))
         pods.start_traffic(trace)
         began = time.monotonic()
         for poll in range(1, POLLS_PER_SYNC * int(trace.seconds / SYNC_SECONDS) + 1):

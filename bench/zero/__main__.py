@@ -18,17 +18,17 @@ from pathlib import Path
 from random import Random
 
 from bench.report import Report
-from bench.zero.environment import INTERVAL_SECONDS, NAMESPACE, START_SECONDS, World, wait_asleep
+from bench.zero.environment import INTERVAL_SECONDS, NAMESPACE, START_SECONDS, Environment, wait_asleep
 from lab.connections import Client
 from trimtab import AsyncBalancer
 
 SERVICES, CYCLES = int(os.environ.get("BENCH_SERVICES", "10")), int(os.environ.get("BENCH_CYCLES", "5"))
-HARM, HARM_SECONDS = bool(os.environ.get("BENCH_HARM")), (15.0, 45.0)
+INJECT_FAULTS, FAULT_INTERVAL_SECONDS = bool(os.environ.get("BENCH_HARM")), (15.0, 45.0)
 WAIT_SECONDS = 600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Wake:
+class ScaleUp:
     """One scale-up from zero: the seconds that the request waited, and the seconds of the server's cold start."""
 
     service: str
@@ -37,29 +37,29 @@ class Wake:
     start: float
 
     @property
-    def over(self) -> float:
+    def overhead_seconds(self) -> float:
         """The seconds that the request waited beyond the server's cold start."""
         return self.waited - self.start
 
 
-async def ask(world: World, service: str, balancer: AsyncBalancer) -> Wake:
+async def send_request(environment: Environment, service: str, balancer: AsyncBalancer) -> ScaleUp:
     """Send one request that waits for a server to become available, and return its timings."""
     asked, client = time.monotonic(), Client("/v1/completions")
     async with balancer.pick(wait_seconds=WAIT_SECONDS) as endpoint:
         waited = time.monotonic() - asked
         answer = await client.post(endpoint, json.dumps({"work": 0.1}).encode())
     client.close()
-    return Wake(service, answer == 200, waited, world.pods.of(service)[-1].takes_seconds)
+    return ScaleUp(service, answer == 200, waited, environment.pods.of(service)[-1].cold_start_seconds)
 
 
-async def cycles(world: World, service: str, seed: int) -> list[Wake]:
+async def run_cycles(environment: Environment, service: str, seed: int) -> list[ScaleUp]:
     """Run all scale-to-zero cycles of one service."""
     rng, found = Random(seed), []
-    async with AsyncBalancer(f"{NAMESPACE}/{service}", world.redis_url) as balancer:
+    async with AsyncBalancer(f"{NAMESPACE}/{service}", environment.redis_url) as balancer:
         for _ in range(CYCLES):
-            await asyncio.to_thread(wait_asleep, world, service)
+            await asyncio.to_thread(wait_asleep, environment, service)
             await asyncio.sleep(rng.uniform(0.0, INTERVAL_SECONDS))
-            found.append(await ask(world, service, balancer))
+            found.append(await send_request(environment, service, balancer))
             print(
                 f"{service}: waited {found[-1].waited:.1f} s, of which the start took {found[-1].start:.1f} s",
                 flush=True,
@@ -67,18 +67,18 @@ async def cycles(world: World, service: str, seed: int) -> list[Wake]:
     return found
 
 
-async def harm(world: World) -> None:
+async def inject_faults(environment: Environment) -> None:
     """Kill and restart random components until cancelled."""
     rng = Random(1)
     while True:
-        await asyncio.sleep(rng.uniform(*HARM_SECONDS))
-        print(f"killed: {await asyncio.to_thread(world.harm, rng)}", flush=True)
+        await asyncio.sleep(rng.uniform(*FAULT_INTERVAL_SECONDS))
+        print(f"killed: {await asyncio.to_thread(environment.kill_random_component, rng)}", flush=True)
 
 
-async def play(world: World, services: list[str]) -> list[Wake]:
+async def run_services(environment: Environment, services: list[str]) -> list[ScaleUp]:
     """Run the cycles of all services concurrently."""
-    harming = asyncio.ensure_future(harm(world)) if HARM else None
-    found = await asyncio.gather(*(cycles(world, service, seed) for seed, service in enumerate(services)))
+    harming = asyncio.ensure_future(inject_faults(environment)) if INJECT_FAULTS else None
+    found = await asyncio.gather(*(run_cycles(environment, service, seed) for seed, service in enumerate(services)))
     if harming is not None:
         harming.cancel()
     return [wake for wakes in found for wake in wakes]
@@ -87,9 +87,12 @@ async def play(world: World, services: list[str]) -> list[Wake]:
 def main() -> int:
     """Run the benchmark and return its exit code."""
     services, report = [f"model-{n}" for n in range(SERVICES)], Report("zero")
-    with tempfile.TemporaryDirectory(prefix="trimtab-zero-") as folder, World(Path(folder), services) as world:
-        wakes = asyncio.run(play(world, services))
-    over = sorted(wake.over for wake in wakes)
+    with (
+        tempfile.TemporaryDirectory(prefix="trimtab-zero-") as folder,
+        Environment(Path(folder), services) as environment,
+    ):
+        wakes = asyncio.run(run_services(environment, services))
+    over = sorted(wake.overhead_seconds for wake in wakes)
     report.row(
         wakes=len(wakes),
         **{"start, s": "{:g} to {:g}".format(*START_SECONDS)},
@@ -101,7 +104,7 @@ def main() -> int:
         f"{SERVICES * CYCLES}",
         all(w.answered for w in wakes),
     )
-    if HARM:
+    if INJECT_FAULTS:
         return report.finish()
     report.check(
         "most on top of a server's own start, s", over[-1], f"<= {INTERVAL_SECONDS:g}", over[-1] <= INTERVAL_SECONDS

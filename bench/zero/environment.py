@@ -36,7 +36,7 @@ IDLE_AFTER, WINDOW, SCRAPES = "15s", "20s", "5s"
 PATIENCE_SECONDS = 120.0
 
 
-class Recorder(ModelServer):
+class CountingModelServer(ModelServer):
     """A model server that counts the named requests that reach it."""
 
     def __init__(self, seen: Counter[str]) -> None:
@@ -56,7 +56,7 @@ class Pod:
     service: str
     address: str
     created_at: float
-    takes_seconds: float
+    cold_start_seconds: float
     stop: asyncio.Event
     serves_at: float | None = None
     stopped_at: float | None = None
@@ -113,10 +113,10 @@ class Pods:
 
     async def _serve(self, pod: Pod) -> None:
         """Wait out the cold start, then serve until the pod is stopped and drained."""
-        await asyncio.sleep(pod.takes_seconds)
+        await asyncio.sleep(pod.cold_start_seconds)
         if pod.stop.is_set():
             return
-        server = asyncio.ensure_future(Recorder(self.seen).run(pod.address, PORT, pod.stop))
+        server = asyncio.ensure_future(CountingModelServer(self.seen).run(pod.address, PORT, pod.stop))
         await asyncio.sleep(0.1)
         client = Client(
             "/v1/completions"
@@ -137,7 +137,7 @@ class Pods:
         return self.all[pod["metadata"]["name"]]
 
 
-class World:
+class Environment:
     """The cluster, its services, Prometheus, Redis and the controller. Usable as a context manager."""
 
     def __init__(self, folder: Path, services: Sequence[str], seed: int = 1) -> None:
@@ -163,29 +163,29 @@ class World:
                 self._api.post(f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments", deployment(service))
                 (policies / f"{service}.yaml").write_text(json.dumps(_policy(service)))
             self._stopped = threading.Event()
-            follower = threading.Thread(target=self._follow, name="targets", daemon=True)
+            follower = threading.Thread(target=self._sync_targets, name="targets", daemon=True)
             follower.start()
             self._closing.callback(follower.join)
             self._closing.callback(self._stopped.set)
-            self.daemon = self.start_daemon()
-            self._closing.callback(lambda: self.daemon.stop())  # noqa: PLW0108 - the one that runs then
+            self.controller = self.restart_controller()
+            self._closing.callback(lambda: self.controller.stop())  # noqa: PLW0108 - the one that runs then
         except BaseException:
             self._closing.close()
             raise
 
-    def start_daemon(self) -> Process:
+    def restart_controller(self) -> Process:
         """Start the controller, or restart it after it was killed."""
         policies, log = self._folder / "policies", self._folder / "daemon.log"
-        self.daemon = start_daemon(policies, self.prometheus.url, self.redis_url, self.cluster, log)
-        return self.daemon
+        self.controller = start_controller(policies, self.prometheus.url, self.redis_url, self.cluster, log)
+        return self.controller
 
-    def harm(self, rng: Random) -> str:
+    def kill_random_component(self, rng: Random) -> str:
         """Kill a random component, restart it a few seconds later, and return its name."""
         part, away = rng.choice(("daemon", "redis", "API server")), rng.uniform(0.0, 5.0)
         if part == "daemon":
-            self.daemon.kill()
+            self.controller.kill()
             time.sleep(away)
-            self.start_daemon()
+            self.restart_controller()
         elif part == "redis":
             self.redis.process.kill()
             time.sleep(away)
@@ -196,12 +196,12 @@ class World:
             self.cluster.restart()
         return part
 
-    def asleep(self, service: str) -> bool:
+    def is_asleep(self, service: str) -> bool:
         """Return whether all the service's pods have stopped and its ranking says that it is asleep."""
         pods = self.pods.of(service)
-        return bool(pods) and all(pod.stopped_at is not None for pod in pods) and self._told(service)
+        return bool(pods) and all(pod.stopped_at is not None for pod in pods) and self._ranking_says_asleep(service)
 
-    def _told(self, service: str) -> bool:
+    def _ranking_says_asleep(self, service: str) -> bool:
         client: Redis = self.redis.client()
         try:
             return '"asleep":true' in str(client.get(Keys(f"{NAMESPACE}/{service}").ranking))
@@ -216,7 +216,7 @@ class World:
     def __exit__(self, *_: object) -> None:
         self._closing.close()
 
-    def _follow(self) -> None:
+    def _sync_targets(self) -> None:
         """Keep Prometheus's targets in sync with the serving pods."""
         while not self._stopped.is_set():
             if self.pods.changed.wait(0.5):
@@ -224,7 +224,7 @@ class World:
                 self.prometheus.set_targets(self.pods.targets())
 
 
-def start_daemon(policies: Path, prometheus: str, redis: str, cluster: Cluster, log: Path) -> Process:
+def start_controller(policies: Path, prometheus: str, redis: str, cluster: Cluster, log: Path) -> Process:
     """Start the controller against a cluster, and wait until it is healthy."""
     listen = f"127.0.0.1:{free_port()}"
     flags = [f"--policies={policies}", f"--prometheus-url={prometheus}", f"--redis-url={redis}", f"--listen={listen}"]
@@ -254,10 +254,10 @@ def _policy(name: str) -> dict[str, Any]:
     return {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
 
 
-def wait_asleep(world: World, service: str, within_seconds: float = 600.0) -> None:
+def wait_asleep(environment: Environment, service: str, within_seconds: float = 600.0) -> None:
     """Wait until the service has scaled to zero.
 
     Raises:
         LabError: the wait timed out.
     """
-    wait_until(lambda: world.asleep(service), within_seconds, f"{service} to go to sleep")
+    wait_until(lambda: environment.is_asleep(service), within_seconds, f"{service} to go to sleep")

@@ -19,7 +19,7 @@ from pathlib import Path
 from random import Random
 
 from bench.report import Report
-from bench.zero.environment import NAMESPACE, START_SECONDS, World, wait_asleep
+from bench.zero.environment import NAMESPACE, START_SECONDS, Environment, wait_asleep
 from lab.connections import Client
 from lab.gateway import Gateway
 from trimtab import AsyncBalancer, AsyncRequestQueue
@@ -28,17 +28,17 @@ from trimtab.queue import Job
 SERVICES, CYCLES = int(os.environ.get("BENCH_SERVICES", "2")), int(os.environ.get("BENCH_CYCLES", "3"))
 REQUESTS, KILLS = int(os.environ.get("BENCH_REQUESTS", "30")), os.environ.get("BENCH_KILLS") == "1"
 WAIT_SECONDS, SPREAD_SECONDS = 600.0, 60.0
-WAYS = ("gateway", "client", "queue")
+ROUTES = ("gateway", "client", "queue")
 
 
 class Callers:
     """The gateway, library and queue clients of one service."""
 
-    def __init__(self, world: World, service: str, gateway: Gateway, seed: int) -> None:
-        self._world, self._service, self._gateway, self._rng = world, service, gateway, Random(seed)
+    def __init__(self, environment: Environment, service: str, gateway: Gateway, seed: int) -> None:
+        self._environment, self._service, self._gateway, self._rng = environment, service, gateway, Random(seed)
         policy = f"{NAMESPACE}/{service}"
-        self._balancer = AsyncBalancer(policy, world.redis_url)
-        self._queue = AsyncRequestQueue(policy, redis=world.redis_url, name=f"{service}-jobs")
+        self._balancer = AsyncBalancer(policy, environment.redis_url)
+        self._queue = AsyncRequestQueue(policy, redis=environment.redis_url, name=f"{service}-jobs")
         self._client = Client("/v1/completions")
         self.answers: Counter[tuple[str, str]] = Counter()
         """Request counts by route and outcome."""
@@ -50,10 +50,10 @@ class Callers:
         worker = asyncio.create_task(self._queue.work(self._handle, concurrency=4, stop=stop, signals=False))
         async with self._balancer:
             for cycle in range(CYCLES):
-                await asyncio.to_thread(wait_asleep, self._world, self._service)
+                await asyncio.to_thread(wait_asleep, self._environment, self._service)
                 names = [f"{self._service} {cycle} {number}" for number in range(REQUESTS)]
                 began = time.monotonic()
-                asked = [self._ask(name, WAYS[place % len(WAYS)]) for place, name in enumerate(names)]
+                asked = [self._send_via(name, ROUTES[place % len(ROUTES)]) for place, name in enumerate(names)]
                 await asyncio.gather(*asked, *([self._kill()] if KILLS else []))
                 print(f"{self._service}: {REQUESTS} answers after {time.monotonic() - began:.0f} s", flush=True)
             stop.set()
@@ -61,19 +61,19 @@ class Callers:
         await self._queue.close()
         self._client.close()
 
-    async def _ask(self, name: str, way: str) -> None:
+    async def _send_via(self, name: str, route: str) -> None:
         await asyncio.sleep(self._rng.uniform(0.0, SPREAD_SECONDS))
         asked, body = time.monotonic(), json.dumps({"work": 1, "name": name}).encode()
         try:
-            if way == "gateway":
-                said = str(await self._client.post(self._gateway.url, body))
-            elif way == "client":
-                said = str(await self._send(body))
+            if route == "gateway":
+                outcome = str(await self._client.post(self._gateway.url, body))
+            elif route == "client":
+                outcome = str(await self._send(body))
             else:
-                said = (await self._queue.wait(await self._queue.enqueue(body, id=name), WAIT_SECONDS)).decode()
+                outcome = (await self._queue.wait(await self._queue.enqueue(body, id=name), WAIT_SECONDS)).decode()
         except Exception as error:  # noqa: BLE001 - it is what is counted
-            said = f"{type(error).__name__}: {error}"
-        self.answers[way, said] += 1
+            outcome = f"{type(error).__name__}: {error}"
+        self.answers[route, outcome] += 1
         self.longest = max(self.longest, time.monotonic() - asked)
 
     async def _send(self, body: bytes) -> int:
@@ -89,17 +89,17 @@ class Callers:
         await asyncio.to_thread(self._gateway.start_picker)
 
 
-async def kill_daemon(world: World) -> None:
+async def kill_controller(environment: Environment) -> None:
     """Kill and restart the controller every minute, if BENCH_KILLS is set."""
     while KILLS:
         await asyncio.sleep(60.0)
-        world.daemon.kill()
-        await asyncio.to_thread(world.start_daemon)
+        environment.controller.kill()
+        await asyncio.to_thread(environment.restart_controller)
 
 
-async def play(callers: list[Callers], world: World) -> None:
+async def run_services(callers: list[Callers], environment: Environment) -> None:
     """Run the cycles of all services concurrently."""
-    killer = asyncio.create_task(kill_daemon(world))
+    killer = asyncio.create_task(kill_controller(environment))
     await asyncio.gather(*(each.cycles() for each in callers))
     killer.cancel()
 
@@ -109,26 +109,29 @@ def main() -> int:
     services, report = [f"model-{number}" for number in range(SERVICES)], Report("zero-requests")
     with tempfile.TemporaryDirectory(prefix="trimtab-zero-") as text, ExitStack() as stack:
         folder = Path(text)
-        world = stack.enter_context(World(folder, services))
+        environment = stack.enter_context(Environment(folder, services))
         for service in services:
-            wait_asleep(world, service)
+            wait_asleep(environment, service)
         gateways = [
-            stack.enter_context(Gateway(folder / service, f"{NAMESPACE}/{service}", world.redis_url))
+            stack.enter_context(Gateway(folder / service, f"{NAMESPACE}/{service}", environment.redis_url))
             for service in services
         ]
         callers = [
-            Callers(world, service, gateway, seed)
+            Callers(environment, service, gateway, seed)
             for seed, (service, gateway) in enumerate(zip(services, gateways, strict=True))
         ]
-        asyncio.run(play(callers, world))
-        seen = world.pods.seen
+        asyncio.run(run_services(callers, environment))
+        seen = environment.pods.seen
     answers = sum((each.answers for each in callers), Counter[tuple[str, str]]())
-    for (way, said), count in sorted(answers.items()):
-        report.row(way=way, answer=said, requests=count)
+    for (route, outcome), count in sorted(answers.items()):
+        report.row(way=route, answer=outcome, requests=count)
     report.row(
         cycles=SERVICES * CYCLES, longest_s=round(max(each.longest for each in callers), 1), start_s=str(START_SECONDS)
     )
-    asked, answered = SERVICES * CYCLES * REQUESTS, sum(count for (_, said), count in answers.items() if said == "200")
+    asked, answered = (
+        SERVICES * CYCLES * REQUESTS,
+        sum(count for (_, outcome), count in answers.items() if outcome == "200"),
+    )
     report.check("requests answered", answered, str(asked), answered == asked)
     twice = sum(count > 1 for count in seen.values())
     report.check("requests that reached a server twice", twice, "0", twice == 0)

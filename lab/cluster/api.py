@@ -67,7 +67,7 @@ class KubeApi:
 
         Raise ApiError for a status of 400 or above, and a `requests` exception if there is no response.
         """
-        answer = self._session.request(
+        response = self._session.request(
             method,
             self.server + path,
             params=params,
@@ -75,14 +75,14 @@ class KubeApi:
             headers={"Content-Type": content_type, "Accept": "application/json"},
             timeout=self.timeout_seconds,
         )
-        is_json = answer.headers.get("Content-Type", "").startswith("application/json")
-        document = answer.json() if is_json and answer.content else None
-        if answer.status_code >= requests.codes.bad_request:
+        is_json = response.headers.get("Content-Type", "").startswith("application/json")
+        document = response.json() if is_json and response.content else None
+        if response.status_code >= requests.codes.bad_request:
             status = document if isinstance(document, dict) else {}
             causes = (status.get("details") or {}).get("causes", ())
-            reason, message = status.get("reason", answer.reason), status.get("message", answer.text)
-            raise ApiError(answer.status_code, reason, message, causes)
-        return document if is_json else answer.text
+            reason, message = status.get("reason", response.reason), status.get("message", response.text)
+            raise ApiError(response.status_code, reason, message, causes)
+        return document if is_json else response.text
 
     def get(self, path: str, **params: Any) -> Any:
         """Send a GET request."""
@@ -113,9 +113,9 @@ class KubeApi:
         url = self.server + path
         # Without a version, the server waits for its cache to catch up with etcd, and times out on a quiet collection.
         params = {"watch": "1", "resourceVersion": "0"}
-        with self._session.get(url, params=params, stream=True, timeout=self.timeout_seconds) as answer:
-            answer.raise_for_status()
-            yield from map(json.loads, answer.iter_lines(chunk_size=None))
+        with self._session.get(url, params=params, stream=True, timeout=self.timeout_seconds) as response:
+            response.raise_for_status()
+            yield from map(json.loads, response.iter_lines(chunk_size=None))
 
     def answers(self, path: str) -> bool:
         """Return whether a GET request for the path succeeds."""

@@ -24,8 +24,8 @@ from lab.cluster.binaries import Binaries, find_binaries
 from lab.cluster.certificates import FRONT_PROXY_NAME, write_certificates
 from lab.cluster.kubelet import NODE, Hooks, Kubelet
 from lab.cluster.metrics import EXTERNAL, ROOT, External, MetricsServer
-from lab.cluster.plane import Plane
-from lab.cluster.pod_usage import PodNumbers
+from lab.cluster.plane import ControlPlane
+from lab.cluster.pod_usage import PodUsageTable
 from lab.cluster.processes import Processes, StartError, free_ports
 from lab.process import READY_WITHIN_SECONDS
 
@@ -48,7 +48,7 @@ _TOLERANCE_GATE = "HPAConfigurableTolerance"
 """Without this feature gate, Kubernetes 1.34 drops the `tolerance` of an HPA, which replay models."""
 
 
-class Cluster(Plane):
+class Cluster(ControlPlane):
     """A running control plane. Make one with `Cluster.start`.
 
     Attributes:
@@ -64,7 +64,7 @@ class Cluster(Plane):
         super().__init__()
         self.folder = folder.resolve()
         self.has_controllers = binaries.has_controllers
-        self.metrics = PodNumbers()
+        self.metrics = PodUsageTable()
         self._binaries = binaries
         self._run = self.folder / "run"
         self._pki = self._run / "pki"

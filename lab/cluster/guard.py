@@ -39,7 +39,7 @@ def _start(argv: list[str], log: str) -> subprocess.Popen[bytes]:
         )
 
 
-def _answer(request: dict[str, Any], children: dict[str, subprocess.Popen[bytes]]) -> dict[str, Any]:
+def _handle_request(request: dict[str, Any], children: dict[str, subprocess.Popen[bytes]]) -> dict[str, Any]:
     name = request["name"]
     if request["do"] == "start":
         try:
@@ -66,7 +66,7 @@ def main() -> None:
         signal.signal(signal.SIGTERM, _end)
         try:
             for line in iter(sys.stdin.readline, ""):
-                sys.stdout.write(json.dumps(_answer(json.loads(line), children)) + "\n")
+                sys.stdout.write(json.dumps(_handle_request(json.loads(line), children)) + "\n")
                 sys.stdout.flush()
         finally:
             # Both may come, the end of stdin first: then SIGTERM must not break into the cleaning below.

@@ -62,7 +62,7 @@ class Kubelet:
         self._addresses = itertools.count(1)
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kubelet", daemon=True)
-        self._beat_at = 0.0
+        self._next_heartbeat_at = 0.0
         self._registered = False
 
     def start(self) -> None:
@@ -75,7 +75,7 @@ class Kubelet:
         if self._thread.is_alive():
             self._thread.join()
         for uid in list(self._pods):
-            self._end(uid)
+            self._stop_pod(uid)
         self._api.close()
 
     def next_address(self) -> str:
@@ -98,29 +98,29 @@ class Kubelet:
     def _run(self) -> None:
         while not self._stopped.is_set():
             try:
-                self._round()
+                self._sync_all()
             except (ApiError, requests.RequestException) as error:
                 _log.debug("kubelet: %s", error)  # the server is starting, stopping or broken on purpose
             self._stopped.wait(self.period_seconds)
 
-    def _round(self) -> None:
-        if time.monotonic() >= self._beat_at:
+    def _sync_all(self) -> None:
+        if time.monotonic() >= self._next_heartbeat_at:
             self._heartbeat()
-            self._beat_at = time.monotonic() + _HEARTBEAT_SECONDS
+            self._next_heartbeat_at = time.monotonic() + _HEARTBEAT_SECONDS
         pods = self._api.get("/api/v1/pods", resourceVersion="0")["items"]
         for pod in pods:
             try:
-                self._look_after(pod)
+                self._sync_pod(pod)
             except ApiError as error:  # deleted or changed in between: the next round sees it anew
                 _log.debug("kubelet: %s", error)
         for uid in self._pods.keys() - {pod["metadata"]["uid"] for pod in pods}:
-            self._end(uid)
+            self._stop_pod(uid)
 
-    def _look_after(self, pod: Pod) -> None:
+    def _sync_pod(self, pod: Pod) -> None:
         meta, uid = pod["metadata"], pod["metadata"]["uid"]
         path = f"/api/v1/namespaces/{meta['namespace']}/pods/{meta['name']}"
         if meta.get("deletionTimestamp"):
-            self._end(uid)
+            self._stop_pod(uid)
             self._api.delete(path, {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
             return
         if not pod["spec"].get("nodeName"):
@@ -138,8 +138,10 @@ class Kubelet:
             running = self._pods[uid] = _Running(pod, address, _now())
         ready = self._is_ready(running)
         reported = pod.get("status", {})
-        is_told = any(c["type"] == "Ready" and (c["status"] == "True") == ready for c in reported.get("conditions", ()))
-        if reported.get("phase") != "Running" or not is_told:
+        readiness_reported = any(
+            c["type"] == "Ready" and (c["status"] == "True") == ready for c in reported.get("conditions", ())
+        )
+        if reported.get("phase") != "Running" or not readiness_reported:
             if ready != running.ready or not running.ready_since:
                 running.ready, running.ready_since = ready, _now()
             self._api.merge(f"{path}/status", {"status": _pod_status(running)})
@@ -154,7 +156,7 @@ class Kubelet:
             return False
         return self.hooks.is_ready is None or self.hooks.is_ready(running.pod)
 
-    def _end(self, uid: str) -> None:
+    def _stop_pod(self, uid: str) -> None:
         running = self._pods.pop(uid, None)
         if running is None or self.hooks.on_stop is None:
             return

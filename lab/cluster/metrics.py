@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from lab.cluster.api import ApiError, KubeApi
 from lab.cluster.certificates import FRONT_PROXY_NAME
-from lab.cluster.pod_usage import PodNumbers
+from lab.cluster.pod_usage import PodUsageTable
 
 GROUP = "metrics.k8s.io"
 VERSION = f"{GROUP}/v1beta1"
@@ -33,7 +33,7 @@ _RESOURCES = [{"name": "pods", "singularName": "", "namespaced": True, "kind": "
 class MetricsServer:
     """Serves until `stop()`. `api` reads the pods (and their labels, which selectors are about) from the API server."""
 
-    def __init__(self, pki: Path, numbers: PodNumbers, api: KubeApi) -> None:
+    def __init__(self, pki: Path, numbers: PodUsageTable, api: KubeApi) -> None:
         self.numbers = numbers
         self.external: External | None = None
         self._api = api

@@ -10,7 +10,7 @@ from typing import Self
 from lab.cluster.api import KubeApi
 
 
-class Plane(ABC):
+class ControlPlane(ABC):
     """A running control plane. Also a context manager that stops it."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ class Usage:
     memory_bytes: float
 
 
-class PodNumbers:
+class PodUsageTable:
     """Thread-safe rules that assign resource usage to pods. The most recent matching rule wins.
 
     A pod that matches no rule has missing metrics, not zero usage.

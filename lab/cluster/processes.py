@@ -43,19 +43,19 @@ class Processes:
 
     def start(self, name: str, argv: Sequence[str]) -> int:
         """Start a process under that name and return its pid; StartError when the program cannot be run."""
-        answer = self._ask({"do": "start", "name": name, "argv": list(argv), "log": str(self._log(name))})
-        if "error" in answer:
-            raise StartError(f"{name}: {answer['error']}")
-        return int(answer["pid"])
+        reply = self._call_guard({"do": "start", "name": name, "argv": list(argv), "log": str(self._log(name))})
+        if "error" in reply:
+            raise StartError(f"{name}: {reply['error']}")
+        return int(reply["pid"])
 
     def exit_code(self, name: str) -> int | None:
         """Return the exit code of the named process, or None while it runs."""
-        code: int | None = self._ask({"do": "look", "name": name})["exit"]
+        code: int | None = self._call_guard({"do": "look", "name": name})["exit"]
         return code
 
     def signal(self, name: str, number: int) -> None:
         """Send a signal to the process's group; after SIGKILL it is gone when this returns."""
-        self._ask({"do": "signal", "name": name, "signal": int(number)})
+        self._call_guard({"do": "signal", "name": name, "signal": int(number)})
 
     def log_tail(self, name: str, lines: int = 8) -> str:
         """Return the last lines of the named process's log."""
@@ -91,7 +91,7 @@ class Processes:
     def _log(self, name: str) -> Path:
         return self._logs / f"{name}.log"
 
-    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _call_guard(self, request: dict[str, Any]) -> dict[str, Any]:
         with self._lock:
             stdin, stdout = self._guard.stdin, self._guard.stdout
             if stdin is None or stdout is None or stdin.closed:
@@ -101,8 +101,8 @@ class Processes:
             line = stdout.readline()
         if not line:
             raise StartError("the guard process has ended, and the control plane with it")
-        answer: dict[str, Any] = json.loads(line)
-        return answer
+        reply: dict[str, Any] = json.loads(line)
+        return reply
 
 
 def free_ports(count: int) -> list[int]:

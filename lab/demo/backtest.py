@@ -22,12 +22,12 @@ from trimtab_controller.scaler.parse import parse_autoscaler as read_hpa
 from trimtab_controller.settings import Settings, Url
 
 WINDOW = re.compile(r"(?<=[\[ ])(\d+)(ms|s|m|h)\b")
-SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
-SHORTEST = 4
+SECONDS_PER_UNIT = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
+MIN_WINDOW_SECONDS = 4
 """The shortest range window in seconds, which at one scrape per second is also its number of samples."""
 
 
-class TimeLapse(PrometheusServer):
+class TimeLapsePrometheus(PrometheusServer):
     """A Prometheus client that stretches the time since `origin` by a factor of 60."""
 
     def __init__(self, url: str, origin: float) -> None:
@@ -36,46 +36,54 @@ class TimeLapse(PrometheusServer):
 
     def read(self, query: str, at: float, deadline: Deadline, labels: LabelCache[R]) -> QueryResult[R]:
         """Run an instant query at the real time that corresponds to the stretched time `at`."""
-        return super().read(_shorter(query), self._real(at), deadline, labels)
+        return super().read(_shrink_windows(query), self._real_time(at), deadline, labels)
 
     def range(
         self, query: str, since: float, until: float, step: float, deadline: Deadline
     ) -> tuple[tuple[float, float], ...]:
         """Run a range query in stretched time. `step` must be a whole number of minutes."""
-        real = super().range(_shorter(query), self._real(since), self._real(until), step / MINUTE, deadline)
+        real = super().range(
+            _shrink_windows(query), self._real_time(since), self._real_time(until), step / MINUTE, deadline
+        )
         return tuple((self._origin + (at - self._origin) * MINUTE, value) for at, value in real)
 
-    def _real(self, at: float) -> float:
+    def _real_time(self, at: float) -> float:
         return self._origin + (at - self._origin) / MINUTE
 
 
-def _shorter(query: str) -> str:
+def _shrink_windows(query: str) -> str:
     """Divide the range windows of a PromQL query by 60, down to a minimum."""
 
-    def seconds(found: re.Match[str]) -> str:
-        given = float(found[1]) * SECONDS[found[2]]
-        return found[0] if given < SHORTEST else f"{max(SHORTEST, round(given / MINUTE))}s"
+    def seconds(match: re.Match[str]) -> str:
+        window_seconds = float(match[1]) * SECONDS_PER_UNIT[match[2]]
+        return (
+            match[0]
+            if window_seconds < MIN_WINDOW_SECONDS
+            else f"{max(MIN_WINDOW_SECONDS, round(window_seconds / MINUTE))}s"
+        )
 
     return WINDOW.sub(seconds, query)
 
 
-def lines(url: str, policy: str, hpa: Mapping[str, object] | None, began: float, seconds: float) -> Iterator[str]:
+def format_backtest(
+    url: str, policy: str, hpa: Mapping[str, object] | None, started_at: float, seconds: float
+) -> Iterator[str]:
     """Yield the lines of the backtest report for the demo's run. Errors are yielded as lines, not raised."""
-    origin = int(began) // MINUTE * MINUTE
-    server = TimeLapse(url, origin)
-    since = origin + int(began - origin) * MINUTE
+    origin = int(started_at) // MINUTE * MINUTE
+    server = TimeLapsePrometheus(url, origin)
+    since = origin + int(started_at - origin) * MINUTE
     until = since + int(seconds) * MINUTE
     yield "The same run, played again by `trimtab replay`: here a second stands for a minute"
     try:
-        given = LoadPolicy.model_validate(yaml.safe_load(policy))
+        parsed_policy = LoadPolicy.model_validate(yaml.safe_load(policy))
         server.reload_credentials()
-        past = read_history(server, build_history_queries(server, given, since, until), since, until)
-        verdict = run_backtest(given, past, None if hpa is None else read_hpa(dict(hpa)))
+        history = read_history(server, build_history_queries(server, parsed_policy, since, until), since, until)
+        result = run_backtest(parsed_policy, history, None if hpa is None else read_hpa(dict(hpa)))
     except (TrimtabError, ValueError) as error:
         yield f"  {error}"
         return
     finally:
         server.close()
-    header, rows = comparison_table(verdict)
+    header, rows = comparison_table(result)
     yield from table(header, rows, "  ").splitlines()
-    yield from (f"  {line}" for line in conclusions(replace(verdict, notes=()), None))
+    yield from (f"  {line}" for line in conclusions(replace(result, notes=()), None))

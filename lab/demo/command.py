@@ -16,16 +16,16 @@ from types import FrameType
 from rich.console import Console
 
 from lab.demo import backtest, scenario, summary
-from lab.demo.environment import Stage
-from lab.demo.results import Tail, Tally
-from lab.demo.view import View, observe
+from lab.demo.environment import DemoEnvironment
+from lab.demo.results import DemoResults, JsonLinesTail
+from lab.demo.view import View, take_snapshot
 from lab.load import Phase
 from lab.process import LabError
 from trimtab_controller.errors import ConfigError
 
-EVERY_SECONDS = 0.5
-INTERRUPTED = 130
-TERMINATED = 143
+REFRESH_SECONDS = 0.5
+EXIT_INTERRUPTED = 130
+EXIT_TERMINATED = 143
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -51,90 +51,93 @@ def demo_main(json_file: str | None, keep: bool) -> int:
     """
     _check_writable(json_file)
     view = View(Console())
-    with _terminate_like_an_interrupt(), tempfile.TemporaryDirectory(prefix="trimtab-demo-") as folder:
+    with _sigterm_as_interrupt(), tempfile.TemporaryDirectory(prefix="trimtab-demo-") as folder:
         try:
-            return _play(Path(folder), view, json_file, keep=keep)
+            return _run_demo(Path(folder), view, json_file, keep=keep)
         except KeyboardInterrupt as interrupt:
-            view.say("stopped; nothing is left running")
-            return TERMINATED if interrupt.args else INTERRUPTED
+            view.print_line("stopped; nothing is left running")
+            return EXIT_TERMINATED if interrupt.args else EXIT_INTERRUPTED
 
 
-def _play(folder: Path, view: View, json_file: str | None, *, keep: bool) -> int:
-    with _uninterrupted_end(Stage(folder, view.say)) as stage:
-        tally = Tally()
-        _story(stage, tally, view)
-        result = summary.as_json(tally, scenario.PHASES, stage.kubernetes)
-        for line in summary.lines(tally, scenario.PHASES, stage.kubernetes):
-            view.say(line)
-        if tally.began_at is not None:
-            view.say("")
-            lasted = sum(phase.seconds for phase in scenario.PHASES)
-            for line in backtest.lines(stage.prometheus.url, stage.policy, stage.hpa(), tally.began_at, lasted):
-                view.say(line)
+def _run_demo(folder: Path, view: View, json_file: str | None, *, keep: bool) -> int:
+    with _uninterruptible_shutdown(DemoEnvironment(folder, view.print_line)) as environment:
+        results = DemoResults()
+        _run_phases(environment, results, view)
+        json_summary = summary.build_json(results, scenario.PHASES, environment.kubernetes)
+        for line in summary.format_summary(results, scenario.PHASES, environment.kubernetes):
+            view.print_line(line)
+        if results.began_at is not None:
+            view.print_line("")
+            duration_seconds = sum(phase.seconds for phase in scenario.PHASES)
+            for line in backtest.format_backtest(
+                environment.prometheus.url, environment.policy, environment.hpa(), results.began_at, duration_seconds
+            ):
+                view.print_line(line)
         if json_file is not None:
-            Path(json_file).write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
+            Path(json_file).write_text(json.dumps(json_summary, indent=1) + "\n", encoding="utf-8")
         if keep:
-            _keep(stage, view)
-        return 0 if result["ok"] else 1
+            _keep_running(environment, view)
+        return 0 if json_summary["ok"] else 1
 
 
-def _story(stage: Stage, tally: Tally, view: View) -> None:
+def _run_phases(environment: DemoEnvironment, results: DemoResults, view: View) -> None:
     """Run all load phases, collecting the results and updating the display."""
-    rows, log = Tail(stage.rows), Tail(stage.decisions)
-    view.say(f"watch it in a browser: {stage.urls()['page']}")
-    view.say(f"one URL for the model servers, for curl and OpenAI's clients: {stage.url}/v1")
-    view.say(f"  curl {stage.url}/v1/completions -d '{{}}'")
-    stage.play(scenario.PHASES)
+    rows, log = JsonLinesTail(environment.rows), JsonLinesTail(environment.decisions)
+    view.print_line(f"watch it in a browser: {environment.urls()['page']}")
+    view.print_line(f"one URL for the model servers, for curl and OpenAI's clients: {environment.url}/v1")
+    view.print_line(f"  curl {environment.url}/v1/completions -d '{{}}'")
+    environment.start_load(scenario.PHASES)
     total = sum(phase.seconds for phase in scenario.PHASES)
-    slow_from = _start_of(scenario.SLOW)
+    slow_from = _phase_start_seconds(scenario.SLOW)
     slowed = ""
-    with view.playing():
-        while stage.load.running():
-            _read(rows, log, tally)
-            stage.check()
-            if tally.began_at is not None:
-                elapsed = time.time() - tally.began_at
+    with view.live_display():
+        while environment.load.running():
+            _collect_results(rows, log, results)
+            environment.check_running()
+            if results.began_at is not None:
+                elapsed = time.time() - results.began_at
                 if not slowed and elapsed >= slow_from:
-                    slowed = stage.slow_down(scenario.SLOWED, scenario.SLOWDOWN)
+                    slowed = environment.slow_down(scenario.SLOWED_INDEX, scenario.SLOWDOWN)
                 phase = _phase_at(elapsed)
-                view.show(observe(stage, tally, phase=phase, elapsed=elapsed, total=total, slowed=slowed))
-            stage.load.wait(EVERY_SECONDS)
-    _read(rows, log, tally)
-    if stage.load.returncode() != 0:
-        raise LabError("the load generator failed: " + " ".join(stage.load.last_lines()))
+                view.show(take_snapshot(environment, results, phase=phase, elapsed=elapsed, total=total, slowed=slowed))
+            environment.load.wait(REFRESH_SECONDS)
+    _collect_results(rows, log, results)
+    if environment.load.returncode() != 0:
+        raise LabError("the load generator failed: " + " ".join(environment.load.last_lines()))
 
 
-def _read(rows: Tail, log: Tail, tally: Tally) -> None:
+def _collect_results(rows: JsonLinesTail, log: JsonLinesTail, results: DemoResults) -> None:
     for row in rows.read():
-        tally.take_row(row)
+        results.add_load_row(row)
     for record in log.read():
-        tally.take_record(record)
+        results.add_log_record(record)
 
 
-def _keep(stage: Stage, view: View) -> None:
+def _keep_running(environment: DemoEnvironment, view: View) -> None:
     """Keep all components running under the initial load until Ctrl-C."""
     # The checks have already run, so Ctrl-C at any point here is a normal exit.
     with contextlib.suppress(KeyboardInterrupt):
-        stage.play(scenario.KEPT)
-        view.say("\nStill running, with load; Ctrl-C stops everything.")
-        for name, url in stage.urls().items():
-            view.say(f"  {name + ':':<14} {url}")
-        view.say(
-            f"  try: trimtab plan --policies {stage.policies} --prometheus-url {stage.prometheus.url} --redis-url"
-            f" {stage.redis.url} --kubernetes kubeconfig --kubeconfig {stage.cluster.kubeconfig}"
+        environment.start_load(scenario.KEEP_RUNNING_PHASES)
+        view.print_line("\nStill running, with load; Ctrl-C stops everything.")
+        for name, url in environment.urls().items():
+            view.print_line(f"  {name + ':':<14} {url}")
+        view.print_line(
+            f"  try: trimtab plan --policies {environment.policies}"
+            f" --prometheus-url {environment.prometheus.url} --redis-url"
+            f" {environment.redis.url} --kubernetes kubeconfig --kubeconfig {environment.cluster.kubeconfig}"
         )
         while True:
-            stage.check()
+            environment.check_running()
             time.sleep(1.0)
-    view.say("stopping")
+    view.print_line("stopping")
 
 
 def _phase_at(elapsed: float) -> Phase:
-    started = (phase for phase in reversed(scenario.PHASES) if elapsed >= _start_of(phase.name))
+    started = (phase for phase in reversed(scenario.PHASES) if elapsed >= _phase_start_seconds(phase.name))
     return next(started, scenario.PHASES[0])
 
 
-def _start_of(name: str) -> float:
+def _phase_start_seconds(name: str) -> float:
     """Return the seconds from the start of the load to the named phase."""
     return sum(phase.seconds for phase in takewhile(lambda phase: phase.name != name, scenario.PHASES))
 
@@ -150,17 +153,17 @@ def _check_writable(json_file: str | None) -> None:
 
 
 @contextlib.contextmanager
-def _uninterrupted_end(stage: Stage) -> Iterator[Stage]:
+def _uninterruptible_shutdown(environment: DemoEnvironment) -> Iterator[DemoEnvironment]:
     """Start the demo's components, and ignore further signals while they shut down."""
     with contextlib.ExitStack() as stack:
-        stack.enter_context(stage)
+        stack.enter_context(environment)
         stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
         stack.callback(signal.signal, signal.SIGTERM, signal.SIG_IGN)
-        yield stage
+        yield environment
 
 
 @contextlib.contextmanager
-def _terminate_like_an_interrupt() -> Iterator[None]:
+def _sigterm_as_interrupt() -> Iterator[None]:
     """Turn SIGTERM into KeyboardInterrupt, and restore the signal handlers on exit."""
 
     def interrupt(number: int, _: FrameType | None) -> None:

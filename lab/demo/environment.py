@@ -19,7 +19,7 @@ from lab.demo import scenario
 from lab.emulator.emulator import Emulator
 from lab.fleet import Fleet, Server, free_network
 from lab.gateway import Gateway, start_plain_envoy, write_servers
-from lab.load import GATEWAY, LEAST_REQUEST, ROUND_ROBIN, Phase, Plan
+from lab.load import GATEWAY, LEAST_REQUEST, ROUND_ROBIN, LoadPlan, Phase
 from lab.ports import free_port
 from lab.process import READY_WITHIN_SECONDS, LabError, Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
@@ -28,10 +28,10 @@ from trimtab.contract import Keys
 
 HPAS = f"/apis/autoscaling/v2/namespaces/{scenario.NAMESPACE}/horizontalpodautoscalers"
 DEPLOYMENTS = f"/apis/apps/v1/namespaces/{scenario.NAMESPACE}/deployments"
-READINGS_SECONDS = 1.0
+SAMPLE_INTERVAL_SECONDS = 1.0
 
 
-class Usage:
+class CpuUsageMeter:
     """Estimates each pod's CPU usage from the time that its server's slots were busy in the last second."""
 
     def __init__(self, fleet: Fleet) -> None:
@@ -47,10 +47,10 @@ class Usage:
         with self._lock:
             now = time.monotonic()
             then, spent, cores = self._last.get(pod, (None, 0.0, None))
-            if then is not None and now - then < READINGS_SECONDS:
+            if then is not None and now - then < SAMPLE_INTERVAL_SECONDS:
                 return cores
             try:
-                busy = float(server.lab()["busy_seconds"])
+                busy = float(server.control()["busy_seconds"])
             except LabError:
                 return None
             if then is not None:
@@ -59,14 +59,14 @@ class Usage:
             return cores
 
 
-class Stage:
+class DemoEnvironment:
     """All processes of the demo. A context manager that starts them on entry and stops them on exit.
 
     All files are written to `folder`. Progress messages are passed to `say`.
 
     Attributes:
         fleet: the servers behind Trimtab's gateway, one per pod.
-        twins: an identical fleet for each baseline load balancer, slowed down at the same time.
+        baseline_fleets: an identical fleet for each baseline load balancer, slowed down at the same time.
         url: the URL of Trimtab's gateway.
         policy: the policy's YAML.
         flags: the controller's command-line flags.
@@ -77,7 +77,7 @@ class Stage:
         self.decisions = folder / "decisions.jsonl"
         self.rows = folder / "requests.jsonl"
         self.policies = folder / "policies"
-        self._say = say
+        self._log = say
         self._stack = contextlib.ExitStack()
         self._loads = 0
 
@@ -92,11 +92,11 @@ class Stage:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def play(self, phases: tuple[Phase, ...]) -> None:
+    def start_load(self, phases: tuple[Phase, ...]) -> None:
         """Start the load generator, which exits after the last phase. Its first row records the start time."""
-        plan = Plan(
+        plan = LoadPlan(
             phases=phases,
-            contestants={side: str(self._list(side)) for side in scenario.SIDES},
+            contestants={side: str(self._endpoints_file(side)) for side in scenario.SIDES},
             redis_url=self.redis.url,
             policy=scenario.POLICY,
             seed=scenario.SEED,
@@ -109,13 +109,13 @@ class Stage:
         self.load = Process.start("the load generator", command, log=self.folder / "load.log", stdout=rows)
         self._stack.callback(self.load.stop, 2.0)
 
-    def slow_down(self, index: int, times: float) -> str:
-        """Slow down the server at `index` in every fleet by a factor of `times`, and return its name."""
+    def slow_down(self, index: int, factor: float) -> str:
+        """Slow down the server at `index` in every fleet by a factor of `factor`, and return its name."""
         name = ""
-        for fleet in (self.fleet, *self.twins.values()):
+        for fleet in (self.fleet, *self.baseline_fleets.values()):
             for server in fleet.servers():
                 if server.index == index:
-                    server.lab(speed=server.make.speed / times)
+                    server.control(speed=server.spec.speed / factor)
                     name = server.name if fleet is self.fleet else name
         return name
 
@@ -148,7 +148,7 @@ class Stage:
             "policies": str(self.policies),
         }
 
-    def check(self) -> None:
+    def check_running(self) -> None:
         """Raise LabError if the controller, Prometheus or Redis has exited."""
         for process in (self.controller, self.prometheus.process, self.redis.process):
             if not process.running():
@@ -162,21 +162,23 @@ class Stage:
         except LabError:  # another program listens on this port on all addresses
             port = free_port()
             network = free_network(port, fleets=3)
-        self._say("starting Prometheus and Redis")
+        self._log("starting Prometheus and Redis")
         self.prometheus = self._stack.enter_context(PrometheusServer.start(self.folder / "prometheus"))
         self.redis = self._stack.enter_context(RedisServer.start(self.folder / "redis"))
         self._redis = self._stack.enter_context(self.redis.client())
-        lists = {ROUND_ROBIN: self._list_in_turn, LEAST_REQUEST: self._list_for_envoy}
-        self.twins = {
-            side: Fleet(self.folder / side, f"{network}.{number}", port, scenario.MAKES, changed)
+        lists = {ROUND_ROBIN: self._write_round_robin_endpoints, LEAST_REQUEST: self._write_envoy_endpoints}
+        self.baseline_fleets = {
+            side: Fleet(self.folder / side, f"{network}.{number}", port, scenario.SERVER_SPECS, changed)
             for number, (side, changed) in enumerate(lists.items(), start=1)
         }
-        for fleet in self.twins.values():
+        for fleet in self.baseline_fleets.values():
             self._stack.callback(fleet.close)
-        self.fleet = Fleet(self.folder / "fleet", f"{network}.0", port, scenario.MAKES, self._list_fleet)
+        self.fleet = Fleet(
+            self.folder / "fleet", f"{network}.0", port, scenario.SERVER_SPECS, self._update_scrape_targets
+        )
         self._stack.callback(self.fleet.close)
         self._start_cluster()
-        self._say(f"starting {scenario.REPLICAS} model servers for each side, as pods of a Deployment")
+        self._log(f"starting {scenario.REPLICAS} model servers for each side, as pods of a Deployment")
         self._api.post("/api/v1/namespaces", {"metadata": {"name": scenario.NAMESPACE}})
         self._api.post(DEPLOYMENTS, scenario.deployment())
         wait_until(self._is_ready, READY_WITHIN_SECONDS, f"{scenario.REPLICAS} ready pods")
@@ -185,25 +187,25 @@ class Stage:
         self._start_envoys()
 
     def _start_cluster(self) -> None:
-        hooks = Hooks(on_start=self._pod_starts, on_stop=self._pod_stops)
-        found = find_binaries()
-        if isinstance(found, str) or not found.has_controllers:
-            reason = found if isinstance(found, str) else found.note
-            self._say(f"starting an emulated Kubernetes API ({reason})")
+        hooks = Hooks(on_start=self._on_pod_start, on_stop=self._on_pod_stop)
+        binaries = find_binaries()
+        if isinstance(binaries, str) or not binaries.has_controllers:
+            reason = binaries if isinstance(binaries, str) else binaries.note
+            self._log(f"starting an emulated Kubernetes API ({reason})")
             self.kubernetes = "emulated"
             self.cluster: Cluster | Emulator = Emulator.start(self.folder / "cluster", hooks=hooks)
         else:
-            self._say("starting a Kubernetes control plane: etcd, API server, controller manager")
+            self._log("starting a Kubernetes control plane: etcd, API server, controller manager")
             self.kubernetes = "real"
-            self.cluster = Cluster.start(self.folder / "cluster", binaries=found, hooks=hooks)
+            self.cluster = Cluster.start(self.folder / "cluster", binaries=binaries, hooks=hooks)
         self._stack.callback(self.cluster.stop)
         # Kill the servers before the cluster stops, or its kubelet would drain them one by one.
         self._stack.callback(self._close_fleets)
-        self.cluster.metrics.set(scenario.NAMESPACE, "*", Usage(self.fleet).cores, 1e9)
+        self.cluster.metrics.set(scenario.NAMESPACE, "*", CpuUsageMeter(self.fleet).cores, 1e9)
         self._api = self.cluster.api()
 
     def _start_controller(self, port: int) -> None:
-        self._say("starting the controller")
+        self._log("starting the controller")
         self.policies.mkdir()
         (self.policies / f"{scenario.SERVICE}.yaml").write_text(scenario.policy_text(port), encoding="utf-8")
         self.listen = f"127.0.0.1:{free_port()}"
@@ -222,12 +224,14 @@ class Stage:
         self.controller.wait_ready(lambda: self.ranking() is not None, READY_WITHIN_SECONDS)
 
     def _start_envoys(self) -> None:
-        self._say("starting two Envoys: one alone, one with Trimtab's picker")
+        self._log("starting two Envoys: one alone, one with Trimtab's picker")
         port = free_port()
-        self._stack.enter_context(start_plain_envoy(self.folder / "envoy", port=port, servers=self._servers))
+        self._stack.enter_context(
+            start_plain_envoy(self.folder / "envoy", port=port, servers=self._envoy_endpoints_file)
+        )
         self.url = self._stack.enter_context(Gateway(self.folder / "gateway", scenario.POLICY, self.redis.url)).url
         for side, url in ((LEAST_REQUEST, f"http://127.0.0.1:{port}"), (GATEWAY, self.url)):
-            self._list(side).write_text(json.dumps([url]), encoding="utf-8")
+            self._endpoints_file(side).write_text(json.dumps([url]), encoding="utf-8")
 
     def _run_controller(self) -> None:
         self.controller = Process.start(
@@ -245,37 +249,37 @@ class Stage:
         status = self._api.get(f"{DEPLOYMENTS}/{scenario.SERVICE}").get("status", {})
         return int(status.get("readyReplicas", 0)) >= scenario.REPLICAS
 
-    def _pod_starts(self, pod: dict[str, Any]) -> str:
+    def _on_pod_start(self, pod: dict[str, Any]) -> str:
         name = pod["metadata"]["name"]
-        for fleet in self.twins.values():
+        for fleet in self.baseline_fleets.values():
             fleet.start(name)
         return self.fleet.start(name).host
 
-    def _pod_stops(self, pod: dict[str, Any]) -> None:
-        for fleet in (self.fleet, *self.twins.values()):
+    def _on_pod_stop(self, pod: dict[str, Any]) -> None:
+        for fleet in (self.fleet, *self.baseline_fleets.values()):
             fleet.stop(pod["metadata"]["name"])
 
     def _close_fleets(self) -> None:
-        for fleet in (self.fleet, *self.twins.values()):
+        for fleet in (self.fleet, *self.baseline_fleets.values()):
             fleet.close()
 
-    def _list(self, side: str) -> Path:
+    def _endpoints_file(self, side: str) -> Path:
         """Return the file that lists one load balancer's endpoints for the load generator."""
         return self.folder / f"{side}.json"
 
     @property
-    def _servers(self) -> Path:
+    def _envoy_endpoints_file(self) -> Path:
         """The endpoint file that the plain Envoy watches."""
         return self.folder / "envoy.json"
 
-    def _list_in_turn(self, servers: list[Server]) -> None:
-        part = self._list(ROUND_ROBIN).with_suffix(".part")
+    def _write_round_robin_endpoints(self, servers: list[Server]) -> None:
+        part = self._endpoints_file(ROUND_ROBIN).with_suffix(".part")
         part.write_text(json.dumps([server.endpoint for server in servers]), encoding="utf-8")
-        part.replace(self._list(ROUND_ROBIN))
+        part.replace(self._endpoints_file(ROUND_ROBIN))
 
-    def _list_for_envoy(self, servers: list[Server]) -> None:
-        write_servers(self._servers, [server.endpoint for server in servers])
+    def _write_envoy_endpoints(self, servers: list[Server]) -> None:
+        write_servers(self._envoy_endpoints_file, [server.endpoint for server in servers])
 
-    def _list_fleet(self, servers: list[Server]) -> None:
+    def _update_scrape_targets(self, servers: list[Server]) -> None:
         labels = {"namespace": scenario.NAMESPACE, "service": scenario.SERVICE}
         self.prometheus.set_targets([Target(server.address, {"pod": server.name, **labels}) for server in servers])

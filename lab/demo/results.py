@@ -12,7 +12,7 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class LatencyStats:
     """A request count and its latency percentiles in seconds, which are None if the count is zero."""
 
     count: int
@@ -21,15 +21,15 @@ class Spread:
     p99: float | None
 
 
-def percentile(ordered: Sequence[float], share: float) -> float | None:
-    """Return the nearest-rank percentile (`share` from 0 to 1) of sorted values, or None if empty."""
-    return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else None
+def percentile(ordered: Sequence[float], quantile: float) -> float | None:
+    """Return the nearest-rank percentile (`quantile` from 0 to 1) of sorted values, or None if empty."""
+    return ordered[max(0, math.ceil(quantile * len(ordered)) - 1)] if ordered else None
 
 
-def spread(seconds: Iterable[float]) -> Spread:
+def summarize_latencies(seconds: Iterable[float]) -> LatencyStats:
     """Compute the count, p50, p95 and p99 of the latencies."""
     ordered = sorted(seconds)
-    return Spread(len(ordered), *(percentile(ordered, share) for share in (0.50, 0.95, 0.99)))
+    return LatencyStats(len(ordered), *(percentile(ordered, share) for share in (0.50, 0.95, 0.99)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Change:
 
 
 @dataclass
-class Tally:
+class DemoResults:
     """The requests and decisions collected so far.
 
     Attributes:
@@ -77,7 +77,7 @@ class Tally:
     load_cpu: float | None = None
     changes: list[Change] = field(default_factory=list)
 
-    def take_row(self, row: dict[str, Any]) -> None:
+    def add_load_row(self, row: dict[str, Any]) -> None:
         """Record one output row of the load generator."""
         match row["kind"]:
             case "start":
@@ -91,35 +91,35 @@ class Tally:
         """Convert a Unix time to seconds since the load started; return None if either is unknown."""
         return round(at - self.began_at, 1) if at and self.began_at is not None else None
 
-    def take_record(self, record: dict[str, Any]) -> None:
+    def add_log_record(self, record: dict[str, Any]) -> None:
         """Record the changes in one controller log record, ignoring records that are not decisions."""
         if record.get("event") != "decision":
             return
-        at = _epoch(record.get("ts") or record.get("timestamp") or record.get("at"))
+        at = _parse_timestamp(record.get("ts") or record.get("timestamp") or record.get("at"))
         for change in record.get("changes", ()):
             self.changes.append(
                 Change(at, change["field"], change["before"], change["after"], str(change.get("reason", "")))
             )
 
-    def spread(self, side: str, phases: Iterable[str], since: float = -math.inf) -> Spread:
+    def latency_stats(self, side: str, phases: Iterable[str], since: float = -math.inf) -> LatencyStats:
         """Return one load balancer's latency percentiles in these phases, from `since` seconds into the run."""
         wanted = set(phases)
         rows = (r for r in self.requests if r["side"] == side and r["phase"] in wanted and r["due"] >= since)
-        return spread(row["seconds"] for row in rows)
+        return summarize_latencies(row["seconds"] for row in rows)
 
-    def failed(self, side: str, phases: Iterable[str]) -> int:
+    def count_failed(self, side: str, phases: Iterable[str]) -> int:
         """Count one load balancer's requests in these phases that failed or timed out."""
         wanted = set(phases)
         rows = (r for r in self.requests if r["side"] == side and r["phase"] in wanted)
         return sum(row["status"] != 200 and not row.get("unfinished") for row in rows)
 
-    def unfinished(self, side: str) -> int:
+    def count_unfinished(self, side: str) -> int:
         """Count one load balancer's requests that were still in flight when the load ended."""
         return sum(row["side"] == side and bool(row.get("unfinished")) for row in self.requests)
 
-    def late(self) -> Spread:
+    def send_delay_stats(self) -> LatencyStats:
         """Return the percentiles of the delay between a request's scheduled and actual send time."""
-        return spread(row["late"] for row in self.requests)
+        return summarize_latencies(row["late"] for row in self.requests)
 
     def at(self, endpoint: str, since: float) -> tuple[int, float | None]:
         """Return the count and mean latency of an endpoint's responses to requests scheduled after `since`."""
@@ -131,7 +131,7 @@ class Tally:
         return len(seconds), sum(seconds) / len(seconds) if seconds else None
 
 
-class Tail:
+class JsonLinesTail:
     """Follows a growing JSON Lines file. An incomplete line is held back, and an invalid one is skipped."""
 
     def __init__(self, path: Path) -> None:
@@ -160,7 +160,7 @@ class Tail:
         return objects
 
 
-def _epoch(stamp: Any) -> float:
+def _parse_timestamp(stamp: Any) -> float:
     if isinstance(stamp, int | float):
         return float(stamp)
     try:

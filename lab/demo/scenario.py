@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lab.fleet import Make
+from lab.fleet import ServerSpec
 from lab.load import GATEWAY, LEAST_REQUEST, ROUND_ROBIN, Phase
 
 NAMESPACE = "models"
@@ -20,17 +20,17 @@ SLOTS = 4
 SERVICE_SECONDS = 0.12
 SPEEDS = (1.0, 0.9, 0.6, 0.4, 1.0)
 """Relative speed of each server, in start order. Servers added by scaling are as fast as the first."""
-MAKES = tuple(Make(SLOTS, SERVICE_SECONDS, speed) for speed in SPEEDS)
+SERVER_SPECS = tuple(ServerSpec(SLOTS, SERVICE_SECONDS, speed) for speed in SPEEDS)
 
-SLOWED = 0
+SLOWED_INDEX = 0
 """Index of the server that slows down: the fastest, which receives the most traffic."""
 SLOWDOWN = 4.0
 
 WARM_UP, STEADY, SLOW, DOUBLE = "warm-up", "steady", "one slow", "double load"
 PHASES = (Phase(WARM_UP, 6.0, 40.0), Phase(STEADY, 12.0, 40.0), Phase(SLOW, 14.0, 40.0), Phase(DOUBLE, 22.0, 80.0))
 """Rates are in requests/s per load balancer. The warm-up is excluded from the results."""
-JUDGED = (STEADY, SLOW, DOUBLE)
-KEPT = (Phase("kept", 24 * 3600.0, 40.0),)
+MEASURED_PHASES = (STEADY, SLOW, DOUBLE)
+KEEP_RUNNING_PHASES = (Phase("kept", 24 * 3600.0, 40.0),)
 """The load that continues after the demo with --keep."""
 
 POLICY_TEXT = f"""\

@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from lab.demo import scenario
-from lab.demo.environment import Stage
-from lab.demo.results import Change, Spread, Tally
-from lab.demo.summary import change_line, seconds
+from lab.demo.environment import DemoEnvironment
+from lab.demo.results import Change, DemoResults, LatencyStats
+from lab.demo.summary import format_change, format_latency
 from lab.load import GATEWAY, Phase
 
 WINDOW_SECONDS = 5.0
@@ -24,7 +24,7 @@ LAST_CHANGES = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class ServerRow:
     """One server's table row. `sides` holds its recent requests/s and mean latency under each load balancer."""
 
     name: str
@@ -36,49 +36,51 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class DisplaySnapshot:
     """A snapshot of everything that the display shows."""
 
     phase: Phase
     elapsed: float
     total: float
-    rows: tuple[Row, ...]
+    rows: tuple[ServerRow, ...]
     limit: int | None
     hpa: dict[str, Any] | None
-    spreads: dict[str, Spread]
+    spreads: dict[str, LatencyStats]
     changes: tuple[Change, ...]
 
 
-def observe(stage: Stage, tally: Tally, *, phase: Phase, elapsed: float, total: float, slowed: str) -> Moment:
+def take_snapshot(
+    environment: DemoEnvironment, results: DemoResults, *, phase: Phase, elapsed: float, total: float, slowed: str
+) -> DisplaySnapshot:
     """Take a snapshot of the ranking, the concurrency limit, the HPA and the latencies."""
-    ranking = stage.ranking() or {}
+    ranking = environment.ranking() or {}
     by_instance = {row["instance"]: row for row in ranking.get("endpoints", ())}
     since = elapsed - WINDOW_SECONDS
-    fleets = {GATEWAY: stage.fleet, **stage.twins}
+    fleets = {GATEWAY: environment.fleet, **environment.baseline_fleets}
     twins = [{server.name: server.endpoint for server in fleets[side].servers()} for side in scenario.SIDES]
     rows = []
-    for server in stage.fleet.servers():
+    for server in environment.fleet.servers():
         published = by_instance.get(server.name, {})
-        served = [tally.at(endpoints.get(server.name, ""), since) for endpoints in twins]
+        served = [results.at(endpoints.get(server.name, ""), since) for endpoints in twins]
         rows.append(
-            Row(
+            ServerRow(
                 name=server.name,
-                speed=server.make.speed,
+                speed=server.spec.speed,
                 slowed=server.name == slowed,
                 weight=published.get("weight"),
                 state=published.get("state", "unknown"),
                 sides=tuple((count / WINDOW_SECONDS, mean) for count, mean in served),
             )
         )
-    return Moment(
+    return DisplaySnapshot(
         phase=phase,
         elapsed=elapsed,
         total=total,
         rows=tuple(rows),
-        limit=stage.limit(),
-        hpa=stage.hpa(),
-        spreads={side: tally.spread(side, [phase.name]) for side in scenario.SIDES},
-        changes=tuple(change for change in tally.changes if not change.is_weight)[-LAST_CHANGES:],
+        limit=environment.limit(),
+        hpa=environment.hpa(),
+        spreads={side: results.latency_stats(side, [phase.name]) for side in scenario.SIDES},
+        changes=tuple(change for change in results.changes if not change.is_weight)[-LAST_CHANGES:],
     )
 
 
@@ -91,7 +93,7 @@ class View:
         self._next_plain = 0.0
 
     @contextlib.contextmanager
-    def playing(self) -> Iterator[None]:
+    def live_display(self) -> Iterator[None]:
         """Show the live table for the duration of the block, if the console is a terminal."""
         if not self.console.is_terminal:
             yield
@@ -103,52 +105,55 @@ class View:
             finally:
                 self._live = None
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a permanent line of text."""
         self.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
-    def show(self, moment: Moment) -> None:
+    def show(self, snapshot: DisplaySnapshot) -> None:
         """Refresh the live table or, without a terminal, print a progress line every few seconds."""
         if self._live is not None:
-            self._live.update(_screen(moment), refresh=True)
-        elif moment.elapsed >= self._next_plain:
-            self._next_plain = moment.elapsed + PLAIN_EVERY_SECONDS
-            self.say(plain(moment))
+            self._live.update(_render_tables(snapshot), refresh=True)
+        elif snapshot.elapsed >= self._next_plain:
+            self._next_plain = snapshot.elapsed + PLAIN_EVERY_SECONDS
+            self.print_line(format_progress_line(snapshot))
 
 
-def plain(moment: Moment) -> str:
+def format_progress_line(snapshot: DisplaySnapshot) -> str:
     """Format a snapshot as a single line."""
-    weights = " ".join("-" if row.weight is None else f"{row.weight:.2f}" for row in moment.rows)
-    p99 = ", ".join(f"{side} {seconds(spread.p99)}" for side, spread in moment.spreads.items())
-    return f"{moment.elapsed:3.0f}s {moment.phase.name:<11} weights {weights}  {_knobs(moment)}  p99 {p99}"
+    weights = " ".join("-" if row.weight is None else f"{row.weight:.2f}" for row in snapshot.rows)
+    p99 = ", ".join(f"{side} {format_latency(spread.p99)}" for side, spread in snapshot.spreads.items())
+    return (
+        f"{snapshot.elapsed:3.0f}s {snapshot.phase.name:<11} weights {weights}  "
+        f"{_format_limit_and_hpa(snapshot)}  p99 {p99}"
+    )
 
 
-def _knobs(moment: Moment) -> str:
-    limit = "none" if moment.limit is None else str(moment.limit)
+def _format_limit_and_hpa(snapshot: DisplaySnapshot) -> str:
+    limit = "none" if snapshot.limit is None else str(snapshot.limit)
     hpa = "none"
-    if moment.hpa is not None:
-        spec, status = moment.hpa["spec"], moment.hpa.get("status", {})
+    if snapshot.hpa is not None:
+        spec, status = snapshot.hpa["spec"], snapshot.hpa.get("status", {})
         bounds = f"{spec.get('minReplicas', 1)}-{spec['maxReplicas']}"
         hpa = f"{bounds}, {status.get('currentReplicas', 0)} running"
     return f"limit {limit}  HPA {hpa}"
 
 
-def _screen(moment: Moment) -> Group:
+def _render_tables(snapshot: DisplaySnapshot) -> Group:
     title = (
-        f"{moment.elapsed:.0f} of {moment.total:.0f} s: "
-        f"{moment.phase.name}, {moment.phase.rate:.0f} requests/s to each side"
+        f"{snapshot.elapsed:.0f} of {snapshot.total:.0f} s: "
+        f"{snapshot.phase.name}, {snapshot.phase.rate:.0f} requests/s to each side"
     )
     servers = Table(title=title, title_justify="left", expand=False)
     servers.add_column("model server")
     for name in ("speed", "weight", *(f"{side}\n/s    mean" for side in scenario.SIDES)):
         servers.add_column(name, justify="right")
     servers.add_column("state")
-    for row in moment.rows:
+    for row in snapshot.rows:
         servers.add_row(
             row.name,
             f"{row.speed:g}" + (" ÷ 4" if row.slowed else ""),
             "-" if row.weight is None else f"{row.weight:.3f}",
-            *(f"{rate:.1f} {seconds(mean):>7}" for rate, mean in row.sides),
+            *(f"{rate:.1f} {format_latency(mean):>7}" for rate, mean in row.sides),
             row.state,
             style="yellow" if row.slowed else "",
         )
@@ -156,7 +161,11 @@ def _screen(moment: Moment) -> Group:
     sides.add_column("in this phase")
     for name in ("requests", "p50", "p95", "p99"):
         sides.add_column(name, justify="right")
-    for side, spread in moment.spreads.items():
-        sides.add_row(side, str(spread.count), seconds(spread.p50), seconds(spread.p95), seconds(spread.p99))
-    changes = [Text(change_line(change), style="cyan", overflow="ellipsis", no_wrap=True) for change in moment.changes]
-    return Group(servers, Text(_knobs(moment)), sides, *changes)
+    for side, spread in snapshot.spreads.items():
+        sides.add_row(
+            side, str(spread.count), format_latency(spread.p50), format_latency(spread.p95), format_latency(spread.p99)
+        )
+    changes = [
+        Text(format_change(change), style="cyan", overflow="ellipsis", no_wrap=True) for change in snapshot.changes
+    ]
+    return Group(servers, Text(_format_limit_and_hpa(snapshot)), sides, *changes)

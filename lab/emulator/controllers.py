@@ -15,9 +15,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from lab.cluster.api import ApiError
-from lab.cluster.pod_usage import PodNumbers
+from lab.cluster.pod_usage import PodUsageTable
 from lab.emulator.ownership import now
-from lab.emulator.selectors import matches_labels, written
+from lab.emulator.selectors import format_selector, matches_labels
 from lab.emulator.store import Object, Store
 
 _TOLERANCE = 0.1
@@ -27,9 +27,11 @@ _UNITS = {"m": 1e-3, "Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40,
 class Controllers:
     """Runs in a thread from `start()` to `stop()`."""
 
-    def __init__(self, store: Store, numbers: PodNumbers, *, hpa_sync_seconds: float, downscale_seconds: float) -> None:
+    def __init__(
+        self, store: Store, pod_usage: PodUsageTable, *, hpa_sync_seconds: float, downscale_seconds: float
+    ) -> None:
         self._store = store
-        self._numbers = numbers
+        self._pod_usage = pod_usage
         self._hpa_sync_seconds = hpa_sync_seconds
         self._downscale_seconds = downscale_seconds
         self._proposals: dict[str, list[tuple[float, int]]] = {}
@@ -55,14 +57,14 @@ class Controllers:
             self._each("deployments", self._reconcile)
 
     def _each(self, resource: str, act: Any) -> None:
-        for thing in self._store.list(resource):
+        for obj in self._store.list(resource):
             try:
-                act(thing)
+                act(obj)
             except ApiError:  # deleted or changed in between; the next round sees it anew
                 continue
 
     def _pods(self, deployment: Object) -> list[Object]:
-        selector = written(deployment["spec"].get("selector") or {})
+        selector = format_selector(deployment["spec"].get("selector") or {})
         pods = self._store.list("pods", deployment["metadata"]["namespace"])
         mine = [pod for pod in pods if selector and matches_labels(selector, pod["metadata"].get("labels", {}))]
         return [pod for pod in mine if "deletionTimestamp" not in pod["metadata"]]
@@ -146,33 +148,35 @@ class Controllers:
         """Return usage as a percentage of the requests or target value; None if a pod has no metrics."""
         if metric.get("type") != "Resource":
             return None
-        resource, used, asked, count = metric["resource"]["name"], 0.0, 0.0, 0
+        resource, used, requested, count = metric["resource"]["name"], 0.0, 0.0, 0
         for pod in pods:
-            usage = self._numbers.usage(pod["metadata"]["namespace"], pod["metadata"]["name"])
+            usage = self._pod_usage.usage(pod["metadata"]["namespace"], pod["metadata"]["name"])
             if usage is None:
                 return None
             used += usage.cpu_cores if resource == "cpu" else usage.memory_bytes
             requests = [
                 c.get("resources", {}).get("requests", {}).get(resource, "0") for c in pod["spec"]["containers"]
             ]
-            asked += sum(map(quantity, requests))
+            requested += sum(map(parse_quantity, requests))
             count += 1
         target = metric["resource"]["target"]
-        whole = asked if target["type"] == "Utilization" else quantity(target.get("averageValue", "0")) * count
-        return 100.0 * used / whole if whole else None
+        target_total = (
+            requested if target["type"] == "Utilization" else parse_quantity(target.get("averageValue", "0")) * count
+        )
+        return 100.0 * used / target_total if target_total else None
 
-    def _write_status(self, resource: str, thing: Object, status: Object) -> None:
+    def _write_status(self, resource: str, obj: Object, status: Object) -> None:
         # Conditions keep the time of their last change, so that a quiet object keeps its resourceVersion.
-        before = {c["type"]: c for c in thing.get("status", {}).get("conditions") or ()}
+        before = {c["type"]: c for c in obj.get("status", {}).get("conditions") or ()}
         for condition in status.get("conditions", ()):
             old = before.get(condition["type"], {})
             same = old.get("status") == condition["status"]
             condition["lastTransitionTime"] = old.get("lastTransitionTime", now()) if same else now()
-        if any(thing.get("status", {}).get(key) != value for key, value in status.items()):
-            self._store.set_status(resource, thing["metadata"]["namespace"], thing["metadata"]["name"], status)
+        if any(obj.get("status", {}).get(key) != value for key, value in status.items()):
+            self._store.set_status(resource, obj["metadata"]["namespace"], obj["metadata"]["name"], status)
 
 
-def quantity(text: str) -> float:
+def parse_quantity(text: str) -> float:
     """Parse a Kubernetes quantity, such as `250m` for 0.25."""
     for unit, factor in _UNITS.items():
         if text.endswith(unit):

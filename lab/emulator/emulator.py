@@ -17,15 +17,15 @@ from pathlib import Path
 
 from lab.cluster.api import ApiError, KubeApi
 from lab.cluster.kubelet import Hooks, Kubelet
-from lab.cluster.plane import Plane
-from lab.cluster.pod_usage import PodNumbers
+from lab.cluster.plane import ControlPlane
+from lab.cluster.pod_usage import PodUsageTable
 from lab.emulator.controllers import Controllers
 from lab.emulator.faults import Faults
 from lab.emulator.server import Router, Server
 from lab.emulator.store import Store
 
 
-class Emulator(Plane):
+class Emulator(ControlPlane):
     """A running emulator, with the parts of `Cluster`'s interface that make sense.
 
     Attributes:
@@ -42,7 +42,7 @@ class Emulator(Plane):
     def __init__(self, folder: Path, hooks: Hooks, hpa_sync_seconds: float, downscale_seconds: float) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         super().__init__()
-        self.metrics = PodNumbers()
+        self.metrics = PodUsageTable()
         self.faults = Faults()
         self.store = Store()
         for name in ("default", "kube-system", "kube-node-lease"):

@@ -54,7 +54,7 @@ SCALABLE = ("deployments", "statefulsets", "replicasets")
 _CPU = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 80}}}
 
 
-def default(resource: str, new: dict[str, Any]) -> None:
+def apply_defaults(resource: str, new: dict[str, Any]) -> None:
     """Apply the API server's defaults to an object, in place."""
     if resource == "horizontalpodautoscalers":
         spec = new.setdefault("spec", {})
@@ -79,13 +79,13 @@ def default(resource: str, new: dict[str, Any]) -> None:
 def validate(resource: str, new: dict[str, Any]) -> None:
     """Raise ApiError 422, naming the field, if a real API server would reject the object."""
     meta, spec = new.get("metadata", {}), new.get("spec", {})
-    faults = [] if meta.get("name") else ["metadata.name: Required value: name or generateName is required"]
+    errors = [] if meta.get("name") else ["metadata.name: Required value: name or generateName is required"]
     if resource == "horizontalpodautoscalers":
-        faults += _hpa_faults(spec)
+        errors += _validate_hpa(spec)
     elif resource in SCALABLE and (not isinstance(spec["replicas"], int) or spec["replicas"] < 0):
-        faults.append(f"spec.replicas: Invalid value: {spec['replicas']}: must be greater than or equal to 0")
-    if faults:
-        text = faults[0] if len(faults) == 1 else f"[{', '.join(faults)}]"
+        errors.append(f"spec.replicas: Invalid value: {spec['replicas']}: must be greater than or equal to 0")
+    if errors:
+        text = errors[0] if len(errors) == 1 else f"[{', '.join(errors)}]"
         raise ApiError(
             422,
             "Invalid",
@@ -101,20 +101,22 @@ def validate_new_event(event: dict[str, Any]) -> None:
         raise ApiError(422, "Invalid", f'Event.events.k8s.io "{name}" is invalid: {missing[0]}: Required value')
 
 
-def _hpa_faults(spec: dict[str, Any]) -> list[str]:
-    faults = []
-    least, most = spec["minReplicas"], spec.get("maxReplicas", 0)
+def _validate_hpa(spec: dict[str, Any]) -> list[str]:
+    errors = []
+    min_replicas, max_replicas = spec["minReplicas"], spec.get("maxReplicas", 0)
     target = spec.get("scaleTargetRef", {})
-    faults += [f"spec.scaleTargetRef.{key}: Required value" for key in ("kind", "name") if not target.get(key)]
-    if most < 1:
-        faults.append(f"spec.maxReplicas: Invalid value: {most}: must be greater than 0")
-    if least < 1 and all(metric.get("type") in ("Resource", "ContainerResource") for metric in spec["metrics"]):
-        faults.append(f"spec.minReplicas: Invalid value: {least}: must be greater than or equal to 1")
-    elif most < least:
-        faults.append(f"spec.maxReplicas: Invalid value: {most}: must be greater than or equal to `minReplicas`")
+    errors += [f"spec.scaleTargetRef.{key}: Required value" for key in ("kind", "name") if not target.get(key)]
+    if max_replicas < 1:
+        errors.append(f"spec.maxReplicas: Invalid value: {max_replicas}: must be greater than 0")
+    if min_replicas < 1 and all(metric.get("type") in ("Resource", "ContainerResource") for metric in spec["metrics"]):
+        errors.append(f"spec.minReplicas: Invalid value: {min_replicas}: must be greater than or equal to 1")
+    elif max_replicas < min_replicas:
+        errors.append(
+            f"spec.maxReplicas: Invalid value: {max_replicas}: must be greater than or equal to `minReplicas`"
+        )
     for index, metric in enumerate(spec["metrics"]):
         utilization = metric.get("resource", {}).get("target", {}).get("averageUtilization")
         if utilization is not None and utilization < 1:
             where = f"spec.metrics[{index}].resource.target.averageUtilization"
-            faults.append(f"{where}: Invalid value: {utilization}: must be greater than 0")
-    return faults
+            errors.append(f"{where}: Invalid value: {utilization}: must be greater than 0")
+    return errors

@@ -21,7 +21,7 @@ def now() -> str:
     return dt.datetime.now(dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def leaves(document: dict[str, Any]) -> Leaves:
+def ownable_fields(document: dict[str, Any]) -> Leaves:
     """Return the ownable fields of an object, with their values."""
     meta = document.get("metadata", {})
     body = {key: value for key, value in document.items() if key not in ("apiVersion", "kind", "metadata", "status")}
@@ -56,7 +56,7 @@ def drop_field(document: dict[str, Any], path: Path) -> None:
             parent.pop(key, None)
 
 
-def owned(document: dict[str, Any], manager: str, operation: str) -> set[Path]:
+def owned_fields(document: dict[str, Any], manager: str, operation: str) -> set[Path]:
     """Return the fields that a manager owns through one operation, `Apply` or `Update`."""
     return {
         path
@@ -71,7 +71,7 @@ def live_managers(document: dict[str, Any], path: Path) -> set[tuple[str, str]]:
     return {(e["manager"], e["operation"]) for e in _entries(document) if path in set(_unfold(e["fieldsV1"], ()))}
 
 
-def conflicts(document: dict[str, Any], manager: str, wanted: Leaves) -> list[tuple[Path, str]]:
+def find_conflicts(document: dict[str, Any], manager: str, wanted: Leaves) -> list[tuple[Path, str]]:
     """Return each field that the apply would change and another manager owns, with that manager's name."""
     return [
         (path, other)
@@ -82,22 +82,24 @@ def conflicts(document: dict[str, Any], manager: str, wanted: Leaves) -> list[tu
     ]
 
 
-def claim(document: dict[str, Any], manager: str, fields: set[Path], api_version: str, taken: set[Path]) -> None:
+def record_apply(document: dict[str, Any], manager: str, fields: set[Path], api_version: str, taken: set[Path]) -> None:
     """Make `fields` all that the manager owns by Apply, and take the `taken` ones from all others."""
     _set(document, manager, "Apply", fields, api_version)
     _take(document, taken, (manager, "Apply"), api_version)
 
 
-def record(document: dict[str, Any], manager: str, operation: str, moved: Iterable[Path], api_version: str) -> None:
+def record_update(
+    document: dict[str, Any], manager: str, operation: str, moved: Iterable[Path], api_version: str
+) -> None:
     """Give a non-apply writer sole ownership of the fields it changed, and drop the owners of removed fields."""
-    fields, present = set(moved), set(leaves(document))
+    fields, present = set(moved), set(ownable_fields(document))
     _take(document, fields, (manager, operation), api_version)
     for entry in list(_entries(document)):
         kept = set(_unfold(entry["fieldsV1"], ()))
         if not kept <= present:
             _set(document, entry["manager"], entry["operation"], kept & present, api_version)
     if fields:
-        _set(document, manager, operation, owned(document, manager, operation) | fields, api_version)
+        _set(document, manager, operation, owned_fields(document, manager, operation) | fields, api_version)
 
 
 def _take(document: dict[str, Any], fields: set[Path], winner: tuple[str, str], api_version: str) -> None:

@@ -21,18 +21,18 @@ def matches_labels(selector: str, labels: Mapping[str, str]) -> bool:
 def matches_fields(selector: str, document: dict[str, Any]) -> bool:
     """Return whether an object matches a selector such as `metadata.name=web,status.phase!=Running`."""
     for part in filter(None, selector.split(",")):
-        found = _EQUAL.match(part)
-        if found is None:
+        match = _EQUAL.match(part)
+        if match is None:
             raise ApiError(400, "BadRequest", f"invalid field selector: {part}")
         value: Any = document
-        for key in found["key"].split("."):
+        for key in match["key"].split("."):
             value = value.get(key, "") if isinstance(value, dict) else ""
-        if (str(value) == found["value"]) == (found["op"] == "!="):
+        if (str(value) == match["value"]) == (match["op"] == "!="):
             return False
     return True
 
 
-def written(selector: Mapping[str, Any]) -> str:
+def format_selector(selector: Mapping[str, Any]) -> str:
     """Format a LabelSelector object, including its expressions, as a selector string."""
     parts = [f"{key}={value}" for key, value in sorted(selector.get("matchLabels", {}).items())]
     for rule in selector.get("matchExpressions", ()):
@@ -43,11 +43,11 @@ def written(selector: Mapping[str, Any]) -> str:
 
 
 def _matches(part: str, labels: Mapping[str, str]) -> bool:
-    if found := _SET.match(part):
-        values = {value.strip() for value in found["values"].split(",")}
-        return (labels.get(found["key"]) in values) == (found["op"] == "in")
-    if found := _EQUAL.match(part):
-        return (labels.get(found["key"]) == found["value"]) != (found["op"] == "!=")
-    if found := _EXISTS.match(part):
-        return (found["key"] in labels) != bool(found["no"])
+    if match := _SET.match(part):
+        values = {value.strip() for value in match["values"].split(",")}
+        return (labels.get(match["key"]) in values) == (match["op"] == "in")
+    if match := _EQUAL.match(part):
+        return (labels.get(match["key"]) == match["value"]) != (match["op"] == "!=")
+    if match := _EXISTS.match(part):
+        return (match["key"] in labels) != bool(match["no"])
     raise ApiError(400, "BadRequest", f"unable to parse requirement: {part}")

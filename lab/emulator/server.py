@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from lab.cluster.api import APPLY, ApiError
 from lab.emulator.faults import Faults
 from lab.emulator.kinds import SCALABLE, SERVED, Kind, validate_new_event
-from lab.emulator.selectors import matches_fields, matches_labels, written
+from lab.emulator.selectors import format_selector, matches_fields, matches_labels
 from lab.emulator.store import Object, Store
 
 _PATH = re.compile(
@@ -25,7 +25,7 @@ _PATH = re.compile(
 _MERGES = ("application/merge-patch+json", "application/strategic-merge-patch+json")
 _REASONS = {400: "BadRequest", 401: "Unauthorized", 403: "Forbidden", 404: "NotFound", 409: "Conflict", 422: "Invalid"}
 _REASONS |= {429: "TooManyRequests", 500: "InternalError", 503: "ServiceUnavailable", 504: "Timeout"}
-Answer = tuple[int, Any]
+Response = tuple[int, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ResourceRef:
     """The resource that a URL path refers to. `namespace`, `name` and `sub` (the subresource) may be empty."""
 
     kind: Kind
@@ -71,60 +71,60 @@ class Router:
     def __init__(self, store: Store) -> None:
         self.store = store
 
-    def answer(self, request: Request) -> Answer:
+    def answer(self, request: Request) -> Response:
         """Handle a request and return the status code and body, or raise ApiError."""
         if request.path in ("/readyz", "/livez", "/healthz"):
             return 200, "ok"
         if request.path == "/version":
             return 200, {"major": "1", "minor": "36", "gitVersion": "v1.36.2+emulator", "platform": "emulator"}
-        place = _place(request.path)
+        ref = _parse_path(request.path)
         methods = {"GET": self._get, "POST": self._post, "PUT": self._put, "PATCH": self._patch, "DELETE": self._delete}
-        return methods[request.method](place, request)
+        return methods[request.method](ref, request)
 
-    def _get(self, place: Place, request: Request) -> Answer:
-        if not place.name:
-            return 200, self._list(place.kind, place.namespace, request.params)
-        thing = self.store.get(place.kind.resource, place.namespace, place.name)
-        return 200, _scale(thing) if place.sub == "scale" else {**thing, "apiVersion": place.kind.api_version}
+    def _get(self, ref: ResourceRef, request: Request) -> Response:
+        if not ref.name:
+            return 200, self._list(ref.kind, ref.namespace, request.params)
+        obj = self.store.get(ref.kind.resource, ref.namespace, ref.name)
+        return 200, _scale(obj) if ref.sub == "scale" else {**obj, "apiVersion": ref.kind.api_version}
 
-    def _post(self, place: Place, request: Request) -> Answer:
-        resource, namespace, name = place.key
-        if place.sub == "binding":
+    def _post(self, ref: ResourceRef, request: Request) -> Response:
+        resource, namespace, name = ref.key
+        if ref.sub == "binding":
             node = {"spec": {"nodeName": request.body["target"]["name"]}}
             self.store.merge(resource, namespace, name, node, request.manager)
             return 201, {"kind": "Status", "apiVersion": "v1", "status": "Success"}
-        if place.kind.group == "events.k8s.io":
+        if ref.kind.group == "events.k8s.io":
             validate_new_event(request.body)
         made = self.store.create(resource, namespace, request.body, request.manager, dry_run=request.dry_run)
-        return 201, {**made, "apiVersion": place.kind.api_version}
+        return 201, {**made, "apiVersion": ref.kind.api_version}
 
-    def _put(self, place: Place, request: Request) -> Answer:
-        resource, namespace, name = place.key
+    def _put(self, ref: ResourceRef, request: Request) -> Response:
+        resource, namespace, name = ref.key
         writer: dict[str, Any] = {"manager": request.manager, "dry_run": request.dry_run}
-        if place.sub == "scale":
+        if ref.sub == "scale":
             replicas = {"spec": {"replicas": request.body["spec"]["replicas"]}}
             return 200, _scale(self.store.merge(resource, namespace, name, replicas, **writer))
-        return 200, self.store.replace(resource, namespace, request.body, subresource=place.sub, **writer)
+        return 200, self.store.replace(resource, namespace, request.body, subresource=ref.sub, **writer)
 
-    def _patch(self, place: Place, request: Request) -> Answer:
+    def _patch(self, ref: ResourceRef, request: Request) -> Response:
         writer: dict[str, Any] = {"manager": request.manager, "dry_run": request.dry_run}
         if request.content_type == APPLY:
             if not request.params.get("fieldManager"):
                 raise ApiError(422, "Invalid", "fieldManager: Required value: is required for apply patch")
             force = request.params.get("force") in ("1", "true", "True")
-            thing, created = self.store.apply(*place.key, request.body, force=force, **writer)
-            return 201 if created else 200, thing
+            obj, created = self.store.apply(*ref.key, request.body, force=force, **writer)
+            return 201 if created else 200, obj
         if request.content_type not in _MERGES:
             raise ApiError(415, "UnsupportedMediaType", f"the emulator does not know {request.content_type}")
-        part = {"spec": request.body.get("spec", {})} if place.sub == "scale" else request.body
-        thing = self.store.merge(*place.key, part, subresource=place.sub, **writer)
-        return 200, _scale(thing) if place.sub == "scale" else thing
+        part = {"spec": request.body.get("spec", {})} if ref.sub == "scale" else request.body
+        obj = self.store.merge(*ref.key, part, subresource=ref.sub, **writer)
+        return 200, _scale(obj) if ref.sub == "scale" else obj
 
-    def _delete(self, place: Place, request: Request) -> Answer:
+    def _delete(self, ref: ResourceRef, request: Request) -> Response:
         options = request.body or {}
         grace = options.get("gracePeriodSeconds", request.params.get("gracePeriodSeconds"))
         uid = options.get("preconditions", {}).get("uid", "")
-        return 200, self.store.delete(*place.key, grace_seconds=None if grace is None else int(grace), uid=uid)
+        return 200, self.store.delete(*ref.key, grace_seconds=None if grace is None else int(grace), uid=uid)
 
     def _list(self, kind: Kind, namespace: str, params: dict[str, str]) -> Object:
         if params.get("watch") in ("1", "true"):
@@ -133,9 +133,9 @@ class Router:
         with self.store.lock:
             version, things = self.store.version, self.store.list(kind.resource, namespace)
         items = [
-            {key: value for key, value in thing.items() if key not in ("apiVersion", "kind")}  # as a real list's items
-            for thing in things
-            if matches_labels(labels, thing["metadata"].get("labels", {})) and matches_fields(fields, thing)
+            {key: value for key, value in obj.items() if key not in ("apiVersion", "kind")}  # as a real list's items
+            for obj in things
+            if matches_labels(labels, obj["metadata"].get("labels", {})) and matches_fields(fields, obj)
         ]
         start, limit = int(params.get("continue") or 0), int(params.get("limit") or 0)
         end = start + limit if limit else len(items)
@@ -231,22 +231,22 @@ def _handler(router: Router, faults: Faults) -> type[BaseHTTPRequestHandler]:
     return Handler
 
 
-def _place(path: str) -> Place:
+def _parse_path(path: str) -> ResourceRef:
     found = _PATH.match(path)
     kind = SERVED.get((found["group"] or "", found["version"] or "v1", found["resource"])) if found else None
     if found is None or kind is None:
         raise ApiError(404, "NotFound", f"the server could not find the requested resource: {path}")
     namespace = unquote(found["namespace"] or "") if kind.namespaced else ""
-    return Place(kind, namespace, unquote(found["name"] or ""), found["sub"] or "")
+    return ResourceRef(kind, namespace, unquote(found["name"] or ""), found["sub"] or "")
 
 
-def _scale(thing: Object) -> Object:
-    if f"{thing['kind'].lower()}s" not in SCALABLE:
+def _scale(obj: Object) -> Object:
+    if f"{obj['kind'].lower()}s" not in SCALABLE:
         raise ApiError(404, "NotFound", "the server could not find the requested resource")
-    meta = {key: thing["metadata"][key] for key in ("name", "namespace", "uid", "resourceVersion", "creationTimestamp")}
-    selector = written(thing["spec"].get("selector") or {})
-    status = {"replicas": thing["status"].get("replicas", 0), "selector": selector}
-    spec = {"replicas": thing["spec"]["replicas"]}
+    meta = {key: obj["metadata"][key] for key in ("name", "namespace", "uid", "resourceVersion", "creationTimestamp")}
+    selector = format_selector(obj["spec"].get("selector") or {})
+    status = {"replicas": obj["status"].get("replicas", 0), "selector": selector}
+    spec = {"replicas": obj["spec"]["replicas"]}
     return {"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": meta, "spec": spec, "status": status}
 
 

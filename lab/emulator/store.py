@@ -12,17 +12,17 @@ import uuid
 from typing import Any
 
 from lab.cluster.api import ApiError
-from lab.emulator.kinds import KINDS, Kind, default, validate
+from lab.emulator.kinds import KINDS, Kind, apply_defaults, validate
 from lab.emulator.ownership import (
-    claim,
-    conflicts,
     drop_field,
-    leaves,
+    find_conflicts,
     live_managers,
     now,
-    owned,
+    ownable_fields,
+    owned_fields,
     read,
-    record,
+    record_apply,
+    record_update,
     write,
 )
 
@@ -70,9 +70,9 @@ class Store:
                 meta["name"] = f"{meta['generateName']}{uuid.uuid4().hex[:5]}"
             if (resource, namespace, meta.get("name", "")) in self._objects:
                 raise ApiError(409, "AlreadyExists", f'{KINDS[resource].qualified} "{meta["name"]}" already exists')
-            sent = leaves(new)
-            new = self._born(KINDS[resource], namespace, new)
-            record(new, manager, "Update", sent, KINDS[resource].api_version)
+            sent = ownable_fields(new)
+            new = self._initialize(KINDS[resource], namespace, new)
+            record_update(new, manager, "Update", sent, KINDS[resource].api_version)
             return self._put(resource, namespace, new, dry_run=dry_run)
 
     def replace(
@@ -98,7 +98,7 @@ class Store:
                 kept = ("uid", "creationTimestamp", "managedFields", "deletionTimestamp", "namespace")
                 new["metadata"] |= {key: old["metadata"][key] for key in kept if key in old["metadata"]}
                 new |= {"apiVersion": old["apiVersion"], "kind": old["kind"]}
-            return self._changed(resource, namespace, old, new, manager, dry_run=dry_run)
+            return self._update(resource, namespace, old, new, manager, dry_run=dry_run)
 
     def merge(
         self,
@@ -115,7 +115,7 @@ class Store:
         with self.lock:
             old = self.get(resource, namespace, name)
             part = {"status": patch.get("status", {})} if subresource == "status" else patch
-            new = _merged(old, part)
+            new = _merge_patch(old, part)
             if subresource != "status" and "status" in old:
                 new["status"] = old["status"]
             wanted = patch.get("metadata", {}).get("resourceVersion")
@@ -123,7 +123,7 @@ class Store:
                 raise ApiError(
                     409, "Conflict", f'Operation cannot be fulfilled on {KINDS[resource].qualified} "{name}": stale'
                 )
-            return self._changed(resource, namespace, old, new, manager, dry_run=dry_run)
+            return self._update(resource, namespace, old, new, manager, dry_run=dry_run)
 
     def apply(
         self,
@@ -145,8 +145,8 @@ class Store:
         with self.lock:
             old = self.find(resource, namespace, name)
             new = copy.deepcopy(old) if old else {"metadata": {"name": name}}
-            wanted = leaves(body)
-            clashes = conflicts(new, manager, wanted)
+            wanted = ownable_fields(body)
+            clashes = find_conflicts(new, manager, wanted)
             if clashes and not force:
                 causes = [
                     {
@@ -159,7 +159,7 @@ class Store:
                 who = "; ".join(f"{cause['message']}: {cause['field']}" for cause in causes)
                 message = f"Apply failed with {len(clashes)} conflict{'s'[: len(clashes) > 1]}: {who}"
                 raise ApiError(409, "Conflict", message, causes)
-            before = owned(new, manager, "Apply")
+            before = owned_fields(new, manager, "Apply")
             for path in before - set(wanted):
                 if live_managers(new, path) == {(manager, "Apply")}:
                     drop_field(new, path)
@@ -167,9 +167,9 @@ class Store:
                 if read(new, path) != value:
                     write(new, path, copy.deepcopy(value))
             if old is None:
-                new = self._born(kind, namespace, new)
-            claim(new, manager, set(wanted), kind.api_version, {path for path, _ in clashes})
-            default(resource, new)
+                new = self._initialize(kind, namespace, new)
+            record_apply(new, manager, set(wanted), kind.api_version, {path for path, _ in clashes})
+            apply_defaults(resource, new)
             if old == new:
                 return new, False
             return self._put(resource, namespace, new, dry_run=dry_run), old is None
@@ -200,25 +200,25 @@ class Store:
             self._version += 1
             return old
 
-    def _born(self, kind: Kind, namespace: str, new: Object) -> Object:
+    def _initialize(self, kind: Kind, namespace: str, new: Object) -> Object:
         meta = {**new["metadata"], "uid": str(uuid.uuid4()), "creationTimestamp": now()}
         if kind.namespaced:
             meta["namespace"] = namespace
         return {**new, "apiVersion": kind.api_version, "kind": kind.kind, "metadata": meta}
 
-    def _changed(
+    def _update(
         self, resource: str, namespace: str, old: Object, new: Object, manager: str, *, dry_run: bool
     ) -> Object:
-        before, after = leaves(old), leaves(new)
+        before, after = ownable_fields(old), ownable_fields(new)
         moved = {path for path, value in after.items() if before.get(path) != value}
-        default(resource, new)
+        apply_defaults(resource, new)
         if new == old:
             return old
-        record(new, manager, "Update", moved, KINDS[resource].api_version)
+        record_update(new, manager, "Update", moved, KINDS[resource].api_version)
         return self._put(resource, namespace, new, dry_run=dry_run)
 
     def _put(self, resource: str, namespace: str, new: Object, *, dry_run: bool = False) -> Object:
-        default(resource, new)
+        apply_defaults(resource, new)
         validate(resource, new)
         meta = new["metadata"]
         if dry_run:
@@ -229,7 +229,7 @@ class Store:
         return new
 
 
-def _merged(old: Any, patch: Any) -> Any:
+def _merge_patch(old: Any, patch: Any) -> Any:
     if not isinstance(patch, dict):
         return copy.deepcopy(patch)
     new = dict(old) if isinstance(old, dict) else {}
@@ -237,5 +237,5 @@ def _merged(old: Any, patch: Any) -> Any:
         if value is None:
             new.pop(key, None)
         else:
-            new[key] = _merged(new.get(key), value)
+            new[key] = _merge_patch(new.get(key), value)
     return copy.deepcopy(new)

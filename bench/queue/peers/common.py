@@ -14,7 +14,7 @@ def record(sent):
     os.write(OUT, b"%15.6f\n" % (time.monotonic() - float(sent)))
 
 
-def orders():
+def read_commands():
     """Yield the `COUNT RATE` commands that the benchmark writes to stdin. A rate of 0 means unthrottled."""
     print("ready", flush=True)
     for line in sys.stdin:
@@ -23,7 +23,7 @@ def orders():
         print("ok", flush=True)
 
 
-def moments(count, rate):
+def enqueue_delays(count, rate):
     """Yield the seconds to sleep before each enqueue to keep the given rate."""
     start = time.monotonic()
     for index in range(count):
@@ -31,24 +31,24 @@ def moments(count, rate):
 
 
 def produce(enqueue, many=None, size=50):
-    for count, rate in orders():
+    for count, rate in read_commands():
         if many is not None and not rate:
             for first in range(0, count, size):
                 many([repr(time.monotonic()) for _ in range(min(size, count - first))])
             continue
-        for pause in moments(count, rate):
+        for pause in enqueue_delays(count, rate):
             if pause:
                 time.sleep(pause)
             enqueue(repr(time.monotonic()))
 
 
 async def aproduce(enqueue, many=None, size=50):
-    for count, rate in orders():
+    for count, rate in read_commands():
         if many is not None and not rate:
             for first in range(0, count, size):
                 await many([repr(time.monotonic()) for _ in range(min(size, count - first))])
             continue
-        for pause in moments(count, rate):
+        for pause in enqueue_delays(count, rate):
             if pause:
                 await asyncio.sleep(pause)
             await enqueue(repr(time.monotonic()))

@@ -12,7 +12,7 @@ from support.eventually import eventually
 
 from lab import process
 from lab.demo import command, scenario
-from lab.demo.environment import Stage
+from lab.demo.environment import DemoEnvironment
 from lab.load import Phase
 from lab.process import LabError, Process
 from trimtab_controller.errors import ConfigError
@@ -37,7 +37,7 @@ def stages(monkeypatch):
         self._stack.callback(self.controller.stop)
         eventually(lambda: self.ranking() is not None)
 
-    monkeypatch.setattr(Stage, "_start_controller", start_stand_in)
+    monkeypatch.setattr(DemoEnvironment, "_start_controller", start_stand_in)
     monkeypatch.setattr("lab.demo.environment.find_binaries", lambda: "none for this test")
     monkeypatch.setattr(scenario, "PHASES", PHASES)
     return made
@@ -86,8 +86,8 @@ def test_the_real_controller_ranks_the_demo_fleet_and_creates_its_hpa(tmp_path):
     def measured_latencies():
         return [row["latency"] for row in stage.ranking()["endpoints"] if row["latency"] is not None]
 
-    with Stage(tmp_path, lambda _line: None) as stage:
-        stage.play((Phase("steady", 60.0, 40.0),))
+    with DemoEnvironment(tmp_path, lambda _line: None) as stage:
+        stage.start_load((Phase("steady", 60.0, 40.0),))
         eventually(lambda: len(measured_latencies()) == scenario.REPLICAS and stage.hpa())
         assert stage.hpa()["spec"]["minReplicas"] == scenario.REPLICAS
 

@@ -7,7 +7,7 @@ import requests
 from integration.balancer.balancer_lab import POLICY, RedisLab, eventually
 from support.eventually import PATIENCE_SECONDS
 
-from lab.fleet import Fleet, Make, free_network
+from lab.fleet import Fleet, ServerSpec, free_network
 from lab.gateway import Gateway
 from lab.ports import free_port
 
@@ -57,7 +57,7 @@ def world(tmp_path):
     """Redis, three servers as processes, and two gateways before them."""
     redis, port = RedisLab(tmp_path), free_port()
     redis.start()
-    with Fleet(tmp_path, f"{free_network(port, fleets=1)}.0", port, [Make(service_seconds=0.01)]) as fleet:
+    with Fleet(tmp_path, f"{free_network(port, fleets=1)}.0", port, [ServerSpec(service_seconds=0.01)]) as fleet:
         servers = [fleet.start(f"server-{n}") for n in range(3)]
         redis.publish(1, {server.endpoint: 1 / 3 for server in servers})
         with Gateway(tmp_path / "a", POLICY, redis.url) as one, Gateway(tmp_path / "b", POLICY, redis.url) as two:

@@ -9,11 +9,11 @@ import pytest
 from support.redis_lab import RedisServer
 from support.socket_timeouts import SocketTimeouts
 
-from bench.fuzz.cluster import Cluster
-from bench.fuzz.policies import document
-from bench.fuzz.prometheus import Prometheus
+from bench.fuzz.cluster import FakeKubeApi
+from bench.fuzz.policies import build_policy
+from bench.fuzz.prometheus import FakePrometheus
 from bench.fuzz.run import INTERVAL_SECONDS, START
-from bench.tenants import daemon, play
+from bench.tenants import build_controller, run_ticks
 
 pytestmark = pytest.mark.integration
 
@@ -38,13 +38,13 @@ def redis(tmp_path, clock, monkeypatch):
 def test_hostile_tenant_does_not_affect_the_others(policies, redis):
     """The short form of `make bench-tenants`."""
     with redis.client() as client:
-        assert play(policies, client, redis.url, ticks=60).ticks == 60
+        assert run_ticks(policies, client, redis.url, ticks=60).ticks == 60
 
 
 def policy(key):
     name = key.partition("/")[2]
     scaling = {"scaleTargetRef": {"name": name}, "minReplicas": 3, "demand": {}}
-    return document(key, scaling=scaling, concurrency={"queue": name, "adaptive": True})
+    return build_policy(key, scaling=scaling, concurrency={"queue": name, "adaptive": True})
 
 
 def texts(root, but):
@@ -64,13 +64,13 @@ def texts(root, but):
 def test_removed_policy_leaves_no_state(policies, redis):
     """Else a team that names its policies anew each minute would fill the memory."""
     teams = {STAYS: 0, GOES: 1}
-    cluster, says = Cluster(Random(1), teams, frozenset()), Prometheus(1, teams, frozenset())
+    cluster, says = FakeKubeApi(Random(1), teams, frozenset()), FakePrometheus(1, teams, frozenset())
     for key in teams:
         (policies / f"{key.partition('/')[2]}.yaml").write_text(json.dumps(policy(key)))
-    with daemon(policies, redis.url, cluster, says) as app:
+    with build_controller(policies, redis.url, cluster, says) as app:
 
         def tick(number):
-            cluster.begin()
+            cluster.begin_tick()
             app.loop.now = lambda: START + number * INTERVAL_SECONDS
             app._ticked_at.clear()
             app.tick()

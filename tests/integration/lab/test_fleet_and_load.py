@@ -11,15 +11,15 @@ import pytest
 from support.eventually import PATIENCE_SECONDS, eventually
 
 from lab.connections import Client
-from lab.fleet import Fleet, Make, free_network
-from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB, Phase, Plan
+from lab.fleet import Fleet, ServerSpec, free_network
+from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB, LoadPlan, Phase
 from lab.ports import free_port
 from lab.process import LabError, Process
 from lab.redis import RedisServer
 from trimtab.contract import Endpoint, Keys, ranking_document
 
 pytestmark = pytest.mark.integration
-FAST = Make(slots=2, service_seconds=0.02)
+FAST = ServerSpec(slots=2, service_seconds=0.02)
 
 
 @pytest.fixture
@@ -49,13 +49,13 @@ def post(server, count=1, work=1.0):
 
 def test_a_server_counts_what_it_serves(fleet):
     server = fleet.start("a")
-    server.lab(hang=True)  # until all requests have arrived, so that they must queue behind each other
+    server.control(hang=True)  # until all requests have arrived, so that they must queue behind each other
     with ThreadPoolExecutor(1) as pool:
         statuses = pool.submit(post, server, 6)
         try:
-            eventually(lambda: server.lab()["inside"] == 6)
+            eventually(lambda: server.control()["inside"] == 6)
         finally:
-            server.lab(hang=False)
+            server.control(hang=False)
     assert statuses.result() == [200] * 6
     seen = metrics(server)
     labels = 'handler="/v1/completions",method="POST"'
@@ -72,26 +72,26 @@ def test_a_server_counts_what_it_serves(fleet):
 
 def test_server_can_be_slowed_broken_and_hung_at_run_time(fleet):
     server = fleet.start("a")
-    server.lab(speed=0.1)
+    server.control(speed=0.1)
     before = time.monotonic()
     post(server)
     assert time.monotonic() - before >= 0.2
-    server.lab(speed=1.0, errors=1.0)
+    server.control(speed=1.0, errors=1.0)
     assert post(server) == [500]
-    server.lab(errors=0.0, hang=True)
+    server.control(errors=0.0, hang=True)
 
     async def give_up_on_a_hung_request():
         request = asyncio.create_task(Client("/predict").post(server.endpoint, b"{}"))
-        await asyncio.to_thread(eventually, lambda: server.lab()["inside"] == 1)
+        await asyncio.to_thread(eventually, lambda: server.control()["inside"] == 1)
         await asyncio.wait_for(request, 0.2)
 
     with pytest.raises(TimeoutError):
         asyncio.run(give_up_on_a_hung_request())
-    assert server.lab()["inside"] == 1
-    server.lab(hang=False)
-    eventually(lambda: server.lab()["inside"] == 0)
+    assert server.control()["inside"] == 1
+    server.control(hang=False)
+    eventually(lambda: server.control()["inside"] == 0)
     with pytest.raises(LabError, match="above 0"):
-        server.lab(speed=0)
+        server.control(speed=0)
 
 
 def test_stopped_server_drains_and_its_address_is_reused(fleet):
@@ -119,7 +119,7 @@ def test_both_sides_get_identical_load_and_trimtab_follows_ranking_and_limit(fle
         client.set(Keys(policy).limit, "1")
         files = {name: str(tmp_path / "endpoints.json") for name in (ROUND_ROBIN, TRIMTAB)}
         phases = (Phase("calm", 1.0, 20.0), Phase("busy", 1.0, 60.0))
-        plan = Plan(phases, contestants=files, redis_url=redis.url, policy=policy)
+        plan = LoadPlan(phases, contestants=files, redis_url=redis.url, policy=policy)
         plan.write(tmp_path / "plan.json")
         command = [sys.executable, "-m", "lab.load", str(tmp_path / "plan.json")]
         out = tmp_path / "rows.jsonl"
@@ -148,7 +148,7 @@ def test_a_killed_server_is_retried_elsewhere(fleet, tmp_path):
     files = {name: str(tmp_path / "endpoints.json") for name in (ROUND_ROBIN, LEAST_IN_FLIGHT, TRIMTAB)}
     # Nobody at the Redis address: Trimtab's side goes on with its fallback.
     url = f"redis://127.0.0.1:{free_port()}/0"
-    plan = Plan((Phase("p", 1.0, 30.0),), contestants=files, redis_url=url, policy="models/demo")
+    plan = LoadPlan((Phase("p", 1.0, 30.0),), contestants=files, redis_url=url, policy="models/demo")
     plan.write(tmp_path / "plan.json")
     command = [sys.executable, "-m", "lab.load", str(tmp_path / "plan.json")]
     out = tmp_path / "rows.jsonl"

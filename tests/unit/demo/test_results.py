@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lab.demo.results import Change, Spread, Tail, Tally, percentile, spread
+from lab.demo.results import Change, DemoResults, JsonLinesTail, LatencyStats, percentile, summarize_latencies
 from lab.load import ROUND_ROBIN, TRIMTAB
 
 FINITE = st.floats(0, 1e6)
@@ -22,7 +22,7 @@ def test_percentile_uses_the_nearest_rank(values, share):
 
 
 def test_empty_sample_has_no_percentiles():
-    assert spread([]) == Spread(0, None, None, None)
+    assert summarize_latencies([]) == LatencyStats(0, None, None, None)
 
 
 def row(**fields):
@@ -31,7 +31,7 @@ def row(**fields):
 
 
 def test_requests_are_grouped_by_side_phase_and_time():
-    tally = Tally()
+    tally = DemoResults()
     for one in (
         row(seconds=0.1, due=1.0),
         row(seconds=0.3, due=9.0),
@@ -42,11 +42,15 @@ def test_requests_are_grouped_by_side_phase_and_time():
         {"kind": "start", "at": 100.0},
         {"kind": "end", "cpu": 0.2},
     ):
-        tally.take_row(one)
-    assert tally.spread(TRIMTAB, ["steady"]) == Spread(2, 0.1, 0.3, 0.3)
-    assert tally.spread(TRIMTAB, ["steady"], since=5.0).count == 1
-    assert tally.spread(ROUND_ROBIN, ["steady"]).p99 == 5.0
-    assert (tally.failed(TRIMTAB, ["double"]), tally.unfinished(TRIMTAB), tally.unfinished(ROUND_ROBIN)) == (1, 1, 0)
+        tally.add_load_row(one)
+    assert tally.latency_stats(TRIMTAB, ["steady"]) == LatencyStats(2, 0.1, 0.3, 0.3)
+    assert tally.latency_stats(TRIMTAB, ["steady"], since=5.0).count == 1
+    assert tally.latency_stats(ROUND_ROBIN, ["steady"]).p99 == 5.0
+    assert (
+        tally.count_failed(TRIMTAB, ["double"]),
+        tally.count_unfinished(TRIMTAB),
+        tally.count_unfinished(ROUND_ROBIN),
+    ) == (1, 1, 0)
     assert (tally.load_cpu, tally.began_at) == (0.2, 100.0)
     assert [tally.since_start(at) for at in (103.21, 99.0, 0.0)] == [3.2, -1.0, None]
     count, mean = tally.at("http://a", since=5.0)
@@ -54,12 +58,12 @@ def test_requests_are_grouped_by_side_phase_and_time():
 
 
 def test_decisions_are_parsed_from_the_log_and_other_lines_skipped():
-    tally = Tally()
+    tally = DemoResults()
     change = {"field": "limit", "before": 32, "after": 25, "reason": "p95 is over"}
-    tally.take_record({"event": "started"})
-    tally.take_record({"event": "decision", "ts": "2026-01-01T00:00:00Z", "changes": []})
-    tally.take_record({"event": "decision", "ts": "2026-01-01T00:00:10Z", "changes": [change]})
-    tally.take_record({"event": "decision", "changes": [change]})
+    tally.add_log_record({"event": "started"})
+    tally.add_log_record({"event": "decision", "ts": "2026-01-01T00:00:00Z", "changes": []})
+    tally.add_log_record({"event": "decision", "ts": "2026-01-01T00:00:10Z", "changes": [change]})
+    tally.add_log_record({"event": "decision", "changes": [change]})
     assert tally.changes == [
         Change(1767225610.0, "limit", 32, 25, "p95 is over"),
         Change(0.0, "limit", 32, 25, "p95 is over"),
@@ -84,7 +88,7 @@ def test_changes_are_classified_as_limit_or_bounds_moves(field, before, after, l
 
 def test_a_tail_reads_each_whole_line_once(tmp_path):
     path = tmp_path / "rows"
-    tail = Tail(path)
+    tail = JsonLinesTail(path)
     assert tail.read() == []
     path.write_text('{"a": 1}\nno json\n[1]\n{"a":')
     assert tail.read() == [{"a": 1}]

@@ -9,7 +9,7 @@ from google.protobuf.json_format import MessageToDict
 from grpc_health.v1 import health_pb2
 
 from lab.clock import VirtualClock
-from lab.http2 import Peer, whole
+from lab.http2 import Peer, grpc_message
 from trimtab_gateway.envoy import messages_pb2
 from trimtab_gateway.envoy.ext_proc import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
 from trimtab_gateway.envoy.protos import ProcessingRequest
@@ -44,7 +44,7 @@ class Gateway:
         if served:
             fields = [entry(SERVED, {"string_value": served})]
             said.metadata_context.filter_metadata.add(key="envoy.lb", value={"fields": fields})
-        self.peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, self._number, whole(said.SerializeToString())))
+        self.peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, self._number, grpc_message(said.SerializeToString())))
         self.peer.takes(1000)
         return chosen
 
@@ -99,7 +99,10 @@ def test_eds_response_parses_with_envoys_definitions():
     assert [each["endpoint"]["address"]["socketAddress"]["address"] for each in found] == ["10.0.0.1", "10.0.0.2"]
     peer.sends(
         frame(
-            FrameKind.DATA, 0, 1, whole(discovery_pb2.DiscoveryRequest(response_nonce=answer.nonce).SerializeToString())
+            FrameKind.DATA,
+            0,
+            1,
+            grpc_message(discovery_pb2.DiscoveryRequest(response_nonce=answer.nonce).SerializeToString()),
         )
     )
     peer.followers.push_updates()
@@ -126,6 +129,8 @@ def test_failed_streams_are_recognized_where_bodies_pass_through_the_picker(chun
             ProcessingRequest(response_headers={"headers": {"headers": headers}}),
             ProcessingRequest(response_body=body),
         ]
-        peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, number, b"".join(whole(m.SerializeToString()) for m in rest)))
+        peer.sends(
+            frame(FrameKind.DATA, Flag.END_STREAM, number, b"".join(grpc_message(m.SerializeToString()) for m in rest))
+        )
         peer.takes(1000)
     assert chosen.count(BROKEN) < 30

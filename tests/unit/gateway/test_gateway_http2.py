@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lab.http2 import PATHS, Peer, headers, whole
+from lab.http2 import PATHS, Peer, encode_request_headers, grpc_message
 from trimtab_gateway.envoy.protos import HealthCheckRequest, ProcessingRequest, ProcessingResponse
 from trimtab_gateway.grpc import connection, frames, writer
 from trimtab_gateway.grpc.frames import ErrorCode, Flag, FrameKind, frame
@@ -29,11 +29,12 @@ numbers = st.integers(0, 12)
 kinds, flags = st.integers(0, 11), st.integers(0, 255)
 pieces = st.one_of(
     st.tuples(numbers, st.sampled_from(PATHS), st.sampled_from([4, 5])).map(
-        lambda c: frame(FrameKind.HEADERS, c[2], c[0], headers(c[1]))
+        lambda c: frame(FrameKind.HEADERS, c[2], c[0], encode_request_headers(c[1]))
     ),
     st.tuples(numbers, st.sampled_from(MESSAGES), st.sampled_from([0, 1])).map(
         lambda m: b"".join(
-            frame(FrameKind.DATA, m[2], m[0], whole(m[1])[at : at + 9000]) for at in range(0, len(m[1]) + 5, 9000)
+            frame(FrameKind.DATA, m[2], m[0], grpc_message(m[1])[at : at + 9000])
+            for at in range(0, len(m[1]) + 5, 9000)
         )
     ),
     st.tuples(numbers, st.integers(0, 2**31)).map(lambda w: frames.window_update(*w)),
@@ -67,13 +68,13 @@ def test_arbitrary_frames_leak_no_streams_or_memory(sent, cuts):
 )
 def test_bodies_are_echoed_intact_under_any_flow_control(sizes, window, steps):
     peer, sent = Peer(), {2 * n + 1: b"%d" % n * size for n, size in enumerate(sizes)}
-    peer.takes_of_each(window)
+    peer.set_stream_window(window)
     for number, body in sent.items():
         peer.asks(number, PATHS[0], REQUEST, ProcessingRequest(request_body={"body": body}).SerializeToString())
     for call, more in steps:
         peer.takes(more, 2 * call - 1 if 0 < call <= len(sizes) else 0)
     peer.takes(2**30)
-    peer.takes_of_each(2**30)
+    peer.set_stream_window(2**30)
     for number, body in sent.items():
         answer = peer.answers[number]
         assert (answer.ended, answer.headers["grpc-status"]) == (True, "0")
@@ -92,17 +93,18 @@ def continuation(*blocks):
 
 
 def test_headers_may_be_split_over_continuation_frames():
-    peer, block = Peer(), headers(PATHS[0])
+    peer, block = Peer(), encode_request_headers(PATHS[0])
     peer.sends(
-        continuation(block[:9], block[9:20], block[20:]) + frame(FrameKind.DATA, Flag.END_STREAM, 1, whole(REQUEST))
+        continuation(block[:9], block[9:20], block[20:])
+        + frame(FrameKind.DATA, Flag.END_STREAM, 1, grpc_message(REQUEST))
     )
     assert peer.answers[1].headers["grpc-status"] == "0"
 
 
 def test_frame_padding_is_stripped_from_messages():
     peer = Peer()
-    peer.sends(frame(FrameKind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + headers(PATHS[0]) + bytes(3)))
-    peer.sends(frame(FrameKind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + whole(REQUEST) + bytes(7)))
+    peer.sends(frame(FrameKind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + encode_request_headers(PATHS[0]) + bytes(3)))
+    peer.sends(frame(FrameKind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + grpc_message(REQUEST) + bytes(7)))
     assert peer.answers[1].headers["grpc-status"] == "0"
 
 
@@ -116,7 +118,9 @@ def test_frame_padding_is_stripped_from_messages():
             frame(FrameKind.HEADERS, 4, 1, b"\xff" * 40), ErrorCode.COMPRESSION_ERROR, id="headers that are none"
         ),
         pytest.param(
-            frame(FrameKind.HEADERS, 4, 2, headers(b"/")), ErrorCode.PROTOCOL_ERROR, id="a number of the server's"
+            frame(FrameKind.HEADERS, 4, 2, encode_request_headers(b"/")),
+            ErrorCode.PROTOCOL_ERROR,
+            id="a number of the server's",
         ),
         pytest.param(frame(FrameKind.DATA, 0, 1), ErrorCode.PROTOCOL_ERROR, id="data before headers"),
         pytest.param(frames.window_update(0, frames.MAX_INT31), ErrorCode.FLOW_CONTROL_ERROR, id="a window too large"),
@@ -125,7 +129,7 @@ def test_frame_padding_is_stripped_from_messages():
 )
 def test_protocol_violation_gets_goaway_with_its_error_code(sent, error):
     peer, told = Peer(), []
-    peer._got = lambda kind, _flags, _number, body: told.append((kind, body[4:]))
+    peer._on_frame = lambda kind, _flags, _number, body: told.append((kind, body[4:]))
     peer.sends(sent)
     assert (told[-1], peer.closed) == ((FrameKind.GOAWAY, frames.uint32(error)), True)
 
@@ -133,7 +137,7 @@ def test_protocol_violation_gets_goaway_with_its_error_code(sent, error):
 def test_calls_past_the_limit_are_refused(monkeypatch):
     monkeypatch.setattr(connection, "MAX_CONCURRENT_STREAMS", 2)
     peer, told = Peer(), []
-    peer._got = lambda kind, _flags, number, body: told.append((kind, number, body))
+    peer._on_frame = lambda kind, _flags, number, body: told.append((kind, number, body))
     for number in (1, 3, 5):
         peer.asks(number, PATHS[0], ends=False)
     assert told == [(FrameKind.RST_STREAM, 5, frames.uint32(ErrorCode.REFUSED_STREAM))]
@@ -144,9 +148,9 @@ def test_buffered_bytes_stay_within_the_memory_limit(monkeypatch):
     peer = Peer()
     peer.asks(1, PATHS[0], b"x" * 90_000, ends=False)
     for number in (3, 5):
-        peer.sends(frame(FrameKind.HEADERS, 4, number, headers(PATHS[0])))
+        peer.sends(frame(FrameKind.HEADERS, 4, number, encode_request_headers(PATHS[0])))
         for _ in range(5):
-            peer.sends(frame(FrameKind.DATA, 0, number, whole(b"x" * 90_000)[:14_000].ljust(14_000)))
+            peer.sends(frame(FrameKind.DATA, 0, number, grpc_message(b"x" * 90_000)[:14_000].ljust(14_000)))
     assert peer.answers[5].headers["grpc-status"] == "8"
     assert peer.peers.buffered_bytes <= 100_000
 

@@ -4,7 +4,7 @@ from collections import defaultdict
 
 import pytest
 
-from lab.http2 import Peer, headers, whole
+from lab.http2 import Peer, encode_request_headers, grpc_message
 from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest, ProcessingResponse
@@ -25,13 +25,13 @@ class Proxy(Peer):
         self.clock = clock
         super().__init__(clock)
         self.takes(2**30)
-        self.takes_of_each(2**30)
+        self.set_stream_window(2**30)
         self.publish(1, [], asleep=True)
 
-    def _got(self, kind, flags, number, body):
+    def _on_frame(self, kind, flags, number, body):
         if kind == FrameKind.WINDOW_UPDATE:
             self.credit[number] += int.from_bytes(body, "big")
-        super()._got(kind, flags, number, body)
+        super()._on_frame(kind, flags, number, body)
 
     def publish(self, seq, endpoints, **fields):
         now = self.clock.time()
@@ -46,8 +46,8 @@ class Proxy(Peer):
 
     def start(self, number, chunks, first_message=HEADERS):
         bodies = [ProcessingRequest(request_body={"body": chunk}).SerializeToString() for chunk in chunks]
-        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, headers(PATH)))
-        self.unsent[number] = b"".join(map(whole, [first_message, *bodies]))
+        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, encode_request_headers(PATH)))
+        self.unsent[number] = b"".join(map(grpc_message, [first_message, *bodies]))
 
     def upload(self):
         while ready := [number for number, data in self.unsent.items() if data and self.credit[number] > 0]:

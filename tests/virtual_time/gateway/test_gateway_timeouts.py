@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 
 from lab.clock import VirtualEventLoop
-from lab.http2 import headers, whole
+from lab.http2 import encode_request_headers, grpc_message
 from trimtab import AsyncBalancer
 from trimtab.contract import ranking_document
 from trimtab_gateway.envoy.ext_proc import FULL_DUPLEX_STREAMED, PATH
@@ -44,9 +44,10 @@ class Client:
 
     async def start_request(self, **fields):
         """Send the headers of a request, and return the first reply."""
-        message = whole(ProcessingRequest(request_headers={}, **fields).SerializeToString())
+        message = grpc_message(ProcessingRequest(request_headers={}, **fields).SerializeToString())
         self.socket.sendall(
-            frame(FrameKind.HEADERS, Flag.END_HEADERS, 1, headers(PATH)) + frame(FrameKind.DATA, 0, 1, message)
+            frame(FrameKind.HEADERS, Flag.END_HEADERS, 1, encode_request_headers(PATH))
+            + frame(FrameKind.DATA, 0, 1, message)
         )
         return await self.receive(FrameKind.DATA)
 
@@ -229,7 +230,7 @@ def test_sigterm_waits_for_a_response_that_streams_through_the_picker(gateway):
     terminate(gateway, client)
     client.socket.sendall(frame(FrameKind.PING, Flag.ACK, 0, b"leaving!"))
     gateway.advance_to(300)
-    chunk = whole(ProcessingRequest(response_body={"body": b"last token"}).SerializeToString())
+    chunk = grpc_message(ProcessingRequest(response_body={"body": b"last token"}).SerializeToString())
     client.socket.sendall(frame(FrameKind.DATA, Flag.END_STREAM, 1, chunk))
     assert b"last token" in gateway.run(client.receive(FrameKind.DATA))
     gateway.advance_to(300.1)

@@ -7,7 +7,7 @@ from envoy.service.discovery.v3 import discovery_pb2
 from envoy.service.ext_proc.v3 import external_processor_pb2
 from google.protobuf.json_format import MessageToDict
 
-from lab.http2 import Peer, whole
+from lab.http2 import Peer, grpc_message
 from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
@@ -91,7 +91,7 @@ def test_requests_are_held_until_the_proxy_acknowledges_the_server(clock):
             answers = answers[end:]
         newest = discovery_pb2.DiscoveryResponse.FromString(answers[5:])
         again = discovery_pb2.DiscoveryRequest(resource_names=["servers"], response_nonce=newest.nonce)
-        service.sends(frame(FrameKind.DATA, 0, 1, whole(again.SerializeToString())))
+        service.sends(frame(FrameKind.DATA, 0, 1, grpc_message(again.SerializeToString())))
 
     agree()
     service.look()
