@@ -187,13 +187,13 @@ def measure(report: Report, size: int, namespaces: int, other_checkout: str = ""
 def main() -> int:
     report = Report("many")
     sizes = [int(asked)] if (asked := os.environ.get("BENCH_POLICIES")) else [*LIMITS_BY_SIZE]
-    other = measure(report, 1000, 1, beside) if (beside := os.environ.get("BENCH_BESIDE")) else None
+    other = measure(report, 1000, 1, other_checkout) if (other_checkout := os.environ.get("BENCH_BESIDE")) else None
     for size in sizes:
         for namespaces in (1, size) if size == min(LIMITS_BY_SIZE) else (1,):
             seconds = measure(report, size, namespaces)
     if other:
         report.check(
-            f"CPU of a policy, of that of {beside}",
+            f"CPU of a policy, of that of {other_checkout}",
             seconds / other,
             f"<= {MAX_CPU_RATIO}",
             seconds <= MAX_CPU_RATIO * other,

@@ -75,8 +75,8 @@ class Peer:
         self.balancer._selector.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
         self.followers = WatchRegistry()
         self.waiting = HoldQueue(self.balancer, self.followers, clock=clock)
-        made = services(self.balancer, self.followers, self.waiting)
-        self.peers = GrpcServer({path: partial(self._count, make) for path, make in made.items()})
+        factories = services(self.balancer, self.followers, self.waiting)
+        self.peers = GrpcServer({path: partial(self._count, make) for path, make in factories.items()})
         self.calls = 0
         self.answers: dict[int, StreamResponse] = {}
         self.closed = False
@@ -87,48 +87,48 @@ class Peer:
         self._connection = self.peers.create_connection()
         self._connection.connection_made(self)  # type: ignore[arg-type]  # it has the methods that are called
         self._connection.data_received(PREFACE)
-        self.sends(frame(FrameKind.SETTINGS, 0, 0) + frame(FrameKind.SETTINGS, Flag.ACK, 0))
+        self.send_bytes(frame(FrameKind.SETTINGS, 0, 0) + frame(FrameKind.SETTINGS, Flag.ACK, 0))
 
     def _count(self, make: Callable[[], GrpcStream]) -> GrpcStream:
         self.calls += 1
         return make()
 
-    def sends(self, data: bytes) -> None:
+    def send_bytes(self, data: bytes) -> None:
         """Deliver raw bytes to the server in a single read."""
         self._sent = _for_each_frame(self._sent + data, self._track_credit)
         self._connection.data_received(data)
 
-    def asks(self, stream_id: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
+    def start_call(self, stream_id: int, path: bytes, *messages: bytes, ends: bool = True) -> None:
         """Open stream `stream_id` for a gRPC method and send the messages, half-closing it if `ends` is true."""
         body = b"".join(map(grpc_message, messages))
         pieces = [body[at : at + MAX_FRAME_BYTES] for at in range(0, len(body), MAX_FRAME_BYTES)]
-        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, stream_id, encode_request_headers(path)))
-        self.sends(b"".join(frame(FrameKind.DATA, 0, stream_id, piece) for piece in pieces))
+        self.send_bytes(frame(FrameKind.HEADERS, Flag.END_HEADERS, stream_id, encode_request_headers(path)))
+        self.send_bytes(b"".join(frame(FrameKind.DATA, 0, stream_id, piece) for piece in pieces))
         if ends:
-            self.sends(frame(FrameKind.DATA, Flag.END_STREAM, stream_id))
+            self.send_bytes(frame(FrameKind.DATA, Flag.END_STREAM, stream_id))
 
-    def takes(self, increment: int, stream_id: int = 0) -> None:
+    def grant_window(self, increment: int, stream_id: int = 0) -> None:
         """Send a WINDOW_UPDATE for stream `stream_id`, or for the connection if it is 0."""
-        self.sends(frame(FrameKind.WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big")))
+        self.send_bytes(frame(FrameKind.WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big")))
 
     def set_stream_window(self, size: int) -> None:
         """Set the initial flow-control window of every stream."""
-        self.sends(frame(FrameKind.SETTINGS, 0, 0, SETTING.pack(Setting.INITIAL_WINDOW_SIZE, size)))
+        self.send_bytes(frame(FrameKind.SETTINGS, 0, 0, SETTING.pack(Setting.INITIAL_WINDOW_SIZE, size)))
 
-    def leaves(self) -> None:
+    def disconnect(self) -> None:
         """Notify the server that the connection was lost."""
         self._connection.connection_lost(None)
 
-    def left(self) -> dict[str, Any]:
+    def leaked_resources(self) -> dict[str, Any]:
         """Return the resources that the server still holds, by name; empty if none leaked."""
-        found = {
+        resources = {
             "in flight": self.balancer.status().in_flight,
             "bytes": self.peers.buffered_bytes,
             "followers": set(self.followers),
             "waiting": len(self.waiting),
             "connections": self.peers.connections,
         }
-        return {name: value for name, value in found.items() if value}
+        return {name: value for name, value in resources.items() if value}
 
     # The transport interface, called by the server
 
@@ -152,8 +152,8 @@ class Peer:
         """Apply settings that the server has acknowledged."""
         for name, size in SETTING.iter_unpack(settings):
             if name == Setting.INITIAL_WINDOW_SIZE:
-                for answer in self.answers.values():
-                    answer.window += size - self._call_window
+                for response in self.answers.values():
+                    response.window += size - self._call_window
                 self._call_window = size
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:
@@ -161,18 +161,18 @@ class Peer:
             self._apply_settings(self._settings.pop(0))
         if kind not in (FrameKind.HEADERS, FrameKind.DATA):
             return
-        answer = self.answers.setdefault(stream_id, StreamResponse(self._call_window))
-        if answer.ended:
+        response = self.answers.setdefault(stream_id, StreamResponse(self._call_window))
+        if response.ended:
             raise AssertionError("an answer goes on after its end")
         if kind == FrameKind.HEADERS:
-            answer.headers.update((str(name), str(value)) for name, value in self._decoder.decode(body))
+            response.headers.update((str(name), str(value)) for name, value in self._decoder.decode(body))
         else:
-            answer.body += body
-            answer.window -= len(body)
+            response.body += body
+            response.window -= len(body)
             self._window -= len(body)
-            if len(body) > MAX_FRAME_BYTES or answer.window < 0 or self._window < 0:
+            if len(body) > MAX_FRAME_BYTES or response.window < 0 or self._window < 0:
                 raise AssertionError("more than the peer takes")
-        answer.ended = bool(flags & Flag.END_STREAM)
+        response.ended = bool(flags & Flag.END_STREAM)
 
     def close(self) -> None:
         """Record that the server closed the connection."""

@@ -255,8 +255,8 @@ class ModelServer:
     def _state(self) -> bytes:
         behaviour = self.behaviour
         state = {"speed": behaviour.speed, "errors": behaviour.errors, "hang": behaviour.hang}
-        inside = {"inside": self.meter.in_flight, "busy": self.meter.busy, "busy_seconds": self.meter.busy_seconds()}
-        return json.dumps({**state, **inside}).encode()
+        load = {"inside": self.meter.in_flight, "busy": self.meter.busy, "busy_seconds": self.meter.busy_seconds()}
+        return json.dumps({**state, **load}).encode()
 
 
 async def _read_request(reader: asyncio.StreamReader) -> tuple[str, str, bytes] | None:

@@ -58,10 +58,10 @@ class FakeKubeApi:
         *_, namespace, _plural, name = path.split("/")
         key = f"{namespace}/{name}"
         self.writes.append((key, self._seen.get(f"{path}?None"), body))
-        stands = self._hpas.get(key) or _hpa(key)
-        stands = {**stands, "spec": {**stands["spec"], **body["spec"]}}
-        self._hpas[key] = stands
-        return stands
+        stored = self._hpas.get(key) or _hpa(key)
+        stored = {**stored, "spec": {**stored["spec"], **body["spec"]}}
+        self._hpas[key] = stored
+        return stored
 
     def create(self, path: str, body: Mapping[str, Any], **_: Any) -> dict[str, Any]:
         """Validate an Event as the API server would, and return it."""
@@ -132,9 +132,9 @@ class FakeKubeApi:
         }
         return {**found, "metadata": {**found["metadata"], "annotations": marks}}
 
-    def _maybe_mutate(self, key: str, thing: Any) -> Any:
+    def _maybe_mutate(self, key: str, obj: Any) -> Any:
         self.fuzzed_responses += key in self._hostile
-        return _object(mutate(self._rng, thing), thing) if key in self._hostile and self._rng.random() < 0.3 else thing
+        return _object(mutate(self._rng, obj), obj) if key in self._hostile and self._rng.random() < 0.3 else obj
 
 
 def _object(found: Any, instead: dict[str, Any]) -> dict[str, Any]:

@@ -91,11 +91,11 @@ def run_connection(sent: list[Frame], rng: random.Random) -> int:
     peer, data = Peer(), encode_frames(sent)
     while data:
         size = rng.choice((len(data), len(data), 1, 9, 1000))
-        peer.sends(data[:size])
+        peer.send_bytes(data[:size])
         data = data[size:]
         peer.followers.push_updates()
-    peer.leaves()
-    if left := peer.left():
+    peer.disconnect()
+    if left := peer.leaked_resources():
         raise AssertionError(f"left: {left}")
     return peer.calls
 

@@ -109,7 +109,7 @@ class Environment:
             )
         )
 
-    def load(self, seconds: float) -> Process:
+    def start_load(self, seconds: float) -> Process:
         """Start an open-loop, round-robin load generator for the given duration."""
         endpoints, plan, rows = (self.folder / name for name in ("endpoints.json", "plan.json", "rows.jsonl"))
         endpoints.write_text(json.dumps([f"http://{host}:{PORT}" for host in self.hosts]))
@@ -129,7 +129,7 @@ class Environment:
         wait_until(lambda: rows.exists() and rows.stat().st_size > 0, 60.0, "the load")
         return process
 
-    def shares(self, seconds: float) -> dict[float, float]:
+    def collect_weights(self, seconds: float) -> dict[float, float]:
         """Collect the first instance's weight from each new ranking, keyed by publish time."""
         found = {}
         began = time.time()
@@ -142,7 +142,7 @@ class Environment:
                 time.sleep(1.0)
         return found
 
-    def answers(self) -> list[tuple[int, float, float]]:
+    def completed_requests(self) -> list[tuple[int, float, float]]:
         """Return the instance index, end time and latency in seconds of each successful request."""
         started, *rows = (json.loads(line) for line in (self.folder / "rows.jsonl").read_text().splitlines())
         numbers = {f"http://{host}:{PORT}": i for i, host in enumerate(self.hosts)}
@@ -194,28 +194,34 @@ def instance_stats(
     return [len(s) / (until - since) for s in seconds], [statistics.fmean(s) if s else float("nan") for s in seconds]
 
 
-def measure(report: Report, environment: Environment, phase: str, shares: dict[float, float], most: float) -> None:
-    """Report one phase, checking that the weights match the latencies with a standard deviation up to `most`."""
-    answers, window = environment.answers(), environment.policy.spec.signals.window
-    rates, lengths = instance_stats(answers, min(shares), max(shares))
-    true = []
+def measure(report: Report, environment: Environment, phase: str, shares: dict[float, float], max_stdev: float) -> None:
+    """Report one phase, checking that the weights match the latencies with a standard deviation up to `max_stdev`."""
+    answers, window = environment.completed_requests(), environment.policy.spec.signals.window
+    rates, latencies = instance_stats(answers, min(shares), max(shares))
+    expected_shares = []
     for at in shares:
         _, (first, second) = instance_stats(answers, at - window, at)
-        true.append(second / (first + second))
-    mean, spread, right = statistics.fmean(shares.values()), statistics.stdev(shares.values()), statistics.fmean(true)
+        expected_shares.append(second / (first + second))
+    mean, spread, expected_share = (
+        statistics.fmean(shares.values()),
+        statistics.stdev(shares.values()),
+        statistics.fmean(expected_shares),
+    )
     report.row(
         phase=phase,
         load_average=round(os.getloadavg()[2], 1),
         share=round(mean, 3),
         sd=round(spread, 3),
-        by_response_time=round(right, 3),
-        its_sd=round(statistics.stdev(true), 3),
+        by_response_time=round(expected_share, 3),
+        its_sd=round(statistics.stdev(expected_shares), 3),
         **{f"per_s_{n}": round(rate, 2) for n, rate in enumerate(rates)},
-        **{f"seconds_{n}": round(length, 3) for n, length in enumerate(lengths)},
+        **{f"seconds_{n}": round(length, 3) for n, length in enumerate(latencies)},
     )
     print(phase, *(f"{share:.2f}" for share in shares.values()), flush=True)
-    report.check(f"{phase}: mean share", round(mean, 3), f"{right:.3f} +- 0.05", abs(mean - right) <= 0.05)
-    report.check(f"{phase}: standard deviation", round(spread, 3), f"<= {most:g}", spread <= most)
+    report.check(
+        f"{phase}: mean share", round(mean, 3), f"{expected_share:.3f} +- 0.05", abs(mean - expected_share) <= 0.05
+    )
+    report.check(f"{phase}: standard deviation", round(spread, 3), f"<= {max_stdev:g}", spread <= max_stdev)
 
 
 def main() -> int:
@@ -229,15 +235,15 @@ def main() -> int:
     with ExitStack() as stack:
         environment = Environment(name, programs, stack)
         environment.capture(ENVIRONMENTS / "captured" / f"{name}.txt", version)
-        stack.enter_context(environment.load(2 * (SETTLE_SECONDS + seconds) + 60.0))
+        stack.enter_context(environment.start_load(2 * (SETTLE_SECONDS + seconds) + 60.0))
         for phase, slowed, most in (
             ("equal", nullcontext(), 0.05),
             ("half speed", half_speed(environment.servers[0]), 0.06),
         ):
             with slowed:
-                settling = environment.shares(SETTLE_SECONDS)
+                settling = environment.collect_weights(SETTLE_SECONDS)
                 print(f"{phase}, settling", *(f"{share:.2f}" for share in settling.values()), flush=True)
-                measure(report, environment, phase, environment.shares(seconds), most)
+                measure(report, environment, phase, environment.collect_weights(seconds), most)
     return report.finish()
 
 

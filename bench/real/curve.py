@@ -33,12 +33,12 @@ from lab.process import http_ready
 from lab.sim.profile import ServerProfile
 from lab.sim.server import Request, Server
 
-SLOTS, PROMPT, ANSWER, LONGEST = 32, 100, 200, 1000
+SLOTS, INPUT_TOKENS, OUTPUT_TOKENS, MAX_TOKENS = 32, 100, 200, 1000
 LOADS = (0.3, 0.5, 0.7, 1.3)
 """Load levels as fractions of the throughput at full batch size."""
-TOKEN, WHOLE = "vllm:inter_token_latency_seconds", "vllm:e2e_request_latency_seconds"
-FIRST = "vllm:time_to_first_token_seconds"
-OFF = 0.25
+ITL_METRIC, LATENCY_METRIC = "vllm:inter_token_latency_seconds", "vllm:e2e_request_latency_seconds"
+TTFT_METRIC = "vllm:time_to_first_token_seconds"
+MAX_ERROR = 0.25
 
 
 class Vllm:
@@ -47,22 +47,25 @@ class Vllm:
     def __init__(self, endpoint: str) -> None:
         self._endpoint, self._rng = endpoint, random.Random(1)
 
-    def serve(self, coming: Sequence[Request]) -> dict[str, float]:
+    def serve(self, arrivals: Sequence[Request]) -> dict[str, float]:
         """Send the requests and return the mean of each latency histogram over them, in seconds."""
         before = self._counters()
-        asyncio.run(self._send(coming))
+        asyncio.run(self._send(arrivals))
         grown = self._counters() - before
-        return {name: grown[f"{name}_sum"] / (grown[f"{name}_count"] or 1) for name in (TOKEN, WHOLE, FIRST)}
+        return {
+            name: grown[f"{name}_sum"] / (grown[f"{name}_count"] or 1)
+            for name in (ITL_METRIC, LATENCY_METRIC, TTFT_METRIC)
+        }
 
     def _counters(self) -> Counter[str]:
         with urllib.request.urlopen(f"{self._endpoint}/metrics", timeout=30) as answer:
             families = text_string_to_metric_families(answer.read().decode())
             return Counter({sample.name: sample.value for family in families for sample in family.samples})
 
-    async def _send(self, coming: Sequence[Request]) -> None:
+    async def _send(self, arrivals: Sequence[Request]) -> None:
         began = time.monotonic()
-        async with asyncio.timeout(coming[-1].at + 300.0), asyncio.TaskGroup() as tasks:
-            for request in coming:
+        async with asyncio.timeout(arrivals[-1].at + 300.0), asyncio.TaskGroup() as tasks:
+            for request in arrivals:
                 await asyncio.sleep(began + request.at - time.monotonic())
                 tasks.create_task(self._ask(request))
 
@@ -75,53 +78,69 @@ class Vllm:
             raise RuntimeError(f"vLLM answered {status}")
 
 
-def sized(at: float, prompt: float, answer: float) -> Request:
+def build_request(at: float, prompt: float, answer: float) -> Request:
     """Build a request with its lengths rounded to whole tokens and clamped to the model's limits."""
-    prompt, answer = (min(max(round(tokens), 1), LONGEST) for tokens in (prompt, answer))
+    prompt, answer = (min(max(round(tokens), 1), MAX_TOKENS) for tokens in (prompt, answer))
     return Request(at, prompt, answer, answer)
 
 
-def measured(real: Vllm) -> ServerProfile:
+def calibrate(real: Vllm) -> ServerProfile:
     """Calibrate a simulated server from a concurrency sweep of the real one."""
-    real.serve([sized(0.0, PROMPT, ANSWER)] * SLOTS)  # the first requests are slow
+    real.serve([build_request(0.0, INPUT_TOKENS, OUTPUT_TOKENS)] * SLOTS)  # the first requests are slow
     # Long answers stay longer, so the usual token is one of an answer twice as long as the mean.
-    curve = [(n, real.serve([sized(0.0, PROMPT, 2 * ANSWER)] * n)[TOKEN]) for n in (1, 2, 4, 8, 16, SLOTS)]
-    short, long = (real.serve([sized(0.2 * n, prompt, 1) for n in range(20)])[FIRST] for prompt in (1, 4 * PROMPT))
+    curve = [
+        (n, real.serve([build_request(0.0, INPUT_TOKENS, 2 * OUTPUT_TOKENS)] * n)[ITL_METRIC])
+        for n in (1, 2, 4, 8, 16, SLOTS)
+    ]
+    short, long = (
+        real.serve([build_request(0.2 * n, prompt, 1) for n in range(20)])[TTFT_METRIC]
+        for prompt in (1, 4 * INPUT_TOKENS)
+    )
     print("ms a token, by answers at once:", *(f"{n}: {1000 * seconds:.1f}" for n, seconds in curve), flush=True)
     return ServerProfile(
         curve,
-        input_tokens=PROMPT,
-        output_tokens=ANSWER,
-        prefill_seconds_per_token=max(long - short, 0.0) / (4 * PROMPT),
+        input_tokens=INPUT_TOKENS,
+        output_tokens=OUTPUT_TOKENS,
+        prefill_seconds_per_token=max(long - short, 0.0) / (4 * INPUT_TOKENS),
         max_batch_size=SLOTS,
     )
 
 
-def simulated(kind: ServerProfile, coming: Sequence[Request]) -> dict[str, float]:
-    server = Server(kind, 0.0)
-    for request in coming:
+def simulate(profile: ServerProfile, arrivals: Sequence[Request]) -> dict[str, float]:
+    server = Server(profile, 0.0)
+    for request in arrivals:
         server.advance_to(request.at)
         server.submit(replace(request))
-    server.advance_to(coming[-1].at + 3600.0)
+    server.advance_to(arrivals[-1].at + 3600.0)
     return {
-        TOKEN: server.itl_seconds_sum / server.generated_tokens,
-        WHOLE: server.latency_seconds_sum / server.finished,
+        ITL_METRIC: server.itl_seconds_sum / server.generated_tokens,
+        LATENCY_METRIC: server.latency_seconds_sum / server.finished,
     }
 
 
 def compare(report: Report, real: Vllm, seconds: float) -> None:
     for seed, load in enumerate(LOADS):
-        kind = measured(real)  # anew each time: the speed of a shared machine wanders by half within minutes
-        most = 1.0 / (ANSWER * kind.step_seconds[SLOTS] / SLOTS + PROMPT * kind.prefill_seconds_per_token)
-        steady = Trace("steady", [0.0, seconds], [load * most] * 2)
-        coming = [sized(r.at, r.input_tokens, r.output_tokens) for r in generate_requests(steady, kind, seed)]
-        true, model = real.serve(coming), simulated(kind, coming)
+        profile = calibrate(real)  # anew each time: the speed of a shared machine wanders by half within minutes
+        max_rps = 1.0 / (
+            OUTPUT_TOKENS * profile.step_seconds[SLOTS] / SLOTS + INPUT_TOKENS * profile.prefill_seconds_per_token
+        )
+        steady = Trace("steady", [0.0, seconds], [load * max_rps] * 2)
+        arrivals = [
+            build_request(r.at, r.input_tokens, r.output_tokens) for r in generate_requests(steady, profile, seed)
+        ]
+        actual, model = real.serve(arrivals), simulate(profile, arrivals)
         report.row(
-            load=load, requests=len(coming), token_ms=1000 * true[TOKEN], simulated_ms=1000 * model[TOKEN],
-            answer_s=true[WHOLE], simulated_s=model[WHOLE],
-        )  # fmt: skip
-        off = max(abs(model[name] / true[name] - 1.0) for name in model)
-        report.check(f"load {load}: time of a token and of an answer, off by", off, f"<= {OFF}", off <= OFF)
+            load=load,
+            requests=len(arrivals),
+            token_ms=1000 * actual[ITL_METRIC],
+            simulated_ms=1000 * model[ITL_METRIC],
+            answer_s=actual[LATENCY_METRIC],
+            simulated_s=model[LATENCY_METRIC],
+        )
+        error = max(abs(model[name] / actual[name] - 1.0) for name in model)
+        report.check(
+            f"load {load}: time of a token and of an answer, off by", error, f"<= {MAX_ERROR}", error <= MAX_ERROR
+        )
 
 
 def main() -> int:

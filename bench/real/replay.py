@@ -27,7 +27,7 @@ import yaml
 from bench.real.__main__ import START_SECONDS, load_shipped_policy, raise_priority
 from bench.real.kubelet import usage
 from bench.real.servers import PORT, SERVERS, install, start
-from bench.replay.fleet import days
+from bench.replay.fleet import daily_trace
 from bench.report import Report
 from lab.connections import Client
 from lab.fleet import free_network
@@ -105,7 +105,10 @@ class Users:
 
     async def send_daily_load(self, minutes: int) -> float:
         """Send open-loop load in a daily pattern, and return the server's measured capacity in requests/s."""
-        limit, days_ = await self.measure_capacity(), days(round(minutes / 60 / DAY_HOURS) + 1, DAY_HOURS, self._seed)
+        limit, days_ = (
+            await self.measure_capacity(),
+            daily_trace(round(minutes / 60 / DAY_HOURS) + 1, DAY_HOURS, self._seed),
+        )
         at = began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             while (minute := int(at - began) // MINUTE) < minutes:

@@ -16,8 +16,8 @@ import sys
 import time
 from math import isnan
 
-from bench.replay.fleet import Given, Recorder, days, policy, read_back, shaped
-from bench.replay.trace_report import show
+from bench.replay.fleet import FixedSchedule, Recorder, apply_shape, daily_trace, parse_policy, read_back
+from bench.replay.trace_report import report_trace
 from bench.report import Report
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Keda
@@ -27,67 +27,85 @@ from bench.scaling.traces import Trace
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.backtest import run_backtest
 
-DAYS, LOAD, RAN, MOST = 2, 2.3, 4, 16
+DAYS, LOAD, HISTORICAL_REPLICAS, MAX_REPLICAS = 2, 2.3, 4, 16
 """LOAD is the mean load in replicas at full capacity. The peak at noon is more than twice that."""
 SCRAPE_SECONDS = 30.0
-TARGET = 0.75
+KEDA_TARGET = 0.75
 """KEDA's target, as a fraction of a replica's requests in flight at its SLO limit."""
 
 
-def judge(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
+def compare_with_truth(report: Report, fleet: str, trace: Trace, size: int | None) -> None:
     """Compare a backtest with ground truth. `size` is the historical replica count, or None for KEDA."""
     kind, seconds = PROFILES[fleet], int(trace.seconds)
-    begins = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
-    first = size or RAN
+    start_time = (int(time.time()) - seconds) // MINUTE * MINUTE - MINUTE
+    first = size or HISTORICAL_REPLICAS
     truth = Recorder(
-        kind, Given([size]) if size else Keda("running", TARGET * kind.knee.in_flight), begins, SCRAPE_SECONDS
+        kind,
+        FixedSchedule([size]) if size else Keda("running", KEDA_TARGET * kind.knee.in_flight),
+        start_time,
+        SCRAPE_SECONDS,
     )
     ran = simulate_scaling(trace, kind, truth, initial_replicas=first, scrape_seconds=SCRAPE_SECONDS)
-    given = policy(fleet, MOST)
-    said = run_backtest(given, read_back(given, truth, begins + seconds // MINUTE * MINUTE))
-    if said.capacity is None:
+    load_policy = parse_policy(fleet, MAX_REPLICAS)
+    backtest = run_backtest(load_policy, read_back(load_policy, truth, start_time + seconds // MINUTE * MINUTE))
+    if backtest.capacity is None:
         report.check(f"{fleet}: what a replica serves is found", None, "known", ok=False)
         return
-    ours = said.runs["policy"]
-    late = (said.history.begins - begins) // MINUTE - 1
-    replicas = [first] * max(late, 0) + [first if isnan(count) else int(count) for count in ours.replicas]
-    again = Recorder(kind, Given(replicas), begins, SCRAPE_SECONDS)
-    simulate_scaling(trace, kind, again, initial_replicas=replicas[0], scrape_seconds=SCRAPE_SECONDS)
-    over, allowed = sum(again.over), 10.0 * seconds / 86400.0
+    policy_run = backtest.runs["policy"]
+    offset_minutes = (backtest.history.begins - start_time) // MINUTE - 1
+    replicas = [first] * max(offset_minutes, 0) + [
+        first if isnan(count) else int(count) for count in policy_run.replicas
+    ]
+    rerun = Recorder(kind, FixedSchedule(replicas), start_time, SCRAPE_SECONDS)
+    simulate_scaling(trace, kind, rerun, initial_replicas=replicas[0], scrape_seconds=SCRAPE_SECONDS)
+    violation_minutes, allowed = sum(rerun.over), 10.0 * seconds / 86400.0
     report.row(
-        fleet=fleet, who="what ran", hours=round(ran.hours, 1), hours_said=round(said.runs["ran"].hours, 1),
-        minutes_over=sum(truth.over), minutes_said=said.runs["ran"].minutes_over,
-        limit="found" if said.capacity.reached else "not sure",
-    )  # fmt: skip
+        fleet=fleet,
+        who="what ran",
+        hours=round(ran.hours, 1),
+        hours_said=round(backtest.runs["ran"].hours, 1),
+        minutes_over=sum(truth.over),
+        minutes_said=backtest.runs["ran"].minutes_over,
+        limit="found" if backtest.capacity.reached else "not sure",
+    )
     report.row(
-        fleet=fleet, who="the policy", hours=round(sum(again.replicas) / 60.0, 1), hours_said=round(ours.hours, 1),
-        minutes_over=over, minutes_said=ours.minutes_over,
+        fleet=fleet,
+        who="the policy",
+        hours=round(sum(rerun.replicas) / 60.0, 1),
+        hours_said=round(policy_run.hours, 1),
+        minutes_over=violation_minutes,
+        minutes_said=policy_run.minutes_over,
         said_to_hold=sum(
-            broke and chance == 0.0 for broke, chance in zip(again.over[max(late, 0) :], ours.over, strict=False)
+            broke and chance == 0.0
+            for broke, chance in zip(rerun.over[max(offset_minutes, 0) :], policy_run.over, strict=False)
         ),
-    )  # fmt: skip
-    off = abs(said.runs["ran"].hours / ran.hours - 1.0)
-    report.check(f"{fleet}: replica-hours of what ran, off by", off, "<= 0.01", off <= 0.01)
-    off = abs(said.capacity.per_second / kind.knee.rps - 1.0)
-    report.check(f"{fleet}: what a replica serves, off by", off, "<= 0.1", off <= 0.1)
-    off = abs(ours.minutes_over - over)
-    words = "minutes over the SLO under the policy's replicas, off by"
-    report.check(f"{fleet}: {words}", off, f"<= 20 % or {allowed:.0f}", off <= max(allowed, 0.2 * over))
+    )
+    error = abs(backtest.runs["ran"].hours / ran.hours - 1.0)
+    report.check(f"{fleet}: replica-hours of what ran, off by", error, "<= 0.01", error <= 0.01)
+    error = abs(backtest.capacity.per_second / kind.knee.rps - 1.0)
+    report.check(f"{fleet}: what a replica serves, off by", error, "<= 0.1", error <= 0.1)
+    error = abs(policy_run.minutes_over - violation_minutes)
+    description = "minutes over the SLO under the policy's replicas, off by"
+    report.check(
+        f"{fleet}: {description}", error, f"<= 20 % or {allowed:.0f}", error <= max(allowed, 0.2 * violation_minutes)
+    )
 
 
 def main() -> int:
     if os.environ.get("TRACE"):
-        return show(os.environ["TRACE"])
+        return report_trace(os.environ["TRACE"])
     report, fleets = Report("replay"), os.environ.get("BENCH_FLEETS", "cache,computing").split(",")
     hours, seed = float(os.environ.get("BENCH_HOURS", "2.5")), int(os.environ.get("BENCH_SEED", "1"))
-    trace, shape = days(DAYS, hours, seed), os.environ.get("BENCH_SHAPE")
-    ran = os.environ.get("BENCH_RAN") or str(RAN)
+    trace, shape = daily_trace(DAYS, hours, seed), os.environ.get("BENCH_SHAPE")
+    ran = os.environ.get("BENCH_RAN") or str(HISTORICAL_REPLICAS)
     if not (ran == "keda" or (ran.isdecimal() and int(ran))) or (shape and shape not in SHAPES):
         print(f"BENCH_RAN may be keda or a number; BENCH_SHAPE one of {', '.join(SHAPES)}", file=sys.stderr)
         return 2
-    trace = shaped(trace, shape, seed) if shape else trace
+    trace = apply_shape(trace, shape, seed) if shape else trace
     for fleet in fleets:
-        judge(report, fleet, trace.scaled_to_mean(LOAD * PROFILES[fleet].knee.rps), None if ran == "keda" else int(ran))
+        compare_with_truth(
+            report, fleet, trace.scaled_to_mean(LOAD * PROFILES[fleet].knee.rps), None if ran == "keda" else int(ran)
+        )
     return report.finish()
 
 

@@ -33,7 +33,7 @@ from trimtab_controller.settings import Settings, Url
 LABELS = 'namespace="models",service="llm"'
 
 
-def days(count: int, hours: float, seed: int) -> Trace:
+def daily_trace(count: int, hours: float, seed: int) -> Trace:
     """Build a noisy load trace of `count` days of `hours` each, with quiet nights and a varying peak at noon."""
     rng, rates, minutes = random.Random(seed), [], round(60 * hours)
     for _ in range(count):
@@ -44,7 +44,7 @@ def days(count: int, hours: float, seed: int) -> Trace:
     return Trace("days", [60.0 * n for n in range(len(rates))], rates)
 
 
-def shaped(trace: Trace, shape: str, seed: int) -> Trace:
+def apply_shape(trace: Trace, shape: str, seed: int) -> Trace:
     """Modulate each hour of a trace with a different random instance of a synthetic load shape."""
     factors = list[float]()
     for hour in range(ceil(len(trace.at) / 60)):
@@ -66,18 +66,18 @@ spec:
 """
 
 
-def policy_text(fleet: str, most: int) -> str:
-    """Return the policy's YAML for a server kind, with `most` as its maxReplicas."""
-    return POLICY.format(ttft=PROFILES[fleet].ttft_slo_seconds, itl=PROFILES[fleet].itl_slo_seconds, most=most)
+def policy_text(fleet: str, max_replicas: int) -> str:
+    """Return the policy's YAML for a server kind, with `max_replicas` as its maxReplicas."""
+    return POLICY.format(ttft=PROFILES[fleet].ttft_slo_seconds, itl=PROFILES[fleet].itl_slo_seconds, most=max_replicas)
 
 
-def policy(fleet: str, most: int) -> LoadPolicy:
-    """Return the parsed policy for a server kind, with `most` as its maxReplicas."""
-    return LoadPolicy.model_validate(yaml.safe_load(policy_text(fleet, most)))
+def parse_policy(fleet: str, max_replicas: int) -> LoadPolicy:
+    """Return the parsed policy for a server kind, with `max_replicas` as its maxReplicas."""
+    return LoadPolicy.model_validate(yaml.safe_load(policy_text(fleet, max_replicas)))
 
 
 @contextmanager
-def prometheus_of(lines: Iterable[str]) -> Iterator[PrometheusServer]:
+def backfilled_prometheus(lines: Iterable[str]) -> Iterator[PrometheusServer]:
     """Start a real Prometheus that is backfilled with the given OpenMetrics lines."""
     with TemporaryDirectory() as name:
         folder = Path(name)
@@ -97,16 +97,16 @@ def prometheus_of(lines: Iterable[str]) -> Iterator[PrometheusServer]:
             yield lab
 
 
-def read_back(given: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
+def read_back(load_policy: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
     """Load a recording into Prometheus, and read it back as the policy's metric history."""
-    with prometheus_of(truth.text()) as lab:
+    with backfilled_prometheus(truth.text()) as lab:
         server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))
         server.reload_credentials()
-        return read_history(server, build_history_queries(server, given, truth.begins, ends), truth.begins, ends)
+        return read_history(server, build_history_queries(server, load_policy, truth.begins, ends), truth.begins, ends)
 
 
 @dataclass
-class Given:
+class FixedSchedule:
     """A scaler that follows a fixed replica count for each minute."""
 
     replicas: Sequence[int]
@@ -137,11 +137,11 @@ class Recorder:
         for pod in observation.pods:
             self._servers[pod.name] = pod.server
             since = self._written.get(pod.name, -1.0)
-            for at in self._failed(pod, observation.at):
-                self._up(pod.name, at, 0)
+            for at in self._failed_scrape_times(pod, observation.at):
+                self._record_up(pod.name, at, 0)
             for scrape in [s for s in pod.scrapes if s.at > since]:
                 self._written[pod.name] = scrape.at
-                self._up(pod.name, scrape.at, 1)
+                self._record_up(pod.name, scrape.at, 1)
                 for name, line in format_vllm_metrics(scrape, f'{LABELS},pod="{pod.name}"'):
                     self.lines[name].append(f"{line} {self.begins + scrape.at:.3f}")
         if observation.at % 60.0 == 0.0:
@@ -164,11 +164,11 @@ class Recorder:
             yield from lines
         yield "# EOF"
 
-    def _failed(self, pod: Replica, now: float) -> list[float]:
+    def _failed_scrape_times(self, pod: Replica, now: float) -> list[float]:
         """Return the times of the scrapes since the last sync that failed because the pod was not ready."""
         at = pod.scraped_at - ceil((pod.scraped_at - now) / self.every) * self.every
         instants = (at - n * self.every for n in reversed(range(ceil(SYNC_SECONDS / self.every))))
         return [one for one in instants if max(now - SYNC_SECONDS, pod.created_at) < one < pod.ready_at]
 
-    def _up(self, pod: str, at: float, up: int) -> None:
+    def _record_up(self, pod: str, at: float, up: int) -> None:
         self.lines["up"].append(f'up{{{LABELS},pod="{pod}"}} {up} {self.begins + at:.3f}')

@@ -20,8 +20,8 @@ from pathlib import Path
 import yaml
 
 from bench.idle import memory_mb
-from bench.replay.__main__ import LOAD, MOST, RAN, SCRAPE_SECONDS
-from bench.replay.fleet import Given, Recorder, days, policy_text, prometheus_of
+from bench.replay.__main__ import HISTORICAL_REPLICAS, LOAD, MAX_REPLICAS, SCRAPE_SECONDS
+from bench.replay.fleet import FixedSchedule, Recorder, backfilled_prometheus, daily_trace, policy_text
 from bench.report import Report
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import simulate_scaling
@@ -30,17 +30,23 @@ from lab.throttle import process_tree
 from trimtab_controller.model.metric_history import MINUTE
 
 FLEET, HOURS, SECONDS = "cache", 4, 10 * 86400
-MOST_SECONDS = {1: 30.0, 50: 300.0}
+MAX_SECONDS = {1: 30.0, 50: 300.0}
 """The time limit, by number of services."""
-MOST_MB, QUERY_SECONDS = 300.0, 2.0
+MAX_MEMORY_MB, MAX_QUERY_SECONDS = 300.0, 2.0
 
 
-def history() -> Iterator[str]:
+def generate_history() -> Iterator[str]:
     """Yield ten days of OpenMetrics lines. Counters reset at each repetition, as after a restart."""
-    kind, trace = PROFILES[FLEET], days(1, HOURS, 1)
-    truth = Recorder(kind, Given([RAN]), (int(time.time()) - SECONDS) // MINUTE * MINUTE, SCRAPE_SECONDS)
+    kind, trace = PROFILES[FLEET], daily_trace(1, HOURS, 1)
+    truth = Recorder(
+        kind, FixedSchedule([HISTORICAL_REPLICAS]), (int(time.time()) - SECONDS) // MINUTE * MINUTE, SCRAPE_SECONDS
+    )
     simulate_scaling(
-        trace.scaled_to_mean(LOAD * kind.knee.rps), kind, truth, initial_replicas=RAN, scrape_seconds=SCRAPE_SECONDS
+        trace.scaled_to_mean(LOAD * kind.knee.rps),
+        kind,
+        truth,
+        initial_replicas=HISTORICAL_REPLICAS,
+        scrape_seconds=SCRAPE_SECONDS,
     )
     samples = [line.rsplit(" ", 1) for lines in truth.lines.values() for line in lines]
     for later in range(0, SECONDS, 3600 * HOURS):
@@ -58,29 +64,33 @@ def log_queries(prometheus: PrometheusServer) -> Path:
         return log
 
 
-def replay(prometheus: PrometheusServer, services: int, until: str) -> tuple[bytes, float, float]:
+def run_replay(prometheus: PrometheusServer, services: int, until: str) -> tuple[bytes, float, float]:
     """Run `trimtab replay`; return its output, its duration in seconds, and its processes' total peak MB."""
     policies, printed = prometheus.folder / f"policies-{services}", prometheus.folder / "printed.json"
     policies.mkdir(exist_ok=True)
     for n in range(services):
-        (policies / f"{n}.yaml").write_text(policy_text(FLEET, MOST).replace("name: llm", f"name: llm-{n}"))
+        (policies / f"{n}.yaml").write_text(policy_text(FLEET, MAX_REPLICAS).replace("name: llm", f"name: llm-{n}"))
     flags = [f"--policies={policies}", f"--prometheus-url={prometheus.url}", "--kubernetes=off", f"--until={until}"]
-    command, began, most = [sys.executable, "-m", "controller", "replay", *flags, "-o", "json"], time.monotonic(), 0.0
+    command, began, peak_mb = (
+        [sys.executable, "-m", "controller", "replay", *flags, "-o", "json"],
+        time.monotonic(),
+        0.0,
+    )
     with printed.open("wb") as file, subprocess.Popen(command, stdout=file) as process:
         while process.poll() is None:
             with suppress(OSError, KeyError):  # one has ended just now
-                most = max(most, sum(memory_mb(pid)["peak"] for pid in process_tree(process.pid)))
+                peak_mb = max(peak_mb, sum(memory_mb(pid)["peak"] for pid in process_tree(process.pid)))
             time.sleep(0.2)
-    return printed.read_bytes(), time.monotonic() - began, most
+    return printed.read_bytes(), time.monotonic() - began, peak_mb
 
 
 def main() -> int:
     report, until = Report("replay, speed"), time.strftime("%Y-%m-%dT%H:%M:00Z", time.gmtime())
-    with prometheus_of(history()) as prometheus:
-        log, first = log_queries(prometheus), replay(prometheus, 1, until)[0]
-        for services, allowed in MOST_SECONDS.items():
+    with backfilled_prometheus(generate_history()) as prometheus:
+        log, first = log_queries(prometheus), run_replay(prometheus, 1, until)[0]
+        for services, allowed in MAX_SECONDS.items():
             before = os.times().children_user
-            printed, seconds, mb = replay(prometheus, services, until)
+            printed, seconds, mb = run_replay(prometheus, services, until)
             played = [one for one in json.loads(printed)["services"] if one["runs"]["policy"]]
             report.row(
                 services=len(played), days=min(one["to"] - one["from"] for one in played) / 86400.0,
@@ -89,11 +99,11 @@ def main() -> int:
             report.check(
                 f"{services}: seconds", seconds, f"<= {allowed:g}", seconds <= allowed and len(played) == services
             )
-            report.check(f"{services}: memory, MB", mb, f"<= {MOST_MB:g}", mb <= MOST_MB)
+            report.check(f"{services}: memory, MB", mb, f"<= {MAX_MEMORY_MB:g}", mb <= MAX_MEMORY_MB)
             if services == 1:
                 report.check("the same bytes again", printed == first, "True", printed == first)
         longest = max(json.loads(line)["stats"]["timings"]["execTotalTime"] for line in log.read_text().splitlines())
-    report.check("the longest query, seconds", longest, f"<= {QUERY_SECONDS:g}", longest <= QUERY_SECONDS)
+    report.check("the longest query, seconds", longest, f"<= {MAX_QUERY_SECONDS:g}", longest <= MAX_QUERY_SECONDS)
     return report.finish()
 
 

@@ -181,20 +181,20 @@ class Environment:
 
     def kill_random_component(self, rng: Random) -> str:
         """Kill a random component, restart it a few seconds later, and return its name."""
-        part, away = rng.choice(("daemon", "redis", "API server")), rng.uniform(0.0, 5.0)
-        if part == "daemon":
+        component, downtime_seconds = rng.choice(("daemon", "redis", "API server")), rng.uniform(0.0, 5.0)
+        if component == "daemon":
             self.controller.kill()
-            time.sleep(away)
+            time.sleep(downtime_seconds)
             self.restart_controller()
-        elif part == "redis":
+        elif component == "redis":
             self.redis.process.kill()
-            time.sleep(away)
+            time.sleep(downtime_seconds)
             self.redis.restart()
         else:
             self.cluster.kill()
-            time.sleep(away)
+            time.sleep(downtime_seconds)
             self.cluster.restart()
-        return part
+        return component
 
     def is_asleep(self, service: str) -> bool:
         """Return whether all the service's pods have stopped and its ranking says that it is asleep."""

@@ -121,7 +121,7 @@ class DemoResults:
         """Return the percentiles of the delay between a request's scheduled and actual send time."""
         return summarize_latencies(row["late"] for row in self.requests)
 
-    def at(self, endpoint: str, since: float) -> tuple[int, float | None]:
+    def endpoint_stats(self, endpoint: str, since: float) -> tuple[int, float | None]:
         """Return the count and mean latency of an endpoint's responses to requests scheduled after `since`."""
         seconds = [
             row["seconds"]

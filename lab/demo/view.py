@@ -61,7 +61,7 @@ def take_snapshot(
     rows = []
     for server in environment.fleet.servers():
         published = by_instance.get(server.name, {})
-        served = [results.at(endpoints.get(server.name, ""), since) for endpoints in twins]
+        served = [results.endpoint_stats(endpoints.get(server.name, ""), since) for endpoints in twins]
         rows.append(
             ServerRow(
                 name=server.name,

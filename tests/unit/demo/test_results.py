@@ -53,7 +53,7 @@ def test_requests_are_grouped_by_side_phase_and_time():
     ) == (1, 1, 0)
     assert (tally.load_cpu, tally.began_at) == (0.2, 100.0)
     assert [tally.since_start(at) for at in (103.21, 99.0, 0.0)] == [3.2, -1.0, None]
-    count, mean = tally.at("http://a", since=5.0)
+    count, mean = tally.endpoint_stats("http://a", since=5.0)
     assert (count, mean) == (1, 0.3)
 
 

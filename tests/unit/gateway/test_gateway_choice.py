@@ -36,7 +36,7 @@ class Gateway:
         self._number += 2
         named = [{"key": name.replace("_", "-"), "raw_value": value.encode()} for name, value in headers.items()]
         said = ProcessingRequest(request_headers={"headers": {"headers": named}})
-        self.peer.asks(self._number, PATH, said.SerializeToString(), ends=False)
+        self.peer.start_call(self._number, PATH, said.SerializeToString(), ends=False)
         answer = external_processor_pb2.ProcessingResponse.FromString(self.peer.answers[self._number].body[5:])
         chosen = answer.dynamic_metadata["envoy.lb"][DESTINATION]
         status = b"503" if chosen == self._broken else b"200"
@@ -44,8 +44,10 @@ class Gateway:
         if served:
             fields = [entry(SERVED, {"string_value": served})]
             said.metadata_context.filter_metadata.add(key="envoy.lb", value={"fields": fields})
-        self.peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, self._number, grpc_message(said.SerializeToString())))
-        self.peer.takes(1000)
+        self.peer.send_bytes(
+            frame(FrameKind.DATA, Flag.END_STREAM, self._number, grpc_message(said.SerializeToString()))
+        )
+        self.peer.grant_window(1000)
         return chosen
 
 
@@ -89,7 +91,7 @@ def test_protobuf_fields_match_envoys_definitions():
 def test_eds_response_parses_with_envoys_definitions():
     peer, kind = Peer(), "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
     asked = discovery_pb2.DiscoveryRequest(resource_names=["servers"], type_url=kind)
-    peer.asks(
+    peer.start_call(
         1, b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints", asked.SerializeToString(), ends=False
     )
     answer = discovery_pb2.DiscoveryResponse.FromString(peer.answers[1].body[5:])
@@ -97,7 +99,7 @@ def test_eds_response_parses_with_envoys_definitions():
     assert answer.resources[0].Unpack(servers)
     found = MessageToDict(servers)["endpoints"][0]["lbEndpoints"]
     assert [each["endpoint"]["address"]["socketAddress"]["address"] for each in found] == ["10.0.0.1", "10.0.0.2"]
-    peer.sends(
+    peer.send_bytes(
         frame(
             FrameKind.DATA,
             0,
@@ -120,7 +122,7 @@ def test_failed_streams_are_recognized_where_bodies_pass_through_the_picker(chun
     chosen = []
     for number in range(1, 600, 2):
         first = ProcessingRequest(request_headers={}, protocol_config={"response_body_mode": FULL_DUPLEX_STREAMED})
-        peer.asks(number, PATH, first.SerializeToString(), ends=False)
+        peer.start_call(number, PATH, first.SerializeToString(), ends=False)
         answer = external_processor_pb2.ProcessingResponse.FromString(peer.answers[number].body[5:])
         chosen.append(answer.dynamic_metadata["envoy.lb"][DESTINATION])
         is_broken = chosen[-1] == BROKEN
@@ -129,8 +131,8 @@ def test_failed_streams_are_recognized_where_bodies_pass_through_the_picker(chun
             ProcessingRequest(response_headers={"headers": {"headers": headers}}),
             ProcessingRequest(response_body=body),
         ]
-        peer.sends(
+        peer.send_bytes(
             frame(FrameKind.DATA, Flag.END_STREAM, number, b"".join(grpc_message(m.SerializeToString()) for m in rest))
         )
-        peer.takes(1000)
+        peer.grant_window(1000)
     assert chosen.count(BROKEN) < 30

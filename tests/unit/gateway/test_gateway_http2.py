@@ -55,10 +55,10 @@ def test_arbitrary_frames_leak_no_streams_or_memory(sent, cuts):
         logging.getLogger("gateway"), "filters", [failed.append]
     ):  # an exception is logged, and ends one call
         for begin, end in pairwise([0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]):
-            peer.sends(data[begin:end])
+            peer.send_bytes(data[begin:end])
             peer.followers.push_updates()
-        peer.leaves()
-    assert (peer.left(), failed) == ({}, [])
+        peer.disconnect()
+    assert (peer.leaked_resources(), failed) == ({}, [])
 
 
 @given(
@@ -70,10 +70,10 @@ def test_bodies_are_echoed_intact_under_any_flow_control(sizes, window, steps):
     peer, sent = Peer(), {2 * n + 1: b"%d" % n * size for n, size in enumerate(sizes)}
     peer.set_stream_window(window)
     for number, body in sent.items():
-        peer.asks(number, PATHS[0], REQUEST, ProcessingRequest(request_body={"body": body}).SerializeToString())
+        peer.start_call(number, PATHS[0], REQUEST, ProcessingRequest(request_body={"body": body}).SerializeToString())
     for call, more in steps:
-        peer.takes(more, 2 * call - 1 if 0 < call <= len(sizes) else 0)
-    peer.takes(2**30)
+        peer.grant_window(more, 2 * call - 1 if 0 < call <= len(sizes) else 0)
+    peer.grant_window(2**30)
     peer.set_stream_window(2**30)
     for number, body in sent.items():
         answer = peer.answers[number]
@@ -82,7 +82,7 @@ def test_bodies_are_echoed_intact_under_any_flow_control(sizes, window, steps):
         assert (
             ProcessingResponse.FromString(second[5:]).request_body.response.body_mutation.streamed_response.body == body
         )
-    assert peer.left() == {"connections": peer.peers.connections}
+    assert peer.leaked_resources() == {"connections": peer.peers.connections}
 
 
 def continuation(*blocks):
@@ -94,7 +94,7 @@ def continuation(*blocks):
 
 def test_headers_may_be_split_over_continuation_frames():
     peer, block = Peer(), encode_request_headers(PATHS[0])
-    peer.sends(
+    peer.send_bytes(
         continuation(block[:9], block[9:20], block[20:])
         + frame(FrameKind.DATA, Flag.END_STREAM, 1, grpc_message(REQUEST))
     )
@@ -103,8 +103,8 @@ def test_headers_may_be_split_over_continuation_frames():
 
 def test_frame_padding_is_stripped_from_messages():
     peer = Peer()
-    peer.sends(frame(FrameKind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + encode_request_headers(PATHS[0]) + bytes(3)))
-    peer.sends(frame(FrameKind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + grpc_message(REQUEST) + bytes(7)))
+    peer.send_bytes(frame(FrameKind.HEADERS, 0x2C, 1, b"\x03" + bytes(5) + encode_request_headers(PATHS[0]) + bytes(3)))
+    peer.send_bytes(frame(FrameKind.DATA, Flag.PADDED | Flag.END_STREAM, 1, b"\x07" + grpc_message(REQUEST) + bytes(7)))
     assert peer.answers[1].headers["grpc-status"] == "0"
 
 
@@ -130,7 +130,7 @@ def test_frame_padding_is_stripped_from_messages():
 def test_protocol_violation_gets_goaway_with_its_error_code(sent, error):
     peer, told = Peer(), []
     peer._on_frame = lambda kind, _flags, _number, body: told.append((kind, body[4:]))
-    peer.sends(sent)
+    peer.send_bytes(sent)
     assert (told[-1], peer.closed) == ((FrameKind.GOAWAY, frames.uint32(error)), True)
 
 
@@ -139,18 +139,18 @@ def test_calls_past_the_limit_are_refused(monkeypatch):
     peer, told = Peer(), []
     peer._on_frame = lambda kind, _flags, number, body: told.append((kind, number, body))
     for number in (1, 3, 5):
-        peer.asks(number, PATHS[0], ends=False)
+        peer.start_call(number, PATHS[0], ends=False)
     assert told == [(FrameKind.RST_STREAM, 5, frames.uint32(ErrorCode.REFUSED_STREAM))]
 
 
 def test_buffered_bytes_stay_within_the_memory_limit(monkeypatch):
     monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", 100_000)
     peer = Peer()
-    peer.asks(1, PATHS[0], b"x" * 90_000, ends=False)
+    peer.start_call(1, PATHS[0], b"x" * 90_000, ends=False)
     for number in (3, 5):
-        peer.sends(frame(FrameKind.HEADERS, 4, number, encode_request_headers(PATHS[0])))
+        peer.send_bytes(frame(FrameKind.HEADERS, 4, number, encode_request_headers(PATHS[0])))
         for _ in range(5):
-            peer.sends(frame(FrameKind.DATA, 0, number, grpc_message(b"x" * 90_000)[:14_000].ljust(14_000)))
+            peer.send_bytes(frame(FrameKind.DATA, 0, number, grpc_message(b"x" * 90_000)[:14_000].ljust(14_000)))
     assert peer.answers[5].headers["grpc-status"] == "8"
     assert peer.peers.buffered_bytes <= 100_000
 
@@ -159,7 +159,7 @@ def test_silent_stuck_and_idle_connections_are_closed():
     peers = {"silent": Peer(), "not reading": Peer(), "idle": Peer(), "busy": Peer()}
     peers["silent"]._connection._got_preface = False
     peers["not reading"]._connection.pause_writing()
-    peers["busy"].asks(1, PATHS[0], REQUEST, ends=False)
+    peers["busy"].start_call(1, PATHS[0], REQUEST, ends=False)
     closed_at_second = {}
     for second in range(1, 1000):
         for name, peer in peers.items():
@@ -171,10 +171,10 @@ def test_silent_stuck_and_idle_connections_are_closed():
 
 def test_open_streams_finish_after_goaway():
     peer = Peer()
-    peer.asks(1, PATHS[0], REQUEST, ends=False)
+    peer.start_call(1, PATHS[0], REQUEST, ends=False)
     peer._connection.start_draining()
-    peer.asks(3, PATHS[0], REQUEST)  # on its way when it was asked
-    peer.sends(frame(FrameKind.PING, Flag.ACK, 0, b"leaving!"))
+    peer.start_call(3, PATHS[0], REQUEST)  # on its way when it was asked
+    peer.send_bytes(frame(FrameKind.PING, Flag.ACK, 0, b"leaving!"))
     assert (peer.answers[3].ended, peer.closed) == (True, False)
-    peer.sends(frame(FrameKind.DATA, Flag.END_STREAM, 1))
+    peer.send_bytes(frame(FrameKind.DATA, Flag.END_STREAM, 1))
     assert (peer.answers[1].headers["grpc-status"], peer.closed) == ("0", True)

@@ -24,7 +24,7 @@ class Proxy(Peer):
         self.peak_bytes = 0
         self.clock = clock
         super().__init__(clock)
-        self.takes(2**30)
+        self.grant_window(2**30)
         self.set_stream_window(2**30)
         self.publish(1, [], asleep=True)
 
@@ -46,7 +46,7 @@ class Proxy(Peer):
 
     def start(self, number, chunks, first_message=HEADERS):
         bodies = [ProcessingRequest(request_body={"body": chunk}).SerializeToString() for chunk in chunks]
-        self.sends(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, encode_request_headers(PATH)))
+        self.send_bytes(frame(FrameKind.HEADERS, Flag.END_HEADERS, number, encode_request_headers(PATH)))
         self.unsent[number] = b"".join(map(grpc_message, [first_message, *bodies]))
 
     def upload(self):
@@ -55,7 +55,7 @@ class Proxy(Peer):
                 data = self.unsent[number][: min(MAX_FRAME_BYTES, self.credit[number])]
                 self.unsent[number] = self.unsent[number][len(data) :]
                 self.credit[number] -= len(data)
-                self.sends(frame(FrameKind.DATA, 0, number, data))
+                self.send_bytes(frame(FrameKind.DATA, 0, number, data))
                 self.peak_bytes = max(self.peak_bytes, self.peers.buffered_bytes)
 
     def replies(self, number):
@@ -77,8 +77,8 @@ def proxy(clock, monkeypatch):
     monkeypatch.setattr(budget, "BUDGET_BYTES", 1 << 18)
     proxy = Proxy(clock)
     yield proxy
-    proxy.leaves()
-    assert proxy.left() == {}
+    proxy.disconnect()
+    assert proxy.leaked_resources() == {}
     assert proxy.peers.budget.reserved_bytes == 0
 
 

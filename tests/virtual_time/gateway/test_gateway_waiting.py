@@ -67,7 +67,7 @@ def test_requests_wait_for_the_first_server_in_their_order(clock):
     service = Service(clock)
     service.publish(asleep=True)
     for number in (1, 3, 5):
-        service.asks(number, PATH, HEADERS, ends=False)
+        service.start_call(number, PATH, HEADERS, ends=False)
         assert service.said(number) == [{"override_message_timeout": "610s"}]
     service.look()
     service.publish("http://10.0.0.1:8000")
@@ -76,14 +76,16 @@ def test_requests_wait_for_the_first_server_in_their_order(clock):
         (_, choice) = service.said(number)
         assert choice["dynamic_metadata"]["envoy.lb"]["x-gateway-destination-endpoint"] == "10.0.0.1:8000"
     assert service.balancer.status().in_flight == {"http://10.0.0.1:8000": 3}
-    service.leaves()
-    assert not service.left()
+    service.disconnect()
+    assert not service.leaked_resources()
 
 
 def test_requests_are_held_until_the_proxy_acknowledges_the_server(clock):
     service = Service(clock)
     service.publish(asleep=True)
-    service.asks(1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False)
+    service.start_call(
+        1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False
+    )
 
     def agree():
         answers = service.answers[1].body
@@ -91,12 +93,12 @@ def test_requests_are_held_until_the_proxy_acknowledges_the_server(clock):
             answers = answers[end:]
         newest = discovery_pb2.DiscoveryResponse.FromString(answers[5:])
         again = discovery_pb2.DiscoveryRequest(resource_names=["servers"], response_nonce=newest.nonce)
-        service.sends(frame(FrameKind.DATA, 0, 1, grpc_message(again.SerializeToString())))
+        service.send_bytes(frame(FrameKind.DATA, 0, 1, grpc_message(again.SerializeToString())))
 
     agree()
     service.look()
     service.publish("http://10.0.0.1:8000")
-    service.asks(3, PATH, HEADERS, ends=False)  # not even one that has not seen it asleep
+    service.start_call(3, PATH, HEADERS, ends=False)  # not even one that has not seen it asleep
     service.look()
     service.look()
     assert len(service.said(3)) == 1
@@ -113,8 +115,8 @@ def test_requests_are_held_until_the_proxy_acknowledges_the_server(clock):
 def test_full_hold_queue_answers_503_with_retry_after(clock, wake_seconds, says):
     service = Service(clock, requests=1)
     service.publish(asleep=True, wake_seconds=wake_seconds)
-    service.asks(1, PATH, HEADERS, ends=False)
-    service.asks(3, PATH, HEADERS, ends=False)
+    service.start_call(1, PATH, HEADERS, ends=False)
+    service.start_call(3, PATH, HEADERS, ends=False)
     (refused,) = service.said(3)
     assert refused["immediate_response"]["status"] == {"code": "ServiceUnavailable"}
     (option,) = refused["immediate_response"]["headers"]["set_headers"]
@@ -124,9 +126,9 @@ def test_full_hold_queue_answers_503_with_retry_after(clock, wake_seconds, says)
 def test_each_held_request_is_refused_exactly_ten_minutes_after_it_arrived(clock):
     service = Service(clock)
     service.publish(asleep=True)
-    service.asks(1, PATH, HEADERS, ends=False)
+    service.start_call(1, PATH, HEADERS, ends=False)
     service.look_after(100)
-    service.asks(3, PATH, HEADERS, ends=False)
+    service.start_call(3, PATH, HEADERS, ends=False)
 
     def refused():
         return [number for number in (1, 3) if "immediate_response" in service.said(number)[-1]]
@@ -146,7 +148,7 @@ def test_each_held_request_is_refused_exactly_ten_minutes_after_it_arrived(clock
 def test_a_wall_clock_step_does_not_change_how_long_a_request_is_held(clock, step_seconds):
     service = Service(clock)
     service.publish(asleep=True)
-    service.asks(1, PATH, HEADERS, ends=False)
+    service.start_call(1, PATH, HEADERS, ends=False)
     clock.step_wall_clock(step_seconds)
     service.look_after(600 - INSTANT)
     assert len(service.waiting) == 1
@@ -157,8 +159,10 @@ def test_a_wall_clock_step_does_not_change_how_long_a_request_is_held(clock, ste
 def test_held_requests_are_released_after_five_seconds_if_the_proxy_never_acknowledges_the_servers(clock):
     service = Service(clock)
     service.publish(asleep=True)
-    service.asks(1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False)
-    service.asks(3, PATH, HEADERS, ends=False)
+    service.start_call(
+        1, EDS, discovery_pb2.DiscoveryRequest(resource_names=["servers"]).SerializeToString(), ends=False
+    )
+    service.start_call(3, PATH, HEADERS, ends=False)
     service.look_after(30)
     service.publish("http://10.0.0.1:8000")
     service.look()
@@ -173,18 +177,18 @@ def test_retry_after_counts_down_from_the_first_held_request(clock, elapsed_seco
     service = Service(clock)
     service.publish(asleep=True, wake_seconds=25.0)
     service.look_after(50)  # the cold start only begins with the first request
-    service.asks(1, PATH, HEADERS, ends=False)
+    service.start_call(1, PATH, HEADERS, ends=False)
     service.look_after(elapsed_seconds)
-    service.asks(3, PATH, HEADERS, ends=False)
+    service.start_call(3, PATH, HEADERS, ends=False)
     assert service.waiting.retry_after() == retry_after
 
 
 def test_disconnected_client_leaves_the_hold_queue(clock):
     service = Service(clock)
     service.publish(asleep=True)
-    service.asks(1, PATH, HEADERS, ends=False)
+    service.start_call(1, PATH, HEADERS, ends=False)
     assert len(service.waiting) == 1
-    service.sends(frame(FrameKind.RST_STREAM, 0, 1, bytes(4)))
+    service.send_bytes(frame(FrameKind.RST_STREAM, 0, 1, bytes(4)))
     assert len(service.waiting) == 0
 
 
@@ -192,19 +196,19 @@ def test_body_received_while_held_is_echoed_after_the_routing_response(clock):
     """Other gateways send it along."""
     service = Service(clock)
     service.publish(asleep=True)
-    service.asks(1, PATH, HEADERS, BODY, BODY, ends=False)
+    service.start_call(1, PATH, HEADERS, BODY, BODY, ends=False)
     assert len(service.said(1)) == 1
     service.publish("http://10.0.0.1:8000")
     service.look()
     assert [next(iter(answer)) for answer in service.said(1)[1:]] == ["request_headers", "request_body", "request_body"]
-    service.leaves()
-    assert not service.left()
+    service.disconnect()
+    assert not service.leaked_resources()
 
 
 def test_requests_are_not_held_unless_the_service_is_scaled_to_zero(clock):
     service = Service(clock)
     service.publish()
-    service.asks(1, PATH, HEADERS, ends=False)
+    service.start_call(1, PATH, HEADERS, ends=False)
     (answer,) = service.said(1)
     assert "headers" not in answer["immediate_response"]
 
@@ -214,8 +218,8 @@ def test_bodies_of_held_requests_stay_within_the_memory_limit(clock):
     service.publish(asleep=True)
     large = ProcessingRequest(request_body={"body": bytes(1 << 20)}).SerializeToString()
     for number in range(1, 2 * 80, 2):
-        service.asks(number, PATH, HEADERS, large, ends=False)
+        service.start_call(number, PATH, HEADERS, large, ends=False)
     assert service.peers.buffered_bytes <= 64 << 20
     assert any(answer.ended for answer in service.answers.values())
-    service.leaves()
-    assert not service.left()
+    service.disconnect()
+    assert not service.leaked_resources()
