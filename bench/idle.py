@@ -184,11 +184,11 @@ def main() -> int:
                     f"--redis-url={redis.url}", f"--kubeconfig={plane.kubeconfig}", "--kubernetes=kubeconfig",
                     f"--listen=127.0.0.1:{listen}", "--log-format=json", f"--journal={folder / 'journal'}",
                 ],
-                log=folder / "daemon.log",
+                log=folder / "controller.log",
                 ready=http_ready(f"http://127.0.0.1:{listen}/readyz"),
             )
         )  # fmt: skip
-        # The first publishes and the making of ten HPAs are changes, not idling: wait for them and the window to fill.
+        # Exclude startup: wait for the first publishes, the creation of the HPAs, and a full metrics window.
         wait_until(lambda: read_metric(url, 'trimtab_ticks_total{result="ok"}') >= 6, 240, "six quiet ticks")
         started, cpu, ticks = (
             time.monotonic(),
@@ -201,7 +201,9 @@ def main() -> int:
         memory = memory_mb(controller.pid)
         done = read_metric(url, 'trimtab_ticks_total{result="ok"}') - ticks
         requests = int(read_metric(url, 'trimtab_actions_total{actuator="hpa",result="done"}'))
-        log = [json.loads(line) for line in (folder / "daemon.log").read_text().splitlines() if line.startswith("{")]
+        log = [
+            json.loads(line) for line in (folder / "controller.log").read_text().splitlines() if line.startswith("{")
+        ]
         late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
         report.row(
             kubernetes=kind, inner_loop="on" if ADAPTIVE else "off", policies=POLICIES,

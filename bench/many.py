@@ -150,7 +150,7 @@ def measure(report: Report, size: int, namespaces: int, other_checkout: str = ""
             Process.start(
                 "trimtab",
                 ["env", f"--chdir={other_checkout or '.'}", sys.executable, "-m", "controller", "run", *flags],
-                log=folder / "daemon.log",
+                log=folder / "controller.log",
                 ready=http_ready(f"http://127.0.0.1:{listen}/healthz"),
             )
         )
@@ -163,7 +163,9 @@ def measure(report: Report, size: int, namespaces: int, other_checkout: str = ""
         ticks, seconds, published = (now - was for now, was in zip(after, before, strict=True))
         used, elapsed = cpu_seconds(controller.pid) - cpu, time.monotonic() - started
         peak = memory_mb(controller.pid)["peak"]
-        log = [json.loads(line) for line in (folder / "daemon.log").read_text().splitlines() if line.startswith("{")]
+        log = [
+            json.loads(line) for line in (folder / "controller.log").read_text().splitlines() if line.startswith("{")
+        ]
         late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
         for line in late[:3]:
             print(str(line)[:300], file=sys.stderr)

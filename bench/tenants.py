@@ -82,11 +82,11 @@ def run_ticks(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: i
             _inject_corruption(rng, folder, redis, sorted(hostile_keys))
             cluster.begin_tick()
             app.loop.now = lambda at=START + tick * INTERVAL_SECONDS: at  # type: ignore[misc]
-            app._ticked_at.clear()  # noqa: SLF001 - each policy is due: the clock of this run is its own
+            app._ticked_at.clear()  # noqa: SLF001 - make every policy due, as ticks run back to back
             app.tick()
             app.turn()
             found = [_read_published(redis, key) for key in BENIGN_POLICIES]
-            first = found if tick == 3 else first  # bounds and limits have their places by then
+            first = found if tick == 3 else first  # bounds and limits have settled by then
             if [seq for seq, _ in found] != [tick] * len(BENIGN_POLICIES):
                 raise InvariantError(f"seed {seed}, tick {tick}: a tick was missed: {found}")
             moved = tick > 3 and [rest for _, rest in found] != [rest for _, rest in first]
@@ -169,7 +169,7 @@ def main() -> int:
     report.row(
         ticks=done.ticks, seconds=time.monotonic() - start, settled_mb=done.settled_bytes / 1e6, mb=done.bytes / 1e6
     )
-    report.check("ticks that an honest team missed, or in which something of it moved", 0, "0", ok=True)
+    report.check("ticks in which a well-behaved team was skipped or its outputs changed", 0, "0", ok=True)
     report.check("growth of memory", done.growth, f"< {MAX_MEMORY_GROWTH}", ok=done.growth < MAX_MEMORY_GROWTH)
     return report.finish()
 

@@ -288,7 +288,7 @@ def main(arguments: list[str]) -> None:
 
     def write(row: dict[str, Any]) -> None:
         sys.stdout.write(json.dumps(row) + "\n")
-        sys.stdout.flush()  # a small write per request costs less than a lost last second
+        sys.stdout.flush()  # so that no rows are lost if the process is killed
 
     began = time.monotonic()
     asyncio.run(run(plan, write))

@@ -39,7 +39,7 @@ RESPONSE_BODY = json.dumps(
 MEMORY_BASE_BYTES = 400e6
 MEMORY_PER_REQUEST_BYTES = 20e6
 DRAIN_SECONDS = 3.0
-# A lognormal's spread: the 99th percentile of the service time is about 3 times its mean.
+# The lognormal's shape parameter: the p99 service time is about 3 times the mean.
 SIGMA = 0.5
 
 
@@ -191,7 +191,7 @@ class ModelServer:
                 writer.write(head.encode() + text)
                 await writer.drain()
         except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError):
-            pass  # the client went away or spoke no HTTP, or we stop
+            pass  # the client disconnected or sent invalid HTTP, or the server is stopping
         finally:
             writer.close()
 

@@ -69,16 +69,16 @@ class Process:
     ) -> Process:
         """Start a program and wait until it is ready.
 
-        `log` gets stderr, and stdout unless `stdout` names another file; both are appended to. `env` is its whole
-        environment, by default ours; `folder` its working folder. `ready` is asked every few milliseconds: see
-        `tcp_ready` and `http_ready`.
+        Stderr is appended to `log`, as is stdout unless `stdout` names another file. `env` replaces the inherited
+        environment, and `folder` is the working directory. `ready` is a readiness probe that is polled, such as
+        `tcp_ready` or `http_ready`.
 
         Raises:
             LabError: it cannot be started, ended, or is not ready in time; it is stopped then.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
-        # The shell waits for a line before it becomes the program: by then the guard knows the group, so there is no
-        # moment at which our death leaves it running. Without the line (we died) it ends.
+        # The shell waits for a line on stdin before it execs the program. That line is sent only after the guard knows
+        # the process group, so the program cannot be orphaned. If the parent dies first, the shell exits.
         gate = ["/bin/sh", "-c", 'read -r go || exit 1; exec "$@" </dev/null', "sh", *command]
         try:
             with log.open("ab") as err, contextlib.ExitStack() as stack:
@@ -169,7 +169,7 @@ class Process:
                 self._signal_group(signal.SIGCONT)  # a paused program cannot stop
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     self._popen.wait(grace_seconds)
-            # Its own children, or the program itself if it would not go.
+            # Kill any remaining children, and the program itself if it ignored SIGTERM.
             self._signal_group(signal.SIGKILL)
             status = self._popen.wait()
             self._release()
@@ -182,7 +182,7 @@ class Process:
         self.stop()
 
     def _signal_group(self, number: int) -> None:
-        if not self._released:  # else the id may be another group's by now
+        if not self._released:  # after release, the ID may have been reused
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._popen.pid, number)
 

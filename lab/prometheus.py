@@ -122,7 +122,7 @@ class PrometheusServer(Service):
             log=self.folder / "prometheus.log",
             folder=self.folder,
             env={**os.environ, "GOGC": "50", "GOMAXPROCS": "2"},
-            # 401: with basic authentication even the health page asks who we are.
+            # With basic authentication, even the readiness endpoint returns 401.
             ready=http_ready(f"{self.url}/-/ready", statuses=(200, 401)),
         )
 

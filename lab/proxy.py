@@ -100,7 +100,7 @@ class FaultProxy:
         self.answered = 0
         """How many requests were answered by the proxy itself."""
         self.held = 0
-        """How many pieces of requests were read and dropped by a hang."""
+        """The number of request chunks that a Hang fault discarded."""
         self._upstream = (host, port)
         self._tls = tls
         self._upstream_tls = upstream_tls
@@ -162,7 +162,7 @@ class FaultProxy:
             self._server = None
         elif not isinstance(fault, Refuse) and self._server is None:
             await self._listen()
-        # A pass turns into any fault in the midst of a connection; a fault ends together with its connections.
+        # A new fault takes over healthy connections, but connections that an earlier fault affected are dropped.
         if not isinstance(before, Pass) or isinstance(fault, Refuse):
             await self._drop_all()
 
@@ -187,9 +187,9 @@ class FaultProxy:
         try:
             await self._serve(reader, writer)
         except (OSError, EOFError, asyncio.CancelledError):
-            pass  # either side went away, or we were told to end it
+            pass  # either side disconnected, or the connection was dropped on purpose
         except ValueError:
-            pass  # not HTTP, though it was to be answered so
+            pass  # a canned response was set, but the request is not HTTP
         finally:
             del self._open[task]
             writer.transport.abort()
@@ -245,7 +245,7 @@ class FaultProxy:
                         writer.write(reply)
                 await writer.drain()
         except OSError:
-            pass  # the server went away: so do we
+            pass  # the server disconnected, so close the client's connection too
         writer.transport.close()  # flushes, then the reader above sees the end
 
 

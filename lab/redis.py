@@ -106,7 +106,7 @@ class RedisServer(Service):
             with socket.create_connection((self.host, self.port), timeout=1) as plain:
                 if self.tls is None:
                     return _ping(plain)
-                context = ssl._create_unverified_context()  # noqa: S323, SLF001 - only a sign of life
+                context = ssl._create_unverified_context()  # noqa: S323, SLF001 - only a readiness probe
                 with context.wrap_socket(plain) as secure:
                     return _ping(secure)
         except OSError:

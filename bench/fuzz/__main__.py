@@ -33,7 +33,7 @@ def main() -> int:
     report.row(
         **{f.name: getattr(whole, f.name) for f in fields(whole)}, seconds=seconds, cpu_seconds=time.process_time()
     )
-    report.check("rounds in which something did not hold", broken, f"0 of {seed - FIRST}", ok=not broken)
+    report.check("rounds that violated an invariant", broken, f"0 of {seed - FIRST}", ok=not broken)
     return report.finish()
 
 

@@ -103,7 +103,7 @@ def build_hostile_policy(rng: Random, number: int) -> dict[str, Any]:
             "steps": steps,
             "demand": rng.choice((None, {}, {"drain": time()})),
         }
-    if rng.random() < 0.05:  # what an honest policy has already
+    if rng.random() < 0.05:  # collide with a well-behaved policy's name or queue
         policy["metadata"] = rng.choice((policy["metadata"], {"name": "good", "namespace": SHARED}))
         spec["concurrency"]["queue"] = "good"
     return policy

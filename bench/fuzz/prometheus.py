@@ -88,10 +88,10 @@ class FakePrometheus:
     """
 
     def __init__(self, seed: int, policies: Mapping[str, int], hostile: frozenset[str]) -> None:
-        # A generator for each server: they are asked in threads, and a seed must give the same answers again.
+        # Servers are queried from several threads, so each needs its own generator to be reproducible.
         self._rngs = {server: Random(f"{seed} {server}") for server in (SHARED, *TEAM_SERVERS)}
         benign = {key.partition("/")[2] for key in policies if key not in hostile}
-        # The others' series are told apart by their label `service`, as far as they do not forge it (below).
+        # Series are identified by `service`, so skip hostile policies that share a well-behaved one's name.
         self._policies = {
             key: n for key, n in policies.items() if key not in hostile or key.partition("/")[2] not in benign
         }

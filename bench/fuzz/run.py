@@ -103,7 +103,7 @@ def baseline_plans(ticks: int) -> tuple[dict[str, Plan], ...]:
 
 class _Round:
     def __init__(self, seed: int, teams: int, ticks: int) -> None:
-        # One for each source of answers: they are read in threads, and a seed must give the same round again.
+        # Sources are read from several threads, so each needs its own generator to be reproducible.
         self.rngs = {name: Random(f"{seed} {name}") for name in ("files", "redis", "kubernetes")}
         self.ticks = ticks
         self.clock = VirtualClock(START)
@@ -119,7 +119,7 @@ class _Round:
         self.files = len(hostile_files)
         self.policies = [item.policy for item in found.policies]
         in_force = {policy.key: policy for policy in self.policies}
-        _require(all(in_force.get(item.policy.key) == item.policy for item in last), "an honest policy is not in force")
+        _require(all(in_force.get(item.policy.key) == item.policy for item in last), "a benign policy was not loaded")
         self.hostile = frozenset(in_force) - set(BENIGN_POLICIES)
         self.number = {key: n for n, key in enumerate([*BENIGN_POLICIES, *sorted(self.hostile)])}
         self.cluster = FakeKubeApi(self.rngs["kubernetes"], self.number, self.hostile)
@@ -277,7 +277,7 @@ def _check_plan(policy: LoadPolicy, plan: Plan, desired_replicas: int) -> None:
     if before is None:
         return
     for old, new, bound, free in (
-        # Up to what is asked for anyway, minReplicas starts no pod.
+        # Raising minReplicas up to the desired replica count starts no pod, so it is exempt from the step limit.
         (before.min_replicas, after.min_replicas, rules_.min, desired_replicas),
         (before.max_replicas, after.max_replicas, rules_.max, 0),
     ):

@@ -45,12 +45,12 @@ def generate_faults(environment: Environment, gateways: list[Gateway]) -> Iterat
         yield "Redis dies", environment.redis.stop, environment.redis.restart
         yield "a picker is frozen", gateway.picker.pause, gateway.picker.resume
         yield (
-            "the daemon dies",
+            "the controller dies",
             environment.controller.kill,
             lambda: setattr(environment, "controller", environment.start_controller()),
         )
         yield "Redis is frozen", environment.redis.process.pause, environment.redis.process.resume
-        yield "the daemon is frozen", environment.controller.pause, environment.controller.resume
+        yield "the controller is frozen", environment.controller.pause, environment.controller.resume
 
 
 class Traffic:
@@ -74,7 +74,7 @@ class Traffic:
             try:
                 async with asyncio.timeout(rng.uniform(0.0, 0.1) if leaves else REQUEST_TIMEOUT_SECONDS):
                     got: object = await connections.post(url, body)
-            except (OSError, EOFError) as error:  # a timeout, too
+            except (OSError, EOFError) as error:  # includes TimeoutError
                 got = None if leaves and isinstance(error, TimeoutError) else repr(error)
             if got == 200:
                 self.served[began] += 1

@@ -57,6 +57,6 @@ def check_no_leaked_counts(
     with redis.client() as client:
         while left != {} and time.monotonic() < until:
             time.sleep(0.2)
-            if total := client.hget(Keys(policy).inflight, "total"):  # without it, nothing is known
+            if total := client.hget(Keys(policy).inflight, "total"):  # a missing total is not zero
                 left = {name: n for name, n in json.loads(total.partition(" ")[2])["n"].items() if n}
     report.check(f"in flight after {after}", str(left), "{}", left == {})

@@ -140,7 +140,7 @@ def main() -> int:
                 if traced
                 else (run_connection(sent, rng), set())
             )
-        except Exception as error:  # noqa: BLE001 - it is what is sought
+        except Exception as error:  # noqa: BLE001 - any exception is a finding
             failed.append(error)
         else:
             calls, peers = calls + made, peers + 1

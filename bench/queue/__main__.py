@@ -43,7 +43,7 @@ OTHERS = (
     System("arq", "arq_peer", "arq", jobs=200),
     System("Celery solo", "celery_peer", "celery[redis]", jobs=200),
 )
-# Those that are compared run one after the other, where the margin is thin: a machine's speed wanders within seconds.
+# Systems with a close ratio run back to back, because the machine's speed drifts within seconds.
 INTERLEAVED = (NAIVE, BATCH, DRAMATIQ, SINGLE, BULLMQ)
 
 
@@ -120,7 +120,7 @@ def measure_round_trips(report: Report, url: str) -> None:
     for name, size, take, most in (("a job", 1, 1, 2.0), ("a job, batch of 20", 50, 20, 0.15)):
         jobs = 2000
         with RequestQueue(f"bench/trips-{take}", redis=url, default_limit=100, max_length=None) as queue:
-            client = queue._link.client  # noqa: SLF001 - to count beside it
+            client = queue._link.client  # noqa: SLF001 - to read INFO over the same client
             queue.inspect()
             before = client.info("stats")["total_reads_processed"]
             for _ in range(0, jobs, size):
@@ -131,7 +131,7 @@ def measure_round_trips(report: Report, url: str) -> None:
                 done = queue.complete_many([(job, b"") for job in done], take=take)
                 left -= len(done)
             queue.complete_many([(job, b"") for job in done])
-            # Reading the figure is one read itself.
+            # Subtract the INFO command itself.
             value = round((client.info("stats")["total_reads_processed"] - before - 1) / jobs, 2)
         report.check(f"round trips {name}", value, f"<= {most:g}", value <= most)
 

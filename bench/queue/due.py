@@ -175,7 +175,7 @@ def main() -> int:
         alone, *others = pool.map(simulate_night, (0, JOBS, 10 * JOBS))
     report.row(jobs=0, replica_hours=round(alone.hours, 1), over_slo_percent=round(100 * alone.violation_ratio, 2))
     for jobs, night in zip((JOBS, 10 * JOBS), others, strict=True):
-        # Replica-hours of the jobs, where a replica is as full as its SLO lets it be.
+        # The ideal plan runs the jobs on replicas that are loaded right up to the SLO.
         plan = alone.hours + max(jobs / KIND.knee.rps / 3600.0 - alone.idle, 0.0)
         ratio, more = night.hours / plan, night.violation_ratio - alone.violation_ratio
         report.row(
@@ -189,7 +189,7 @@ def main() -> int:
         report.check(f"{jobs} jobs: late", night.late, "0", night.late == 0)
         report.check(f"{jobs} jobs: replica-hours / of the plan", round(ratio, 3), "<= 1.1", ratio <= 1.1)
         report.check(
-            f"{jobs} jobs: people over the SLO because of them",
+            f"{jobs} jobs: added SLO violations of interactive requests",
             round(more, 4),
             f"<= {MAX_EXTRA_VIOLATIONS}",
             more <= MAX_EXTRA_VIOLATIONS,

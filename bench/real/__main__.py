@@ -76,7 +76,7 @@ class Environment:
             raise_priority(process)
         for host, process in zip(self.hosts, self.servers, strict=True):
             process.wait_ready(http_ready(f"http://{host}:{PORT}{server.health}"), START_SECONDS)
-            raise_priority(process)  # and what it has started
+            raise_priority(process)  # again, to include the children that it has started since
         policy = load_shipped_policy(server.policy)
         policy["spec"].update(spec)
         self.policy = LoadPolicy.model_validate(policy)

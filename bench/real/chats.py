@@ -31,7 +31,7 @@ SERVERS["chats"] = replace(
     SERVERS["vllm"],
     command=SERVERS["vllm"]
     .command.replace("--max-model-len 2048", "--max-model-len 4096 --enable-prefix-caching")
-    .replace("bfloat16", "float32"),  # which any processor can do
+    .replace("bfloat16", "float32"),  # supported by every CPU
     # Large enough to take a second for a long prompt.
     model={
         **TINY,

@@ -87,7 +87,7 @@ def build_request(at: float, prompt: float, answer: float) -> Request:
 def calibrate(real: Vllm) -> ServerProfile:
     """Calibrate a simulated server from a concurrency sweep of the real one."""
     real.serve([build_request(0.0, INPUT_TOKENS, OUTPUT_TOKENS)] * SLOTS)  # the first requests are slow
-    # Long answers stay longer, so the usual token is one of an answer twice as long as the mean.
+    # Long responses contribute more tokens, so the typical token belongs to one of twice the mean length.
     curve = [
         (n, real.serve([build_request(0.0, INPUT_TOKENS, 2 * OUTPUT_TOKENS)] * n)[ITL_METRIC])
         for n in (1, 2, 4, 8, 16, SLOTS)
@@ -120,7 +120,7 @@ def simulate(profile: ServerProfile, arrivals: Sequence[Request]) -> dict[str, f
 
 def compare(report: Report, real: Vllm, seconds: float) -> None:
     for seed, load in enumerate(LOADS):
-        profile = calibrate(real)  # anew each time: the speed of a shared machine wanders by half within minutes
+        profile = calibrate(real)  # each time, because a shared machine's speed drifts within minutes
         max_rps = 1.0 / (
             OUTPUT_TOKENS * profile.step_seconds[SLOTS] / SLOTS + INPUT_TOKENS * profile.prefill_seconds_per_token
         )

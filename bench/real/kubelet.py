@@ -70,7 +70,7 @@ def usage(pid: int) -> tuple[float, float]:
     """Return the CPU seconds and resident bytes of a process and its descendants."""
     seconds = used = 0.0
     for each in process_tree(pid):
-        with suppress(OSError):  # it has ended
+        with suppress(OSError):  # the process has exited
             times = Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split()[11:15]
             seconds += sum(map(int, times)) / TICKS
             used += int(Path(f"/proc/{each}/statm").read_text().split()[1]) * PAGE

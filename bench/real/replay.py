@@ -60,7 +60,7 @@ def enforce_cpu_quota(processes: list[Process]) -> Iterator[None]:
             now = time.monotonic()
             for process in processes:
                 seconds = used.get(process, inf)
-                with suppress(OSError):  # one of its threads has ended just now
+                with suppress(OSError):  # a thread exited during the read
                     seconds = usage(process.pid)[0]
                 left[process] = min(left[process] + CPU_QUOTA_CORES * (now - last), MAX_BURST_SECONDS)
                 left[process] -= max(0.0, seconds - used.get(process, seconds))

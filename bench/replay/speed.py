@@ -78,7 +78,7 @@ def run_replay(prometheus: PrometheusServer, services: int, until: str) -> tuple
     )
     with printed.open("wb") as file, subprocess.Popen(command, stdout=file) as process:
         while process.poll() is None:
-            with suppress(OSError, KeyError):  # one has ended just now
+            with suppress(OSError, KeyError):  # a process exited during the read
                 peak_mb = max(peak_mb, sum(memory_mb(pid)["peak"] for pid in process_tree(process.pid)))
             time.sleep(0.2)
     return printed.read_bytes(), time.monotonic() - began, peak_mb

@@ -48,14 +48,14 @@ def compare_starts(report: Report, trace: Trace, fleet: str, scrape: float) -> N
     )
     load_policy = parse_policy(fleet, MAX_REPLICAS)
     state = seed_state(load_policy, read_back(load_policy, truth, start_time + 3600 * hours))
-    report.check(f"{fleet}: the past tells what to begin with", state is not None, "yes", ok=state is not None)
+    report.check(f"{fleet}: the history yields a warm-start state", state is not None, "yes", ok=state is not None)
     syncs_per_hour, shape = (
         round(3600.0 / SYNC_SECONDS),
         repeat_first_hour(trace, HOURS).scaled_to_mean(LOAD * kind.knee.rps),
     )
     for name, initial_state in (("as new", None), ("with its past", state)):
         runs = []
-        for seed in range(2, 2 + int(os.environ.get("BENCH_SEEDS", "6"))):  # the past had seed 1
+        for seed in range(2, 2 + int(os.environ.get("BENCH_SEEDS", "6"))):  # the history used seed 1
             scaler = Trimtab(kind, scrape)
             if initial_state is not None:
                 scaler.warm_start(initial_state, start_time + 3600.0 * hours)

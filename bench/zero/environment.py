@@ -118,9 +118,8 @@ class Pods:
             return
         server = asyncio.ensure_future(CountingModelServer(self.seen).run(pod.address, PORT, pod.stop))
         await asyncio.sleep(0.1)
-        client = Client(
-            "/v1/completions"
-        )  # a server's counters begin with its first request, here as its readiness probe
+        # A server exports its counters only after its first request, which doubles as the readiness probe.
+        client = Client("/v1/completions")
         await client.post(f"http://{pod.address}:{PORT}", b'{"work": 0}')
         client.close()
         pod.serves_at = time.monotonic()
@@ -168,21 +167,21 @@ class Environment:
             self._closing.callback(follower.join)
             self._closing.callback(self._stopped.set)
             self.controller = self.restart_controller()
-            self._closing.callback(lambda: self.controller.stop())  # noqa: PLW0108 - the one that runs then
+            self._closing.callback(lambda: self.controller.stop())  # noqa: PLW0108 - the controller may have been restarted
         except BaseException:
             self._closing.close()
             raise
 
     def restart_controller(self) -> Process:
         """Start the controller, or restart it after it was killed."""
-        policies, log = self._folder / "policies", self._folder / "daemon.log"
+        policies, log = self._folder / "policies", self._folder / "controller.log"
         self.controller = start_controller(policies, self.prometheus.url, self.redis_url, self.cluster, log)
         return self.controller
 
     def kill_random_component(self, rng: Random) -> str:
         """Kill a random component, restart it a few seconds later, and return its name."""
-        component, downtime_seconds = rng.choice(("daemon", "redis", "API server")), rng.uniform(0.0, 5.0)
-        if component == "daemon":
+        component, downtime_seconds = rng.choice(("controller", "redis", "API server")), rng.uniform(0.0, 5.0)
+        if component == "controller":
             self.controller.kill()
             time.sleep(downtime_seconds)
             self.restart_controller()
@@ -230,7 +229,7 @@ def start_controller(policies: Path, prometheus: str, redis: str, cluster: Clust
     flags = [f"--policies={policies}", f"--prometheus-url={prometheus}", f"--redis-url={redis}", f"--listen={listen}"]
     flags += ["--kubernetes=kubeconfig", f"--kubeconfig={cluster.kubeconfig}", "--log-format=json"]
     command = [sys.executable, "-m", "controller", "run", *flags]
-    return Process.start("the daemon", command, log=log, ready=http_ready(f"http://{listen}/healthz"))
+    return Process.start("the controller", command, log=log, ready=http_ready(f"http://{listen}/healthz"))
 
 
 def deployment(name: str, replicas: int = 1) -> dict[str, Any]:

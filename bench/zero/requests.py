@@ -71,7 +71,7 @@ class Callers:
                 outcome = str(await self._send(body))
             else:
                 outcome = (await self._queue.wait(await self._queue.enqueue(body, id=name), WAIT_SECONDS)).decode()
-        except Exception as error:  # noqa: BLE001 - it is what is counted
+        except Exception as error:  # noqa: BLE001 - errors are counted as outcomes
             outcome = f"{type(error).__name__}: {error}"
         self.answers[route, outcome] += 1
         self.longest = max(self.longest, time.monotonic() - asked)

@@ -18,7 +18,7 @@ JSON_PATCH = "application/json-patch+json"
 
 
 class ApiError(Exception):
-    """The server refused: HTTP status, and the reason, the message and the causes of its Status answer."""
+    """An error response: its HTTP status, and the reason, message and causes from its Status body."""
 
     def __init__(self, status: int, reason: str, message: str, causes: Sequence[Mapping[str, str]] = ()) -> None:
         super().__init__(f"{status} {reason}: {message}")
@@ -51,7 +51,7 @@ class KubeApi:
         self.server = server
         self.timeout_seconds = timeout_seconds
         self._session = requests.Session()
-        self._session.trust_env = False  # a proxy of the environment has no business on loopback
+        self._session.trust_env = False  # never use a proxy for loopback
         self._session.headers["User-Agent"] = "trimtab-lab/1"
         if ca is not None:
             self._session.verify = str(ca)
@@ -97,11 +97,11 @@ class KubeApi:
         return self.call("PUT", path, body, **params)
 
     def merge(self, path: str, body: Any, **params: Any) -> Any:
-        """PATCH with a JSON merge patch."""
+        """Send a JSON merge patch."""
         return self.call("PATCH", path, body, MERGE, **params)
 
     def apply(self, path: str, body: Any, manager: str, **params: Any) -> Any:
-        """PATCH by server-side apply, as that field manager."""
+        """Perform a server-side apply as the given field manager."""
         return self.call("PATCH", path, body, APPLY, fieldManager=manager, **params)
 
     def delete(self, path: str, body: Any = None, **params: Any) -> Any:

@@ -23,7 +23,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def _die_with_the_guard() -> None:
-    with contextlib.suppress(OSError, AttributeError):  # Linux only; elsewhere stdin's end has to do
+    with contextlib.suppress(OSError, AttributeError):  # Linux only; other systems rely on stdin closing
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
@@ -69,7 +69,7 @@ def main() -> None:
                 sys.stdout.write(json.dumps(_handle_request(json.loads(line), children)) + "\n")
                 sys.stdout.flush()
         finally:
-            # Both may come, the end of stdin first: then SIGTERM must not break into the cleaning below.
+            # SIGTERM may follow the end of stdin, and must not interrupt the cleanup below.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
     finally:
         for child in children.values():

@@ -111,7 +111,7 @@ class Kubelet:
         for pod in pods:
             try:
                 self._sync_pod(pod)
-            except ApiError as error:  # deleted or changed in between: the next round sees it anew
+            except ApiError as error:  # deleted or changed concurrently; the next sync retries
                 _log.debug("kubelet: %s", error)
         for uid in self._pods.keys() - {pod["metadata"]["uid"] for pod in pods}:
             self._stop_pod(uid)

@@ -58,7 +58,7 @@ class MetricsServer:
         """Make the API server send that API group here. `ca_bundle` is the PEM in base64."""
         service = {"type": "ExternalName", "externalName": "localhost", "ports": [{"port": self.port}]}
         meta: dict[str, Any] = {"name": "metrics-server", "namespace": "kube-system"}
-        if group == GROUP:  # the first one
+        if group == GROUP:  # registered first; later groups reuse the Service
             api.post("/api/v1/namespaces/kube-system/services", {"metadata": meta, "spec": service})
         spec = {
             "group": group,
@@ -124,7 +124,7 @@ class MetricsServer:
             "metadata": {key: meta[key] for key in ("name", "namespace", "labels", "creationTimestamp") if key in meta},
             "timestamp": _now(),
             "window": "1s",
-            # The first container stands for the pod: the HPA adds them up.
+            # The HPA sums over containers, so attribute the pod's whole usage to the first.
             "containers": [{"name": pod["spec"]["containers"][0]["name"], "usage": amounts}],
         }
 

@@ -73,7 +73,7 @@ def format_backtest(
     server = TimeLapsePrometheus(url, origin)
     since = origin + int(started_at - origin) * MINUTE
     until = since + int(seconds) * MINUTE
-    yield "The same run, played again by `trimtab replay`: here a second stands for a minute"
+    yield "Backtest of this run by `trimtab replay`, with each second treated as a minute"
     try:
         parsed_policy = LoadPolicy.model_validate(yaml.safe_load(policy))
         server.reload_credentials()

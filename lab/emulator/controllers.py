@@ -60,7 +60,7 @@ class Controllers:
         for obj in self._store.list(resource):
             try:
                 act(obj)
-            except ApiError:  # deleted or changed in between; the next round sees it anew
+            except ApiError:  # deleted or changed concurrently; the next sync retries
                 continue
 
     def _pods(self, deployment: Object) -> list[Object]:

@@ -1,4 +1,4 @@
-"""Faults that a test puts between a client and the emulator."""
+"""Fault injection for the emulated API server."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Fault:
-    """What happens to the requests it matches; the first fault that matches decides.
+    """A fault applied to matching requests. The first matching fault wins.
 
     Args:
         status: answer this instead (with a Status body); 0 lets the request through after the latency.
@@ -20,7 +20,7 @@ class Fault:
         headers: sent along, such as `Retry-After`.
         latency_seconds: wait before anything else.
         hang: never answer, until `Faults.clear()` or the emulator stops; the connection is then cut.
-        times: for so many requests, None for ever.
+        times: the number of requests to affect; None for no limit.
     """
 
     status: int = 0
@@ -34,7 +34,7 @@ class Fault:
 
 
 class Faults:
-    """The faults in force. Safe to use from any thread."""
+    """A thread-safe list of active faults."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -42,13 +42,13 @@ class Faults:
         self._cleared = threading.Event()
 
     def add(self, fault: Fault) -> Fault:
-        """Put a fault in force."""
+        """Activate a fault."""
         with self._lock:
             self._faults.append(fault)
         return fault
 
     def clear(self) -> None:
-        """End all faults; hanging requests are cut."""
+        """Remove all faults, and close the connections of hanging requests."""
         with self._lock:
             self._faults.clear()
             self._cleared.set()

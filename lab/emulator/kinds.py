@@ -1,4 +1,4 @@
-"""The kinds that the emulator knows, their defaults and their rules: those that Trimtab or its tests meet, no more."""
+"""The resource kinds that the emulator supports, with their defaults and validation rules."""
 
 from __future__ import annotations
 
@@ -44,9 +44,8 @@ _ALL = (
     Kind("replicasets", "ReplicaSet", "apps"),
     Kind("horizontalpodautoscalers", "HorizontalPodAutoscaler", "autoscaling", "v2"),
 )
-KINDS = {
-    kind.resource: kind for kind in reversed(_ALL)
-}  # by resource: the first above, events are kept as the core API's
+# Reversed so that the first entry for a resource wins: Events are stored under the core API.
+KINDS = {kind.resource: kind for kind in reversed(_ALL)}
 SERVED = {(kind.group, kind.version, kind.resource): kind for kind in _ALL}
 _EVENT_NAMES = (("note", "message"), ("regarding", "involvedObject"), ("reportingController", "reportingComponent"))
 _EVENT_NEEDS = ("eventTime", "reportingController", "reportingInstance", "action", "reason", "type")
@@ -68,7 +67,7 @@ def apply_defaults(resource: str, new: dict[str, Any]) -> None:
     elif resource == "pods":
         new.setdefault("status", {"phase": "Pending"})
     elif resource == "events":
-        # One object with two faces: what events.k8s.io calls one way the core API calls another.
+        # events.k8s.io and the core API expose the same object under different field names.
         for ours, core in _EVENT_NAMES:
             if ours in new and core not in new:
                 new[core] = new[ours]

@@ -78,7 +78,7 @@ class Store:
     def replace(
         self, resource: str, namespace: str, body: Object, manager: str, *, subresource: str = "", dry_run: bool = False
     ) -> Object:
-        """PUT: 404 when absent, 409 when the body's resourceVersion is not the newest.
+        """Replace an object. Raise ApiError 404 if it is absent, or 409 if its resourceVersion is stale.
 
         A resource with a status keeps it on a plain PUT, and keeps everything else on a PUT of `status`.
         """
@@ -111,7 +111,7 @@ class Store:
         subresource: str = "",
         dry_run: bool = False,
     ) -> Object:
-        """PATCH with a JSON merge patch (RFC 7386)."""
+        """Apply a JSON merge patch (RFC 7386), and return the object."""
         with self.lock:
             old = self.get(resource, namespace, name)
             part = {"status": patch.get("status", {})} if subresource == "status" else patch
@@ -184,7 +184,7 @@ class Store:
     def delete(
         self, resource: str, namespace: str, name: str, *, grace_seconds: int | None = None, uid: str = ""
     ) -> Object:
-        """DELETE. A pod on a node is marked and waits for its kubelet, unless the grace period is 0."""
+        """Delete an object. A scheduled pod is only marked for its kubelet, unless the grace period is 0."""
         with self.lock:
             old = self.get(resource, namespace, name)
             if uid and uid != old["metadata"]["uid"]:
