@@ -99,11 +99,11 @@ def deployment(name: str) -> dict[str, Any]:
 
 
 def start_control_plane(folder: Path) -> tuple[Cluster | Emulator, str]:
-    found = find_binaries()
-    if isinstance(found, str):
-        print(f"bench-idle: {found}; using the emulator")
+    binaries = find_binaries()
+    if isinstance(binaries, str):
+        print(f"bench-idle: {binaries}; using the emulator")
         return Emulator.start(folder), "emulated"
-    return Cluster.start(folder, binaries=found, hpa_sync_seconds=15.0), "real"
+    return Cluster.start(folder, binaries=binaries, hpa_sync_seconds=15.0), "real"
 
 
 def list_ready_pods(plane: Cluster | Emulator) -> list[tuple[str, str]]:
@@ -128,8 +128,8 @@ def memory_mb(pid: int) -> dict[str, float]:
 
 def read_metric(url: str, line: str) -> float:
     with urllib.request.urlopen(url, timeout=60) as answer:
-        found = [text for text in answer.read().decode().splitlines() if text.startswith(line + " ")]
-    return float(found[0].rpartition(" ")[2]) if found else 0.0
+        samples = [text for text in answer.read().decode().splitlines() if text.startswith(line + " ")]
+    return float(samples[0].rpartition(" ")[2]) if samples else 0.0
 
 
 def count_up_targets(url: str) -> int:
@@ -199,22 +199,22 @@ def main() -> int:
         elapsed = time.monotonic() - started
         percent = 100.0 * (cpu_seconds(controller.pid) - cpu) / elapsed
         memory = memory_mb(controller.pid)
-        done = read_metric(url, 'trimtab_ticks_total{result="ok"}') - ticks
+        measured_ticks = read_metric(url, 'trimtab_ticks_total{result="ok"}') - ticks
         requests = int(read_metric(url, 'trimtab_actions_total{actuator="hpa",result="done"}'))
         log = [
             json.loads(line) for line in (folder / "controller.log").read_text().splitlines() if line.startswith("{")
         ]
-        late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
+        problems = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
         report.row(
             kubernetes=kind, inner_loop="on" if ADAPTIVE else "off", policies=POLICIES,
-            instances=POLICIES * INSTANCES, seconds=round(elapsed), ticks=done,
-            cpu_percent=round(percent, 2), ms_cpu_per_tick=round(10 * percent * elapsed / max(done, 1.0), 1),
+            instances=POLICIES * INSTANCES, seconds=round(elapsed), ticks=measured_ticks,
+            cpu_percent=round(percent, 2), ms_cpu_per_tick=round(10 * percent * elapsed / max(measured_ticks, 1.0), 1),
             memory_mb=round(memory["now"], 1), peak_mb=round(memory["peak"], 1), hpa_writes=requests,
             limit_writes=int(read_metric(url, 'trimtab_actions_total{actuator="limit",result="done"}')),
         )  # fmt: skip
         expected = int(elapsed / INTERVAL_SECONDS)
-        report.check("quiet ticks while measured", done, f">= {expected - 1}", done >= expected - 1)
-        report.check("problems and missed ticks", len(late), "0", not late)
+        report.check("quiet ticks while measured", measured_ticks, f">= {expected - 1}", measured_ticks >= expected - 1)
+        report.check("problems and missed ticks", len(problems), "0", not problems)
         report.check(
             "peak memory, MB", round(memory["peak"], 1), f"<= {MEMORY_LIMIT_MB:.0f}", memory["peak"] <= MEMORY_LIMIT_MB
         )

@@ -74,8 +74,8 @@ class SyntheticPrometheus(BaseHTTPRequestHandler):
     written: ClassVar[dict[str, bytes]] = {}
 
     def do_GET(self) -> None:
-        asked = parse_qs(urlsplit(self.path).query)
-        query, now = asked.get("query", [""])[0], float(asked.get("time", ["0"])[0])
+        params = parse_qs(urlsplit(self.path).query)
+        query, now = params.get("query", [""])[0], float(params.get("time", ["0"])[0])
         value = now if "timestamp(" in query else next(value for part, value in VALUES if part in query)
         step, turn = 0.0 if value == now else 0.1 * value, int(now) // INTERVAL_SECONDS
         body = self.written.get(query) or self.written.setdefault(query, self._write(query))
@@ -89,8 +89,12 @@ class SyntheticPrometheus(BaseHTTPRequestHandler):
     def _write(self, query: str) -> bytes:
         services = re.search(r'\bservice=~?"([^"]*)"', query)
         within = re.search(r'namespace=~?"([^"]*)"', query)
-        asked = set(within.group(1).split("|") if within else ())
-        names = services.group(1).split("|") if services else [s for s, n in self.namespaces.items() if n in asked]
+        selected_namespaces = set(within.group(1).split("|") if within else ())
+        names = (
+            services.group(1).split("|")
+            if services
+            else [s for s, n in self.namespaces.items() if n in selected_namespaces]
+        )
         rows = ",".join(
             f'{{"metric":{{"namespace":"{self.namespaces[name]}",'
             + f'"service":"{name}",' * bool(services)
@@ -166,8 +170,8 @@ def measure(report: Report, size: int, namespaces: int, other_checkout: str = ""
         log = [
             json.loads(line) for line in (folder / "controller.log").read_text().splitlines() if line.startswith("{")
         ]
-        late = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
-        for line in late[:3]:
+        problems = [line for line in log if line["event"] in ("tick missed", "problem", "bug")]
+        for line in problems[:3]:
             print(str(line)[:300], file=sys.stderr)
     report.row(
         daemon=other_checkout or "this", namespaces=namespaces, policies=size, instances=size * INSTANCES, ticks=ticks,
@@ -180,7 +184,7 @@ def measure(report: Report, size: int, namespaces: int, other_checkout: str = ""
     memory, cpu = LIMITS_BY_SIZE[min(known for known in LIMITS_BY_SIZE if known >= min(size, max(LIMITS_BY_SIZE)))]
     report.check(f"{where}: ticks", ticks, f">= {TICKS - 1}", ticks >= TICKS - 1)
     report.check(f"{where}: publishes a tick", published / max(ticks, 1), f"{size}", published == ticks * size)
-    report.check(f"{where}: missed ticks and problems", len(late), "0", not late)
+    report.check(f"{where}: missed ticks and problems", len(problems), "0", not problems)
     report.check(f"{where}: peak memory, MB", round(peak, 1), f"<= {memory:.0f}", peak <= memory)
     report.check(f"{where}: CPU seconds a tick", round(used / max(ticks, 1.0), 2), f"<= {cpu}", used <= cpu * ticks)
     return used / max(published, 1.0)
@@ -188,7 +192,7 @@ def measure(report: Report, size: int, namespaces: int, other_checkout: str = ""
 
 def main() -> int:
     report = Report("many")
-    sizes = [int(asked)] if (asked := os.environ.get("BENCH_POLICIES")) else [*LIMITS_BY_SIZE]
+    sizes = [int(requested_size)] if (requested_size := os.environ.get("BENCH_POLICIES")) else [*LIMITS_BY_SIZE]
     other = measure(report, 1000, 1, other_checkout) if (other_checkout := os.environ.get("BENCH_BESIDE")) else None
     for size in sizes:
         for namespaces in (1, size) if size == min(LIMITS_BY_SIZE) else (1,):

@@ -74,8 +74,8 @@ def run_ticks(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: i
     }
     hostile_keys, rng, settled = frozenset(teams) - set(BENIGN_POLICIES), Random(seed), 0
     cluster = FakeKubeApi(Random(f"{seed} kubernetes"), teams, hostile_keys)
-    for number, made in enumerate(build_benign_policies()):
-        (folder / f"honest{number}.yaml").write_text(json.dumps(made))
+    for number, policy in enumerate(build_benign_policies()):
+        (folder / f"honest{number}.yaml").write_text(json.dumps(policy))
     with build_controller(folder, redis_url, cluster, FakePrometheus(seed, teams, hostile_keys)) as app:
         first: Any = None
         for tick in range(1, ticks + 1):
@@ -85,13 +85,15 @@ def run_ticks(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: i
             app._ticked_at.clear()  # noqa: SLF001 - make every policy due, as ticks run back to back
             app.tick()
             app.turn()
-            found = [_read_published(redis, key) for key in BENIGN_POLICIES]
-            first = found if tick == 3 else first  # bounds and limits have settled by then
-            if [seq for seq, _ in found] != [tick] * len(BENIGN_POLICIES):
-                raise InvariantError(f"seed {seed}, tick {tick}: a tick was missed: {found}")
-            moved = tick > 3 and [rest for _, rest in found] != [rest for _, rest in first]
+            published = [_read_published(redis, key) for key in BENIGN_POLICIES]
+            first = published if tick == 3 else first  # bounds and limits have settled by then
+            if [seq for seq, _ in published] != [tick] * len(BENIGN_POLICIES):
+                raise InvariantError(f"seed {seed}, tick {tick}: a tick was missed: {published}")
+            moved = tick > 3 and [rest for _, rest in published] != [rest for _, rest in first]
             if moved or (tick > 3 and any(key in BENIGN_POLICIES for key, *_ in cluster.writes)):
-                raise InvariantError(f"seed {seed}, tick {tick}: {found} instead of {first}; written: {cluster.writes}")
+                raise InvariantError(
+                    f"seed {seed}, tick {tick}: {published} instead of {first}; written: {cluster.writes}"
+                )
             if tick == max(1, int(SETTLED_SHARE * ticks)):
                 settled = _resident_bytes()
             if tick % 500 == 0:
@@ -165,12 +167,15 @@ def main() -> int:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         redis = stack.enter_context(RedisServer.start(folder / "redis"))
         (folder / "policies").mkdir()
-        done = run_ticks(folder / "policies", stack.enter_context(redis.client()), redis.url, ticks=TICKS)
+        outcome = run_ticks(folder / "policies", stack.enter_context(redis.client()), redis.url, ticks=TICKS)
     report.row(
-        ticks=done.ticks, seconds=time.monotonic() - start, settled_mb=done.settled_bytes / 1e6, mb=done.bytes / 1e6
+        ticks=outcome.ticks,
+        seconds=time.monotonic() - start,
+        settled_mb=outcome.settled_bytes / 1e6,
+        mb=outcome.bytes / 1e6,
     )
     report.check("ticks in which a well-behaved team was skipped or its outputs changed", 0, "0", ok=True)
-    report.check("growth of memory", done.growth, f"< {MAX_MEMORY_GROWTH}", ok=done.growth < MAX_MEMORY_GROWTH)
+    report.check("growth of memory", outcome.growth, f"< {MAX_MEMORY_GROWTH}", ok=outcome.growth < MAX_MEMORY_GROWTH)
     return report.finish()
 
 

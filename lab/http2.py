@@ -76,7 +76,7 @@ class Peer:
         self.followers = WatchRegistry()
         self.waiting = HoldQueue(self.balancer, self.followers, clock=clock)
         factories = services(self.balancer, self.followers, self.waiting)
-        self.peers = GrpcServer({path: partial(self._count, make) for path, make in factories.items()})
+        self.peers = GrpcServer({path: partial(self._count, factory) for path, factory in factories.items()})
         self.calls = 0
         self.answers: dict[int, StreamResponse] = {}
         self.closed = False
@@ -89,9 +89,9 @@ class Peer:
         self._connection.data_received(PREFACE)
         self.send_bytes(frame(FrameKind.SETTINGS, 0, 0) + frame(FrameKind.SETTINGS, Flag.ACK, 0))
 
-    def _count(self, make: Callable[[], GrpcStream]) -> GrpcStream:
+    def _count(self, factory: Callable[[], GrpcStream]) -> GrpcStream:
         self.calls += 1
-        return make()
+        return factory()
 
     def send_bytes(self, data: bytes) -> None:
         """Deliver raw bytes to the server in a single read."""
@@ -140,11 +140,11 @@ class Peer:
     def _track_credit(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:
         """Track the flow-control credit that an outgoing frame grants to the server."""
         if kind == FrameKind.WINDOW_UPDATE and len(body) == 4:
-            more = int.from_bytes(body, "big") & MAX_INT31
+            increment = int.from_bytes(body, "big") & MAX_INT31
             if stream_id:
-                self.answers.setdefault(stream_id, StreamResponse(self._call_window)).window += more
+                self.answers.setdefault(stream_id, StreamResponse(self._call_window)).window += increment
             else:
-                self._window += more
+                self._window += increment
         elif kind == FrameKind.SETTINGS and not flags & Flag.ACK:
             self._settings.append(body)
 

@@ -121,13 +121,13 @@ class BalancerUnderTest:
 
     async def serve(self, arrival: Arrival, due: float, write: Callable[[dict[str, Any]], None]) -> None:
         """Send a request scheduled for the monotonic time `due`, and write its result row."""
-        late = time.monotonic() - due
+        send_delay = time.monotonic() - due
         row = {"kind": "request", "side": self.name, "phase": arrival.phase, "due": round(arrival.at, 3)}
         body = (self._plan.body % (self._plan.usual * arrival.work)).encode()
         tried: list[str] = []
         status, waited = 0, 0.0
         try:
-            async with asyncio.timeout_at(asyncio.get_running_loop().time() + self._plan.timeout_seconds - late):
+            async with asyncio.timeout_at(asyncio.get_running_loop().time() + self._plan.timeout_seconds - send_delay):
                 await self.limiter.acquire()
                 try:
                     waited = time.monotonic() - due
@@ -142,7 +142,16 @@ class BalancerUnderTest:
         finally:
             seconds = time.monotonic() - due
             endpoint = tried[-1] if tried else None
-            write({**row, "seconds": seconds, "late": late, "waited": waited, "status": status, "endpoint": endpoint})
+            write(
+                {
+                    **row,
+                    "seconds": seconds,
+                    "late": send_delay,
+                    "waited": waited,
+                    "status": status,
+                    "endpoint": endpoint,
+                }
+            )
 
     async def _send(self, body: bytes, tried: list[str]) -> int:
         """Send a request, retrying once on another endpoint after a connection error.
@@ -290,10 +299,10 @@ def main(arguments: list[str]) -> None:
         sys.stdout.write(json.dumps(row) + "\n")
         sys.stdout.flush()  # so that no rows are lost if the process is killed
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     asyncio.run(run(plan, write))
     used = resource.getrusage(resource.RUSAGE_SELF)
-    write({"kind": "end", "cpu": (used.ru_utime + used.ru_stime) / (time.monotonic() - began)})
+    write({"kind": "end", "cpu": (used.ru_utime + used.ru_stime) / (time.monotonic() - started_at)})
 
 
 if __name__ == "__main__":

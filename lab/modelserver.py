@@ -219,10 +219,10 @@ class ModelServer:
 
     def _resize(self, slots: int) -> None:
         """Change the number of slots. A decrease waits for the requests already running or queued."""
-        more, self.meter.slots = slots - self.meter.slots, slots
-        for _ in range(more):
+        added, self.meter.slots = slots - self.meter.slots, slots
+        for _ in range(added):
             self._slots.release()
-        for _ in range(-more):
+        for _ in range(-added):
             taking = asyncio.ensure_future(self._slots.acquire())
             self._retiring_slots.add(taking)
             taking.add_done_callback(self._retiring_slots.discard)

@@ -16,7 +16,7 @@ from lab.process import Process
 def process_tree(pid: int) -> list[int]:
     """Return the PIDs of a process and all its descendants, in any session."""
     children = [child for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()]
-    return [pid, *(found for child in children for found in process_tree(int(child)))]
+    return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
 
 
 @contextmanager

@@ -46,16 +46,16 @@ def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[flo
     for name in endpoint_urls(count):
         balancer.record(name, rng.lognormvariate(-1.0, 0.7))
     seconds = [rng.lognormvariate(-1.0, 0.7) for _ in range(1000)]
-    clock, took = time.perf_counter_ns, []
+    clock, durations_us = time.perf_counter_ns, []
     for i in range(picks):
         start = clock()
         ticket = balancer.pick()
-        took.append((clock() - start) / 1000)
+        durations_us.append((clock() - start) / 1000)
         open_tickets.append(ticket)
         at = int(rng.random() * len(open_tickets))
         open_tickets[at], open_tickets[-1] = open_tickets[-1], open_tickets[at]
         open_tickets.pop().release(seconds=seconds[i % 1000])
-    return took
+    return durations_us
 
 
 def measure_pick_latency(report: Report) -> None:
@@ -71,16 +71,16 @@ def measure_pick_latency(report: Report) -> None:
 
 def measure_traffic_shares(report: Report, picks: int = 200_000) -> None:
     for count in (5, 20):
-        core = Selector(random=random.Random(1).random)
+        selector = Selector(random=random.Random(1).random)
         weights = dict(unequal_weights(count))
-        core.install(weights.items())
-        seen = dict.fromkeys(weights, 0)
+        selector.install(weights.items())
+        pick_counts = dict.fromkeys(weights, 0)
         for _ in range(picks):
-            ticket = core.take()
-            seen[ticket.endpoint] += 1
+            ticket = selector.take()
+            pick_counts[ticket.endpoint] += 1
             ticket.release(seconds=0.1)
-        error = max(abs(seen[name] / picks - weight) for name, weight in weights.items())
-        relative = max(abs(seen[name] / picks / weight - 1.0) for name, weight in weights.items())
+        error = max(abs(pick_counts[name] / picks - weight) for name, weight in weights.items())
+        relative = max(abs(pick_counts[name] / picks / weight - 1.0) for name, weight in weights.items())
         report.row(what=f"shares, {count} endpoints, nothing waits", error=error, relative_error=relative)
         report.check(f"largest distance of a share from its weight, {count} endpoints", error, "<= 0.02", error <= 0.02)
 
@@ -123,36 +123,36 @@ def measure_shared_counts(report: Report) -> None:
 
 def measure_stale_counts(report: Report) -> None:
     """Check that stale shared counts do not raise latency, for 1 to 2,000 clients and requests of 5 ms to 5 min."""
-    cells = [(clients, lasts) for lasts in REQUEST_SECONDS for clients in CLIENTS]
+    cells = [(clients, request_seconds) for request_seconds in REQUEST_SECONDS for clients in CLIENTS]
     jobs = [
-        (Fleet(clients, slowdowns=False, lasts=lasts, requests=REQUESTS), chooser, seed)
-        for clients, lasts in cells
+        (Fleet(clients, slowdowns=False, request_seconds=request_seconds, requests=REQUESTS), chooser, seed)
+        for clients, request_seconds in cells
         for chooser in (LocalCounts, SharedCounts)
         for seed in MANY_SEEDS
     ]
     with Pool() as pool:
         runs = pool.starmap(simulate, jobs, chunksize=1)
-    for index, (clients, lasts) in enumerate(cells):
+    for index, (clients, request_seconds) in enumerate(cells):
         count = len(MANY_SEEDS)
         first = 2 * count * index
         alone, shared = runs[first : first + count], runs[first + count : first + 2 * count]
         ratios = {cut: mean(run[cut] for run in shared) / mean(run[cut] for run in alone) for cut in ("p50", "p99")}
-        what = f"{clients} clients, requests of {lasts:g} s"
-        report.row(what=f"simulated, shared / alone, {what}", p50_ratio=ratios["p50"], p99_ratio=ratios["p99"])
+        label = f"{clients} clients, requests of {request_seconds:g} s"
+        report.row(what=f"simulated, shared / alone, {label}", p50_ratio=ratios["p50"], p99_ratio=ratios["p99"])
         for cut, ratio in ratios.items():
-            report.check(f"{cut} with shared counts / without, {what}", round(ratio, 3), "<= 1.02", ratio <= 1.02)
+            report.check(f"{cut} with shared counts / without, {label}", round(ratio, 3), "<= 1.02", ratio <= 1.02)
 
 
 def main() -> int:
     report = Report("balancer")
-    for part in (
+    for benchmark in (
         measure_pick_latency,
         measure_traffic_shares,
         measure_leaks,
         measure_shared_counts,
         measure_stale_counts,
     ):
-        part(report)
+        benchmark(report)
     return report.finish()
 
 

@@ -60,9 +60,13 @@ def main() -> int:
         for program in programs:
             program.start()
         time.sleep(WARM_UP_SECONDS)
-        began, used, calls = time.monotonic(), cpu_seconds(pid), client.info("commandstats")["cmdstat_evalsha"]["calls"]
+        started_at, used, calls = (
+            time.monotonic(),
+            cpu_seconds(pid),
+            client.info("commandstats")["cmdstat_evalsha"]["calls"],
+        )
         time.sleep(MEASURED_SECONDS)
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started_at
         cores = (cpu_seconds(pid) - used) / seconds
         heartbeats = client.info("commandstats")["cmdstat_evalsha"]["calls"] - calls
         stop.set()

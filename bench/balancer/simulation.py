@@ -48,7 +48,7 @@ class Fleet:
     """The parameters of one simulation.
 
     `load` is a fraction of the fleet's mean capacity. `failing` is the index of a server that fails every request
-    immediately. `lasts` is the service time in seconds at speed 1. If `requests` is set, it determines the duration.
+    immediately. `request_seconds` is the service time at speed 1. If `requests` is set, it determines the duration.
     """
 
     clients: int = 20
@@ -56,13 +56,13 @@ class Fleet:
     speeds: tuple[float, ...] = SPEEDS
     slowdowns: bool = True
     failing: int | None = None
-    lasts: float = MEAN_SECONDS
+    request_seconds: float = MEAN_SECONDS
     requests: int = 0
 
 
 def simulate(fleet: Fleet, chooser: type[SharedCounts], seed: int) -> dict[str, float]:
     """Run one simulation and return its latency statistics and failure ratio."""
-    speeds = tuple(speed * MEAN_SECONDS / fleet.lasts for speed in fleet.speeds)
+    speeds = tuple(speed * MEAN_SECONDS / fleet.request_seconds for speed in fleet.speeds)
     seconds = 300.0
     if fleet.requests:
         # Run for several times the balancer's latency memory.

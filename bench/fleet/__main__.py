@@ -28,7 +28,7 @@ TARGETS = {ROUND_ROBIN: 0.6, LEAST_IN_FLIGHT: 0.9}
 
 def capacity(specs: Sequence[ServerSpec]) -> float:
     """Return the total capacity of the servers in requests/s."""
-    return sum(make.capacity() for make in specs)
+    return sum(spec.capacity() for spec in specs)
 
 
 def unequal_scenario() -> Scenario:
@@ -53,29 +53,29 @@ def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> 
         when = " + ".join(phases)
         p99 = {}
         for side in SIDES:
-            each = [[row for row in rows if row.get("side") == side and row["phase"] in phases] for rows in runs]
-            found = latency_cells(each)
-            report.row(fleet=name, when=when, side=side, **found)
-            p99[side] = float(found["p99_s"] or "inf")
+            rows_by_run = [[row for row in rows if row.get("side") == side and row["phase"] in phases] for rows in runs]
+            cells = latency_cells(rows_by_run)
+            report.row(fleet=name, when=when, side=side, **cells)
+            p99[side] = float(cells["p99_s"] or "inf")
         if AFTER in phases:
-            for rival, target in TARGETS.items():
-                ratio = round(p99[TRIMTAB] / p99[rival], 3)
-                report.check(f"{name}, {when}: p99 / {rival}'s", ratio, f"<= {target}", ratio <= target)
+            for baseline, target in TARGETS.items():
+                ratio = round(p99[TRIMTAB] / p99[baseline], 3)
+                report.check(f"{name}, {when}: p99 / {baseline}'s", ratio, f"<= {target}", ratio <= target)
 
 
-def latency_cells(each: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Cell]:
+def latency_cells(rows_by_run: Sequence[Sequence[dict[str, Any]]]) -> dict[str, Cell]:
     """Pool the requests of all runs into table cells. Unfinished requests count with the time they had waited."""
-    pooled = [row for rows in each for row in rows]
-    all_of = summarize_latencies(row["seconds"] for row in pooled)
+    pooled = [row for rows in rows_by_run for row in rows]
+    stats = summarize_latencies(row["seconds"] for row in pooled)
     return {
-        "requests": all_of.count,
+        "requests": stats.count,
         "failed": sum(row["status"] != 200 and not row.get("unfinished") for row in pooled),
         "unanswered": sum(bool(row.get("unfinished")) for row in pooled),
-        "p50_s": _rounded(all_of.p50),
-        "p95_s": _rounded(all_of.p95),
-        "p99_s": _rounded(all_of.p99),
+        "p50_s": _rounded(stats.p50),
+        "p95_s": _rounded(stats.p95),
+        "p99_s": _rounded(stats.p99),
         "p99_by_seed": " ".join(
-            str(_rounded(summarize_latencies(row["seconds"] for row in rows).p99)) for rows in each
+            str(_rounded(summarize_latencies(row["seconds"] for row in rows).p99)) for rows in rows_by_run
         ),
         "late_p99_ms": round(1000.0 * (summarize_latencies(row["late"] for row in pooled).p99 or 0.0), 1),
     }

@@ -116,15 +116,15 @@ def run_scenario(
 
 def _slow_down(fleets: Sequence[Sequence[Server]], run_spec: Scenario, tail: JsonLinesTail, load: Process) -> None:
     """Wait until the slowdown is due, then slow down the first server of each fleet."""
-    began: list[float] = []
+    start_times: list[float] = []
 
     def started() -> bool:
-        began.extend(row["at"] for row in tail.read() if row["kind"] == "start")
-        return bool(began) or not load.running()
+        start_times.extend(row["at"] for row in tail.read() if row["kind"] == "start")
+        return bool(start_times) or not load.running()
 
     wait_until(started, 30.0, "the load")
-    if began:
-        load.wait(max(0.0, began[0] + run_spec.seconds[0] + run_spec.seconds[1] - time.time()))
+    if start_times:
+        load.wait(max(0.0, start_times[0] + run_spec.seconds[0] + run_spec.seconds[1] - time.time()))
     for first, *_ in fleets:
         first.control(speed=first.spec.speed / run_spec.slowdown_factor)
 

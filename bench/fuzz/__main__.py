@@ -21,19 +21,19 @@ def main() -> int:
     if len(sys.argv) > 1:
         print(run_round(int(sys.argv[1])))
         return 0
-    start, seed, whole, broken = time.monotonic(), FIRST, RoundCounts(), 0
-    while whole.answers + whole.files < CASES:
+    start, seed, totals, failures = time.monotonic(), FIRST, RoundCounts(), 0
+    while totals.answers + totals.files < CASES:
         try:
-            whole += run_round(seed)
+            totals += run_round(seed)
         except InvariantError as error:
-            broken += 1
+            failures += 1
             print(f"MISS {str(error)[:2000]}", flush=True)
         seed += 1
     seconds, report = time.monotonic() - start, Report("fuzz")
     report.row(
-        **{f.name: getattr(whole, f.name) for f in fields(whole)}, seconds=seconds, cpu_seconds=time.process_time()
+        **{f.name: getattr(totals, f.name) for f in fields(totals)}, seconds=seconds, cpu_seconds=time.process_time()
     )
-    report.check("rounds that violated an invariant", broken, f"0 of {seed - FIRST}", ok=not broken)
+    report.check("rounds that violated an invariant", failures, f"0 of {seed - FIRST}", ok=not failures)
     return report.finish()
 
 

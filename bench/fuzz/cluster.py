@@ -44,13 +44,13 @@ class FakeKubeApi:
 
     def get(self, path: str, *, query: Mapping[str, str] | None = None, deadline: Any = None) -> dict[str, Any]:  # noqa: ARG002
         """Return an object or a list, or raise NotFound."""
-        place = f"{path}?{query}"
-        if place not in self._seen:
-            self._seen[place] = self._read(path, dict(query or {}))
-        if self._seen[place] is None:
+        cache_key = f"{path}?{query}"
+        if cache_key not in self._seen:
+            self._seen[cache_key] = self._read(path, dict(query or {}))
+        if self._seen[cache_key] is None:
             raise NotFound("Kubernetes", f"GET {path}: 404")
-        found: dict[str, Any] = self._seen[place]
-        return found
+        response: dict[str, Any] = self._seen[cache_key]
+        return response
 
     def apply(self, path: str, body: Mapping[str, Any], **_: Any) -> dict[str, Any]:
         """Record an apply of an HPA, and return the stored object."""
@@ -97,13 +97,13 @@ class FakeKubeApi:
             keys = [f"{namespace}/{service}" for service in services]
             items = [self._pod(key, pod) for key in keys for pod in build_pods(key, self._number.get(key, 99))]
         else:
-            items = [found for key in self._policies_in(namespace) if (found := self._read_hpa(key)) is not None]
+            items = [hpa for key in self._policies_in(namespace) if (hpa := self._read_hpa(key)) is not None]
         api, name = _LIST[kind]
-        whole = {"apiVersion": api, "kind": name, "metadata": {}, "items": items}
+        response = {"apiVersion": api, "kind": name, "metadata": {}, "items": items}
         return (
-            _object(mutate(self._rng, whole), whole)
+            _object(mutate(self._rng, response), response)
             if namespace == HOSTILE_NAMESPACE and self._rng.random() < 0.1
-            else whole
+            else response
         )
 
     def _policies_in(self, namespace: str) -> list[str]:
@@ -111,35 +111,35 @@ class FakeKubeApi:
 
     def _pod(self, key: str, pod: dict[str, Any]) -> Any:
         """Possibly mutate a pod, preserving the name and UID that the API server controls."""
-        found = self._maybe_mutate(key, pod)
-        if isinstance(metadata := found.get("metadata"), dict):
-            return {**found, "metadata": {**metadata, "name": pod["metadata"]["name"], "uid": pod["metadata"]["uid"]}}
-        return found
+        mutated = self._maybe_mutate(key, pod)
+        if isinstance(metadata := mutated.get("metadata"), dict):
+            return {**mutated, "metadata": {**metadata, "name": pod["metadata"]["name"], "uid": pod["metadata"]["uid"]}}
+        return mutated
 
     def _read_hpa(self, key: str) -> Any:
         """Return a policy's HPA, cached so that list and get agree within a tick."""
         if key not in self._seen:
-            found = self._hpas.get(key)
-            self._seen[key] = found and self._maybe_mutate(key, self._annotated(key, found))
+            hpa = self._hpas.get(key)
+            self._seen[key] = hpa and self._maybe_mutate(key, self._annotated(key, hpa))
         return self._seen[key]
 
-    def _annotated(self, key: str, found: dict[str, Any]) -> dict[str, Any]:
+    def _annotated(self, key: str, hpa: dict[str, Any]) -> dict[str, Any]:
         if key not in self._hostile or self._rng.random() < 0.5:
-            return found
-        marks = {
-            **found["metadata"]["annotations"],
+            return hpa
+        annotations = {
+            **hpa["metadata"]["annotations"],
             self._rng.choice(_ANNOTATIONS): self._rng.choice((*TEXTS, *_MALFORMED_ANNOTATIONS)),
         }
-        return {**found, "metadata": {**found["metadata"], "annotations": marks}}
+        return {**hpa, "metadata": {**hpa["metadata"], "annotations": annotations}}
 
     def _maybe_mutate(self, key: str, obj: Any) -> Any:
         self.fuzzed_responses += key in self._hostile
         return _object(mutate(self._rng, obj), obj) if key in self._hostile and self._rng.random() < 0.3 else obj
 
 
-def _object(found: Any, instead: dict[str, Any]) -> dict[str, Any]:
-    """Return `found` if it is a JSON object, or else `instead`. The real client returns only objects."""
-    return found if isinstance(found, dict) else instead
+def _object(value: Any, fallback: dict[str, Any]) -> dict[str, Any]:
+    """Return `value` if it is a JSON object, or else `fallback`. The real client returns only objects."""
+    return value if isinstance(value, dict) else fallback
 
 
 def build_pods(key: str, number: int) -> list[dict[str, Any]]:

@@ -84,8 +84,14 @@ def build_hostile_policy(rng: Random, number: int) -> dict[str, Any]:
         )
     )
     low, high = sorted(rng.choice((1, 2, 5, 200, 10_000, 10_000_000)) for _ in range(2))
-    each = min(high, rng.choice((1, 5, 10_000)))
-    spec["concurrency"] = {"queue": name, "min": low, "max": high, "perInstance": each, "adaptive": rng.random() < 0.5}
+    per_instance = min(high, rng.choice((1, 5, 10_000)))
+    spec["concurrency"] = {
+        "queue": name,
+        "min": low,
+        "max": high,
+        "perInstance": per_instance,
+        "adaptive": rng.random() < 0.5,
+    }
     if rng.random() < 0.6:
         floors, ceilings = (sorted(rng.choice((1, 2, 3, 10, 100_000)) for _ in range(2)) for _ in range(2))
         bounds = {

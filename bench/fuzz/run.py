@@ -108,16 +108,16 @@ class _Round:
         self.ticks = ticks
         self.clock = VirtualClock(START)
         benign_files = [
-            PolicyFile(f"{n}.yaml", json.dumps(made).encode()) for n, made in enumerate(build_benign_policies())
+            PolicyFile(f"{n}.yaml", json.dumps(document).encode()) for n, document in enumerate(build_benign_policies())
         ]
         last = load_files(benign_files).policies
         files = self.rngs["files"]
         hostile_files = [
             PolicyFile(f"odd{n}.yaml", serialize_policy(files, build_hostile_policy(files, n))) for n in range(teams)
         ]
-        found = load_files([*hostile_files, *benign_files], last)
+        loaded = load_files([*hostile_files, *benign_files], last)
         self.files = len(hostile_files)
-        self.policies = [item.policy for item in found.policies]
+        self.policies = [item.policy for item in loaded.policies]
         in_force = {policy.key: policy for policy in self.policies}
         _require(all(in_force.get(item.policy.key) == item.policy for item in last), "a benign policy was not loaded")
         self.hostile = frozenset(in_force) - set(BENIGN_POLICIES)
@@ -217,17 +217,17 @@ class _FixedSnapshot:
         """Discard the report."""
 
 
-def _describe_differences(found: Plan, expected: Plan) -> str:
+def _describe_differences(actual: Plan, expected: Plan) -> str:
     """Describe the differences between two plans; return an empty string if they are equal."""
-    pairs = [(f.name, getattr(found, f.name), getattr(expected, f.name)) for f in fields(Plan)]
+    pairs = [(f.name, getattr(actual, f.name), getattr(expected, f.name)) for f in fields(Plan)]
     return "; ".join(f"{name} {_diff(one, other)}" for name, one, other in pairs if one != other)
 
 
-def _diff(found: object, expected: object) -> str:
-    if is_dataclass(found) and type(found) is type(expected):
-        names = [f.name for f in fields(found) if getattr(found, f.name) != getattr(expected, f.name)]
-        return ", ".join(f"{name} {_diff(getattr(found, name), getattr(expected, name))}" for name in names)
-    return f"{found} instead of {expected}"
+def _diff(actual: object, expected: object) -> str:
+    if is_dataclass(actual) and type(actual) is type(expected):
+        names = [f.name for f in fields(actual) if getattr(actual, f.name) != getattr(expected, f.name)]
+        return ", ".join(f"{name} {_diff(getattr(actual, name), getattr(expected, name))}" for name in names)
+    return f"{actual} instead of {expected}"
 
 
 def _serialize_record(at: float, record: Mapping[str, Any]) -> None:
@@ -256,10 +256,10 @@ def _check_plan(policy: LoadPolicy, plan: Plan, desired_replicas: int) -> None:
             f"{policy.key}: weights {weights}",
         )
         served = sum(w > 0.0 for w in weights)
-        given = 3.0 / (served + 2) if rules is None or rules.maxShare is None else rules.maxShare
+        max_share = 3.0 / (served + 2) if rules is None or rules.maxShare is None else rules.maxShare
         _require(
-            max(weights) <= max(given, 1.0 / served) + 1e-9,
-            f"{policy.key}: weights {weights}, and maxShare is {given}: {rows}",
+            max(weights) <= max(max_share, 1.0 / served) + 1e-9,
+            f"{policy.key}: weights {weights}, and maxShare is {max_share}: {rows}",
         )
         _require(
             all(row.endpoint.isprintable() and " " not in row.endpoint for row in rows),

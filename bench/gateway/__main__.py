@@ -52,7 +52,7 @@ TARGETS = {ENVOY_DEFAULT: 0.8, ENVOY_FULL_SCAN: 0.95, TRIMTAB: 1.1}
 def compare_load_balancing(report: Report, folder: Path) -> None:
     """Compare latencies before and after the slowdown."""
     scenario = unequal_scenario()
-    specs = tuple(replace(make, service_seconds=make.service_seconds * TIME_SCALE) for make in scenario.server_specs)
+    specs = tuple(replace(spec, service_seconds=spec.service_seconds * TIME_SCALE) for spec in scenario.server_specs)
     scenario = replace(scenario, server_specs=specs, rate=scenario.rate / TIME_SCALE)
     ranked = {GATEWAY: SERVICE, TRIMTAB: "client"}
     runs = [
@@ -62,11 +62,11 @@ def compare_load_balancing(report: Report, folder: Path) -> None:
     for when in (BEFORE, AFTER):
         p95 = {}
         for side in (*SIDES, TRIMTAB):
-            found = latency_cells(
+            cells = latency_cells(
                 [[row for row in rows if row.get("side") == side and row["phase"] == when] for rows in runs]
             )
-            report.row(when=when, side=side if side != TRIMTAB else "Trimtab's client", **found)
-            p95[side] = float(found["p95_s"] or "inf")
+            report.row(when=when, side=side if side != TRIMTAB else "Trimtab's client", **cells)
+            p95[side] = float(cells["p95_s"] or "inf")
         for baseline, target in TARGETS.items():
             ratio = round(p95[GATEWAY] / p95[baseline], 3)
             report.check(f"{when}: p95 / that of {baseline}", ratio, f"<= {target}", ratio <= target)
@@ -74,29 +74,29 @@ def compare_load_balancing(report: Report, folder: Path) -> None:
 
 async def measure_sequential_latency(urls: dict[str, str], count: int) -> dict[str, list[float]]:
     """Send requests sequentially, alternating between the URLs, and return each URL's sorted latencies."""
-    client, took = Client("/v1/completions"), {name: [] for name in urls}
+    client, latencies = Client("/v1/completions"), {name: [] for name in urls}
     for _ in range(count):
         for name, url in urls.items():
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             await client.post(url, b'{"work": 0}')
-            took[name].append(time.perf_counter() - began)
+            latencies[name].append(time.perf_counter() - started_at)
     client.close()
-    return {name: sorted(seconds) for name, seconds in took.items()}
+    return {name: sorted(seconds) for name, seconds in latencies.items()}
 
 
 async def measure_throughput(urls: Sequence[str], clients: int = 32, seconds: float = RATE_SECONDS) -> float:
     """Return the throughput in requests/s of closed-loop clients spread over the URLs."""
-    client, done, until = Client("/v1/completions"), 0, time.perf_counter() + seconds
+    client, completed, until = Client("/v1/completions"), 0, time.perf_counter() + seconds
 
     async def call(url: str) -> None:
-        nonlocal done
+        nonlocal completed
         while time.perf_counter() < until:
             await client.post(url, b'{"work": 0}')
-            done += 1
+            completed += 1
 
     await asyncio.gather(*(call(urls[number % len(urls)]) for number in range(clients)))
     client.close()
-    return done / seconds
+    return completed / seconds
 
 
 def measure_overhead(report: Report, folder: Path) -> None:
@@ -111,22 +111,24 @@ def measure_overhead(report: Report, folder: Path) -> None:
         gateway = Gateway(folder / "one", f"{NAMESPACE}/{SERVICE}", redis.url, fallback=endpoints)
         urls["with the picker"] = [stack.enter_context(gateway).url]
         first = {name: each[0] for name, each in urls.items()}
-        took = asyncio.run(measure_sequential_latency({"direct": endpoints[0], **first}, 2000))
-        for name, seconds in took.items():
+        latencies = asyncio.run(measure_sequential_latency({"direct": endpoints[0], **first}, 2000))
+        for name, seconds in latencies.items():
             p50, p99 = (1000 * seconds[int(share * len(seconds))] for share in (0.5, 0.99))
             before = [cpu_seconds(process.pid) for process in (gateway.picker, gateway.envoy)]
-            most = asyncio.run(measure_throughput(urls[name])) if name in urls else None
+            peak_rps = asyncio.run(measure_throughput(urls[name])) if name in urls else None
             after = [cpu_seconds(process.pid) for process in (gateway.picker, gateway.envoy)]
             cells = {}
-            if name == "with the picker" and most:
-                picker, envoy = (1000 * (b - a) / (most * RATE_SECONDS) for a, b in zip(before, after, strict=True))
+            if name == "with the picker" and peak_rps:
+                picker, envoy = (1000 * (b - a) / (peak_rps * RATE_SECONDS) for a, b in zip(before, after, strict=True))
                 cells = {"picker_cpu_ms": picker, "envoy_cpu_ms": envoy}
                 report.check("CPU time of the picker a request, ms", round(picker, 3), "<= 0.12", picker <= 0.12)
-            report.row(side=name, p50_ms=p50, p99_ms=p99, most_per_s=most, **cells)
-        alone, ours = took["Envoy alone"], took["with the picker"]
+            report.row(side=name, p50_ms=p50, p99_ms=p99, most_per_s=peak_rps, **cells)
+        envoy_only, with_picker = latencies["Envoy alone"], latencies["with the picker"]
         for share, target in ((0.5, 1.5), (0.99, 5.0)):
-            more = 1000 * (ours[int(share * len(ours))] - alone[int(share * len(alone))])
-            report.check(f"the picker adds at p{share * 100:.0f}, ms", round(more, 2), f"<= {target}", more <= target)
+            added_ms = 1000 * (with_picker[int(share * len(with_picker))] - envoy_only[int(share * len(envoy_only))])
+            report.check(
+                f"the picker adds at p{share * 100:.0f}, ms", round(added_ms, 2), f"<= {target}", added_ms <= target
+            )
         asyncio.run(hang_up_at_random(first["with the picker"], ABORTS))
         check_no_leaked_counts(report, redis, f"{NAMESPACE}/{SERVICE}", f"{ABORTS} requests with clients that hang up")
 

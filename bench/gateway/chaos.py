@@ -70,16 +70,16 @@ class Traffic:
         connections = Client("/v1/completions")
         while not self.stopping:
             body = b'{"work": %.2f, "prompt": "%s"}' % (rng.expovariate(1.0), b"x" * rng.choice(SIZES))
-            leaves, began = rng.random() < DISCONNECT_RATIO, self.active_fault
+            disconnects, fault_at_start = rng.random() < DISCONNECT_RATIO, self.active_fault
             try:
-                async with asyncio.timeout(rng.uniform(0.0, 0.1) if leaves else REQUEST_TIMEOUT_SECONDS):
-                    got: object = await connections.post(url, body)
+                async with asyncio.timeout(rng.uniform(0.0, 0.1) if disconnects else REQUEST_TIMEOUT_SECONDS):
+                    outcome: object = await connections.post(url, body)
             except (OSError, EOFError) as error:  # includes TimeoutError
-                got = None if leaves and isinstance(error, TimeoutError) else repr(error)
-            if got == 200:
-                self.served[began] += 1
-            elif got is not None:
-                self.failed.append(f"{began} -> {self.active_fault}: {got}")
+                outcome = None if disconnects and isinstance(error, TimeoutError) else repr(error)
+            if outcome == 200:
+                self.served[fault_at_start] += 1
+            elif outcome is not None:
+                self.failed.append(f"{fault_at_start} -> {self.active_fault}: {outcome}")
             await asyncio.sleep(rng.uniform(0.0, 0.05))
         connections.close()
 

@@ -41,10 +41,10 @@ def trimtab_gateways(count: int, service: str) -> ProxyLauncher:
     def front(endpoints: Sequence[str], redis_url: str, folder: Path) -> Iterator[list[str]]:
         with ExitStack() as stack:
             policy = f"{NAMESPACE}/{service}"
-            made = [Gateway(folder / f"gateway-{n}", policy, redis_url, fallback=endpoints) for n in range(count)]
-            for gateway in made:
+            gateways = [Gateway(folder / f"gateway-{n}", policy, redis_url, fallback=endpoints) for n in range(count)]
+            for gateway in gateways:
                 stack.enter_context(gateway)
-            yield [gateway.url for gateway in made]
+            yield [gateway.url for gateway in gateways]
 
     return front
 
@@ -53,10 +53,10 @@ def check_no_leaked_counts(
     report: Report, redis: RedisServer, policy: str, after: str, timeout_seconds: float = 30.0
 ) -> None:
     """Check that the in-flight counts shared in Redis return to zero."""
-    left, until = None, time.monotonic() + timeout_seconds
+    in_flight, until = None, time.monotonic() + timeout_seconds
     with redis.client() as client:
-        while left != {} and time.monotonic() < until:
+        while in_flight != {} and time.monotonic() < until:
             time.sleep(0.2)
             if total := client.hget(Keys(policy).inflight, "total"):  # a missing total is not zero
-                left = {name: n for name, n in json.loads(total.partition(" ")[2])["n"].items() if n}
-    report.check(f"in flight after {after}", str(left), "{}", left == {})
+                in_flight = {name: n for name, n in json.loads(total.partition(" ")[2])["n"].items() if n}
+    report.check(f"in flight after {after}", str(in_flight), "{}", in_flight == {})

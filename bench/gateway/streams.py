@@ -43,33 +43,33 @@ SEED_FRAMES: list[Frame] = [
 def generate_frames(rng: random.Random) -> list[Frame]:
     """Generate random frames, most of which are valid parts of a gRPC call."""
     call, message = rng.choice((0, 0, 0, 1, 5)), grpc_message(rng.choice(MESSAGES))
-    more = rng.choice((1, 1000, 1 << 20, 1 << 30)).to_bytes(4, "big")
+    increment = rng.choice((1, 1000, 1 << 20, 1 << 30)).to_bytes(4, "big")
     setting = SETTING.pack(Setting.INITIAL_WINDOW_SIZE, rng.choice((0, 10, 65535, 1 << 31)))
-    (made,) = rng.choices(
+    (frames,) = rng.choices(
         [
             [(FrameKind.HEADERS, rng.choice((4, 4, 4, 5, 0)), 0, encode_request_headers(rng.choice(PATHS)))],
             [(FrameKind.DATA, 0, call, message[at : at + 9000]) for at in range(0, len(message), 9000)],
             [(FrameKind.DATA, Flag.END_STREAM, call, rng.choice((b"", message[:MAX_FRAME_BYTES])))],
-            [(FrameKind.WINDOW_UPDATE, 0, rng.choice((call, None)), more)],
+            [(FrameKind.WINDOW_UPDATE, 0, rng.choice((call, None)), increment)],
             [(FrameKind.RST_STREAM, 0, call, bytes(4))],
             [(FrameKind.SETTINGS, 0, None, setting)],
             [(rng.randrange(11), rng.randrange(256), rng.choice((call, None)), rng.randbytes(rng.randrange(20)))],
         ],
         weights=(40, 40, 20, 10, 5, 2, 1),
     )
-    return made
+    return frames
 
 
 def mutate_frames(sent: list[Frame], rng: random.Random) -> list[Frame]:
     """Return a copy of a frame sequence with a few random mutations."""
     sent = sent[:]
     for _ in range(rng.randrange(1, 5)):
-        at, what = rng.randrange(len(sent)), rng.random()
-        if what < 0.6:
+        at, roll = rng.randrange(len(sent)), rng.random()
+        if roll < 0.6:
             sent[at:at] = generate_frames(rng)
-        elif what < 0.7 and len(sent) > 1:
+        elif roll < 0.7 and len(sent) > 1:
             del sent[at]
-        elif what < 0.95:
+        elif roll < 0.95:
             sent += sent[at:]
         elif body := bytearray(sent[at][3]):
             body[rng.randrange(len(body))] = rng.randrange(256)
@@ -95,8 +95,8 @@ def run_connection(sent: list[Frame], rng: random.Random) -> int:
         data = data[size:]
         peer.followers.push_updates()
     peer.disconnect()
-    if left := peer.leaked_resources():
-        raise AssertionError(f"left: {left}")
+    if leaked := peer.leaked_resources():
+        raise AssertionError(f"left: {leaked}")
     return peer.calls
 
 
@@ -130,12 +130,12 @@ def main() -> int:
     logging.getLogger("gateway").addFilter(lambda record: failed.append(record) or False)
     corpus = [SEED_FRAMES * 10]
     covered: set[int] = set()
-    calls, peers, slowest = 0, 0, 0.0
+    calls, connections, slowest = 0, 0, 0.0
     while calls < STREAMS and not failed:
         sent, traced = mutate_frames(rng.choice(corpus[-100:]), rng), rng.random() < TRACED_RATIO
-        began = time.process_time()
+        started_at = time.process_time()
         try:
-            made, steps = (
+            new_calls, steps = (
                 trace_coverage(lambda sent=sent: run_connection(sent, rng))
                 if traced
                 else (run_connection(sent, rng), set())
@@ -143,14 +143,14 @@ def main() -> int:
         except Exception as error:  # noqa: BLE001 - any exception is a finding
             failed.append(error)
         else:
-            calls, peers = calls + made, peers + 1
+            calls, connections = calls + new_calls, connections + 1
             if not steps <= covered:
                 covered |= steps
                 corpus.append(sent)
-        slowest = max(slowest, time.process_time() - began)
+        slowest = max(slowest, time.process_time() - started_at)
         if failed:
             print(failed, encode_frames(sent).hex(), file=sys.stderr)
-    report.row(calls=calls, peers=peers, kept=len(corpus), steps=len(covered), slowest_s=round(slowest, 3))
+    report.row(calls=calls, peers=connections, kept=len(corpus), steps=len(covered), slowest_s=round(slowest, 3))
     report.check("failures", len(failed), "0", not failed)
     report.check("longest time of one peer, CPU s", round(slowest, 2), f"<= {HANG_SECONDS}", slowest <= HANG_SECONDS)
     return report.finish()

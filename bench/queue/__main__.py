@@ -49,7 +49,7 @@ INTERLEAVED = (NAIVE, BATCH, DRAMATIQ, SINGLE, BULLMQ)
 
 def measure_throughput(report: Report, url: str, folder: Path, rounds: int) -> None:
     """Measure throughput in short interleaved slices, so that background load affects all systems equally."""
-    seen: dict[str, list[Outcome]] = {}
+    outcomes_by_system: dict[str, list[Outcome]] = {}
     with contextlib.ExitStack() as stack:
         running = {}
         for system in (*INTERLEAVED, *OTHERS):
@@ -69,14 +69,14 @@ def measure_throughput(report: Report, url: str, folder: Path, rounds: int) -> N
                 running[system.name].resume()
                 outcome = running[system.name].run(system.jobs)
                 running[system.name].pause()
-                seen.setdefault(system.name, []).append(outcome)
+                outcomes_by_system.setdefault(system.name, []).append(outcome)
                 print(f"round {turn + 1}: {system.name} {outcome.jobs_per_second:,.0f} jobs/s", flush=True)
 
     def ratio(ours: System, peer: System) -> float | None:
-        pairs = list(zip(seen.get(ours.name, []), seen.get(peer.name, []), strict=False))
+        pairs = list(zip(outcomes_by_system.get(ours.name, []), outcomes_by_system.get(peer.name, []), strict=False))
         return statistics.median(a.jobs_per_second / b.jobs_per_second for a, b in pairs) if pairs else None
 
-    for name, outcomes in seen.items():
+    for name, outcomes in outcomes_by_system.items():
         rates = [outcome.jobs_per_second for outcome in outcomes]
         report.row(
             system=name,
@@ -90,14 +90,14 @@ def measure_throughput(report: Report, url: str, folder: Path, rounds: int) -> N
                 outcome.redis_us_per_job + outcome.client_us_per_job for outcome in outcomes
             ),
         )
-    for name, ours, peer, least in (
+    for name, ours, peer, min_ratio in (
         ("single job / naive", SINGLE, NAIVE, 0.70),
         ("single job / Dramatiq", SINGLE, DRAMATIQ, 3.0),
         ("single job / BullMQ", SINGLE, BULLMQ, 5.0),
         ("batch of 20 / Dramatiq", BATCH, DRAMATIQ, 10.0),
     ):
         value = ratio(ours, peer)
-        report.check(name, value, f">= {least:g}", value is not None and value >= least)
+        report.check(name, value, f">= {min_ratio:g}", value is not None and value >= min_ratio)
 
 
 def measure_latency(report: Report, url: str, folder: Path) -> None:
@@ -117,7 +117,7 @@ def measure_latency(report: Report, url: str, folder: Path) -> None:
 
 def measure_round_trips(report: Report, url: str) -> None:
     """Count Redis round trips per job under a backlog: enqueue all jobs, then drain the queue."""
-    for name, size, take, most in (("a job", 1, 1, 2.0), ("a job, batch of 20", 50, 20, 0.15)):
+    for name, size, take, max_trips in (("a job", 1, 1, 2.0), ("a job, batch of 20", 50, 20, 0.15)):
         jobs = 2000
         with RequestQueue(f"bench/trips-{take}", redis=url, default_limit=100, max_length=None) as queue:
             client = queue._link.client  # noqa: SLF001 - to read INFO over the same client
@@ -125,15 +125,15 @@ def measure_round_trips(report: Report, url: str) -> None:
             before = client.info("stats")["total_reads_processed"]
             for _ in range(0, jobs, size):
                 queue.enqueue_many([b"x"] * size)
-            done: list[Job] = []
-            left = jobs
-            while left:
-                done = queue.complete_many([(job, b"") for job in done], take=take)
-                left -= len(done)
-            queue.complete_many([(job, b"") for job in done])
+            taken: list[Job] = []
+            remaining = jobs
+            while remaining:
+                taken = queue.complete_many([(job, b"") for job in taken], take=take)
+                remaining -= len(taken)
+            queue.complete_many([(job, b"") for job in taken])
             # Subtract the INFO command itself.
             value = round((client.info("stats")["total_reads_processed"] - before - 1) / jobs, 2)
-        report.check(f"round trips {name}", value, f"<= {most:g}", value <= most)
+        report.check(f"round trips {name}", value, f"<= {max_trips:g}", value <= max_trips)
 
 
 def measure_retry_after(report: Report, url: str) -> None:
@@ -154,7 +154,7 @@ def measure_retry_after(report: Report, url: str) -> None:
         sizes = itertools.cycle((10, 25, 50, 100))
         while len(ratios) < 24:
             batch = [b"x"] * next(sizes)
-            asked, promised = time.perf_counter(), None
+            requested_at, promised = time.perf_counter(), None
             while True:
                 try:
                     producer.enqueue_many(batch)
@@ -162,8 +162,8 @@ def measure_retry_after(report: Report, url: str) -> None:
                 except QueueFull as full:
                     promised = promised or full.retry_after_seconds
                     time.sleep(0.002)
-            if promised is not None and asked > warm_at:
-                ratios.append(promised / (time.perf_counter() - asked))
+            if promised is not None and requested_at > warm_at:
+                ratios.append(promised / (time.perf_counter() - requested_at))
         stop.set()
         drain.join()
     ordered = sorted(ratios)
@@ -214,10 +214,10 @@ def process_priority(nice: int) -> Iterator[None]:
 
 
 def run_soak(report: Report, folder: Path, seconds: float) -> None:
-    seen = chaos(folder / "chaos", seconds)
-    report.row(system=f"soak {seconds:g} s", **seen)
+    counts = chaos(folder / "chaos", seconds)
+    report.row(system=f"soak {seconds:g} s", **counts)
     for name in ("unfinished", "over_limit"):
-        report.check(f"soak: {name}", seen[name], "0", seen[name] == 0)
+        report.check(f"soak: {name}", counts[name], "0", counts[name] == 0)
     value = recovery(folder / "recovery", lease_seconds=2.0, holders=2)
     report.check("recovery of all slots after kill -9 at a lease of 2 s, s", value, "<= 3", value <= 3)
 

@@ -30,21 +30,21 @@ def main() -> int:
     for release in EARLIER:
         with tempfile.TemporaryDirectory(prefix="trimtab-chaos-") as folder:
             start = time.monotonic()
-            often = {
+            fault_options = {
                 "pace_seconds": 2.0,
                 "backlog": 1000,
                 "pause_seconds": 0.0,
                 "slow": 0.05,
                 "limits": (8, 16, 30, 60),
             }
-            run = Run(Path(folder), JOBS // len(EARLIER), SEED, (TODAY, release), workers=6, **often)
-            faults, seen = run.play()
+            run = Run(Path(folder), JOBS // len(EARLIER), SEED, (TODAY, release), workers=6, **fault_options)
+            faults, counts = run.play()
             report.row(
-                beside=release, seconds=time.monotonic() - start, **{k.replace(" ", "_"): n for k, n in seen.items()}
+                beside=release, seconds=time.monotonic() - start, **{k.replace(" ", "_"): n for k, n in counts.items()}
             )
         for fault in faults[:MOST_SHOWN]:
             print(f"MISS {fault[:1000]}", flush=True)
-        report.check(f"faults beside {release}", len(faults), f"0 of {seen['accepted']:,}", ok=not faults)
+        report.check(f"faults beside {release}", len(faults), f"0 of {counts['accepted']:,}", ok=not faults)
     return report.finish()
 
 

@@ -149,23 +149,25 @@ def simulate_night(jobs: int) -> NightResult:
 
 def sync_hpa(service: Service, scaler: Trimtab, history: History, at: float) -> History:
     """Run one HPA sync within the bounds that Trimtab sets."""
-    asked = len(service.pods)
+    replicas = len(service.pods)
     low, high, metric, read = scaler(Observation(at, service.pods))
     pods = tuple(
         Pod(p.name, ready=p.ready_at <= at, started_at=p.created_at, ready_changed_at=min(p.ready_at, at))
         for p in service.pods
     )
-    done, history = sync(Hpa((metric,), low, high), SyncInputs(Replicas(asked, asked), pods, (read,)), history, at=at)
-    if done.desired != asked:
-        service.resize(done.desired, at)
+    result, history = sync(
+        Hpa((metric,), low, high), SyncInputs(Replicas(replicas, replicas), pods, (read,)), history, at=at
+    )
+    if result.desired != replicas:
+        service.resize(result.desired, at)
     return history
 
 
 def _requests(server: Server) -> list[Request]:
     """Return the requests that are running or queued on a server."""
-    found = [request for _, _, request in server.batch]
+    running = [request for _, _, request in server.batch]
     waiting = [request for request in (*server.queue, server.prefilling) if request]
-    return found + waiting
+    return running + waiting
 
 
 def main() -> int:
@@ -177,7 +179,7 @@ def main() -> int:
     for jobs, night in zip((JOBS, 10 * JOBS), others, strict=True):
         # The ideal plan runs the jobs on replicas that are loaded right up to the SLO.
         plan = alone.hours + max(jobs / KIND.knee.rps / 3600.0 - alone.idle, 0.0)
-        ratio, more = night.hours / plan, night.violation_ratio - alone.violation_ratio
+        ratio, extra_violations = night.hours / plan, night.violation_ratio - alone.violation_ratio
         report.row(
             jobs=jobs,
             replica_hours=round(night.hours, 1),
@@ -190,9 +192,9 @@ def main() -> int:
         report.check(f"{jobs} jobs: replica-hours / of the plan", round(ratio, 3), "<= 1.1", ratio <= 1.1)
         report.check(
             f"{jobs} jobs: added SLO violations of interactive requests",
-            round(more, 4),
+            round(extra_violations, 4),
             f"<= {MAX_EXTRA_VIOLATIONS}",
-            more <= MAX_EXTRA_VIOLATIONS,
+            extra_violations <= MAX_EXTRA_VIOLATIONS,
         )
     return report.finish()
 

@@ -152,9 +152,9 @@ class ProducerWorkerPair:
 @contextlib.contextmanager
 def start_pair(system: System, python: str, url: str, folder: Path) -> Iterator[ProducerWorkerPair]:
     """Start and warm up a producer and a worker, and kill them when the block ends."""
-    made = ProducerWorkerPair(system, python, url, folder)
+    pair = ProducerWorkerPair(system, python, url, folder)
     try:
-        made.run(50, timeout_seconds=30)
-        yield made
+        pair.run(50, timeout_seconds=30)
+        yield pair
     finally:
-        made.close()
+        pair.close()

@@ -131,16 +131,16 @@ class Environment:
 
     def collect_weights(self, seconds: float) -> dict[float, float]:
         """Collect the first instance's weight from each new ranking, keyed by publish time."""
-        found = {}
-        began = time.time()
+        weights = {}
+        started_at = time.time()
         with self.redis.client() as client:
-            while time.time() < began + seconds:
+            while time.time() < started_at + seconds:
                 text = client.get(Keys(self.policy.key).ranking)
                 ranking = parse_ranking(text) if text else None
-                if ranking and ranking.published_at >= began:
-                    found[ranking.published_at] = sum(e.weight for e in ranking.endpoints if e.instance == FIRST)
+                if ranking and ranking.published_at >= started_at:
+                    weights[ranking.published_at] = sum(e.weight for e in ranking.endpoints if e.instance == FIRST)
                 time.sleep(1.0)
-        return found
+        return weights
 
     def completed_requests(self) -> list[tuple[int, float, float]]:
         """Return the instance index, end time and latency in seconds of each successful request."""
@@ -154,18 +154,18 @@ class Environment:
 
     def capture(self, path: Path, version: str) -> None:
         """Save the first instance's metrics as a test fixture, after three valid requests and an invalid one."""
-        host, server, seen = self.hosts[0], self.server, []
+        host, server, outcomes = self.hosts[0], self.server, []
         headers = {"Content-Type": "application/json"}
         for work in (1.0, 1.0, 1.0, -1.0):
             connection = HTTPConnection(host, PORT, timeout=60)
-            began = time.monotonic()
+            started_at = time.monotonic()
             connection.request("POST", server.path, server.body % (work * server.usual), headers)
             status = connection.getresponse().status
-            seen.append(f"{status} after {time.monotonic() - began:.3f} s")
+            outcomes.append(f"{status} after {time.monotonic() - started_at:.3f} s")
             connection.close()
         with urllib.request.urlopen(f"http://{host}:{server.metrics_port}/metrics", timeout=10) as answer:
             path.parent.mkdir(exist_ok=True)
-            path.write_text(f"# {version}, which answered {', '.join(seen)}\n{answer.read().decode()}")
+            path.write_text(f"# {version}, which answered {', '.join(outcomes)}\n{answer.read().decode()}")
         print(f"{path.relative_to(ROOT)} has its metrics", flush=True)
 
 
@@ -236,14 +236,14 @@ def main() -> int:
         environment = Environment(name, programs, stack)
         environment.capture(ENVIRONMENTS / "captured" / f"{name}.txt", version)
         stack.enter_context(environment.start_load(2 * (SETTLE_SECONDS + seconds) + 60.0))
-        for phase, slowed, most in (
+        for phase, slowed, max_stdev in (
             ("equal", nullcontext(), 0.05),
             ("half speed", half_speed(environment.servers[0]), 0.06),
         ):
             with slowed:
                 settling = environment.collect_weights(SETTLE_SECONDS)
                 print(f"{phase}, settling", *(f"{share:.2f}" for share in settling.values()), flush=True)
-                measure(report, environment, phase, environment.collect_weights(seconds), most)
+                measure(report, environment, phase, environment.collect_weights(seconds), max_stdev)
     return report.finish()
 
 

@@ -49,7 +49,7 @@ class Chats:
 
     def __init__(self, pick: Callable[[str], Claim], path: str) -> None:
         self._pick, self._client = pick, Client(path)
-        self.firsts: list[tuple[float, float]] = []
+        self.first_tokens: list[tuple[float, float]] = []
         """The arrival time of each response's first token, and its TTFT."""
 
     async def run(self, seconds: float) -> None:
@@ -72,10 +72,10 @@ class Chats:
     async def _turn(self, key: str, prompt: list[int]) -> None:
         body = {"model": "tiny", "prompt": prompt, "max_tokens": ANSWER_TOKENS, "stream": True}
         body |= {"ignore_eos": True, "detokenize": False}
-        began = time.monotonic()
+        started_at = time.monotonic()
 
         def first() -> None:
-            self.firsts.append((time.monotonic(), time.monotonic() - began))
+            self.first_tokens.append((time.monotonic(), time.monotonic() - started_at))
 
         with self._pick(key) as endpoint:
             status = await self._client.post(endpoint, json.dumps(body).encode(), first)
@@ -85,27 +85,34 @@ class Chats:
 async def compare_balancers(report: Report, environment: Environment) -> None:
     async with AsyncBalancer(environment.policy.key, environment.redis.url) as balancer:
         turns = RoundRobin([f"http://{host}:{PORT}" for host in environment.hosts])
-        ways: dict[str, Callable[[str], Claim]] = {
+        methods: dict[str, Callable[[str], Claim]] = {
             "round robin": lambda _: turns.pick(),
             "pick()": lambda _: balancer.pick(),
             "pick(key=...)": lambda key: balancer.pick(key=key),
         }
-        firsts: dict[str, list[float]] = {way: [] for way in ways}
-        for way in (*ways, *reversed(ways)):
-            chats, settled = Chats(ways[way], environment.server.path), time.monotonic() + SETTLE_SECONDS
+        ttfts: dict[str, list[float]] = {method: [] for method in methods}
+        for method in (*methods, *reversed(methods)):
+            chats, settled = Chats(methods[method], environment.server.path), time.monotonic() + SETTLE_SECONDS
             await chats.run(SETTLE_SECONDS + SECONDS)
-            found = [took for at, took in chats.firsts if at > settled]
-            print(way, summarize_latencies(found), flush=True)
-            firsts[way] += found
+            samples = [ttft for at, ttft in chats.first_tokens if at > settled]
+            print(method, summarize_latencies(samples), flush=True)
+            ttfts[method] += samples
     p95, rates = {}, {}
-    for way, found in firsts.items():
-        seen = summarize_latencies(found)
-        p95[way], rates[way] = seen.p95 or float("inf"), seen.count / (2 * SECONDS)
-        report.row(way=way, answered_per_s=round(rates[way], 2), ttft_p50_s=seen.p50, ttft_p95_s=seen.p95)
-    *others, ours = ways
+    for method, samples in ttfts.items():
+        stats = summarize_latencies(samples)
+        p95[method], rates[method] = stats.p95 or float("inf"), stats.count / (2 * SECONDS)
+        report.row(way=method, answered_per_s=round(rates[method], 2), ttft_p50_s=stats.p50, ttft_p95_s=stats.p95)
+    *others, with_affinity = methods
     for other in others:
-        report.check(f"p95 with a key / {other}", p95[ours] / p95[other], "< 1", p95[ours] < p95[other])
-        report.check(f"requests/s with a key / {other}", rates[ours] / rates[other], "> 1", rates[ours] > rates[other])
+        report.check(
+            f"p95 with a key / {other}", p95[with_affinity] / p95[other], "< 1", p95[with_affinity] < p95[other]
+        )
+        report.check(
+            f"requests/s with a key / {other}",
+            rates[with_affinity] / rates[other],
+            "> 1",
+            rates[with_affinity] > rates[other],
+        )
 
 
 def main() -> int:

@@ -40,9 +40,9 @@ STEP_SECONDS, SECONDS = 20.0, 90.0
 
 async def offer_load(send: Callable[[], Awaitable[Any]], rate: float, seconds: float) -> None:
     """Send Poisson arrivals at `rate` requests/s for the given time, then wait for the responses."""
-    at = began = time.monotonic()
+    at = started_at = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
-        while at < began + seconds:
+        while at < started_at + seconds:
             at += random.expovariate(rate)
             await asyncio.sleep(at - time.monotonic())
             tasks.create_task(send())
@@ -57,55 +57,57 @@ class LoadClient:
         self._body = (
             environment.server.body.replace("{", '{"stream": true, ', 1) if SLO == "ttft" else environment.server.body
         )
-        self._answers: list[tuple[float, float]] = []
+        self._latencies: list[tuple[float, float]] = []
 
-    async def ask(self, _: object = None) -> bytes:
-        began, work = time.monotonic(), random.lognormvariate(-SIGMA * SIGMA / 2, SIGMA)
-        body, firsts = (self._body % (work * self._server.usual)).encode(), []
+    async def send_request(self, _: object = None) -> bytes:
+        started_at, work = time.monotonic(), random.lognormvariate(-SIGMA * SIGMA / 2, SIGMA)
+        body, first_token_times = (self._body % (work * self._server.usual)).encode(), []
         status = 0
         while not status:
             with suppress(OSError, EOFError):  # a connection that was idle for too long
-                status = await self._client.post(self._endpoint, body, lambda: firsts.append(time.monotonic()))
+                status = await self._client.post(
+                    self._endpoint, body, lambda: first_token_times.append(time.monotonic())
+                )
         ended = time.monotonic()
-        self._answers.append((ended, (firsts or [ended])[-1] - began))
+        self._latencies.append((ended, (first_token_times or [ended])[-1] - started_at))
         return b""
 
-    def since(self, at: float) -> tuple[float, float]:
+    def stats_since(self, at: float) -> tuple[float, float]:
         """Return the throughput in requests/s and the p95 latency since the monotonic time `at`."""
-        found = summarize_latencies(seconds for end, seconds in self._answers if end > at)
-        return found.count / (time.monotonic() - at), found.p95 or float("inf")
+        stats = summarize_latencies(seconds for end, seconds in self._latencies if end > at)
+        return stats.count / (time.monotonic() - at), stats.p95 or float("inf")
 
 
 async def run_overload(report: Report, environment: Environment) -> None:
     load_client = LoadClient(environment)
 
     def row(what: str, rate: float, since: float) -> float:
-        answered, p95 = load_client.since(since)
+        answered, p95 = load_client.stats_since(since)
         with environment.redis.client() as client:
             limit = int(client.get(Keys(environment.policy.key).limit) or 0)
         report.row(what=what, per_s=round(rate, 1), answered_per_s=round(answered, 1), p95_s=round(p95, 2), limit=limit)
         return p95
 
     for step in itertools.count():
-        rate, began = FIRST_RATE * GROWTH**step, time.monotonic()
-        await offer_load(load_client.ask, rate, STEP_SECONDS)
-        if row("no limit", rate, began) > SLO_SECONDS:
+        rate, started_at = FIRST_RATE * GROWTH**step, time.monotonic()
+        await offer_load(load_client.send_request, rate, STEP_SECONDS)
+        if row("no limit", rate, started_at) > SLO_SECONDS:
             break
-    began = time.monotonic()
-    await offer_load(load_client.ask, OVERLOAD_FACTOR * rate, STEP_SECONDS)
-    row("no limit", OVERLOAD_FACTOR * rate, began)
+    started_at = time.monotonic()
+    await offer_load(load_client.send_request, OVERLOAD_FACTOR * rate, STEP_SECONDS)
+    row("no limit", OVERLOAD_FACTOR * rate, started_at)
     queue = AsyncRequestQueue(environment.policy.key, name="requests", redis=environment.redis.url, max_length=200)
     async with queue:
-        workers = asyncio.create_task(queue.work(load_client.ask, concurrency=SPEC["concurrency"]["max"]))
+        workers = asyncio.create_task(queue.work(load_client.send_request, concurrency=SPEC["concurrency"]["max"]))
 
         async def enqueue() -> None:
             with suppress(QueueFull):
                 await queue.enqueue(b"")
 
         await offer_load(enqueue, OVERLOAD_FACTOR * rate, SETTLE_SECONDS)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await offer_load(enqueue, OVERLOAD_FACTOR * rate, SECONDS)
-        p95 = row("behind the queue", OVERLOAD_FACTOR * rate, began)
+        p95 = row("behind the queue", OVERLOAD_FACTOR * rate, started_at)
         workers.cancel()
         with suppress(asyncio.CancelledError):
             await workers

@@ -55,17 +55,17 @@ def enforce_cpu_quota(processes: list[Process]) -> Iterator[None]:
     """Enforce a CPU quota on each process by pausing it whenever it has used up its share."""
 
     def watch(end: threading.Event) -> None:
-        used, left, last = dict[Process, float](), dict.fromkeys(processes, 0.0), time.monotonic()
+        used, quota_left, last = dict[Process, float](), dict.fromkeys(processes, 0.0), time.monotonic()
         while not end.wait(POLL_SECONDS):
             now = time.monotonic()
             for process in processes:
                 seconds = used.get(process, inf)
                 with suppress(OSError):  # a thread exited during the read
                     seconds = usage(process.pid)[0]
-                left[process] = min(left[process] + CPU_QUOTA_CORES * (now - last), MAX_BURST_SECONDS)
-                left[process] -= max(0.0, seconds - used.get(process, seconds))
+                quota_left[process] = min(quota_left[process] + CPU_QUOTA_CORES * (now - last), MAX_BURST_SECONDS)
+                quota_left[process] -= max(0.0, seconds - used.get(process, seconds))
                 used[process] = seconds
-                process.signal(signal.SIGCONT if left[process] > 0.0 else signal.SIGSTOP)
+                process.signal(signal.SIGCONT if quota_left[process] > 0.0 else signal.SIGSTOP)
             last = now
 
     try:
@@ -92,16 +92,16 @@ class Users:
 
     async def measure_capacity(self) -> float:
         """Measure the server's saturated throughput in requests/s."""
-        ends, done = time.monotonic() + PROBE_SECONDS, 0
+        deadline, completed = time.monotonic() + PROBE_SECONDS, 0
 
         async def one() -> None:
-            nonlocal done
-            while time.monotonic() < ends:
+            nonlocal completed
+            while time.monotonic() < deadline:
                 await self.send_request()
-                done += 1
+                completed += 1
 
         await asyncio.gather(*(one() for _ in range(PROBE_CONCURRENCY)))
-        return done / PROBE_SECONDS
+        return completed / PROBE_SECONDS
 
     async def send_daily_load(self, minutes: int) -> float:
         """Send open-loop load in a daily pattern, and return the server's measured capacity in requests/s."""
@@ -109,9 +109,9 @@ class Users:
             await self.measure_capacity(),
             daily_trace(round(minutes / 60 / DAY_HOURS) + 1, DAY_HOURS, self._seed),
         )
-        at = began = time.monotonic()
+        at = started_at = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
-            while (minute := int(at - began) // MINUTE) < minutes:
+            while (minute := int(at - started_at) // MINUTE) < minutes:
                 at += self._rng.expovariate(limit * days_.rate[minute])
                 await asyncio.sleep(at - time.monotonic())
                 tasks.create_task(self.send_request())
@@ -120,11 +120,11 @@ class Users:
 
 def policy(kind: str, name: str) -> PolicyFile:
     """Build a service's policy file from the shipped policy."""
-    given = load_shipped_policy(SERVERS[kind].policy)
-    given["metadata"]["name"] = given["spec"]["instances"]["selector"]["service"] = name
-    given["spec"]["slo"] = {"latency": f"{SLO_SECONDS:g}s"}
-    del given["spec"]["concurrency"]
-    return PolicyFile(f"{name}.yaml", yaml.safe_dump(given).encode())
+    document = load_shipped_policy(SERVERS[kind].policy)
+    document["metadata"]["name"] = document["spec"]["instances"]["selector"]["service"] = name
+    document["spec"]["slo"] = {"latency": f"{SLO_SECONDS:g}s"}
+    del document["spec"]["concurrency"]
+    return PolicyFile(f"{name}.yaml", yaml.safe_dump(document).encode())
 
 
 async def record(kind: str, hosts: list[str], minutes: int) -> list[float]:
@@ -158,10 +158,12 @@ def main() -> int:
             PrometheusServer.start(folder / "prometheus", targets=targets, scrape_interval="5s", retention="1d")
         )
         print(f"recording at {prometheus.url}", flush=True)
-        began = int(time.time()) // MINUTE * MINUTE
+        started_at = int(time.time()) // MINUTE * MINUTE
         limits = asyncio.run(record(kind, hosts, minutes))
         settings = Settings(prometheus_url=Url(prometheus.url), kubernetes="off")
-        past = fetch_histories(settings, policies, HistoryFile(history), began, int(time.time()) // MINUTE * MINUTE)
+        past = fetch_histories(
+            settings, policies, HistoryFile(history), started_at, int(time.time()) // MINUTE * MINUTE
+        )
         verdicts = [run_backtest(one.policy, one.past) for one in past]
     judged = right = 0
     for limit, verdict in zip(limits, verdicts, strict=True):

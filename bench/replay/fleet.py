@@ -48,8 +48,8 @@ def apply_shape(trace: Trace, shape: str, seed: int) -> Trace:
     """Modulate each hour of a trace with a different random instance of a synthetic load shape."""
     factors = list[float]()
     for hour in range(ceil(len(trace.at) / 60)):
-        made = synthetic.make_trace(f"{synthetic.PREFIX}{shape}:{100 * seed + hour}")
-        rates = [made(60.0 * minute) for minute in range(60)]
+        hour_trace = synthetic.make_trace(f"{synthetic.PREFIX}{shape}:{100 * seed + hour}")
+        rates = [hour_trace(60.0 * minute) for minute in range(60)]
         factors += (rate / fmean(rates) for rate in rates)
     return Trace(shape, trace.at, [rate * factor for rate, factor in zip(trace.rate, factors, strict=False)])
 
@@ -97,12 +97,14 @@ def backfilled_prometheus(lines: Iterable[str]) -> Iterator[PrometheusServer]:
             yield lab
 
 
-def read_back(load_policy: LoadPolicy, truth: Recorder, ends: int) -> MetricHistory:
+def read_back(load_policy: LoadPolicy, truth: Recorder, end_time: int) -> MetricHistory:
     """Load a recording into Prometheus, and read it back as the policy's metric history."""
     with backfilled_prometheus(truth.text()) as lab:
         server = Client(lab.url, Settings(prometheus_url=Url(lab.url)))
         server.reload_credentials()
-        return read_history(server, build_history_queries(server, load_policy, truth.begins, ends), truth.begins, ends)
+        return read_history(
+            server, build_history_queries(server, load_policy, truth.begins, end_time), truth.begins, end_time
+        )
 
 
 @dataclass

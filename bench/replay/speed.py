@@ -71,7 +71,7 @@ def run_replay(prometheus: PrometheusServer, services: int, until: str) -> tuple
     for n in range(services):
         (policies / f"{n}.yaml").write_text(policy_text(FLEET, MAX_REPLICAS).replace("name: llm", f"name: llm-{n}"))
     flags = [f"--policies={policies}", f"--prometheus-url={prometheus.url}", "--kubernetes=off", f"--until={until}"]
-    command, began, peak_mb = (
+    command, started_at, peak_mb = (
         [sys.executable, "-m", "controller", "replay", *flags, "-o", "json"],
         time.monotonic(),
         0.0,
@@ -81,7 +81,7 @@ def run_replay(prometheus: PrometheusServer, services: int, until: str) -> tuple
             with suppress(OSError, KeyError):  # a process exited during the read
                 peak_mb = max(peak_mb, sum(memory_mb(pid)["peak"] for pid in process_tree(process.pid)))
             time.sleep(0.2)
-    return printed.read_bytes(), time.monotonic() - began, peak_mb
+    return printed.read_bytes(), time.monotonic() - started_at, peak_mb
 
 
 def main() -> int:

@@ -44,27 +44,27 @@ class ScaleUp:
 
 async def send_request(environment: Environment, service: str, balancer: AsyncBalancer) -> ScaleUp:
     """Send one request that waits for a server to become available, and return its timings."""
-    asked, client = time.monotonic(), Client("/v1/completions")
+    sent_at, client = time.monotonic(), Client("/v1/completions")
     async with balancer.pick(wait_seconds=WAIT_SECONDS) as endpoint:
-        waited = time.monotonic() - asked
-        answer = await client.post(endpoint, json.dumps({"work": 0.1}).encode())
+        waited = time.monotonic() - sent_at
+        status = await client.post(endpoint, json.dumps({"work": 0.1}).encode())
     client.close()
-    return ScaleUp(service, answer == 200, waited, environment.pods.of(service)[-1].cold_start_seconds)
+    return ScaleUp(service, status == 200, waited, environment.pods.of(service)[-1].cold_start_seconds)
 
 
 async def run_cycles(environment: Environment, service: str, seed: int) -> list[ScaleUp]:
     """Run all scale-to-zero cycles of one service."""
-    rng, found = Random(seed), []
+    rng, scale_ups = Random(seed), []
     async with AsyncBalancer(f"{NAMESPACE}/{service}", environment.redis_url) as balancer:
         for _ in range(CYCLES):
             await asyncio.to_thread(wait_asleep, environment, service)
             await asyncio.sleep(rng.uniform(0.0, INTERVAL_SECONDS))
-            found.append(await send_request(environment, service, balancer))
+            scale_ups.append(await send_request(environment, service, balancer))
             print(
-                f"{service}: waited {found[-1].waited:.1f} s, of which the start took {found[-1].start:.1f} s",
+                f"{service}: waited {scale_ups[-1].waited:.1f} s, of which the start took {scale_ups[-1].start:.1f} s",
                 flush=True,
             )
-    return found
+    return scale_ups
 
 
 async def inject_faults(environment: Environment) -> None:
@@ -78,10 +78,10 @@ async def inject_faults(environment: Environment) -> None:
 async def run_services(environment: Environment, services: list[str]) -> list[ScaleUp]:
     """Run the cycles of all services concurrently."""
     harming = asyncio.ensure_future(inject_faults(environment)) if INJECT_FAULTS else None
-    found = await asyncio.gather(*(run_cycles(environment, service, seed) for seed, service in enumerate(services)))
+    scale_ups = await asyncio.gather(*(run_cycles(environment, service, seed) for seed, service in enumerate(services)))
     if harming is not None:
         harming.cancel()
-    return [wake for wakes in found for wake in wakes]
+    return [wake for wakes in scale_ups for wake in wakes]
 
 
 def main() -> int:

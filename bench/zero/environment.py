@@ -100,16 +100,16 @@ class Pods:
 
     def _start(self, pod: dict[str, Any]) -> str:
         number = len(self.all)
-        made = Pod(
+        started_pod = Pod(
             pod["metadata"]["labels"]["app"],
             f"{self._network}.{number // 250}.{number % 250 + 1}",
             time.monotonic(),
             self._rng.uniform(*START_SECONDS),
             asyncio.Event(),
         )
-        self.all[pod["metadata"]["name"]] = made
-        asyncio.run_coroutine_threadsafe(self._serve(made), self._loop)
-        return made.address
+        self.all[pod["metadata"]["name"]] = started_pod
+        asyncio.run_coroutine_threadsafe(self._serve(started_pod), self._loop)
+        return started_pod.address
 
     async def _serve(self, pod: Pod) -> None:
         """Wait out the cold start, then serve until the pod is stopped and drained."""
@@ -127,9 +127,9 @@ class Pods:
         await server
 
     def _stop(self, pod: dict[str, Any]) -> None:
-        made = self._of(pod)
-        made.stopped_at = time.monotonic()
-        self._loop.call_soon_threadsafe(made.stop.set)
+        started_pod = self._of(pod)
+        started_pod.stopped_at = time.monotonic()
+        self._loop.call_soon_threadsafe(started_pod.stop.set)
         self.changed.set()
 
     def _of(self, pod: dict[str, Any]) -> Pod:

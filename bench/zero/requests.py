@@ -52,10 +52,10 @@ class Callers:
             for cycle in range(CYCLES):
                 await asyncio.to_thread(wait_asleep, self._environment, self._service)
                 names = [f"{self._service} {cycle} {number}" for number in range(REQUESTS)]
-                began = time.monotonic()
-                asked = [self._send_via(name, ROUTES[place % len(ROUTES)]) for place, name in enumerate(names)]
-                await asyncio.gather(*asked, *([self._kill()] if KILLS else []))
-                print(f"{self._service}: {REQUESTS} answers after {time.monotonic() - began:.0f} s", flush=True)
+                started_at = time.monotonic()
+                requests = [self._send_via(name, ROUTES[place % len(ROUTES)]) for place, name in enumerate(names)]
+                await asyncio.gather(*requests, *([self._kill()] if KILLS else []))
+                print(f"{self._service}: {REQUESTS} answers after {time.monotonic() - started_at:.0f} s", flush=True)
             stop.set()
             await worker
         await self._queue.close()
@@ -63,7 +63,7 @@ class Callers:
 
     async def _send_via(self, name: str, route: str) -> None:
         await asyncio.sleep(self._rng.uniform(0.0, SPREAD_SECONDS))
-        asked, body = time.monotonic(), json.dumps({"work": 1, "name": name}).encode()
+        sent_at, body = time.monotonic(), json.dumps({"work": 1, "name": name}).encode()
         try:
             if route == "gateway":
                 outcome = str(await self._client.post(self._gateway.url, body))
@@ -74,7 +74,7 @@ class Callers:
         except Exception as error:  # noqa: BLE001 - errors are counted as outcomes
             outcome = f"{type(error).__name__}: {error}"
         self.answers[route, outcome] += 1
-        self.longest = max(self.longest, time.monotonic() - asked)
+        self.longest = max(self.longest, time.monotonic() - sent_at)
 
     async def _send(self, body: bytes) -> int:
         async with self._balancer.pick(wait_seconds=WAIT_SECONDS) as endpoint:
@@ -121,19 +121,19 @@ def main() -> int:
             for seed, (service, gateway) in enumerate(zip(services, gateways, strict=True))
         ]
         asyncio.run(run_services(callers, environment))
-        seen = environment.pods.seen
+        deliveries = environment.pods.seen
     answers = sum((each.answers for each in callers), Counter[tuple[str, str]]())
     for (route, outcome), count in sorted(answers.items()):
         report.row(way=route, answer=outcome, requests=count)
     report.row(
         cycles=SERVICES * CYCLES, longest_s=round(max(each.longest for each in callers), 1), start_s=str(START_SECONDS)
     )
-    asked, answered = (
+    sent, answered = (
         SERVICES * CYCLES * REQUESTS,
         sum(count for (_, outcome), count in answers.items() if outcome == "200"),
     )
-    report.check("requests answered", answered, str(asked), answered == asked)
-    twice = sum(count > 1 for count in seen.values())
+    report.check("requests answered", answered, str(sent), answered == sent)
+    twice = sum(count > 1 for count in deliveries.values())
     report.check("requests that reached a server twice", twice, "0", twice == 0)
     return report.finish()
 

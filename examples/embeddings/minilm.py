@@ -16,6 +16,6 @@ TOKENS.no_padding()
 def embed(text: str) -> np.ndarray:
     """Return the text's embedding, a unit vector of 384 dimensions."""
     tokens = TOKENS.encode(text)
-    given = {"input_ids": [tokens.ids], "attention_mask": [tokens.attention_mask], "token_type_ids": [tokens.type_ids]}
-    mean = SESSION.run(None, given)[0][0].mean(0)
+    inputs = {"input_ids": [tokens.ids], "attention_mask": [tokens.attention_mask], "token_type_ids": [tokens.type_ids]}
+    mean = SESSION.run(None, inputs)[0][0].mean(0)
     return mean / np.linalg.norm(mean)

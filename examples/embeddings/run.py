@@ -19,16 +19,16 @@ TEXTS = itertools.cycle(
 )
 
 
-def start(address, folder):
+def start_replica(address, folder):
     port = address.partition(":")[2]
     command = [HERE / ".venv/bin/uvicorn", "service:app", f"--app-dir={HERE}", f"--port={port}", "--no-access-log"]
     return Process.start("uvicorn", command, log=folder / "log", env={**os.environ, "OPENBLAS_NUM_THREADS": "1"})
 
 
-def ask(url):
+def send_request(url):
     reply = requests.post(f"{url}/embed", json={"text": next(TEXTS)}, timeout=60)
     reply.raise_for_status()
     assert len(reply.json()) == 384
 
 
-compare(HERE / "policy.yaml", [f"127.0.0.1:{free_port()}" for _ in range(3)], start, ask)
+compare(HERE / "policy.yaml", [f"127.0.0.1:{free_port()}" for _ in range(3)], start_replica, send_request)

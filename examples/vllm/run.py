@@ -14,7 +14,7 @@ from lab.fleet import free_network
 REQUEST = {"model": "tiny", "prompt": [5, 6, 7, 8], "max_tokens": 16, "ignore_eos": True, "detokenize": False}
 
 
-def ask(url):
+def send_request(url):
     requests.post(f"{url}/v1/completions", json=REQUEST, timeout=60).raise_for_status()
 
 
@@ -26,5 +26,5 @@ compare(
     Path(__file__).with_name("policy.yaml"),
     addresses,
     lambda address, folder: start("vllm", programs, address.partition(":")[0], folder),
-    ask,
+    send_request,
 )

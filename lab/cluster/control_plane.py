@@ -98,16 +98,18 @@ class Cluster(ControlPlane):
         Raises:
             StartError: no binaries (the message says what to do), or a process failed (its last log lines).
         """
-        found = binaries or find_binaries()
-        if isinstance(found, str):
-            raise StartError(found)
-        for left in reversed(range(_TRIES)):
-            cluster = cls(folder, found, hooks or Hooks())
+        located = binaries or find_binaries()
+        if isinstance(located, str):
+            raise StartError(located)
+        for retries_left in reversed(range(_TRIES)):
+            cluster = cls(folder, located, hooks or Hooks())
             try:
                 cluster._start(hpa_sync_seconds, hpa_downscale_stabilization_seconds)
             except StartError as error:
                 cluster.stop()
-                if left == 0 or "address already in use" not in str(error):  # a port was taken between choice and use
+                if retries_left == 0 or "address already in use" not in str(
+                    error
+                ):  # a port was taken between choice and use
                     raise
             except BaseException:
                 cluster.stop()
@@ -134,12 +136,12 @@ class Cluster(ControlPlane):
         """Run kubectl and return its output. If `check` is true, raise RuntimeError when it fails."""
         argv = [self._binaries.path("kubectl"), f"--kubeconfig={kubeconfig or self.kubeconfig}", *args]
         environ = {**os.environ, "KUBECACHEDIR": str(self._run / "kubectl-cache")}
-        done = subprocess.run(  # noqa: S603 - our own kubectl, no shell
+        result = subprocess.run(  # noqa: S603 - our own kubectl, no shell
             argv, input=stdin, capture_output=True, text=True, timeout=30, check=False, env=environ
         )
-        if check and done.returncode:
-            raise RuntimeError(f"kubectl {' '.join(args)}: {done.stderr.strip()}")
-        return done.stdout if not done.returncode else done.stdout + done.stderr
+        if check and result.returncode:
+            raise RuntimeError(f"kubectl {' '.join(args)}: {result.stderr.strip()}")
+        return result.stdout if not result.returncode else result.stdout + result.stderr
 
     def serve_external_metrics(self, value_of: External) -> None:
         """Serve HPA metrics of `type: External` from `value_of`, which replaces any earlier source."""

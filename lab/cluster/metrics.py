@@ -98,11 +98,11 @@ class MetricsServer:
             case ["namespaces", namespace, "pods"]:
                 return self._list(f"/api/v1/namespaces/{namespace}/pods", params)
             case ["namespaces", namespace, "pods", name]:
-                found = self._list(f"/api/v1/namespaces/{namespace}/pods", {"fieldSelector": f"metadata.name={name}"})[
+                items = self._list(f"/api/v1/namespaces/{namespace}/pods", {"fieldSelector": f"metadata.name={name}"})[
                     "items"
                 ]
-                if found:
-                    return {"kind": "PodMetrics", "apiVersion": VERSION, **found[0]}
+                if items:
+                    return {"kind": "PodMetrics", "apiVersion": VERSION, **items[0]}
         raise ApiError(404, "NotFound", f"the server could not find {path}")
 
     def _list(self, path: str, params: dict[str, str]) -> dict[str, Any]:

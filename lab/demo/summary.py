@@ -103,10 +103,10 @@ def format_summary(results: DemoResults, phases: Sequence[Phase], kubernetes: st
         )
     yield ""
     yield from _wrap_text(METHODOLOGY)
-    late = results.send_delay_stats()
+    send_delay = results.send_delay_stats()
     cpu = "unknown" if results.load_cpu is None else f"{results.load_cpu:.0%} of a core"
-    yield f"Load generator: {cpu}, requests sent late by {format_latency(late.p99)} at p99. Kubernetes: {kubernetes}."
-    if late.p99 is not None and late.p99 > MAX_SEND_DELAY_SECONDS:
+    yield f"Load generator: {cpu}, requests sent late by {format_latency(send_delay.p99)} at p99. Kubernetes: {kubernetes}."
+    if send_delay.p99 is not None and send_delay.p99 > MAX_SEND_DELAY_SECONDS:
         yield (
             f"CAUTION: that is more than {MAX_SEND_DELAY_SECONDS * 1000:.0f} ms: "
             "this machine was too busy to trust the small differences."

@@ -109,13 +109,13 @@ class Controllers:
             desired = spec["minReplicas"]
         elif current > 0:
             proposals = [_proposal(metric, value, current) for metric, value in measured if value is not None]
-            wanted = max(proposals, default=current)
+            recommended = max(proposals, default=current)
             if len(proposals) < len(measured):
-                wanted = max(wanted, current)  # with missing metrics, only scale up
-            wanted = self._stabilized(hpa["metadata"]["uid"], wanted, current)
-            wanted = min(wanted, max(2 * current, 4))
-            desired = min(max(wanted, spec["minReplicas"]), spec["maxReplicas"])
-            limited = desired != wanted
+                recommended = max(recommended, current)  # with missing metrics, only scale up
+            recommended = self._stabilized(hpa["metadata"]["uid"], recommended, current)
+            recommended = min(recommended, max(2 * current, 4))
+            desired = min(max(recommended, spec["minReplicas"]), spec["maxReplicas"])
+            limited = desired != recommended
         if desired != current:
             self._store.merge(
                 "deployments", namespace, target["metadata"]["name"], {"spec": {"replicas": desired}}, "hpa"
@@ -138,11 +138,11 @@ class Controllers:
             status["lastScaleTime"] = now()
         self._write_status("horizontalpodautoscalers", hpa, status)
 
-    def _stabilized(self, uid: str, wanted: int, current: int) -> int:
+    def _stabilized(self, uid: str, recommended: int, current: int) -> int:
         at = time.monotonic()
         recent = [(when, count) for when, count in self._proposals.get(uid, ()) if at - when < self._downscale_seconds]
-        self._proposals[uid] = [*recent, (at, wanted)]
-        return max(wanted, min(current, max((count for _, count in recent), default=current)))
+        self._proposals[uid] = [*recent, (at, recommended)]
+        return max(recommended, min(current, max((count for _, count in recent), default=current)))
 
     def _utilization(self, metric: Object, pods: Iterable[Object]) -> float | None:
         """Return usage as a percentage of the requests or target value; None if a pod has no metrics."""

@@ -88,8 +88,8 @@ class Emulator(ControlPlane):
                 "services",
                 "configmaps",
             ):
-                for thing in self.store.list(resource, namespace):
-                    self.store.delete(resource, namespace, thing["metadata"]["name"], grace_seconds=0)
+                for obj in self.store.list(resource, namespace):
+                    self.store.delete(resource, namespace, obj["metadata"]["name"], grace_seconds=0)
             try:
                 self.store.delete("namespaces", "", namespace)
             except ApiError:

@@ -68,11 +68,11 @@ def apply_defaults(resource: str, new: dict[str, Any]) -> None:
         new.setdefault("status", {"phase": "Pending"})
     elif resource == "events":
         # events.k8s.io and the core API expose the same object under different field names.
-        for ours, core in _EVENT_NAMES:
-            if ours in new and core not in new:
-                new[core] = new[ours]
-            elif core in new and ours not in new:
-                new[ours] = new[core]
+        for events_field, core in _EVENT_NAMES:
+            if events_field in new and core not in new:
+                new[core] = new[events_field]
+            elif core in new and events_field not in new:
+                new[events_field] = new[core]
 
 
 def validate(resource: str, new: dict[str, Any]) -> None:

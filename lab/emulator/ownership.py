@@ -71,11 +71,11 @@ def live_managers(document: dict[str, Any], path: Path) -> set[tuple[str, str]]:
     return {(e["manager"], e["operation"]) for e in _entries(document) if path in set(_unfold(e["fieldsV1"], ()))}
 
 
-def find_conflicts(document: dict[str, Any], manager: str, wanted: Leaves) -> list[tuple[Path, str]]:
+def find_conflicts(document: dict[str, Any], manager: str, applied: Leaves) -> list[tuple[Path, str]]:
     """Return each field that the apply would change and another manager owns, with that manager's name."""
     return [
         (path, other)
-        for path, value in wanted.items()
+        for path, value in applied.items()
         if read(document, path) != value
         for other, operation in sorted(live_managers(document, path))
         if (other, operation) != (manager, "Apply")
@@ -95,9 +95,9 @@ def record_update(
     fields, present = set(moved), set(ownable_fields(document))
     _take(document, fields, (manager, operation), api_version)
     for entry in list(_entries(document)):
-        kept = set(_unfold(entry["fieldsV1"], ()))
-        if not kept <= present:
-            _set(document, entry["manager"], entry["operation"], kept & present, api_version)
+        entry_fields = set(_unfold(entry["fieldsV1"], ()))
+        if not entry_fields <= present:
+            _set(document, entry["manager"], entry["operation"], entry_fields & present, api_version)
     if fields:
         _set(document, manager, operation, owned_fields(document, manager, operation) | fields, api_version)
 
@@ -105,18 +105,18 @@ def record_update(
 def _take(document: dict[str, Any], fields: set[Path], winner: tuple[str, str], api_version: str) -> None:
     for entry in list(_entries(document)):
         who = (entry["manager"], entry["operation"])
-        kept = set(_unfold(entry["fieldsV1"], ()))
-        if who != winner and kept & fields:
-            _set(document, *who, kept - fields, api_version)
+        entry_fields = set(_unfold(entry["fieldsV1"], ()))
+        if who != winner and entry_fields & fields:
+            _set(document, *who, entry_fields - fields, api_version)
 
 
 def _set(document: dict[str, Any], manager: str, operation: str, fields: set[Path], api_version: str) -> None:
     entries = document["metadata"].setdefault("managedFields", [])
-    found = next((e for e in entries if (e["manager"], e["operation"]) == (manager, operation)), None)
-    if found is not None and set(_unfold(found["fieldsV1"], ())) == fields:
+    existing = next((e for e in entries if (e["manager"], e["operation"]) == (manager, operation)), None)
+    if existing is not None and set(_unfold(existing["fieldsV1"], ())) == fields:
         return
-    if found is not None:
-        entries.remove(found)
+    if existing is not None:
+        entries.remove(existing)
     if fields:
         tree: dict[str, Any] = {}
         for path in sorted(fields):

@@ -95,8 +95,8 @@ class Router:
             return 201, {"kind": "Status", "apiVersion": "v1", "status": "Success"}
         if ref.kind.group == "events.k8s.io":
             validate_new_event(request.body)
-        made = self.store.create(resource, namespace, request.body, request.manager, dry_run=request.dry_run)
-        return 201, {**made, "apiVersion": ref.kind.api_version}
+        created = self.store.create(resource, namespace, request.body, request.manager, dry_run=request.dry_run)
+        return 201, {**created, "apiVersion": ref.kind.api_version}
 
     def _put(self, ref: ResourceRef, request: Request) -> Response:
         resource, namespace, name = ref.key
@@ -232,12 +232,12 @@ def _handler(router: Router, faults: Faults) -> type[BaseHTTPRequestHandler]:
 
 
 def _parse_path(path: str) -> ResourceRef:
-    found = _PATH.match(path)
-    kind = SERVED.get((found["group"] or "", found["version"] or "v1", found["resource"])) if found else None
-    if found is None or kind is None:
+    match = _PATH.match(path)
+    kind = SERVED.get((match["group"] or "", match["version"] or "v1", match["resource"])) if match else None
+    if match is None or kind is None:
         raise ApiError(404, "NotFound", f"the server could not find the requested resource: {path}")
-    namespace = unquote(found["namespace"] or "") if kind.namespaced else ""
-    return ResourceRef(kind, namespace, unquote(found["name"] or ""), found["sub"] or "")
+    namespace = unquote(match["namespace"] or "") if kind.namespaced else ""
+    return ResourceRef(kind, namespace, unquote(match["name"] or ""), match["sub"] or "")
 
 
 def _scale(obj: Object) -> Object:

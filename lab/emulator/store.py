@@ -50,10 +50,10 @@ class Store:
 
     def get(self, resource: str, namespace: str, name: str) -> Object:
         """Return a copy of an object, or raise ApiError 404."""
-        found = self.find(resource, namespace, name)
-        if found is None:
+        obj = self.find(resource, namespace, name)
+        if obj is None:
             raise ApiError(404, "NotFound", f'{KINDS[resource].qualified} "{name}" not found')
-        return found
+        return obj
 
     def list(self, resource: str, namespace: str = "") -> list[Object]:
         """Return a resource's objects in one namespace, or in all if it is empty, sorted by namespace and name."""
@@ -85,8 +85,8 @@ class Store:
         with self.lock:
             name = body.get("metadata", {}).get("name", "")
             old = self.get(resource, namespace, name)
-            wanted = body.get("metadata", {}).get("resourceVersion")
-            if wanted and wanted != old["metadata"]["resourceVersion"]:
+            expected_version = body.get("metadata", {}).get("resourceVersion")
+            if expected_version and expected_version != old["metadata"]["resourceVersion"]:
                 message = "the object has been modified; please apply your changes to the latest version and try again"
                 raise ApiError(
                     409, "Conflict", f'Operation cannot be fulfilled on {KINDS[resource].qualified} "{name}": {message}'
@@ -95,8 +95,8 @@ class Store:
                 new = {**old, "status": copy.deepcopy(body.get("status", {}))}
             else:
                 new = {**copy.deepcopy(body), **({"status": old["status"]} if "status" in old else {})}
-                kept = ("uid", "creationTimestamp", "managedFields", "deletionTimestamp", "namespace")
-                new["metadata"] |= {key: old["metadata"][key] for key in kept if key in old["metadata"]}
+                server_fields = ("uid", "creationTimestamp", "managedFields", "deletionTimestamp", "namespace")
+                new["metadata"] |= {key: old["metadata"][key] for key in server_fields if key in old["metadata"]}
                 new |= {"apiVersion": old["apiVersion"], "kind": old["kind"]}
             return self._update(resource, namespace, old, new, manager, dry_run=dry_run)
 
@@ -118,8 +118,8 @@ class Store:
             new = _merge_patch(old, part)
             if subresource != "status" and "status" in old:
                 new["status"] = old["status"]
-            wanted = patch.get("metadata", {}).get("resourceVersion")
-            if wanted and wanted != old["metadata"]["resourceVersion"]:
+            expected_version = patch.get("metadata", {}).get("resourceVersion")
+            if expected_version and expected_version != old["metadata"]["resourceVersion"]:
                 raise ApiError(
                     409, "Conflict", f'Operation cannot be fulfilled on {KINDS[resource].qualified} "{name}": stale'
                 )
@@ -145,8 +145,8 @@ class Store:
         with self.lock:
             old = self.find(resource, namespace, name)
             new = copy.deepcopy(old) if old else {"metadata": {"name": name}}
-            wanted = ownable_fields(body)
-            clashes = find_conflicts(new, manager, wanted)
+            applied = ownable_fields(body)
+            clashes = find_conflicts(new, manager, applied)
             if clashes and not force:
                 causes = [
                     {
@@ -160,15 +160,15 @@ class Store:
                 message = f"Apply failed with {len(clashes)} conflict{'s'[: len(clashes) > 1]}: {who}"
                 raise ApiError(409, "Conflict", message, causes)
             before = owned_fields(new, manager, "Apply")
-            for path in before - set(wanted):
+            for path in before - set(applied):
                 if live_managers(new, path) == {(manager, "Apply")}:
                     drop_field(new, path)
-            for path, value in wanted.items():
+            for path, value in applied.items():
                 if read(new, path) != value:
                     write(new, path, copy.deepcopy(value))
             if old is None:
                 new = self._initialize(kind, namespace, new)
-            record_apply(new, manager, set(wanted), kind.api_version, {path for path, _ in clashes})
+            record_apply(new, manager, set(applied), kind.api_version, {path for path, _ in clashes})
             apply_defaults(resource, new)
             if old == new:
                 return new, False
