@@ -82,6 +82,7 @@ class _Exporter(BaseHTTPRequestHandler):
 
 @contextmanager
 def exporter() -> Iterator[int]:
+    """Serve fake instance metrics on loopback during the block, and yield the port."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), _Exporter)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
@@ -92,6 +93,7 @@ def exporter() -> Iterator[int]:
 
 
 def deployment(name: str) -> dict[str, Any]:
+    """Build a Deployment with INSTANCES replicas."""
     container = {"name": "model", "image": "none", "resources": {"requests": {"cpu": "1", "memory": "1Gi"}}}
     template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}}
     spec = {"replicas": INSTANCES, "selector": {"matchLabels": {"app": name}}, "template": template}
@@ -99,6 +101,7 @@ def deployment(name: str) -> dict[str, Any]:
 
 
 def start_control_plane(folder: Path) -> tuple[Cluster | Emulator, str]:
+    """Start a real control plane, or else the emulator; return it with "real" or "emulated"."""
     binaries = find_binaries()
     if isinstance(binaries, str):
         print(f"bench-idle: {binaries}; using the emulator")
@@ -107,6 +110,7 @@ def start_control_plane(folder: Path) -> tuple[Cluster | Emulator, str]:
 
 
 def list_ready_pods(plane: Cluster | Emulator) -> list[tuple[str, str]]:
+    """Return the app label and name of each ready pod."""
     pods = plane.api().get(f"/api/v1/namespaces/{NAMESPACE}/pods")["items"]
     return [(pod["metadata"]["labels"]["app"], pod["metadata"]["name"]) for pod in pods if _ready(pod)]
 
@@ -116,23 +120,27 @@ def _ready(pod: dict[str, Any]) -> bool:
 
 
 def cpu_seconds(pid: int) -> float:
+    """Return the user and system CPU time that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_mb(pid: int) -> dict[str, float]:
+    """Return a process's current and peak resident memory in MiB, as `now` and `peak`."""
     status = Path(f"/proc/{pid}/status").read_text().splitlines()
     kib = {line.partition(":")[0]: int(line.split()[1]) for line in status if line.startswith(("VmRSS", "VmHWM"))}
     return {"now": kib["VmRSS"] / 1024, "peak": kib["VmHWM"] / 1024}
 
 
 def read_metric(url: str, line: str) -> float:
+    """Return the value of the series `line` on a metrics page, or 0 if it is absent."""
     with urllib.request.urlopen(url, timeout=60) as answer:
         samples = [text for text in answer.read().decode().splitlines() if text.startswith(line + " ")]
     return float(samples[0].rpartition(" ")[2]) if samples else 0.0
 
 
 def count_up_targets(url: str) -> int:
+    """Return the number of targets that Prometheus has scraped successfully."""
     with urllib.request.urlopen(f"{url}/api/v1/query?query=sum(up)", timeout=5) as answer:
         result = json.load(answer)["data"]["result"]
     return int(result[0]["value"][1]) if result else 0

@@ -115,6 +115,7 @@ def serve(port: int, policies: int, namespaces: int) -> None:
 
 
 def namespace(n: int, namespaces: int) -> str:
+    """Return the namespace of policy `n`, spreading policies evenly over `namespaces`."""
     return f"team-{n % namespaces}"
 
 

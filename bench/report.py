@@ -24,6 +24,7 @@ def describe_machine() -> dict[str, Any]:
 
 
 def text(value: Cell) -> str:
+    """Format a table cell, rounding floats and showing None as a dash."""
     if isinstance(value, float):
         return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
     return "-" if value is None else str(value)
@@ -44,12 +45,15 @@ class Report:
         self.checks: list[dict[str, Any]] = []
 
     def row(self, **cells: Cell) -> None:
+        """Add a table row, with a column for each keyword."""
         self.rows.append(cells)
 
     def check(self, name: str, value: Cell, target: str, ok: bool) -> None:
+        """Record a measured value, its target, and whether the target was met."""
         self.checks.append({"name": name, "value": value, "target": target, "ok": bool(ok)})
 
     def table(self) -> str:
+        """Format the rows as an aligned text table."""
         columns = list(dict.fromkeys(name for row in self.rows for name in row))
         lines = [columns, *([text(row.get(name)) for name in columns] for row in self.rows)]
         widths = [max(len(line[index]) for line in lines) for index in range(len(columns))]
@@ -62,6 +66,7 @@ class Report:
         )
 
     def finish(self) -> int:
+        """Print the report and write its JSON if requested. Return 1 if a check failed, otherwise 0."""
         print(f"\n{self.bench}: {self.machine['cores']} cores, load {self.machine['load'][0]}\n")
         if self.rows:
             print(self.table())

@@ -103,6 +103,7 @@ def run_ticks(folder: Path, redis: Redis, redis_url: str, *, ticks: int, seed: i
 
 @contextmanager
 def build_controller(folder: Path, redis_url: str, cluster: FakeKubeApi, prometheus: FakePrometheus) -> Iterator[App]:
+    """Build the real controller in this process, with a fake Prometheus and Kubernetes API."""
     settings = Settings(
         policies=str(folder),
         prometheus_url=SHARED,

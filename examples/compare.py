@@ -39,6 +39,7 @@ def measure_p95(send_request, pick):
 
 
 def time_request(send_request, url):
+    """Send one request to the URL and return its latency in seconds."""
     started = time.perf_counter()
     send_request(url)
     return time.perf_counter() - started

@@ -26,10 +26,12 @@ MANY_SEEDS = range(6)
 
 
 def endpoint_urls(count: int) -> list[str]:
+    """Return the URLs of `count` fake endpoints."""
     return [f"http://10.0.{i // 250}.{i % 250}:8000" for i in range(count)]
 
 
 def unequal_weights(count: int) -> list[tuple[str, float]]:
+    """Return `count` endpoints with unequal weights that sum to 1."""
     raw = [1.0 + i % 7 for i in range(count)]
     return [(name, weight / sum(raw)) for name, weight in zip(endpoint_urls(count), raw, strict=True)]
 
@@ -59,6 +61,7 @@ def pick_microseconds(count: int, *, held: int, picks: int = 50_000) -> list[flo
 
 
 def measure_pick_latency(report: Report) -> None:
+    """Report the latency of `pick()` for small and large fleets, idle and under load."""
     for count, target in TARGETS_MICROSECONDS.items():
         for load, held in (("idle", 0), ("4 in flight each", 4 * count)):
             gc.collect()
@@ -70,6 +73,7 @@ def measure_pick_latency(report: Report) -> None:
 
 
 def measure_traffic_shares(report: Report, picks: int = 200_000) -> None:
+    """Check that each endpoint's share of picks matches its weight when nothing is in flight."""
     for count in (5, 20):
         selector = Selector(random=random.Random(1).random)
         weights = dict(unequal_weights(count))
@@ -86,6 +90,7 @@ def measure_traffic_shares(report: Report, picks: int = 200_000) -> None:
 
 
 def measure_leaks(report: Report, picks: int = 1_000_000) -> None:
+    """Check that no in-flight counts leak from threads, forked children or asyncio tasks."""
     started = time.monotonic()
     here, children = run_threads_and_forks(Balancer("bench/bench", fallback=endpoint_urls(20)), picks * 3 // 5)
     in_tasks = asyncio.run(run_tasks(AsyncBalancer("bench/bench", fallback=endpoint_urls(20)), picks * 2 // 5))
@@ -95,6 +100,7 @@ def measure_leaks(report: Report, picks: int = 1_000_000) -> None:
 
 
 def measure_shared_counts(report: Report) -> None:
+    """Compare simulated latency and failures with and without shared in-flight counts."""
     p99: dict[tuple[str, int, bool], float] = {}
     for fleet, speeds, slowdowns in (("unequal", SPEEDS, True), ("alike", ALIKE, False)):
         for clients in (1, 20, 200):

@@ -54,6 +54,7 @@ REQUEST_ENDINGS = [drop_ticket, release_twice, succeed, fail, interrupt, abandon
 
 
 def run_requests(balancer: BalancerBase, count: int, seed: int) -> None:
+    """Make `count` picks, ending each in a randomly chosen way."""
     rng = random.Random(seed)
     for _ in range(count):
         with suppress(SimulatedError, KeyboardInterrupt):
@@ -61,6 +62,7 @@ def run_requests(balancer: BalancerBase, count: int, seed: int) -> None:
 
 
 def count_in_flight(balancer: BalancerBase) -> int:
+    """Collect garbage, and return the requests that the balancer still counts as in flight."""
     gc.collect()
     return sum(balancer.status().in_flight.values())
 

@@ -101,6 +101,7 @@ def measure_throughput(report: Report, url: str, folder: Path, rounds: int) -> N
 
 
 def measure_latency(report: Report, url: str, folder: Path) -> None:
+    """Report each system's enqueue-to-start latency at 50 jobs/s."""
     for system in (NAIVE, SINGLE, ASYNC, DRAMATIQ, BULLMQ):
         python = system.python()
         if python is None:
@@ -214,6 +215,7 @@ def process_priority(nice: int) -> Iterator[None]:
 
 
 def run_soak(report: Report, folder: Path, seconds: float) -> None:
+    """Run the chaos test for the given time, then measure how quickly leases recover after SIGKILL."""
     counts = chaos(folder / "chaos", seconds)
     report.row(system=f"soak {seconds:g} s", **counts)
     for name in ("unfinished", "over_limit"):

@@ -83,6 +83,7 @@ class Chats:
 
 
 async def compare_balancers(report: Report, environment: Environment) -> None:
+    """Run the chats through each load balancer, and compare TTFT and throughput."""
     async with AsyncBalancer(environment.policy.key, environment.redis.url) as balancer:
         turns = RoundRobin([f"http://{host}:{PORT}" for host in environment.hosts])
         methods: dict[str, Callable[[str], Claim]] = {

@@ -107,6 +107,7 @@ def calibrate(real: Vllm) -> ServerProfile:
 
 
 def simulate(profile: ServerProfile, arrivals: Sequence[Request]) -> dict[str, float]:
+    """Serve the requests on a simulated server; return the mean inter-token and end-to-end latency."""
     server = Server(profile, 0.0)
     for request in arrivals:
         server.advance_to(request.at)
@@ -119,6 +120,7 @@ def simulate(profile: ServerProfile, arrivals: Sequence[Request]) -> dict[str, f
 
 
 def compare(report: Report, real: Vllm, seconds: float) -> None:
+    """Compare the real and the simulated server at each load level."""
     for seed, load in enumerate(LOADS):
         profile = calibrate(real)  # each time, because a shared machine's speed drifts within minutes
         max_rps = 1.0 / (

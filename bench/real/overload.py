@@ -60,6 +60,7 @@ class LoadClient:
         self._latencies: list[tuple[float, float]] = []
 
     async def send_request(self, _: object = None) -> bytes:
+        """Send one request, retrying on connection errors, and record its latency."""
         started_at, work = time.monotonic(), random.lognormvariate(-SIGMA * SIGMA / 2, SIGMA)
         body, first_token_times = (self._body % (work * self._server.usual)).encode(), []
         status = 0
@@ -79,6 +80,7 @@ class LoadClient:
 
 
 async def run_overload(report: Report, environment: Environment) -> None:
+    """Find the rate that violates the SLO, then exceed it without and with the request queue."""
     load_client = LoadClient(environment)
 
     def row(what: str, rate: float, since: float) -> float:
