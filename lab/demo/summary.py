@@ -105,7 +105,10 @@ def format_summary(results: DemoResults, phases: Sequence[Phase], kubernetes: st
     yield from _wrap_text(METHODOLOGY)
     send_delay = results.send_delay_stats()
     cpu = "unknown" if results.load_cpu is None else f"{results.load_cpu:.0%} of a core"
-    yield f"Load generator: {cpu}, requests sent late by {format_latency(send_delay.p99)} at p99. Kubernetes: {kubernetes}."
+    yield (
+        f"Load generator: {cpu}, requests sent late by {format_latency(send_delay.p99)} at p99. "
+        f"Kubernetes: {kubernetes}."
+    )
     if send_delay.p99 is not None and send_delay.p99 > MAX_SEND_DELAY_SECONDS:
         yield (
             f"CAUTION: that is more than {MAX_SEND_DELAY_SECONDS * 1000:.0f} ms: "
