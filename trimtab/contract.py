@@ -79,6 +79,21 @@ class Keys:
         """Key of the wake request: the Unix time at which a client last waited for a server. See `WANTED_SECONDS`."""
         return self._key("wanted")
 
+    @property
+    def prefixes(self) -> str:
+        """Key of the capped stream in which clients record which server got which prompt, as keyed hashes."""
+        return self._key("prefixes")
+
+    @property
+    def prefix_salt(self) -> str:
+        """Key of the random salt (string) from which clients derive the key of those hashes."""
+        return self._key("prefixes:salt")
+
+    @property
+    def prefixes_changed(self) -> str:
+        """Pub/sub channel on which a client announces that it has added to `prefixes`."""
+        return self._key("prefixes:changed")
+
     def queue(self, name: str) -> QueueKeys:
         """Return the keys of the request queue `name`."""
         return QueueKeys(self._key(f"queue:{name}"))
@@ -245,6 +260,10 @@ class Endpoint:
     cpu: float | None = None
     memory: float | None = None
     why: str = ""
+    cache_tokens: int | None = None
+    """The size of an LLM server's prefix cache."""
+    serving_since: float | None = None
+    """The Unix time at which an LLM server last started, which emptied its cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +285,10 @@ class Ranking:
     """The expected cold start time; None if it is unknown or the service is not scaled to zero."""
     utilisation: float | None = None
     """Mean utilisation of the servers, from 0 (idle) to 1 (full); None if they do not report it."""
+    llm: bool = False
+    """Whether the servers generate text, so that their latency reflects the length of a response, not their speed."""
+    prefix_aware: bool = False
+    """Whether clients should route each request by its prompt."""
 
 
 def _as_json(document: Any) -> str:
@@ -286,6 +309,8 @@ def ranking_document(
     asleep: bool = False,
     wake_seconds: float | None = None,
     utilisation: float | None = None,
+    llm: bool = False,
+    prefix_aware: bool = False,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
     """Serialize a ranking document. Equal arguments produce identical text.
@@ -308,6 +333,8 @@ def ranking_document(
         **({"asleep": True} if asleep else {}),
         **({} if wake_seconds is None else {"wake_seconds": wake_seconds}),
         **({} if utilisation is None else {"utilisation": utilisation}),
+        **({"llm": True} if llm else {}),
+        **({"prefix_aware": True} if prefix_aware else {}),
         "endpoints": [
             {
                 "endpoint": row.endpoint,
@@ -320,6 +347,8 @@ def ranking_document(
                 "cpu": row.cpu,
                 "memory": row.memory,
                 "why": str(row.why),
+                **({} if row.cache_tokens is None else {"cache_tokens": row.cache_tokens}),
+                **({} if row.serving_since is None else {"serving_since": row.serving_since}),
             }
             for row in endpoints
         ],
@@ -357,6 +386,8 @@ def parse_ranking(text: str | bytes) -> Ranking:
         asleep=document.get("asleep") is True,
         wake_seconds=_number_field(document, "wake_seconds", optional=True),
         utilisation=_number_field(document, "utilisation", optional=True),
+        llm=document.get("llm") is True,
+        prefix_aware=document.get("prefix_aware") is True,
     )
 
 
@@ -367,6 +398,7 @@ def _parse_endpoint(row: Any) -> Endpoint:
     weight = _number_field(row, "weight") or 0.0
     if weight < 0:
         raise InvalidDocument(f"weight {weight} is negative")
+    cache_tokens = _number_field(row, "cache_tokens", optional=True)
     return Endpoint(
         endpoint=_string_field(row, "endpoint"),
         instance=_string_field(row, "instance"),
@@ -378,6 +410,8 @@ def _parse_endpoint(row: Any) -> Endpoint:
         cpu=_number_field(row, "cpu", optional=True),
         memory=_number_field(row, "memory", optional=True),
         why=_string_field(row, "why") if "why" in row else "",
+        cache_tokens=int(cache_tokens) if cache_tokens is not None and cache_tokens >= 1 else None,
+        serving_since=_number_field(row, "serving_since", optional=True),
     )
 
 
