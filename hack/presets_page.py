@@ -9,6 +9,7 @@ _HEAD = """# Presets
 
 A preset, selected with `signals.preset`, provides one PromQL query per signal for a model server.
 Each section below lists its required metrics and caveats, and links to its queries.
+With an LLM preset, routing is [prefix-aware](policies.md#specrouting) by default.
 This page is generated from `controller/trimtab_controller/policy/presets/*.yaml`.
 """
 
@@ -17,6 +18,7 @@ _SIGNALS = """## Signals
 A ✓ marks the preset's own query, and a + one that it inherits. An empty cell is a signal that the server
 does not expose or that does not reflect its load, such as CPU for LLM servers, which busy-wait.
 You can add such a signal as [PromQL in the policy](policies.md#specsignals).
+`itlQuartile` needs no query of its own: it is derived from `itl`.
 """
 
 _NOTES = """## Common behaviour
@@ -25,7 +27,7 @@ _NOTES = """## Common behaviour
   The `instance` label contains the metrics port, which often differs, so use `{pod_ip}` and an explicit port.
 - **Requests in flight** are derived by Little's law if the server exposes latency counters. A gauge is a point
   sample that makes the weights oscillate, so it is used only if no request completed in the window.
-  A server's capacity is then 1 ÷ its mean latency.
+  A server's capacity is then 1 ÷ its mean latency, unless it is an LLM server.
 - **Duplicate scrapes.** Each sum is wrapped in `max without (...)` over the target labels, such as `job` and
   `service`, so a series that is scraped twice counts once.
 """
@@ -34,8 +36,8 @@ _NOTES = """## Common behaviour
 def presets_page() -> str:
     """Return the full text of docs/presets.md."""
     presets = [load_preset(name) for name in preset_names()]
-    lines = [_HEAD, "| preset | server | port | metrics path |", "|---|---|---|---|"]
-    lines += [f"| [`{p.name}`](#{p.name}) | {p.summary} | {p.port or ''} | {_code(p.metrics)} |" for p in presets]
+    lines = [_HEAD, "| preset | server | LLM | port | metrics path |", "|---|---|:-:|---|---|"]
+    lines += [_overview_row(preset) for preset in presets]
     lines += ["", _SIGNALS, f"| preset | {' | '.join(_code(signal.value) for signal in Signal)} |"]
     lines += ["|---|" + ":-:|" * len(Signal)]
     lines += [f"| `{p.name}` | {' | '.join(_marks(p))} |" for p in presets]
@@ -43,6 +45,12 @@ def presets_page() -> str:
     for preset in presets:
         lines += ["", *_section(preset)]
     return "\n".join(lines) + "\n"
+
+
+def _overview_row(preset: Preset) -> str:
+    link = f"[`{preset.name}`](#{preset.name})"
+    llm = "✓" if preset.llm else ""
+    return f"| {link} | {preset.summary} | {llm} | {preset.port or ''} | {_code(preset.metrics)} |"
 
 
 def _code(text: str) -> str:

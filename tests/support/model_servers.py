@@ -107,6 +107,18 @@ def trt_llm():
 
 
 MODEL = {"model_name": "m"}
+VLLM_CACHE = [
+    *gauge("vllm:cache_config_info", 1, block_size="16", num_gpu_blocks="1000", engine="0"),
+    *counter("vllm:prefix_cache_queries_total", 400.0, engine="0", **MODEL),
+    *counter("vllm:prefix_cache_hits_total", 300.0, engine="0", **MODEL),
+]
+SGLANG_CACHE = [
+    *gauge("sglang:max_total_num_tokens", 16000, tp_rank="0", dp_rank="0", **MODEL),
+    *counter("sglang:prompt_tokens_total", 400.0, **MODEL),
+    *counter("sglang:cached_tokens_total", 300.0, cache_source="device", **MODEL),
+]
+CACHE = {Signal.CACHE_TOKENS: 16000.0, Signal.CACHE_HIT_RATE: 0.75}
+"""Expected values for the servers that export those two lists."""
 RAY = {"deployment": "llm", "application": "default", "SessionName": "s"}
 LITE = {"litellm_model_name": "m", "api_base": "http://a", "api_provider": "openai"}
 ISTIO = {"reporter": "destination", "source_workload": "web", "destination_workload": "m", "request_protocol": "http"}
@@ -365,6 +377,7 @@ SERVERS = {
     ("sglang", "newest"): (
         [
             *llm("sglang:", engine_type="unified", **MODEL),
+            *SGLANG_CACHE,
             *(
                 s
                 for rank in "01"
@@ -492,7 +505,7 @@ SERVERS = {
         BESIDE,
     ),
     ("vllm", "newest"): (
-        [*llm("vllm:", engine="0", **MODEL), *waiting("vllm:", engine="0", **MODEL), *front_end()],
+        [*llm("vllm:", engine="0", **MODEL), *waiting("vllm:", engine="0", **MODEL), *front_end(), *VLLM_CACHE],
         BESIDE,
     ),
 }

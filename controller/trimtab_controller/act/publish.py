@@ -201,6 +201,8 @@ def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
         asleep=publish.asleep,
         wake_seconds=publish.wake_seconds,
         utilisation=publish.utilisation,
+        llm=publish.llm,
+        prefix_aware=publish.prefix_aware,
         write=_as_json,
     )
 

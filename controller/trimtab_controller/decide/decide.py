@@ -47,12 +47,14 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
         memory = PolicyState()
     policy = adapt_to_scrape_interval(policy, service.scraped_every)
     spec, view = policy.spec, build_view(policy, service, memory)
-    publishes = spec.routing is not None or spec.concurrency is not None
+    publish = None
+    if spec.routing is not None or spec.concurrency is not None:
+        publish = Publish(None, None, False, spec.valid_for, llm=spec.is_llm, prefix_aware=spec.is_prefix_aware)
     promises = unmeasurable_objectives(spec.slo, service).items()
     plan = Plan(
         policy.key,
         service.at,
-        Publish(None, None, False, spec.valid_for) if publishes else None,
+        publish,
         holds=tuple(Hold(f"slo.{name}", Code.NotMeasured(why=why)) for name, why in promises),
         level=view.level,
     )

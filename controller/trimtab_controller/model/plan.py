@@ -45,6 +45,8 @@ class RankedEndpoint:
     cpu: float | None = None
     memory: float | None = None
     why: Reason = _NO_REASON
+    cache_tokens: int | None = None
+    serving_since: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +86,10 @@ class Publish:
     wake_seconds: float | None = None
     utilisation: float | None = None
     """The instances' mean utilisation, if they report it."""
+    llm: bool = False
+    """Whether the servers generate text, so that clients must not take their latency for their speed."""
+    prefix_aware: bool = False
+    """Whether clients should route each request by its prompt."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,13 +44,21 @@ class Signal(StrEnum):
     """Mean time between two tokens, seconds."""
     AWAKE = "awake"
     """0 while the server takes no requests although its pod is ready, as a sleeping vLLM does; otherwise 1."""
+    ITL_QUARTILE = "itlQuartile"
+    """Lower quartile of the time between two tokens, seconds. Unlike the mean, prefills hardly raise it."""
+    CACHE_TOKENS = "cacheTokens"
+    """Size of the prefix cache, tokens."""
+    CACHE_HIT_RATE = "cacheHitRate"
+    """Share of the prompt tokens that were found in the prefix cache, 0..1."""
 
     value = property(attrgetter("_value_"))
     """The usual enum value, five times faster. It is read for every signal of every instance."""
 
 
 DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
-"""The signals that only `scaling.demand` uses."""
+"""The signals that `scaling.demand` needs. The routing of LLMs reads them too, but as optional signals."""
+OPTIONAL_SIGNALS = frozenset({Signal.ITL_QUARTILE, Signal.CACHE_TOKENS, Signal.CACHE_HIT_RATE})
+"""The signals that only refine decisions. Their absence is never a gap in the data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
 from trimtab_controller.model.problem import Problem
-from trimtab_controller.model.sample import Absent, Sample, Signal
+from trimtab_controller.model.sample import Absent, Sample, Signal, fresh_signal_value
 
 T = TypeVar("T")
 
@@ -43,6 +43,7 @@ def known(reading: Reading[T]) -> T | None:
 
 
 _UNDEFINED = Absent("not defined by this policy")
+NO_OPTIONAL_SIGNALS: Mapping[Signal, float] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,8 @@ class Instance:
         ready_at: when its pod became ready, unless a container has restarted. A flapping probe also resets it, so only
             the first value seen for a `uid` counts.
         pod: its pod's name, if known.
+        optional_signals: the fresh values of the signals that it may lack. They are kept apart from `signals`, where a
+            missing sample blocks decreases.
     """
 
     name: str
@@ -70,6 +73,12 @@ class Instance:
     created_at: float | None = None
     ready_at: float | None = None
     pod: str | None = None
+    optional_signals: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
+
+    def fresh_value(self, signal: Signal) -> float | None:
+        """Return the instance's value of a required or optional signal, or None unless it is fresh."""
+        value = self.optional_signals.get(signal)
+        return fresh_signal_value(self.signals, signal) if value is None else value
 
     def signal(self, signal: Signal) -> Sample:
         """Return the instance's sample of one signal, or `Absent` if the policy does not define it."""
@@ -257,6 +266,10 @@ class Published:
     """Why the limit was last moved between two publishes."""
     hpa: str = ""
     """The fingerprint of the HPA as last seen; empty if none was."""
+    cache_tokens: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    """The size of each LLM server's prefix cache, by instance name."""
+    serving_since: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
+    """When each LLM server last started, by instance name."""
 
 
 @dataclass(frozen=True, slots=True)

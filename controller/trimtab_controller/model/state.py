@@ -81,16 +81,33 @@ class OutlierRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class PrefixCacheState:
+    """What is known about one LLM server's prefix cache.
+
+    Args:
+        tokens: its last known size.
+        serving_since: when the server last started with an empty cache; None if that is unknown.
+        arrived: the server's last request counter, whose reset reveals a restart.
+    """
+
+    tokens: int | None = None
+    serving_since: float | None = None
+    arrived: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class RoutingState:
     """The routing controller's state, by instance name.
 
     Args:
         weights: the last published weights, for ticks in which Redis does not answer.
         records: the current and recent outliers.
+        caches: the prefix caches of LLM servers; empty for other services.
     """
 
     weights: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     records: Mapping[str, OutlierRecord] = field(default_factory=lambda: MappingProxyType({}))
+    caches: Mapping[str, PrefixCacheState] = field(default_factory=lambda: MappingProxyType({}))
 
 
 @dataclass(frozen=True, slots=True)

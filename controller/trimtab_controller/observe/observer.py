@@ -40,6 +40,7 @@ from trimtab_controller.observe.kubernetes import (
     read_pods,
     unknown_view,
 )
+from trimtab_controller.observe.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.prometheus import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod, template_labels
@@ -262,7 +263,8 @@ def build_instances(
             if pod is None and not isinstance(kube.pods, Unknown):
                 continue
             endpoint = None
-        instances.append(_build_instance(name, endpoint, pod, samples[name]))
+        optional = fresh_optional_signals(policy, metrics, name, at)
+        instances.append(_build_instance(name, endpoint, pod, samples[name], optional))
     return tuple(instances)
 
 
@@ -365,10 +367,12 @@ def _host_of(endpoint: str) -> str:
     return urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
 
 
-def _build_instance(name: str, endpoint: str | None, pod: Pod | None, signals: Mapping[Signal, Sample]) -> Instance:
+def _build_instance(
+    name: str, endpoint: str | None, pod: Pod | None, signals: Mapping[Signal, Sample], optional: Mapping[Signal, float]
+) -> Instance:
     """Build an `Instance` from its samples, adding the pod's status if the pod is known."""
     if pod is None:
-        return Instance(name, endpoint, signals)
+        return Instance(name, endpoint, signals, optional_signals=optional)
     return Instance(
-        name, endpoint, signals, pod.ready, pod.uid, pod.terminating, pod.created_at, pod.ready_at, pod.name
+        name, endpoint, signals, pod.ready, pod.uid, pod.terminating, pod.created_at, pod.ready_at, pod.name, optional
     )

@@ -11,7 +11,7 @@ from itertools import chain
 from math import ceil
 from typing import TypeVar
 
-from trimtab_controller.model.sample import DEMAND_SIGNALS, Signal
+from trimtab_controller.model.sample import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Signal
 from trimtab_controller.policy.presets import Preset
 from trimtab_controller.policy.schema import LoadPolicy
 
@@ -148,18 +148,43 @@ def template_labels(endpoint: str) -> tuple[str, ...]:
 def signal_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[SignalQuery, ...]:
     """Return the queries that a policy needs: its preset's signals, its own overrides, and the scrape metadata."""
     signals = policy.spec.signals
-    templates = {signal: (query, signals.preset) for signal, query in (preset.queries if preset else {}).items()}
-    templates |= {signal: (query, None) for signal, query in signals.custom().items()}
-    excluded = signals.disabled() | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
-    scaling = policy.spec.scaling
-    if scaling is None or (scaling.demand is None and not policy.spec.spins):  # demand is the default for LLMs
+    excluded = signals.disabled() | OPTIONAL_SIGNALS | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
+    if not _follows_demand(policy):
         excluded |= DEMAND_SIGNALS
-    templates = {signal: entry for signal, entry in templates.items() if signal not in excluded}
-    signal_queries = [SignalQuery(policy, signal, query, source) for signal, (query, source) in templates.items()]
+    signal_queries = [query for signal, query in _defined_queries(policy, preset).items() if signal not in excluded]
     age = preset.age if preset else UP_AGE
     if policy.spec.scaling is None or not is_keyed_by_pod(policy):  # else Kubernetes lists every instance
         signal_queries.append(SignalQuery(policy, ScrapeInfo.TARGET, TARGETS_QUERY))
     return (*signal_queries, SignalQuery(policy, ScrapeInfo.NEWEST, age, signals.preset))
+
+
+def optional_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[SignalQuery, ...]:
+    """Return the queries for the signals that refine a policy's decisions, but that its servers may lack."""
+    spec = policy.spec
+    wanted = {Signal.CACHE_HIT_RATE}
+    if spec.routing is not None and spec.is_llm:
+        wanted |= OPTIONAL_SIGNALS if _follows_demand(policy) else OPTIONAL_SIGNALS | DEMAND_SIGNALS
+    wanted -= spec.signals.disabled()
+    defined = _defined_queries(policy, preset)
+    itl = defined.get(Signal.ITL)
+    if itl is not None and "$quantile" in itl.template and Signal.ITL not in spec.signals.disabled():
+        quartile = SignalQuery(policy, Signal.ITL_QUARTILE, itl.template.replace("$quantile", "0.25"), itl.preset)
+        defined.setdefault(Signal.ITL_QUARTILE, quartile)
+    return tuple(query for signal, query in defined.items() if signal in wanted)
+
+
+def _defined_queries(policy: LoadPolicy, preset: Preset | None) -> dict[Signal, SignalQuery]:
+    """Return the query of each signal that the preset or the policy defines. The policy's own take precedence."""
+    signals = policy.spec.signals
+    from_preset = preset.queries if preset else {}
+    queries = {signal: SignalQuery(policy, signal, query, signals.preset) for signal, query in from_preset.items()}
+    return queries | {signal: SignalQuery(policy, signal, query) for signal, query in signals.custom().items()}
+
+
+def _follows_demand(policy: LoadPolicy) -> bool:
+    """Return whether the policy scales on demand, which is the default for LLMs."""
+    scaling = policy.spec.scaling
+    return scaling is not None and (scaling.demand is not None or policy.spec.spins)
 
 
 def last_seen_query(signal_query: SignalQuery) -> SignalQuery:

@@ -18,6 +18,7 @@ from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_red
 from trimtab_controller.clients.state_codec import MAX_BYTES
 from trimtab_controller.errors import DependencyError, Rejected, as_dependency_error
 from trimtab_controller.model.problem import Problem
+from trimtab_controller.model.sample import MAX_SAMPLE_VALUE
 from trimtab_controller.model.snapshot import Callers, DueWork, Known, NotAsked, Published, QueueView, Reading, Unknown
 from trimtab_controller.model.state import read_only
 from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
@@ -139,7 +140,7 @@ def _parse_published(
             return _report_error_reply(policy, key, reply, problems)
     if not any((*fence, ranking, limit)):
         return Known(None)
-    published_at, weights = _parse_ranking(policy, ranking, problems)
+    published_at, weights, llm_rows = _parse_ranking(policy, ranking, problems)
     return Known(
         Published(
             seq=_integer_or_problem(policy, "the fence's seq", fence[1], problems) or 0,
@@ -149,6 +150,8 @@ def _parse_published(
             published_at=published_at,
             limit_reason=fence[2] or "",
             hpa=fence[3] or "",
+            cache_tokens=read_only({name: int(size) for name, size in _column(llm_rows, "cache_tokens").items()}),
+            serving_since=read_only(_column(llm_rows, "serving_since")),
         )
     )
 
@@ -174,22 +177,31 @@ def _integer_or_problem(policy: str, what: str, text: str | None, problems: list
         return None
 
 
-def _parse_ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, dict[str, float]]:
-    """Parse a ranking document into its publication time and weights; treat an invalid one as empty and report it."""
+def _parse_ranking(policy: str, text: str, problems: list[Problem]) -> tuple[float, dict[str, float], list[Any]]:
+    """Parse a ranking document into its publication time, its weights and, for an LLM, its rows.
+
+    An invalid document is reported, and treated as empty.
+    """
     if not text:
-        return 0.0, {}
+        return 0.0, {}, []
     try:
         document = from_json(text)
         weights = {str(row["instance"]): float(row["weight"]) for row in document["endpoints"]}
         published_at = float(document.get("published_at", 0.0))
         sane = "".join(weights).isprintable() and all(0.0 <= weight <= 1.0 for weight in weights.values())
         if math.isfinite(published_at) and sane:
-            return published_at, weights
+            return published_at, weights, document["endpoints"] if document.get("llm") else []
     except Exception:  # noqa: BLE001 - the key is untrusted, and must not affect other policies
         weights = {}
     why = "the stored ranking is not a valid document; the next publish replaces it"
     problems.append(Problem(SYSTEM, why, policy=policy))
-    return 0.0, {}
+    return 0.0, {}, []
+
+
+def _column(rows: list[Any], name: str) -> dict[str, float]:
+    """Return one optional numeric field of a ranking's rows by instance, skipping implausible values."""
+    values = ((str(row["instance"]), row.get(name)) for row in rows)
+    return {key: value for key, value in values if type(value) in (int, float) and 1.0 <= value <= MAX_SAMPLE_VALUE}
 
 
 def _parse_queue(

@@ -67,6 +67,7 @@ class PolicyMetrics:
         addresses: the addresses of each instance that is scraped at more than one.
         scrape_seconds: the measured scrape interval in seconds, if known.
         problem: why the results are missing or partial; None if they are complete.
+        optional: each optional signal's valid values by instance name.
     """
 
     values: dict[Measurement, Mapping[str, float]] = field(default_factory=dict)
@@ -81,6 +82,7 @@ class PolicyMetrics:
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
     scrape_seconds: float | None = None
     problem: str | None = None
+    optional: dict[Signal, Mapping[str, float]] = field(default_factory=dict)
 
     def fail(self, what: Measurement, reason: str) -> None:
         """Record that a measurement's query failed, and mark the policy's results as incomplete."""

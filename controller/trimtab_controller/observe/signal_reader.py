@@ -17,6 +17,7 @@ from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.diagnose import diagnose_missing_metrics, suggest_selector_fix
+from trimtab_controller.observe.optional_signals import read_optional_signals
 from trimtab_controller.observe.pod_cgroups import explain_missing, find_unlabelled, reads_kubelet
 from trimtab_controller.observe.prometheus import SYSTEM, PrometheusServer
 from trimtab_controller.observe.promql import (
@@ -25,6 +26,7 @@ from trimtab_controller.observe.promql import (
     SignalQuery,
     batch_queries,
     last_seen_query,
+    optional_queries_for,
     required_metrics_queries,
     signal_queries_for,
 )
@@ -144,6 +146,7 @@ class _ServerReader:
     Args:
         signal_queries: each policy's queries, valid while the policy and its scrape profile are unchanged.
         last_batches: the last tick's signal queries and their batched form.
+        optional_batches: the last tick's policies with their scrape profiles, and their batched optional queries.
         scraping: the expiry time and the scrape profile.
         verified_gaps: by policy and preset, the signals that were absent when the preset was last verified.
         diagnoses: the diagnosis of each policy that has no request metrics.
@@ -156,6 +159,7 @@ class _ServerReader:
     state: ServerState = field(default_factory=ServerState)
     signal_queries: dict[str, tuple[LoadPolicy, ScrapeProfile, tuple[SignalQuery, ...]]] = field(default_factory=dict)
     last_batches: tuple[dict[str, tuple[SignalQuery, ...]], tuple[BatchedQuery, ...]] = ({}, ())
+    optional_batches: tuple[tuple[tuple[LoadPolicy, ScrapeProfile], ...], tuple[BatchedQuery, ...]] = ((), ())
     scraping: dict[str, tuple[float, ScrapeProfile]] = field(default_factory=dict)
     verified_gaps: dict[tuple[str, str | None], frozenset[Signal]] = field(default_factory=dict)
     diagnoses: dict[str, _Diagnosis] = field(default_factory=dict)
@@ -186,7 +190,17 @@ class _ServerReader:
         if runner.down is None:
             self._run_follow_up_queries(runner, signal_queries)
             self._check_kubelets(runner, signal_queries)
+        if runner.down is None and runner.answered:
+            read_optional_signals(runner, self._cached_optional_batches(policies))
         return MetricsResult(runner.metrics, signal_queries, runner.finish())
+
+    def _cached_optional_batches(self, policies: Sequence[LoadPolicy]) -> tuple[BatchedQuery, ...]:
+        """Return the policies' batched optional queries, rebuilding them if a policy or scrape profile has changed."""
+        profiles = tuple((policy, self.scraping[policy.key][1]) for policy in policies)
+        if profiles != self.optional_batches[0]:
+            queries = (query for policy, scraping in profiles for query in _optional_queries(policy, scraping))
+            self.optional_batches = profiles, batch_queries(queries)
+        return self.optional_batches[1]
 
     def _refresh_scrape_profiles(self, runner: QueryRunner, policies: Sequence[LoadPolicy]) -> None:
         """Detect the scrape profile of each policy whose cached one is missing or expired."""
@@ -375,6 +389,14 @@ def _default_queries(policy: LoadPolicy) -> tuple[SignalQuery, ...]:
     """Return a policy's signal queries with its preset loaded, not adapted to any scrape profile."""
     name = policy.spec.signals.preset
     return signal_queries_for(policy, load_preset(name) if name is not None else None)
+
+
+def _optional_queries(policy: LoadPolicy, scraping: ScrapeProfile) -> tuple[SignalQuery, ...]:
+    """Return a policy's queries for optional signals, adapted to its scrape profile."""
+    name = policy.spec.signals.preset
+    preset = None if name is None else load_preset(name)
+    queries = optional_queries_for(adapt_to_scrape_interval(policy, scraping.scrape_seconds), preset)
+    return adapt_to_scraping(queries, scraping)
 
 
 def _required_names(preset: str) -> tuple[str, ...]:

@@ -93,6 +93,11 @@ class Routing(Section):
         description="How long the weights and limit stay valid if the controller stops; at least two intervals.",
         validate_default=False,
     )
+    prefixAware: bool | None = Field(
+        None,
+        description="Route each request to a server that has its prompt's prefix cached. Default: on with LLM presets. "
+        "`true` also marks any other server as an LLM.",
+    )
 
 
 class Concurrency(Section):
@@ -329,6 +334,23 @@ class Spec(Section):
     def spins(self) -> bool:
         """Whether the preset's servers use CPU regardless of load, which makes CPU useless for scaling."""
         return self.signals.preset in preset_names() and load_preset(self.signals.preset).spins
+
+    @property
+    def is_llm(self) -> bool:
+        """Whether the servers generate text, according to the preset, the token signals, the SLO or `prefixAware`."""
+        return self._has_llm_preset or self.is_prefix_aware or bool(self.slo.tokens) or self.signals.measures_tokens
+
+    @property
+    def is_prefix_aware(self) -> bool:
+        """Whether clients should route each request by its prompt."""
+        if self.routing is None:
+            return False
+        return self._has_llm_preset if self.routing.prefixAware is None else self.routing.prefixAware
+
+    @property
+    def _has_llm_preset(self) -> bool:
+        """Whether the preset is that of a text-generating server."""
+        return self.signals.preset in preset_names() and load_preset(self.signals.preset).llm
 
     @property
     def sleeps(self) -> bool:

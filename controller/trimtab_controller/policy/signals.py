@@ -8,7 +8,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, model_validator
 
-from trimtab_controller.model.sample import Signal
+from trimtab_controller.model.sample import OPTIONAL_SIGNALS, Signal
 from trimtab_controller.policy.address import validate_server_url
 from trimtab_controller.policy.base import Section
 from trimtab_controller.policy.quantity import Interval
@@ -21,6 +21,7 @@ PLACEHOLDERS: Mapping[str, str] = {
     "pods": "the matcher on `namespace` alone, the selector's or else the policy's, for series that know no Service",
 }
 
+_LLM_SIGNALS = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN, Signal.ITL_QUARTILE, Signal.TOKENS, Signal.CACHE_TOKENS)
 _DOLLAR = re.compile(r"\$(\{\w*\}|\w*)")
 _QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'(?:\\.|[^\'\\])*\'|`[^`]*`')
 
@@ -98,6 +99,13 @@ class Signals(Section):
     tokens: CustomSignal | None = Field(None, description="Output tokens per second.")
     itlMean: CustomSignal | None = Field(None, description="Mean inter-token latency, in seconds.")
     awake: CustomSignal | None = Field(None, description="0 while the server takes no requests, otherwise 1.")
+    itlQuartile: CustomSignal | None = Field(
+        None, description="Lower quartile of the inter-token latency, in seconds. Default: `itl` at quantile 0.25."
+    )
+    cacheTokens: CustomSignal | None = Field(None, description="Size of the prefix cache, in tokens.")
+    cacheHitRate: CustomSignal | None = Field(
+        None, description="Share of the prompt tokens that were found in the prefix cache, 0..1."
+    )
 
     def disabled(self) -> frozenset[Signal]:
         """Return the signals that the policy disables by setting them to null."""
@@ -108,9 +116,16 @@ class Signals(Section):
         signals = {signal: getattr(self, signal.value) for signal in Signal}
         return {signal: custom.query for signal, custom in signals.items() if custom is not None}
 
+    @property
+    def measures_tokens(self) -> bool:
+        """Whether the policy has its own query for a signal that only a text-generating server has."""
+        return any(getattr(self, signal.value) is not None for signal in _LLM_SIGNALS)
+
     @model_validator(mode="after")
     def _check_has_source(self) -> Signals:
         """Require a preset or at least one custom query."""
         if self.preset is None and not self.custom():
             raise ValueError("give a preset, or at least one signal with a query")
+        if self.preset is None and self.custom().keys() <= OPTIONAL_SIGNALS:
+            raise ValueError("optional signals alone do not measure load; add a preset, or a signal such as rate")
         return self

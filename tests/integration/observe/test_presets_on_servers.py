@@ -6,11 +6,12 @@ import time
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
-from support.model_servers import SERVERS, TOLD
+from support.model_servers import CACHE, SERVERS, TOLD
 from support.remote_write import sample, write
 
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.model.sample import Absent, Fresh, Signal
+from trimtab_controller.model.sample import OPTIONAL_SIGNALS, Absent, Fresh, Signal
+from trimtab_controller.observe.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.series_matching import classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader
 from trimtab_controller.policy.presets import load_preset, preset_names
@@ -105,6 +106,7 @@ def read(backfilled_prometheus, policy):
                 key=key,
                 signals={"preset": preset},
                 slo=promised,
+                routing={},
                 **({"scaling": demand} if Signal.ARRIVED in load_preset(preset).queries else {}),
             )
     reader = MetricsReader(Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS))
@@ -114,7 +116,8 @@ def read(backfilled_prometheus, policy):
     for case, made in policies.items():
         metrics, wants = answer.policies[made.key], answer.signal_queries[made.key]
         names = {name for what, values in metrics.values.items() if what not in metrics.pods for name in values}
-        found[case] = classify_samples(wants, metrics, names, now), metrics.problem
+        optional = {name: fresh_optional_signals(made, metrics, name, now) for name in names}
+        found[case] = classify_samples(wants, metrics, names, now), metrics.problem, optional
     return found
 
 
@@ -127,10 +130,10 @@ def test_every_preset_has_a_test_case():
     ("preset", "release", "own"), [pytest.param(p, r, own, id=f"{p} {r}") for p, r, _, own, _ in cases()]
 )
 def test_preset_values_do_not_depend_on_the_scrape_setup(read, preset, release, own, variant):
-    instances, problem = read[preset, release, variant]
+    instances, problem, _ = read[preset, release, variant]
     assert problem is None
     ((name, found),) = instances.items()
-    expected = {signal: {**TOLD, **own}.get(signal) for signal in load_preset(preset).queries}
+    expected = {signal: {**TOLD, **own}.get(signal) for signal in load_preset(preset).queries.keys() - OPTIONAL_SIGNALS}
     wrong = {}
     for signal, value in expected.items():
         got = found[signal]
@@ -141,3 +144,12 @@ def test_preset_values_do_not_depend_on_the_scrape_setup(read, preset, release, 
         if not right:
             wrong[signal.value] = (got, value)
     assert not wrong, name
+
+
+@pytest.mark.parametrize("variant", EVERY)
+@pytest.mark.parametrize(("preset", "release"), [case for case in SERVERS if case[0] in {"vllm", "sglang"}])
+def test_optional_signals_are_read_where_the_server_has_them(read, preset, release, variant):
+    _, problem, optional = read[preset, release, variant]
+    (found,) = optional.values()
+    assert problem is None
+    assert found == pytest.approx({Signal.ITL_QUARTILE: 0.0125, **(CACHE if release == "newest" else {})}, rel=0.02)

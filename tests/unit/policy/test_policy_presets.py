@@ -73,7 +73,7 @@ def test_preset_definitions_are_complete_and_consistent(name):
     assert preset.summary
     assert preset.source
     assert preset.requires
-    known = {"summary", "source", "requires", "notes", "age", "queries", "extends", "port", "metrics"}
+    known = {"summary", "source", "requires", "notes", "age", "queries", "extends", "port", "metrics", "llm"}
     raw = yaml.safe_load((ROOT / "controller/trimtab_controller/policy/presets" / f"{name}.yaml").read_text())
     assert set(raw) <= known
     for base in preset.extends:
@@ -120,6 +120,7 @@ FAST = "http_request_duration_seconds"
 SGL = "sglang:e2e_request_latency_seconds"
 REST = "rest_server_request_duration_seconds"
 US = "nv_inference_request_duration_us"
+CACHE_INFO = "vllm:cache_config_info"
 KSM = {"service": "ksm"}
 CADVISOR = {"service": "kubelet", "container": "app"}
 
@@ -162,6 +163,26 @@ WORLD = {
         series("vllm:num_requests_running", "stuck", "12x40"),
         series("vllm:num_requests_waiting", "stuck", "3x40"),
         series(f"{E2E}_sum", "stuck", "7x40"),
+        series(CACHE_INFO, "busy", "1x40", block_size="16", num_gpu_blocks="1000"),
+        series(CACHE_INFO, "idle", "1x40", block_size="16", num_gpu_blocks="1000", kv_cache_size_tokens="None"),
+        series(CACHE_INFO, "broken", "1x40", block_size="16", num_gpu_blocks="None"),
+        *(series(CACHE_INFO, "parallel", "1x40", block_size="16", num_gpu_blocks="2000", engine=e) for e in "01"),
+        *(
+            series(
+                CACHE_INFO,
+                "hybrid",
+                "1x40",
+                block_size="784",
+                num_gpu_blocks="99",
+                kv_cache_size_tokens="9000",
+                engine=e,
+            )
+            for e in "01"
+        ),
+        series("vllm:prefix_cache_hits_total", "busy", "0+300x40"),
+        series("vllm:prefix_cache_queries_total", "busy", "0+400x40"),
+        series("vllm:prefix_cache_hits_total", "idle", "7x40"),
+        series("vllm:prefix_cache_queries_total", "idle", "9x40"),
     ],
     # Names and labels as the servers' sources have them.
     "sglang": [
@@ -192,6 +213,12 @@ WORLD = {
         ),
         *(series("sglang:num_running_reqs", pod, "4x40", tp_rank="0", priority="") for pod in ("stopped", "broken")),
         series("sglang:num_queue_reqs", "broken", "1x40", tp_rank="0"),
+        *(
+            series("sglang:max_total_num_tokens", "stopped", "5000x40", tp_rank=tp, dp_rank=dp)
+            for tp, dp in (("0", "0"), ("1", "0"), ("2", "1"))
+        ),
+        series("sglang:prompt_tokens_total", "stopped", "0+400x40"),
+        *(series("sglang:cached_tokens_total", "stopped", "0+100x40", cache_source=s) for s in ("device", "host")),
     ],
     "tgi": [
         # Requests arrive at a new pod, and none has been answered yet.
@@ -342,6 +369,10 @@ EXPECTED = [
     ("vllm", Signal.ERRORS, {"busy": 0, "failing": 0.5, "broken": 1}),
     ("vllm", Signal.IN_FLIGHT, {"busy": 1, "failing": 1, "idle": 0, "stuck": 15}),
     ("vllm", Signal.QUEUE, {"busy": 2, "idle": 0, "stuck": 3}),
+    ("vllm", Signal.CACHE_TOKENS, {"busy": 16000, "idle": 16000, "parallel": 32000, "hybrid": 18000}),
+    ("vllm", Signal.CACHE_HIT_RATE, {"busy": 0.75}),
+    ("sglang", Signal.CACHE_TOKENS, {"stopped": 10000}),
+    ("sglang", Signal.CACHE_HIT_RATE, {"stopped": 0.5}),
     ("sglang", Signal.RATE, {"stopped": 2, "broken": 2}),
     ("sglang", Signal.ERRORS, {"stopped": 0, "broken": 1}),
     ("sglang", Signal.IN_FLIGHT, {"stopped": 1, "broken": 5}),

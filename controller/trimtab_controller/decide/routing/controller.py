@@ -9,11 +9,12 @@ from math import fsum, inf, isclose
 from trimtab_controller.decide.instances import UTILISATIONS, InstanceMetrics, Member, estimate_capacities
 from trimtab_controller.decide.outliers import slow_latency_seconds
 from trimtab_controller.decide.routing.ejection import Ejections, update_ejections
+from trimtab_controller.decide.routing.prefix_cache import track_prefix_caches
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Breakdown, Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Signal, last_value
-from trimtab_controller.model.state import RoutingState
+from trimtab_controller.model.state import PrefixCacheState, RoutingState
 from trimtab_controller.policy.schema import Routing
 
 MIN_REPORTED_CHANGE = 0.01
@@ -39,7 +40,7 @@ def decide(view: ServiceView, state: RoutingState, plan: Plan) -> tuple[Plan, Ro
         return plan, state
     current_weights = view.ranking or state.weights
     ejections = update_ejections(view, state.records)
-    state = RoutingState(current_weights, ejections.records)
+    state = RoutingState(current_weights, ejections.records, track_prefix_caches(view, state.caches))
     publish = replace(plan.publish, panic=True) if ejections.panic else plan.publish
     plan = replace(plan, publish=publish) if ejections.panic else plan
     if view.service.instances_complete and all(m.ending for m in view.fleet):
@@ -64,7 +65,7 @@ def decide(view: ServiceView, state: RoutingState, plan: Plan) -> tuple[Plan, Ro
     else:
         breakdown, reasons = compute_weights(view, eligible, ejections.back_at, current_weights)
         weights = dict(breakdown.weight)
-    rows = _ranking_rows(view, weights, {**reasons, **ejections.ejected}, ejections)
+    rows = _ranking_rows(view, weights, {**reasons, **ejections.ejected}, ejections, state.caches)
     fault = _find_duplicate_address(rows) if isclose(fsum(weights.values()), 1.0) else Code.NoSum()
     if fault is not None:
         return _with_hold(plan, fault), state
@@ -95,7 +96,7 @@ def _with_ranking(
     """Add a ranking and its weight changes to the plan, and remember the weights in the state."""
     rows = publish.endpoints or ()
     plan = replace(plan, publish=publish, changes=(*plan.changes, *_weight_changes(current_weights, rows)))
-    return plan, RoutingState({row.instance: row.weight for row in rows}, state.records)
+    return plan, replace(state, weights={row.instance: row.weight for row in rows})
 
 
 def _carry_over_weights(
@@ -109,7 +110,11 @@ def _carry_over_weights(
 
 
 def _ranking_rows(
-    view: ServiceView, weights: Mapping[str, float], reasons: Mapping[str, Reason], judged: Ejections
+    view: ServiceView,
+    weights: Mapping[str, float],
+    reasons: Mapping[str, Reason],
+    judged: Ejections,
+    caches: Mapping[str, PrefixCacheState],
 ) -> tuple[RankedEndpoint, ...]:
     """Return a row for each addressable instance that is not terminating, by descending weight and then by name."""
     listed = [m for m in view.fleet if m.memory.endpoint is not None and not m.ending]
@@ -134,7 +139,10 @@ def _ranking_rows(
         if not m.routable and _last_signal_value(m, Signal.AWAKE) == 0.0:
             why = Code.ServerAsleep()
         endpoint, weight = m.memory.endpoint or "", weights.get(name, 0.0)
-        rows.append(RankedEndpoint(endpoint, name, position, weight, state, f.age, latency, cpu, memory, why))
+        row = RankedEndpoint(endpoint, name, position, weight, state, f.age, latency, cpu, memory, why)
+        if cache := caches.get(name):
+            row = replace(row, cache_tokens=cache.tokens, serving_since=cache.serving_since)
+        rows.append(row)
     return tuple(rows)
 
 

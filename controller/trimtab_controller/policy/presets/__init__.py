@@ -32,6 +32,7 @@ class Preset:
         extends: presets whose queries are inherited, unless overridden or set to null here. Their `requires` and `age`
             are not inherited.
         spins: whether the server uses CPU regardless of load, which the preset declares by `cpu: null`.
+        llm: whether the server generates text. A proxy's preset does not know what is behind it, so it is false there.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Preset:
     notes: tuple[str, ...] = ()
     extends: tuple[str, ...] = ()
     spins: bool = False
+    llm: bool = False
 
 
 @cache
@@ -80,6 +82,7 @@ def load_preset(name: str) -> Preset:
         notes=tuple(raw.get("notes", ())),
         extends=extends,
         spins=queries.get(Signal.CPU, "") is None,
+        llm=raw.get("llm", False),
     )
 
 

@@ -2,6 +2,7 @@ summary: 'NVIDIA Dynamo, its workers'
 source: 'dynamo docs/observability/metrics.md; lib/runtime push_handler.rs'
 metrics: :9090/metrics
 extends: [kubernetes]
+llm: true
 requires:
   - dynamo_component_request_duration_seconds_count
 notes:

@@ -3,6 +3,7 @@ source: 'FastDeploy 2.3, fastdeploy/metrics/metrics.py'
 port: 8000
 metrics: :8001/metrics
 extends: [kubernetes]
+llm: true
 requires:
   - fastdeploy:num_requests_running
   - fastdeploy:e2e_request_latency_seconds_count

@@ -3,6 +3,7 @@ source: 'llama.cpp tools/server/README.md, 2026'
 port: 8080
 metrics: /metrics
 extends: [kubernetes]
+llm: true
 requires:
   - llamacpp:requests_processing
 notes:

@@ -3,6 +3,7 @@ source: 'lmdeploy 0.16, metrics/loggers.py'
 port: 23333
 metrics: /metrics
 extends: [kubernetes]
+llm: true
 requires:
   - lmdeploy:num_requests_running
   - lmdeploy:e2e_request_latency_seconds_count

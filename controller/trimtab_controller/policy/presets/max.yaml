@@ -3,6 +3,7 @@ source: 'modular, max/serve/telemetry/metrics.py and its tests of /metrics'
 port: 8000
 metrics: :8001/metrics
 extends: [kubernetes]
+llm: true
 requires:
   - maxserve_request_time_milliseconds_count
 notes:

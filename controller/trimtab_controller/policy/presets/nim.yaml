@@ -3,6 +3,7 @@ source: 'docs.nvidia.com/nim/large-language-models, observability; its source is
 port: 8000
 metrics: /v1/metrics
 extends: [kubernetes]
+llm: true
 requires:
   - num_requests_running
   - e2e_request_latency_seconds_count

@@ -1,6 +1,7 @@
 summary: 'Ray Serve LLM, one instance per engine'
 source: 'Ray 2.61, serve_llm_dashboard_panels.py'
 metrics: :8080/metrics
+llm: true
 requires:
   - ray_vllm_e2e_request_latency_seconds_count
 notes:

@@ -3,6 +3,7 @@ source: 'wheel 0.5.23, srt/observability/metrics_collector.py and http_request_m
 port: 30000
 metrics: /metrics
 extends: [kubernetes]
+llm: true
 requires:
   - sglang:num_running_reqs
   - sglang:e2e_request_latency_seconds_count
@@ -18,6 +19,8 @@ notes:
   - >-
     With prefill and decode disaggregated, requests that wait for KV cache, its transfer or the bootstrap handshake
     count as queued.
+  - >-
+    `cacheTokens` is the KV cache pool on the GPU. With a hierarchical cache, override it with the larger size.
 age: |-
   max by ($by) (timestamp(sglang:num_running_reqs{$selector}))
 queries:
@@ -76,3 +79,7 @@ queries:
   itlMean: |-
     sum by ($by) (rate(sglang:inter_token_latency_seconds_sum{$selector}[$window])) / sum by ($by) (rate(sglang:inter_token_latency_seconds_count{$selector}[$window]))
     or sum by ($by) (rate(sglang:time_per_output_token_seconds_sum{$selector}[$window])) / sum by ($by) (rate(sglang:time_per_output_token_seconds_count{$selector}[$window]))
+  cacheTokens: |-
+    sum by ($by) (max by ($by, dp_rank) (sglang:max_total_num_tokens{$selector}))
+  cacheHitRate: |-
+    sum by ($by) (rate(sglang:cached_tokens_total{$selector}[$window])) / sum by ($by) (rate(sglang:prompt_tokens_total{$selector}[$window]))

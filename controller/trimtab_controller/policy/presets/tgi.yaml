@@ -3,6 +3,7 @@ source: 'text-generation-inference 3.3.7, router/src/server.rs and infer/mod.rs'
 port: 80
 metrics: /metrics
 extends: [kubernetes]
+llm: true
 requires:
   - tgi_request_count
   - tgi_request_duration_count

@@ -3,6 +3,7 @@ source: llm-d factories.go; aibrix metrics.go; triton-inference-server/server do
 port: 8000
 metrics: :8002/metrics
 extends: [kubernetes]
+llm: true
 requires:
   - nv_trt_llm_request_metrics
   - nv_inference_request_success

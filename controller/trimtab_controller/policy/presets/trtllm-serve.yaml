@@ -3,6 +3,7 @@ source: 'TensorRT-LLM, tensorrt_llm/metrics/collector.py'
 port: 8000
 metrics: /prometheus/metrics
 extends: [kubernetes]
+llm: true
 requires:
   - trtllm_e2e_request_latency_seconds_count
 notes:

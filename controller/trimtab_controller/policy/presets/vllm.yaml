@@ -3,6 +3,7 @@ source: 'vllm/v1/metrics/loggers.py; vLLM 0.32, run'
 port: 8000
 metrics: /metrics
 extends: [kubernetes]
+llm: true
 requires:
   - vllm:num_requests_running
   - vllm:e2e_request_latency_seconds_count
@@ -22,6 +23,9 @@ notes:
   - >-
     After `POST /sleep` the pod stays ready, but `awake` is 0: the server gets no requests and counts as no capacity.
     Releases without vllm:engine_sleep_state count as awake.
+  - >-
+    `cacheTokens` is read from the labels of vllm:cache_config_info: kv_cache_size_tokens if present, and otherwise
+    num_gpu_blocks × block_size, which overstates the cache of a hybrid model. KV cache in CPU memory is not included.
 age: |-
   max by ($by) (timestamp(vllm:num_requests_running{$selector}))
 queries:
@@ -63,3 +67,24 @@ queries:
   awake: |-
     max by ($by) (vllm:engine_sleep_state{$selector,sleep_state="awake"})
     or group by ($by) (vllm:num_requests_running{$selector})
+  # The size is only in labels. A histogram whose one finite bucket ends at a label's value turns it into a number.
+  # kv_cache_size_tokens is per engine, whereas every engine's num_gpu_blocks is the total of all engines.
+  cacheTokens: |-
+    sum by ($by) (
+      histogram_quantile(1, group by ($by, engine, le) (
+        label_replace(vllm:cache_config_info{$selector,kv_cache_size_tokens=~"[1-9][0-9]*"}, "le", "$1", "kv_cache_size_tokens", "(.+)")
+        or label_replace(vllm:cache_config_info{$selector,kv_cache_size_tokens=~"[1-9][0-9]*"}, "le", "+Inf", "", "")
+      ))
+    )
+    or max by ($by) (
+      histogram_quantile(1, group by ($by, engine, le) (
+        label_replace(vllm:cache_config_info{$selector,num_gpu_blocks=~"[1-9][0-9]*"}, "le", "$1", "num_gpu_blocks", "(.+)")
+        or label_replace(vllm:cache_config_info{$selector,num_gpu_blocks=~"[1-9][0-9]*"}, "le", "+Inf", "", "")
+      ))
+      * histogram_quantile(1, group by ($by, engine, le) (
+        label_replace(vllm:cache_config_info{$selector,block_size=~"[1-9][0-9]*"}, "le", "$1", "block_size", "(.+)")
+        or label_replace(vllm:cache_config_info{$selector,block_size=~"[1-9][0-9]*"}, "le", "+Inf", "", "")
+      ))
+    )
+  cacheHitRate: |-
+    sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window])) / sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window]))
