@@ -134,11 +134,11 @@ class Subscription:
 
 
 class AsyncSubscription:
-    """The asyncio counterpart of `Subscription`, for one channel."""
+    """The asyncio counterpart of `Subscription`."""
 
-    def __init__(self, client: Any, channel: str, log: logging.Logger, clock: Callable[[], float]) -> None:
+    def __init__(self, client: Any, channels: Sequence[str], log: logging.Logger, clock: Callable[[], float]) -> None:
         self._client = client
-        self._channel = channel
+        self._channels = tuple(channels)
         self._log = log
         self._clock = clock
         self._pubsub: Any = None
@@ -150,7 +150,7 @@ class AsyncSubscription:
         message: Message | None = await self._pubsub.get_message(timeout=self._watchdog.read_timeout(timeout_seconds))
         is_probe_reply = self._watchdog.is_probe_reply(message)
         if not self._watchdog.record_read(message):
-            log_dead_connection(self._log, self._channel)
+            log_dead_connection(self._log, self._channels[0])
             await self.aclose()
         return None if is_probe_reply else message
 
@@ -159,10 +159,10 @@ class AsyncSubscription:
         if self._pubsub is None:
             self._pubsub = self._client.pubsub()
             self._watchdog = Watchdog(self._clock)
-            await self._pubsub.subscribe(self._channel)
+            await self._pubsub.subscribe(*self._channels)
             self._watchdog.expect_confirmation()
         elif self._watchdog.is_probe_due():
-            await self._pubsub.subscribe(self._channel)
+            await self._pubsub.subscribe(self._channels[0])
             self._watchdog.expect_confirmation(probe=True)
 
     async def aclose(self) -> None:

@@ -5,6 +5,7 @@
     Status, State             what a balancer knows, and how fresh that is
 
 Internally, `selector` chooses endpoints using `health`, `peer_load`, `affinity`, `outliers` and `weighted_table`.
+For LLMs, `prompt` hashes a request, `prefix_router` chooses by `prefix_index`, and `prefix_log` shares it.
 `ranking_cache` tracks the published ranking, `heartbeat` shares in-flight counts between clients, and `session` holds
 the Redis protocol logic that both balancers use.
 """

@@ -9,16 +9,17 @@ from types import TracebackType
 from typing import Any, overload
 
 from redis.asyncio import Redis, RedisCluster
-from redis.exceptions import NoPermissionError, NoScriptError
+from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from trimtab import _compat
 from trimtab._compat import Self
 from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import AsyncSubscription
+from trimtab.balancer import heartbeat, prefix_log
 from trimtab.balancer.base import BalancerBase
-from trimtab.balancer.heartbeat import SCRIPT, SHA
-from trimtab.balancer.session import CALL_SECONDS, MAX_BLOCK_SECONDS, READ_SCRIPT, Session, log, resolve_redis
+from trimtab.balancer.prompt import PromptSource
+from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, Session, log, resolve_redis
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import PendingPick, wait_async
 from trimtab.contract import WANTED_SECONDS
@@ -49,6 +50,7 @@ class AsyncBalancer(BalancerBase):
         share_inflight: bool = True,
         last_good_seconds: float = 600.0,
         poll_seconds: float = 5.0,
+        prefix_key: str | bytes = "",
     ) -> None:
         super().__init__(
             policy,
@@ -56,6 +58,7 @@ class AsyncBalancer(BalancerBase):
             choices=choices,
             share_inflight=share_inflight,
             last_good_seconds=last_good_seconds,
+            prefix_key=prefix_key,
         )
         self._redis = resolve_redis(redis)
         self._wait_seconds = wait_seconds
@@ -65,11 +68,24 @@ class AsyncBalancer(BalancerBase):
         self._needs_start = redis is not None
 
     @overload
-    def pick(self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket: ...
+    def pick(
+        self,
+        *,
+        exclude: Collection[str] = (),
+        key: str | None = None,
+        cost: float = 1,
+        prompt: PromptSource | None = None,
+    ) -> Ticket: ...
 
     @overload
     def pick(
-        self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1, wait_seconds: float
+        self,
+        *,
+        exclude: Collection[str] = (),
+        key: str | None = None,
+        cost: float = 1,
+        prompt: PromptSource | None = None,
+        wait_seconds: float,
     ) -> PendingPick: ...
 
     def pick(
@@ -78,6 +94,7 @@ class AsyncBalancer(BalancerBase):
         exclude: Collection[str] = (),
         key: str | None = None,
         cost: float = 1,
+        prompt: PromptSource | None = None,
         wait_seconds: float | None = None,
     ) -> Ticket | PendingPick:
         """Choose an endpoint for one request, and count it as in flight until the ticket is released.
@@ -87,12 +104,12 @@ class AsyncBalancer(BalancerBase):
         """
         choose = super().pick
         if wait_seconds is None:
-            return choose(exclude=exclude, key=key, cost=cost)
+            return choose(exclude=exclude, key=key, cost=cost, prompt=prompt)
 
         async def pick() -> Ticket:
             """Wait for a server, then choose an endpoint."""
             await wait_async(self, wait_seconds)
-            return choose(exclude=exclude, key=key, cost=cost)
+            return choose(exclude=exclude, key=key, cost=cost, prompt=prompt)
 
         return PendingPick(pick)
 
@@ -202,33 +219,41 @@ class _RedisSync:
     async def _sync(self) -> None:
         """Read the ranking, subscribe to its changes, and keep polling until stopped or until Redis fails."""
         clock = self._session.selector.clock
-        channel = self._session.keys.changed
         await self._read_ranking()
-        async with aclosing(AsyncSubscription(self._client, channel, log, clock)) as subscription:
+        await self._exchange_prefixes()
+        self._signal_if_ready()
+        channels = self._session.channels()
+        async with aclosing(AsyncSubscription(self._client, channels, log, clock)) as subscription:
             try:
-                await self._poll(subscription)
+                await self._poll(subscription, channels)
             except RedisTimeoutError as error:
                 log.warning("%s: Redis stopped responding; reconnecting: %s", self._session.keys.policy, error)
                 raise
 
-    async def _poll(self, subscription: AsyncSubscription) -> None:
-        """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
+    async def _poll(self, subscription: AsyncSubscription, channels: tuple[str, ...]) -> None:
+        """Read the ranking when it changes or is due, and send heartbeats, until stopped or the channels change."""
         clock = self._session.selector.clock
         listening = await self._try_subscribe(subscription)
+        if not listening and self._session.drop_prefix_channel():
+            return
         read_at = clock()  # read again, in case it changed before the subscription
         beat_at = clock()
-        while _should_continue():
+        while _should_continue() and channels == self._session.channels():
             if clock() >= beat_at or self._session.needs_heartbeat():
                 await self._send_heartbeat()
+                await self._exchange_prefixes()
                 beat_at = clock() + self._session.next_beat_seconds()
+            elif self._session.prefix_log.is_behind:
+                await self._exchange_prefixes()
             if clock() >= read_at:
                 read_at = clock() + self._poll_seconds
                 await self._read_ranking()
+                self._signal_if_ready()
             await self._send_wake_request()
-            wait = max(0.0, min(MAX_BLOCK_SECONDS, beat_at - clock(), read_at - clock()))
+            wait = self._session.wait_seconds(min(beat_at, read_at))
             if not listening:
                 await asyncio.sleep(wait)
-            elif await subscription.receive(wait) is not None:  # a confirmation too: it may follow a reconnect
+            elif (message := await subscription.receive(wait)) is not None and self._session.on_message(message):
                 read_at = clock()
 
     async def _try_subscribe(self, subscription: AsyncSubscription) -> bool:
@@ -250,7 +275,6 @@ class _RedisSync:
         if self._plain_get:
             reply = (await self._client.get(key), None)
         self._session.on_ranking_reply(reply)
-        self._signal_if_ready()
 
     async def _send_heartbeat(self) -> None:
         """Exchange in-flight counts with other clients through Redis, unless sharing is off, suspended or denied."""
@@ -272,17 +296,31 @@ class _RedisSync:
             except NoPermissionError as error:
                 self._session.disable_wake_requests(error)
 
+    async def _exchange_prefixes(self) -> None:
+        """Write this client's new prefix records to Redis and read the other clients', if that is due."""
+        if self._session.is_prefix_exchange_due():
+            exchange = self._session.prefix_log
+            try:
+                exchange.on_reply(await self._run_script(prefix_log.SCRIPT, prefix_log.SHA, *exchange.arguments()))
+            except (ResponseError, UnicodeDecodeError) as error:
+                exchange.on_rejection(error)
+
     async def _run_heartbeat_script(self, *arguments: Any) -> Any:
-        """Run the heartbeat script with EVALSHA, falling back to EVAL, and return its reply."""
-        key = self._session.keys.inflight
+        """Run the heartbeat script, and return its reply."""
+        return await self._run_script(heartbeat.SCRIPT, heartbeat.SHA, 1, self._session.keys.inflight, *arguments)
+
+    async def _run_script(self, script: str, sha: str, *arguments: Any) -> Any:
+        """Run a Lua script with EVALSHA, falling back to EVAL, and return its reply."""
         if self._use_evalsha:
             try:
-                return await self._client.evalsha(SHA, 1, key, *arguments)
+                return await self._client.evalsha(sha, *arguments)
             except NoScriptError:
                 pass  # EVAL below also caches the script
             except NoPermissionError:
-                self._use_evalsha = False
-        return await self._client.eval(SCRIPT, 1, key, *arguments)
+                reply = await self._client.eval(script, *arguments)
+                self._use_evalsha = False  # only now is it clear that the command was denied, not a key
+                return reply
+        return await self._client.eval(script, *arguments)
 
     def _signal_if_ready(self) -> None:
         """Wake the callers that wait for startup, if any endpoint is known."""

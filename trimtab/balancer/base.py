@@ -11,6 +11,7 @@ from weakref import WeakMethod, WeakSet
 
 from trimtab._pickling import PickledByArguments
 from trimtab.balancer import uwsgi
+from trimtab.balancer.prompt import Prompt, PromptSource
 from trimtab.balancer.ranking_cache import RankingCache, State
 from trimtab.balancer.retries import RetryBudget
 from trimtab.balancer.selector import Selector
@@ -21,6 +22,9 @@ from trimtab.contract import Keys
 from trimtab.errors import NoEndpoints
 
 log = logging.getLogger("trimtab.balancer")
+RESPONSE_RECORD_WAIT_SECONDS = 0.5
+"""How long a request with an unknown `previous_response_id` waits for another client to report that response."""
+RESPONSE_RECORD_POLL_SECONDS = 0.01
 UNREAD_SECONDS = 5.0
 """Time without background activity after which the ranking counts as unread. Normal gaps are about a second."""
 
@@ -58,30 +62,48 @@ class BalancerBase(PickledByArguments):
     """The common base of `Balancer` and `AsyncBalancer`."""
 
     def __init__(
-        self, policy: str, *, fallback: Sequence[str], choices: int, share_inflight: bool, last_good_seconds: float
+        self,
+        policy: str,
+        *,
+        fallback: Sequence[str],
+        choices: int,
+        share_inflight: bool,
+        last_good_seconds: float,
+        prefix_key: str | bytes = "",
     ) -> None:
         if isinstance(fallback, str):
             raise TypeError("fallback is a string; give a list of endpoints")
         if policy.count("/") != 1 or not all(policy.split("/")):
             raise ValueError(f"policy is {policy!r}; it must be 'namespace/name', as in the policy's metadata")
         self.policy = policy
-        self._selector = Selector(choices=choices)
+        secret = prefix_key.encode() if isinstance(prefix_key, str) else prefix_key
+        self._selector = Selector(choices=choices, prefix_key=secret)
         self._ranking_cache = RankingCache(self._selector, policy, fallback, last_good_seconds)
         self._session = self._new_session(Keys(policy), share=share_inflight)
         self._pid = os.getpid()
         self._needs_start = self._warned = False
         _balancers.add(self)
 
-    def pick(self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket:
+    def pick(
+        self,
+        *,
+        exclude: Collection[str] = (),
+        key: str | None = None,
+        cost: float = 1,
+        prompt: PromptSource | None = None,
+    ) -> Ticket:
         """Choose an endpoint for one request, and count it as in flight until the ticket is released.
 
-        This takes microseconds and does not wait for the network.
+        This takes microseconds, plus about 3 per kilobyte of `prompt`, and does not wait for the network.
 
         Args:
             exclude: endpoints to avoid, such as those that already failed this request.
             key: a session affinity key, such as a chat id. Requests with one key go to one endpoint, from all clients,
                 until it fails, leaves, or exceeds its share of the load by 25%.
             cost: the request's relative size, where 1 is typical. It counts as that many requests in flight.
+            prompt: for an LLM service, the request's JSON body (a dict or bytes), its list of messages, or its text.
+                The request then goes where its prefix is cached, unless that server is too busy, and `key` only breaks
+                ties. Other services ignore it.
 
         Raises:
             NoEndpoints: no endpoint is known, or all are excluded.
@@ -90,7 +112,7 @@ class BalancerBase(PickledByArguments):
         if self._needs_start:
             self._ensure_syncing()
         try:
-            return self._selector.take(exclude, key, cost)
+            return self._selector.take(exclude, key, cost, prompt)
         except NoEndpoints as error:
             raise self._with_cause(error) from None
 
@@ -235,6 +257,26 @@ def has_untried_endpoint(balancer: BalancerBase, tried: Collection[str] = ()) ->
 def has_alternative(balancer: BalancerBase) -> bool:
     """Return whether more than one endpoint takes requests, so that a retry can go elsewhere."""
     return balancer._selector.serving_count() > 1  # noqa: SLF001 - the same module
+
+
+def selector_of(balancer: BalancerBase) -> Selector:
+    """Return the balancer's selector, for the gateway and the integrations."""
+    return balancer._selector  # noqa: SLF001 - the same module
+
+
+def awaits_response_record(balancer: BalancerBase, prompt: Prompt | None) -> bool:
+    """Return whether a prompt refers to a stored response that another client may be about to report.
+
+    If so, ask the background sync to read the prefix log.
+    """
+    if prompt is None or not prompt.previous_response:
+        return False
+    session = balancer._session  # noqa: SLF001 - the same module
+    is_unknown = session.selector.prefixes.server_of_response(prompt.previous_response) is None
+    if not (is_unknown and session.share and not session.error and not session.prefix_log.is_rejected):
+        return False
+    session.expect_peer_records()
+    return True
 
 
 def retry_budget(balancer: BalancerBase) -> RetryBudget:

@@ -40,6 +40,8 @@ class Endpoint:
         inverse_weight: 1 / weight, or 1 if the weight is 0 (such endpoints compete only with each other).
         in_flight: total cost of this process's unreleased requests.
         shared: other clients' requests in flight at the last heartbeat; 0 if unknown.
+        work: the prompt bytes that this process's unreleased requests were charged; see `prefix_router`.
+        shared_work: the same for other clients, at the last heartbeat.
         failed: other clients' recent failures, which are included in `shared`.
         scale: the cost of one more request when peer load is used: slowness / weight.
         speed: this client's recent service time samples.
@@ -49,6 +51,7 @@ class Endpoint:
         rejections_counted: how many of `failures` are 4xx responses, which are forgiven if other endpoints catch up.
         failed_requests: a decaying count of failures among `finished_requests`, reported to the controller.
         last_failure_at: when a request last failed.
+        last_success_at: when a request last succeeded.
     """
 
     __slots__ = (
@@ -60,6 +63,7 @@ class Endpoint:
         "in_flight",
         "inverse_weight",
         "last_failure_at",
+        "last_success_at",
         "latency",
         "latency_at",
         "mean_duration",
@@ -69,8 +73,10 @@ class Endpoint:
         "scale",
         "seen_at",
         "shared",
+        "shared_work",
         "speed",
         "weight",
+        "work",
     )
 
     def __init__(self, name: str) -> None:
@@ -79,6 +85,8 @@ class Endpoint:
         self.inverse_weight = 1.0
         self.in_flight: float = 0
         self.shared = 0.0
+        self.work = 0
+        self.shared_work = 0.0
         self.failed = 0.0
         self.scale = 1.0
         self.speed = ServiceTimeStats()
@@ -92,7 +100,7 @@ class Endpoint:
         self.rejections_counted = 0.0
         self.failed_requests = 0.0
         self.finished_requests = 0.0
-        self.last_failure_at = -inf
+        self.last_failure_at = self.last_success_at = -inf
 
     def forgive_rejections(self, now: float) -> None:
         """Take back the failures that were counted for 4xx responses."""
@@ -100,6 +108,10 @@ class Endpoint:
         self.failures_at = now
         self.failed_requests = max(0.0, self.failed_requests - self.rejections_counted)
         self.rejections_counted = 0.0
+
+    def forget_latency(self) -> None:
+        """Discard the latency estimate, so that the endpoint counts as typical."""
+        self.latency = None
 
     def expected_seconds(self, now: float, base: float) -> float:
         """Return the expected latency in seconds: the last estimate, decayed towards the fleet's median `base`."""
@@ -135,6 +147,8 @@ class Endpoint:
         if ok is not None:
             self.failed_requests = (1.0 - SAMPLE_WEIGHT) * self.failed_requests + (not ok)
             self.finished_requests = (1.0 - SAMPLE_WEIGHT) * self.finished_requests + 1.0
+        if ok:
+            self.last_success_at = now
         has_sample = self.latency is not None
         expected = self.expected_seconds(now, base)
         if ok is False:

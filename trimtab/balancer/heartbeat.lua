@@ -1,10 +1,11 @@
 -- One client's heartbeat: write its row, delete expired rows, and return the total of all rows.
 -- KEYS[1]  hash: client id -> "until_ms json", and the field "total" -> "at_ms json"
 -- ARGV     client id; row as JSON {"n": {endpoint: in flight}, "f": {endpoint: recent failures},
+--          "b": {endpoint: KiB of work in flight}, only with cache-aware routing,
 --          "w": {endpoint: [samples, service seconds]}}, or "" to delete the row; the row's TTL in ms;
 --          the age in ms at which the total is recomputed
--- Reply    {now_ms, at_ms, total as JSON {"clients": n, "n": {...}, "f": {...}, "w": {...}}}
--- "n" and "f" are kept exact incrementally. "w" is most of the text and changes slowly, so it comes last and is parsed
+-- Reply    {now_ms, at_ms, total as JSON {"clients": n, "n": {...}, "f": {...}, "b": {...}, "w": {...}}}
+-- "n", "f" and "b" are kept exact incrementally. "w" is most of the text and changes slowly, so it comes last and is parsed
 -- only when the total is recomputed, which last happened at `at_ms`. Recomputing also deletes expired rows.
 local key, client, row, life, max_age = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local time = redis.call('TIME')
@@ -43,6 +44,10 @@ local function add_row(sums, values, sign)
   sums.clients = sums.clients + sign
   add(sums.n, values.n, sign)
   add(sums.f, values.f, sign)
+  if values.b then
+    sums.b = sums.b or {}
+    add(sums.b, values.b, sign)
+  end
 end
 
 local function add_pairs(into, values)
@@ -73,6 +78,8 @@ if kept[2] then
     pcall(function() -- any client may have written the total: recompute it if it is malformed
       local sums, slow = split(kept[2], from)
       assert(slow and type(sums.n) == 'table' and type(sums.f) == 'table')
+      -- Earlier releases leave "b" out of a total that they recompute, so nothing can be subtracted from it.
+      assert(sums.b or not (row .. (kept[1] or '')):find(',"b":{', 1, true))
       if kept[1] then add_row(sums, split(kept[1], select(2, stamp(kept[1]))), -1) end
       if own then add_row(sums, split(row, 1), 1) end
       text, clients = cjson.encode(sums):sub(1, -2) .. kept[2]:sub(slow), tonumber(sums.clients)

@@ -1,7 +1,8 @@
 """The heartbeat protocol with which clients share in-flight counts through Redis. This module does no I/O.
 
 Each client overwrites its own row in the hash `Keys.inflight`, with an expiry on the server's clock, so counts cannot
-leak when a client dies. A row also carries recent failures and service time samples (see `service_time`).
+leak when a client dies. A row also carries recent failures, service time samples (see `service_time`) and, for LLM
+servers, the work in flight (see `prefix_router`).
 
 Fresh counts are far more useful than old ones, so a few clients send up to 40 heartbeats a second each. The rate falls
 as clients and endpoints are added, to keep the total below `BEATS_PER_SECOND`.
@@ -34,6 +35,7 @@ ROW_TTL_SECONDS = 3.0
 """Lifetime of a row. A shorter one forgets dead clients sooner, but also drops clients that stall briefly."""
 RECOMPUTE_ROWS_PER_SECOND = 300.0
 """Rows per second that Redis reads to recompute the total, which refreshes service times and drops dead clients."""
+KIB = 1024
 
 SCRIPT = files("trimtab.balancer").joinpath("heartbeat.lua").read_text(encoding="utf-8")
 SHA = sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
@@ -51,6 +53,8 @@ class Heartbeat:
         """Other clients' service time samples by endpoint, from the last reply; see `Selector.evidence`."""
         self.failed: dict[str, float] = {}
         """Other clients' recent failures by endpoint, from the last reply."""
+        self.work: dict[str, float] = {}
+        """Other clients' work in flight by endpoint, in bytes, from the last reply."""
         self.clients = 0
         """Clients that were alive at the last reply, this one included."""
 
@@ -76,9 +80,12 @@ class Heartbeat:
         failures: Mapping[str, float],
         served: Mapping[str, tuple[float, float]] | None = None,
         failure_report: Mapping[str, tuple[float, float]] | None = None,
+        work: Mapping[str, int] | None = None,
     ) -> tuple[str, str, int, int]:
         """Build the heartbeat script's ARGV, which writes this client's row, and remember the row that was sent."""
         self._sent = {"n": dict(in_flight), "f": {name: round(value, 2) for name, value in failures.items()}}
+        if work is not None:  # in quarters of a KiB, which add up exactly
+            self._sent["b"] = {name: math.ceil(4 * size / KIB) / 4 for name, size in work.items()}
         if served:
             self._sent["w"] = {name: (round(count, 2), float(f"{work:.4g}")) for name, (count, work) in served.items()}
         if failure_report:  # last, because the script does not parse what follows "w" on most beats
@@ -119,17 +126,19 @@ class Heartbeat:
     def _subtract_own_row(self, at_ms: float, text: str | bytes) -> dict[str, float]:
         """Parse the total of all rows, subtract this client's share, and return the remaining in-flight counts.
 
-        Also update `served`, `failed` and `clients`. Service times were summed at `at_ms`, so the row of that time is
-        subtracted from them.
+        Also update `served`, `failed`, `work` and `clients`. Service times were summed at `at_ms`, so the row of that
+        time is subtracted from them.
         """
         own = self._sent
         summed = [row for written, row in self._rows if written <= at_ms]
         own_served = summed[-1].get("w", {}) if summed else {}
         try:
             total = json.loads(text)
-            counts, failed = (
+            if "b" in own and "b" not in total:
+                raise ValueError("a client of an earlier release has left the work out of the total")
+            counts, failed, work_kib = (
                 {n: max(0.0, float(value) - own.get(kind, {}).get(n, 0.0)) for n, value in total.get(kind, {}).items()}
-                for kind in ("n", "f")
+                for kind in ("n", "f", "b")
             )
             for name, value in failed.items():
                 counts[name] = counts.get(name, 0.0) + value
@@ -139,10 +148,12 @@ class Heartbeat:
                 if count - own_part[0] >= MIN_SAMPLE_COUNT:
                     served[name] = (float(count - own_part[0]), max(0.0, float(work - own_part[1])))
             clients = int(total.get("clients", 0))
-            if not all(0.0 <= value < math.inf for pair in (counts.values(), *served.values()) for value in pair):
+            groups = (counts.values(), work_kib.values(), *served.values())
+            if not all(0.0 <= value < math.inf for group in groups for value in group):
                 raise ValueError("a count is not a finite number")
             self.served = served
             self.failed = failed
+            self.work = {name: KIB * size for name, size in work_kib.items() if size}
             self.clients = clients
         except (AttributeError, TypeError, OverflowError, RecursionError) as error:
             raise ValueError(f"not a heartbeat's reply: {error}") from error

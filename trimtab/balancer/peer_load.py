@@ -24,6 +24,7 @@ class PeerLoad:
         confidence: the probability that a pick uses their counts; 0 if nothing is known.
         in_flight: their total requests in flight.
         fleet_service_time: see `service_time.fleet_service_time`.
+        uses_latency: whether service times indicate an endpoint's speed.
     """
 
     __slots__ = (
@@ -34,9 +35,11 @@ class PeerLoad:
         "confidence",
         "fleet_service_time",
         "in_flight",
+        "uses_latency",
     )
 
     def __init__(self) -> None:
+        self.uses_latency = True
         self.reset()
 
     def reset(self) -> None:
@@ -77,7 +80,7 @@ class PeerLoad:
         age = max(self._age_seconds, now - self._updated_at)
         turnover = 2.0 * age * completions_per_second / fleet_in_flight if fleet_in_flight else 0.0
         self.confidence = exp(-turnover * turnover)
-        self.fleet_service_time = fleet = service_time.fleet_service_time(rows)
+        self.fleet_service_time = fleet = service_time.fleet_service_time(rows) if self.uses_latency else None
         for endpoint, (weight, count, work) in zip(table.serving, rows, strict=True):
             slowdown = 1.0 if fleet is None else service_time.slowness(weight, count, work, fleet, self.confidence)
             endpoint.scale = endpoint.inverse_weight**table.weight_exponent * slowdown

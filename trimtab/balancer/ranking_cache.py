@@ -85,6 +85,7 @@ class RankingCache:
             if current is not None and ranking.seq == current.seq:
                 return True
             self.ranking = ranking
+            self._selector.configure_for(ranking)
             self._published_at = published_at
             age = max(0.0, server_now - ranking.published_at)
             if previous_read_at is not None:

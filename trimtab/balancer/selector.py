@@ -18,6 +18,8 @@ where the penalty reflects recent latency and failures (see `health`). The excep
 4. If every draw is unhealthy, more endpoints are considered.
 5. Endpoints with weight 0 are a last resort.
 
+For LLM servers, latency is left out, and a request with a prompt is routed by `prefix_router` instead.
+
 Sources: Mitzenmacher 2001 (power of choices with stale information), Dahlin 2000 (weighting information by age),
 Finagle's peak EWMA, and Envoy's `least_request`.
 """
@@ -39,11 +41,13 @@ from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvou
 from trimtab.balancer.health import FAILURE_FACTOR, SAMPLE_WEIGHT, Endpoint
 from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
 from trimtab.balancer.peer_load import DEFAULT_AGE_SECONDS, PeerLoad
+from trimtab.balancer.prefix_router import Placement, PrefixRouter, Record
+from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id, read_prompt
 from trimtab.balancer.retries import RetryBudget
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import ServerWaiters
 from trimtab.balancer.weighted_table import WeightedTable
-from trimtab.contract import FAILURE_REPORT_SECONDS
+from trimtab.contract import FAILURE_REPORT_SECONDS, Ranking
 from trimtab.errors import NoEndpoints
 
 HEALTHY_PENALTY = 2.0
@@ -59,6 +63,9 @@ REFRESH_SECONDS = 0.25
 """Interval for recomputing fleet-wide statistics. A shorter one reacts sooner and costs CPU in large fleets."""
 FORGET_SECONDS = 600.0
 """How long a removed endpoint's statistics are kept, so that flapping does not reset them."""
+STALL_SECONDS = 5.0
+"""A client that gives up sooner says nothing about the server; code completion, for one, cancels most requests."""
+_CLIENT_CLOSED_STATUS = 499
 _IDLE_IN_FLIGHT = 0.5
 """An in-flight count below this is treated as zero."""
 _NO_EXCLUSIONS: frozenset[str] = frozenset()
@@ -71,6 +78,7 @@ class Selector:
         choices: d, how many endpoints are drawn; more than 10 is no better.
         clock: seconds, monotonic.
         random: uniform in [0, 1).
+        prefix_key: a secret that is mixed into the hashes of prompts.
     """
 
     def __init__(
@@ -79,6 +87,7 @@ class Selector:
         choices: int = 8,
         clock: Callable[[], float] = time.monotonic,
         random: Callable[[], float] = _random.random,
+        prefix_key: bytes = b"",
     ) -> None:
         if choices < 1:
             raise ValueError(f"choices is {choices}; it must be at least 1")
@@ -92,6 +101,7 @@ class Selector:
         self._refresh_at = 0.0
         self._peer_load = PeerLoad()
         self._too_fast: tuple[Endpoint, ...] = ()
+        self.prefixes = PrefixRouter(random, prefix_key)
         self.retry_budget = RetryBudget()
         self.held = 0.0
         """Total cost of this process's requests in flight."""
@@ -126,6 +136,20 @@ class Selector:
         if members:
             self.waiting.arrived()
 
+    def configure_for(self, ranking: Ranking) -> None:
+        """Apply what a ranking says about LLM servers: ignore their latency, and size their prefix indexes."""
+        with self._lock:
+            self._peer_load.uses_latency = not ranking.llm
+            self.prefixes.install(ranking.endpoints, enabled=ranking.prefix_aware)
+            if ranking.llm:
+                for endpoint in self._known.values():
+                    endpoint.forget_latency()
+
+    @property
+    def is_llm(self) -> bool:
+        """Whether the endpoints are LLM servers."""
+        return not self._peer_load.uses_latency
+
     def names(self) -> tuple[str, ...]:
         """Return the addresses of all endpoints, best first."""
         return tuple(e.name for e in self._table.endpoints)
@@ -149,7 +173,13 @@ class Selector:
             return endpoint.name
         raise NoEndpoints
 
-    def take(self, exclude: Collection[str] = (), key: str | None = None, cost: float = 1) -> Ticket:
+    def take(
+        self,
+        exclude: Collection[str] = (),
+        key: str | None = None,
+        cost: float = 1,
+        prompt: PromptSource | None = None,
+    ) -> Ticket:
         """Choose an endpoint, count a request as in flight on it, and return its ticket. May raise `NoEndpoints`."""
         if cost != 1:
             cost = quantize_cost(cost)
@@ -158,10 +188,16 @@ class Selector:
             self._refresh(now)
         if self._dropped:
             self.release_dropped()
+        if prompt is not None and (hashed := self.read_prompt(prompt)):
+            return self._take_for_prompt(hashed, {exclude} if isinstance(exclude, str) else exclude, key, cost, now)
         if self._too_fast:
             endpoint = self._choose_limiting_fast(exclude, key, cost, now)
         else:
             endpoint = (self._choose_by_affinity(key, exclude, cost, now) if key else None) or self.choose(now, exclude)
+        return self._open_ticket(endpoint, cost, now)
+
+    def _open_ticket(self, endpoint: Endpoint, cost: float, now: float) -> Ticket:
+        """Count a request as in flight on an endpoint, and return its ticket."""
         ticket = Ticket(self, endpoint, now, cost)
         with self._lock:
             endpoint.in_flight += cost
@@ -169,6 +205,58 @@ class Selector:
             self.picks += 1
             ticket.open = True
         return ticket
+
+    def read_prompt(self, source: PromptSource) -> Prompt | None:
+        """Hash a request's prompt. Return None if it is unreadable, or if cache-aware routing is off."""
+        return read_prompt(source, self.prefixes.key) if self.prefixes.enabled else None
+
+    def _take_for_prompt(
+        self, prompt: Prompt, exclude: Collection[str], key: str | None, cost: float, now: float
+    ) -> Ticket:
+        """Choose an endpoint by its prefix cache and work in flight, and charge it the request's work."""
+        with self._lock:
+            holder = self.prefixes.server_of_response(prompt.previous_response)
+            pinned = [e for e in self._table.endpoints if e.name == holder and holder not in exclude] if holder else []
+            endpoint = self.prefixes.choose(pinned or self._candidates(prompt, exclude), prompt, key, now)
+            placement = Placement(prompt.size_bytes, self.prefixes.cached_bytes(endpoint, prompt), bool(pinned))
+            self.prefixes.record(Record(endpoint.name, prompt.hashes))
+            ticket = self._open_ticket(endpoint, cost, now)
+            ticket.placement = placement
+            endpoint.work += placement.work
+        return ticket
+
+    def _candidates(self, prompt: Prompt, exclude: Collection[str]) -> list[Endpoint]:
+        """Return the endpoints that may get a prompt, with weight 0 as a last resort. May raise `NoEndpoints`.
+
+        An implausibly fast endpoint competes only for an equal share of the prompts, and for those that it alone has.
+        """
+        table = self._table
+        allowed = [e for e in table.serving if e.name not in exclude]
+        allowed = allowed or [e for e in table.unweighted if e.name not in exclude]
+        if not allowed:
+            raise NoEndpoints(excluded=frozenset(exclude) if table.endpoints else ())
+        too_fast = [endpoint for endpoint in self._too_fast if endpoint in allowed]
+        others = [endpoint for endpoint in allowed if endpoint not in too_fast] if too_fast else []
+        if not others or self._random() * len(allowed) < len(too_fast):
+            return allowed
+        best_elsewhere = max(self.prefixes.cached_bytes(endpoint, prompt) for endpoint in others)
+        return others + [e for e in too_fast if self.prefixes.cached_bytes(e, prompt) > best_elsewhere]
+
+    def record_response(self, endpoint: str, response_id: str) -> None:
+        """Remember which endpoint has stored a response, and tell the other clients."""
+        with self._lock:
+            if self.prefixes.enabled:
+                self.prefixes.record(Record(endpoint, response=hash_response_id(response_id, self.prefixes.key)))
+
+    def apply_peer_record(self, record: Record, recorded_at: float) -> None:
+        """Add another client's record, which it made at that Unix time, to the prefix index."""
+        with self._lock:
+            self.prefixes.apply(record, recorded_at)
+
+    def adopt_prefix_salt(self, salt: str) -> None:
+        """Switch to the salt that the other clients use, which empties the prefix index."""
+        with self._lock:
+            self.prefixes.adopt_salt(salt)
 
     def _choose_limiting_fast(self, exclude: Collection[str], key: str | None, cost: float, now: float) -> Endpoint:
         """Choose an endpoint while limiting each implausibly fast one to its weight's share, or to its own keys."""
@@ -318,6 +406,8 @@ class Selector:
                 return  # taken before a fork: the parent counts it
             endpoint.in_flight -= ticket.cost
             self.held -= ticket.cost
+            if ticket.placement is not None:
+                endpoint.work -= ticket.placement.work
             elapsed = now - ticket.started if seconds is None else seconds
             self._observe(endpoint, elapsed, ok, now)
             if ok and 0.0 <= elapsed < inf:
@@ -351,6 +441,18 @@ class Selector:
             else:
                 self.release(ticket, None, None)
 
+    def release_unanswered(self, ticket: Ticket) -> None:
+        """Release the ticket of a request whose client gave up before the first byte of the response.
+
+        Without latency as a measure, this is how an LLM server that hangs is recognized. If the server finished nothing
+        else during a long wait, the request counts like a 4xx: against the server only if the others differ.
+        """
+        has_waited = self.clock() - ticket.started >= STALL_SECONDS
+        if self.is_llm and has_waited and ticket.slot.last_success_at < ticket.started:
+            self.release_with_status(ticket, _CLIENT_CLOSED_STATUS)
+        else:
+            self.release(ticket, None, None)
+
     def record(self, name: str, seconds: float, ok: bool | None) -> None:
         """Record the latency and outcome of a request that had no ticket. Unknown endpoints are ignored."""
         if not 0.0 <= seconds < float("inf"):
@@ -365,7 +467,9 @@ class Selector:
         """Add a sample to an endpoint's statistics, and schedule a refresh of the median after its first one."""
         first = endpoint.latency is None
         endpoint.observe(seconds, ok, now, self._median_latency)
-        if first and endpoint.latency is not None:
+        if self.is_llm:
+            endpoint.forget_latency()
+        elif first and endpoint.latency is not None:
             self._refresh_at = 0.0
 
     def _refresh(self, now: float) -> None:
@@ -406,6 +510,11 @@ class Selector:
         with self._lock:
             return {name: e.in_flight for name, e in self._known.items() if e.in_flight}
 
+    def work_in_flight(self) -> dict[str, int]:
+        """Return the work of this process's requests in flight by endpoint, in bytes, omitting zeros."""
+        with self._lock:
+            return {name: e.work for name, e in self._known.items() if e.work}
+
     def recent_failures(self) -> dict[str, float]:
         """Return this process's decayed failure scores by endpoint, omitting negligible ones."""
         now = self.clock()
@@ -435,26 +544,29 @@ class Selector:
         served: Mapping[str, tuple[float, float]] | None = None,
         age_seconds: float = DEFAULT_AGE_SECONDS,
         failed: Mapping[str, float] | None = None,
+        work: Mapping[str, float] | None = None,
     ) -> None:
         """Store the other clients' load by endpoint. A missing endpoint counts as 0.
 
         Args:
             counts: their requests in flight, with each recent failure counted as one.
-            served: the sum of their `evidence()`.
+            served: their recent service times, as (sample count, summed seconds).
             age_seconds: the mean age of this data when it is used.
             failed: their recent failures alone, which apply even when the counts are stale.
+            work: their work in flight, in prompt bytes.
         """
         with self._lock:
             for endpoint in self._known.values():
                 endpoint.shared = counts.get(endpoint.name, 0.0)
                 endpoint.failed = min(endpoint.shared, (failed or {}).get(endpoint.name, 0.0))
+                endpoint.shared_work = work.get(endpoint.name, 0.0) if work else 0.0
             self._peer_load.update(self._table, served or {}, age_seconds, self.clock())
 
     def clear_peer_load(self) -> None:
         """Discard the other clients' load, so that picks use local data only."""
         with self._lock:
             for endpoint in self._known.values():
-                endpoint.shared = endpoint.failed = 0.0
+                endpoint.shared = endpoint.failed = endpoint.shared_work = 0.0
             self._peer_load.reset()
 
     def after_fork(self) -> None:
@@ -465,5 +577,6 @@ class Selector:
         self.waiting = ServerWaiters()
         self.held = 0
         for endpoint in self._known.values():
-            endpoint.in_flight = 0
+            endpoint.in_flight = endpoint.work = 0
+        self.prefixes.unsent.clear()
         self.clear_peer_load()

@@ -6,12 +6,13 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
 from trimtab._redis_topology import RedisTopology, describe_error
 from trimtab.balancer.heartbeat import JITTER, REWRITE_SECONDS, ROW_TTL_SECONDS, Heartbeat
+from trimtab.balancer.prefix_log import PrefixLog
 from trimtab.balancer.ranking_cache import RankingCache
 from trimtab.balancer.selector import Selector
 from trimtab.contract import WANTED_SECONDS, Keys
@@ -63,15 +64,19 @@ class Session:
         self.keys = keys
         self.share = share
         self.heartbeat = Heartbeat()
+        self.prefix_log = PrefixLog(selector, keys, self.heartbeat.client)
         self.error = ""
         """The current Redis error, in one line without credentials; empty if there is none."""
         self._heard_at = selector.clock()
         self._has_peer_load = False
+        self._peer_work: Mapping[str, float] = {}
         self._last_activity: tuple[int, float] = (0, 0)
         self._written_activity: tuple[int, float] = (0, 0)
         self._written_at = float("-inf")
         self._busy_at = selector.clock()
         self._idle = False
+        self._has_active_peers = self._was_woken = False
+        self._may_use_prefix_channel = True
         self._retries = 0
         self.last_active_at = selector.clock()
         """When the background thread or task last ran."""
@@ -96,8 +101,49 @@ class Session:
         self._written_at = self.selector.clock()
         selector = self.selector
         return self.heartbeat.arguments(
-            selector.in_flight(), selector.recent_failures(), selector.evidence(), selector.failure_report()
+            selector.in_flight(),
+            selector.recent_failures(),
+            selector.evidence(),
+            selector.failure_report(),
+            selector.work_in_flight() if selector.prefixes.enabled else None,
         )
+
+    def channels(self) -> tuple[str, ...]:
+        """Return the channels to subscribe to. They change when cache-aware routing is turned on or off."""
+        shares_prefixes = self.share and self.selector.prefixes.enabled and self._may_use_prefix_channel
+        return (self.keys.changed, self.keys.prefixes_changed) if shares_prefixes else (self.keys.changed,)
+
+    def drop_prefix_channel(self) -> bool:
+        """Stop subscribing to the prefix log's channel, which Redis may have denied. Return whether it was in use."""
+        was_used = self.keys.prefixes_changed in self.channels()
+        self._may_use_prefix_channel = self._may_use_prefix_channel and not was_used
+        return was_used
+
+    def wait_seconds(self, due_at: float) -> float:
+        """Return how long to wait for a message, given the time at which the next call is due."""
+        if self.prefix_log.is_behind and self.is_prefix_exchange_due():
+            return 0.0
+        return max(0.0, min(MAX_BLOCK_SECONDS, due_at - self.selector.clock()))
+
+    def on_message(self, message: Mapping[str, Any]) -> bool:
+        """Handle a pub/sub message, and return whether the ranking must be read."""
+        prefix_channel = self.keys.prefixes_changed
+        if message["channel"] not in (prefix_channel, prefix_channel.encode()):
+            return True  # also for a confirmation, which may follow a reconnect
+        if message["type"] != "message":
+            self.prefix_log.has_news = True
+        elif not self.prefix_log.is_own_announcement(message["data"]):
+            self.expect_peer_records()
+        return False
+
+    def expect_peer_records(self) -> None:
+        """Note that another client is routing prompts, so that this one follows the log and the load closely."""
+        self.prefix_log.has_news = self._has_active_peers = self._was_woken = True
+        self._busy_at = self.selector.clock()
+
+    def is_prefix_exchange_due(self) -> bool:
+        """Return whether to exchange prefix records with the other clients now."""
+        return self.share and self.prefix_log.is_due(is_active=not self.is_suspended())
 
     def is_row_current(self) -> bool:
         """Return whether this client's row in Redis is recent and unchanged, so a heartbeat only needs to read."""
@@ -121,7 +167,11 @@ class Session:
     def _apply_peer_load(self, counts: dict[str, float]) -> None:
         """Pass the other clients' counts to the selector, and note when they arrived."""
         # The mean age is one period: half since the others wrote the counts, and half until they are used here.
-        self.selector.set_peer_load(counts, self.heartbeat.served, self._period_seconds(), self.heartbeat.failed)
+        heartbeat = self.heartbeat
+        self.selector.set_peer_load(counts, heartbeat.served, self._period_seconds(), heartbeat.failed, heartbeat.work)
+        if heartbeat.work != self._peer_work and self.selector.prefixes.enabled:
+            self.expect_peer_records()
+        self._peer_work = heartbeat.work
         self._heard_at = self.selector.clock()
         self._has_peer_load = True
 
@@ -133,17 +183,19 @@ class Session:
         if activity != self._last_activity:
             self._last_activity = activity
             self._busy_at = now
-        self._idle = now - self._busy_at >= IDLE_AFTER_SECONDS or not self.selector.picks
+        self._was_woken = False
+        self._idle = now - self._busy_at >= IDLE_AFTER_SECONDS or not (self.selector.picks or self._has_active_peers)
         period = max(IDLE_HEARTBEAT_SECONDS if self._idle else 0.0, self._period_seconds())
         return period * random.uniform(1.0 - JITTER, 1.0 + JITTER)  # noqa: S311 - not security-sensitive
 
     def needs_heartbeat(self) -> bool:
         """Return whether an idle client has become active, and should refresh its stale peer load at once."""
-        return self._idle and (self.selector.picks, self.selector.held) != self._last_activity
+        return self._idle and (self._was_woken or (self.selector.picks, self.selector.held) != self._last_activity)
 
     def is_suspended(self) -> bool:
         """Return whether heartbeats are suspended, because nothing has been in flight for a while."""
-        idle = not self.selector.held and (self.selector.picks, self.selector.held) == self._last_activity
+        is_in_use = self.selector.held or self._peer_work
+        idle = not is_in_use and (self.selector.picks, self.selector.held) == self._last_activity
         return idle and self.selector.clock() - self._busy_at >= SUSPEND_AFTER_SECONDS
 
     def request_wake(self) -> None:

@@ -10,16 +10,16 @@ from types import TracebackType
 from typing import Any
 
 from redis import Redis, RedisCluster
-from redis.exceptions import NoPermissionError, NoScriptError
+from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from trimtab._compat import Self
 from trimtab._redis_topology import RedisTopology
 from trimtab._subscription import Subscription
-from trimtab.balancer import uwsgi
+from trimtab.balancer import heartbeat, prefix_log, uwsgi
 from trimtab.balancer.base import BalancerBase
-from trimtab.balancer.heartbeat import SCRIPT, SHA
-from trimtab.balancer.session import CALL_SECONDS, MAX_BLOCK_SECONDS, READ_SCRIPT, Session, log, resolve_redis
+from trimtab.balancer.prompt import PromptSource
+from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, Session, log, resolve_redis
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.contract import WANTED_SECONDS
@@ -43,6 +43,7 @@ class Balancer(BalancerBase):
         share_inflight: whether to share in-flight counts with other clients, with up to 40 heartbeats a second.
         last_good_seconds: how long a ranking's weights apply when no newer ranking arrives.
         poll_seconds: how often the ranking is read in addition to change notifications.
+        prefix_key: a secret that is mixed into the hashes of prompts. Give all clients of a policy the same one.
 
     Raises:
         ValueError: `policy` is not `namespace/name`, or `redis` is not a Redis URL.
@@ -59,6 +60,7 @@ class Balancer(BalancerBase):
         share_inflight: bool = True,
         last_good_seconds: float = 600.0,
         poll_seconds: float = 5.0,
+        prefix_key: str | bytes = "",
     ) -> None:
         super().__init__(
             policy,
@@ -66,6 +68,7 @@ class Balancer(BalancerBase):
             choices=choices,
             share_inflight=share_inflight,
             last_good_seconds=last_good_seconds,
+            prefix_key=prefix_key,
         )
         self._redis = resolve_redis(redis)
         self._wait_seconds = wait_seconds
@@ -79,12 +82,18 @@ class Balancer(BalancerBase):
                 self._start_sync()
 
     def pick(
-        self, *, exclude: Collection[str] = (), key: str | None = None, cost: float = 1, wait_seconds: float = 0.0
+        self,
+        *,
+        exclude: Collection[str] = (),
+        key: str | None = None,
+        cost: float = 1,
+        prompt: PromptSource | None = None,
+        wait_seconds: float = 0.0,
     ) -> Ticket:
         """Choose an endpoint for one request, and count it as in flight until the ticket is released.
 
         Args:
-            exclude, key, cost: see `BalancerBase.pick`.
+            exclude, key, cost, prompt: see `BalancerBase.pick`.
             wait_seconds: how long to wait if there is no server. Waiting scales a service up from zero.
 
         Raises:
@@ -93,7 +102,7 @@ class Balancer(BalancerBase):
         """
         if wait_seconds:
             wait(self, wait_seconds)
-        return super().pick(exclude=exclude, key=key, cost=cost)
+        return super().pick(exclude=exclude, key=key, cost=cost, prompt=prompt)
 
     def _start_thread(self) -> _RedisSync:
         """Start the background thread that syncs with Redis, and return its worker."""
@@ -199,33 +208,41 @@ class _RedisSync:
     def _sync(self) -> None:
         """Read the ranking, subscribe to its changes, and keep polling until stopped or until Redis fails."""
         clock = self._session.selector.clock
-        channel = self._session.keys.changed
         self._read_ranking()
-        with closing(Subscription(self._client, [channel], log, clock)) as subscription:
+        self._exchange_prefixes()
+        self._signal_if_ready()
+        channels = self._session.channels()
+        with closing(Subscription(self._client, channels, log, clock)) as subscription:
             try:
-                self._poll(subscription)
+                self._poll(subscription, channels)
             except RedisTimeoutError as error:
                 log.warning("%s: Redis stopped responding; reconnecting: %s", self._session.keys.policy, error)
                 raise
 
-    def _poll(self, subscription: Subscription) -> None:
-        """Read the ranking when it changes or is due, and send heartbeats, until stopped."""
+    def _poll(self, subscription: Subscription, channels: tuple[str, ...]) -> None:
+        """Read the ranking when it changes or is due, and send heartbeats, until stopped or the channels change."""
         clock = self._session.selector.clock
         listening = self._try_subscribe(subscription)
+        if not listening and self._session.drop_prefix_channel():
+            return
         read_at = clock()  # read again, in case it changed before the subscription
         beat_at = clock()
-        while not self.stopping.is_set():
+        while not self.stopping.is_set() and channels == self._session.channels():
             if clock() >= beat_at or self._session.needs_heartbeat():
                 self._send_heartbeat()
+                self._exchange_prefixes()
                 beat_at = clock() + self._session.next_beat_seconds()
+            elif self._session.prefix_log.is_behind:
+                self._exchange_prefixes()
             if clock() >= read_at:
                 read_at = clock() + self._poll_seconds
                 self._read_ranking()
+                self._signal_if_ready()
             self._send_wake_request()
-            wait = max(0.0, min(MAX_BLOCK_SECONDS, beat_at - clock(), read_at - clock()))
+            wait = self._session.wait_seconds(min(beat_at, read_at))
             if not listening:
                 self.stopping.wait(wait)
-            elif subscription.receive(wait) is not None:  # a confirmation too: it may follow a reconnect
+            elif (message := subscription.receive(wait)) is not None and self._session.on_message(message):
                 read_at = clock()
 
     def _try_subscribe(self, subscription: Subscription) -> bool:
@@ -247,7 +264,6 @@ class _RedisSync:
         if self._plain_get:
             reply = (self._client.get(key), None)
         self._session.on_ranking_reply(reply)
-        self._signal_if_ready()
 
     def _send_heartbeat(self) -> None:
         """Exchange in-flight counts with other clients through Redis, unless sharing is off, suspended or denied."""
@@ -269,17 +285,31 @@ class _RedisSync:
             except NoPermissionError as error:
                 self._session.disable_wake_requests(error)
 
+    def _exchange_prefixes(self) -> None:
+        """Write this client's new prefix records to Redis and read the other clients', if that is due."""
+        if self._session.is_prefix_exchange_due():
+            exchange = self._session.prefix_log
+            try:
+                exchange.on_reply(self._run_script(prefix_log.SCRIPT, prefix_log.SHA, *exchange.arguments()))
+            except (ResponseError, UnicodeDecodeError) as error:
+                exchange.on_rejection(error)
+
     def _run_heartbeat_script(self, *arguments: Any) -> Any:
-        """Run the heartbeat script with EVALSHA, falling back to EVAL, and return its reply."""
-        key = self._session.keys.inflight
+        """Run the heartbeat script, and return its reply."""
+        return self._run_script(heartbeat.SCRIPT, heartbeat.SHA, 1, self._session.keys.inflight, *arguments)
+
+    def _run_script(self, script: str, sha: str, *arguments: Any) -> Any:
+        """Run a Lua script with EVALSHA, falling back to EVAL, and return its reply."""
         if self._use_evalsha:
             try:
-                return self._client.evalsha(SHA, 1, key, *arguments)
+                return self._client.evalsha(sha, *arguments)
             except NoScriptError:
                 pass  # EVAL below also caches the script
             except NoPermissionError:
-                self._use_evalsha = False
-        return self._client.eval(SCRIPT, 1, key, *arguments)
+                reply = self._client.eval(script, *arguments)
+                self._use_evalsha = False  # only now is it clear that the command was denied, not a key
+                return reply
+        return self._client.eval(script, *arguments)
 
     def _signal_if_ready(self) -> None:
         """Wake the callers that wait for startup, if any endpoint is known."""

@@ -6,6 +6,7 @@ from types import TracebackType
 from typing import Protocol
 
 from trimtab.balancer.health import Endpoint
+from trimtab.balancer.prefix_router import Placement
 
 
 class TicketIssuer(Protocol):
@@ -18,6 +19,9 @@ class TicketIssuer(Protocol):
 
     def release_with_status(self, ticket: Ticket, status: int) -> None:
         """Release a ticket, deriving the outcome from an HTTP status."""
+
+    def record_response(self, endpoint: str, response_id: str) -> None:
+        """Remember which endpoint has stored a response."""
 
     def drop(self, ticket: Ticket) -> None:
         """Queue a garbage-collected ticket for release."""
@@ -36,9 +40,10 @@ class Ticket:
         met: the known requests in flight on the endpoint at that time.
         cost: the request's relative size, where 1 is typical.
         open: whether it still counts as in flight.
+        placement: how its prompt was routed; None if it was routed by load alone.
     """
 
-    __slots__ = ("_selector", "cost", "endpoint", "generation", "met", "open", "slot", "started")
+    __slots__ = ("_selector", "cost", "endpoint", "generation", "met", "open", "placement", "slot", "started")
 
     def __init__(self, core: TicketIssuer, slot: Endpoint, started: float, cost: float = 1) -> None:
         self._selector = core
@@ -49,6 +54,7 @@ class Ticket:
         self.generation = core.generation
         self.met = slot.in_flight + slot.shared
         self.open = False
+        self.placement: Placement | None = None
 
     def release(self, ok: bool | None = True, seconds: float | None = None) -> None:
         """Stop counting the request as in flight, and record its outcome.
@@ -66,6 +72,10 @@ class Ticket:
         of them than the others, such as one with the wrong model.
         """
         self._selector.release_with_status(self, status)
+
+    def record_response(self, response_id: str) -> None:
+        """Note that the endpoint has stored this response, so that a matching `previous_response_id` goes there."""
+        self._selector.record_response(self.endpoint, response_id)
 
     def __enter__(self) -> str:
         return self.endpoint

@@ -82,11 +82,11 @@ class Routing(CustomLogger):  # type: ignore[misc]
 
     async def async_filter_deployments(
         self,
-        model: str,  # noqa: ARG002 - LiteLLM's own signature
+        model: str,
         healthy_deployments: list[dict[str, Any]],
-        messages: Any,  # noqa: ARG002
+        messages: Any,
         request_kwargs: dict[str, Any] | None = None,
-        parent_otel_span: Any = None,  # noqa: ARG002
+        parent_otel_span: Any = None,  # noqa: ARG002 - LiteLLM's own signature
     ) -> list[dict[str, Any]]:
         """Narrow a model group's deployments for one attempt to the one that the balancer picks.
 
@@ -105,7 +105,9 @@ class Routing(CustomLogger):  # type: ignore[misc]
             return unranked
         try:
             ticket = self._balancer.pick(
-                exclude=set(known.values()) - (ranked - tried or ranked), key=_session_key(request, metadata)
+                exclude=set(known.values()) - (ranked - tried or ranked),
+                key=_session_key(request, metadata),
+                prompt={"model": model, "messages": messages, "tools": request.get("tools")},
             )
         except NoEndpoints:  # the ranking changed in between
             return healthy_deployments

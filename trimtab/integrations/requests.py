@@ -25,6 +25,8 @@ from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import wait
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
+from trimtab.integrations.prompts import prompt_of_request, wait_for_response_record
+from trimtab.integrations.responses_api import creates_response
 from trimtab.integrations.target import (
     CONNECT_SECONDS,
     IDEMPOTENT,
@@ -75,6 +77,7 @@ class BalancedAdapter(HTTPAdapter):
         """Send a request to a picked endpoint, retrying on other endpoints where that is safe."""
         wait(self._balancer, self._wait_seconds)
         attempts = _Attempts(request, self._balancer, self._retries, self._retry_policy)
+        wait_for_response_record(self._balancer, attempts.prompt)
         while True:
             ticket = attempts.pick()
             try:
@@ -103,7 +106,9 @@ class BalancedAdapter(HTTPAdapter):
                     location, ticket.endpoint, f"{url.scheme}://{url.netloc}"
                 )
             response.request = request
-            outcome = ResponseOutcome(ticket, response.status_code, response.headers.get("content-type"))
+            is_stored = attempts.prompt is not None and creates_response(request.method or "", request.path_url)
+            content_type = response.headers.get("content-type")
+            outcome = ResponseOutcome(ticket, response.status_code, content_type, is_stored=is_stored)
             response.raw = _Body(response.raw, outcome)
             return response
 
@@ -132,7 +137,10 @@ class _Attempts:
         self._tried: list[str] = []
         self._last_error: Exception | None = None
         self._backoff: Callable[[], None] | None = None
-        self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER))
+        body = request.body.encode(errors="replace") if isinstance(request.body, str) else request.body
+        readable_body = body if isinstance(body, bytes) else None
+        self.prompt = prompt_of_request(balancer, request.method or "", request.path_url, readable_body)
+        self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER), self.prompt)
         self._retry_ticket: Ticket | None = None
 
     def pick(self) -> Ticket:
@@ -144,7 +152,8 @@ class _Attempts:
             self._backoff()
             self._backoff = None
         try:
-            return self._balancer.pick(exclude=self._tried, key=self._request.headers.get(SESSION_HEADER))
+            key = self._request.headers.get(SESSION_HEADER)
+            return self._balancer.pick(exclude=self._tried, key=key, prompt=self.prompt)
         except NoEndpoints as error:
             if self._last_error is not None:
                 raise self._last_error from None

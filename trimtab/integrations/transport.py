@@ -13,6 +13,8 @@ from trimtab.balancer.waiting import wait, wait_async
 from trimtab.errors import NoEndpoints
 from trimtab.integrations.outcome import RefusalRetry, ResponseOutcome
 from trimtab.integrations.pools import Pools
+from trimtab.integrations.prompts import prompt_of_request, wait_for_response_record, wait_for_response_record_async
+from trimtab.integrations.responses_api import creates_response
 from trimtab.integrations.target import (
     CONNECT_SECONDS,
     IDEMPOTENT,
@@ -33,7 +35,9 @@ class Attempts:
         self._retries_left = retries
         self._tried: list[str] = []
         self._error: Exception | None = None
-        self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER))
+        body = b"".join(request.stream) if isinstance(request.stream, http.ByteStream) else None
+        self.prompt = prompt_of_request(balancer, request.method, request.url.path, body)
+        self._refusal_retry = RefusalRetry(balancer, request.headers.get(SESSION_HEADER), self.prompt)
         self._retry_ticket: Ticket | None = None
         self.ticket: Ticket
 
@@ -42,7 +46,7 @@ class Attempts:
         request = self._request
         key = request.headers.get(SESSION_HEADER)
         try:
-            self.ticket = self._retry_ticket or self._balancer.pick(exclude=self._tried, key=key)
+            self.ticket = self._retry_ticket or self._balancer.pick(exclude=self._tried, key=key, prompt=self.prompt)
         except NoEndpoints as error:
             if self._error is not None:
                 raise self._error from None
@@ -87,7 +91,9 @@ class Attempts:
             url = self._request.url
             service = f"{url.scheme}://{url.netloc.decode('ascii')}"
             response.headers["location"] = rewrite_redirect(location, self.ticket.endpoint, service)
-        outcome = ResponseOutcome(self.ticket, response.status_code, response.headers.get("content-type"))
+        is_stored = self.prompt is not None and creates_response(self._request.method, self._request.url.path)
+        content_type = response.headers.get("content-type")
+        outcome = ResponseOutcome(self.ticket, response.status_code, content_type, is_stored=is_stored)
         response.stream = body(response.stream, outcome)
         return response
 
@@ -169,7 +175,9 @@ class AsyncBody:
 
 
 class Transport:
-    """A transport that sends each request to the endpoint that `balancer` picks, with affinity by `x-session-id`.
+    """A transport that sends each request to the endpoint that `balancer` picks.
+
+    Requests to an LLM service are routed by their prompt, and others with affinity by `x-session-id`.
 
     Args:
         balancer: a `Balancer` or an `AsyncBalancer`.
@@ -197,6 +205,7 @@ class Transport:
         """Send a request to a picked endpoint, retrying on up to `retries` other endpoints where that is safe."""
         wait(self._balancer, self._wait_seconds)
         attempts = Attempts(self.http, self._balancer, request, self._retries)
+        wait_for_response_record(self._balancer, attempts.prompt)
         while True:
             sent = attempts.next_request()
             try:
@@ -249,6 +258,7 @@ class AsyncTransport:
         """Send a request to a picked endpoint, retrying on up to `retries` other endpoints where that is safe."""
         await wait_async(self._balancer, self._wait_seconds)
         attempts = Attempts(self.http, self._balancer, request, self._retries)
+        await wait_for_response_record_async(self._balancer, attempts.prompt)
         while True:
             sent = attempts.next_request()
             try:

@@ -1,5 +1,6 @@
 """A real Redis that can be stopped, hung and started again, and model servers that misbehave on request."""
 
+import json
 import os
 import re
 import signal
@@ -147,7 +148,7 @@ class Model(BaseHTTPRequestHandler):
     """A test server whose behaviour is chosen by the request path.
 
     `/ok`, `/status/503`, `/refused-by/one`, `/break` (closes without a response), `/stream` (chunks until stopped),
-    `/move` and `/whole/move` (redirects).
+    `/move` and `/whole/move` (redirects), and `/v1/responses` (stored responses).
     """
 
     protocol_version = "HTTP/1.1"
@@ -158,12 +159,15 @@ class Model(BaseHTTPRequestHandler):
             super().handle_one_request()
 
     def _answer(self):
-        body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        body = self._read_body()
         self.server.seen.append((self.command, self.path, self.headers["Host"], body))
         path = self.path.partition("?")[0]
         if path.endswith("/break") or self.server.broken:
             self.close_connection = True
             self.connection.close()
+            return
+        if "/v1/responses" in path:
+            self._answer_responses_api(path, json.loads(body or "{}"))
             return
         if "/events/" in path:
             self._send_events(path.rpartition("/")[2])
@@ -189,6 +193,30 @@ class Model(BaseHTTPRequestHandler):
         self.end_headers()
         if self.command != "HEAD":
             self.wfile.write(answer)
+
+    def _read_body(self):
+        if "chunked" not in self.headers.get("Transfer-Encoding", ""):
+            return self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        chunks = []
+        while size := int(self.rfile.readline(), 16):
+            chunks.append(self.rfile.read(size + 2)[:size])
+        self.rfile.readline()
+        return b"".join(chunks)
+
+    def _answer_responses_api(self, path, request):
+        """Store a response under an id that names this server, and answer 404 for another server's."""
+        wanted = request.get("previous_response_id") or path.partition("/v1/responses/")[2]
+        response = {"id": f"resp_{self.server.server_port}_{len(self.server.seen)}", "from": self.server.name}
+        self.send_response(200 if not wanted or wanted.startswith(f"resp_{self.server.server_port}_") else 404)
+        text = json.dumps(response)
+        if request.get("stream"):
+            text = f"event: response.created\ndata: {json.dumps({'response': response})}\n\n"
+        self.send_header("Content-Type", "text/event-stream" if request.get("stream") else "application/json")
+        self.send_header("Transfer-Encoding", "chunked")
+        self.end_headers()
+        middle = text.index("resp_") + 3
+        for chunk in (text[:middle].encode(), text[middle:].encode(), b""):
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(chunk), chunk))
 
     def _send_events(self, ending):
         self.send_response(200)

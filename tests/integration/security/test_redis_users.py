@@ -17,7 +17,8 @@ from support.teams import TeamPrometheus, policy
 from support.virtual_controller import Log
 
 from trimtab import Balancer, RequestQueue
-from trimtab.contract import Keys, parse_ranking
+from trimtab.balancer.base import selector_of
+from trimtab.contract import Endpoint, Keys, parse_ranking, ranking_document
 from trimtab_controller.app import build
 from trimtab_controller.settings import Settings
 
@@ -255,3 +256,19 @@ def test_foreign_ranking_is_replaced_within_a_tick_and_reported(redis, daemon, a
     assert "docs/security.md" in line["message"]
     replaced = {"actuator": "publish", "result": "replaced"}
     assert daemon.app.metrics.registry.get_sample_value("trimtab_actions_total", replaced) == 1
+
+
+@pytest.mark.parametrize("user", ["client", "controller"])
+def test_acl_users_may_share_the_prefix_index(redis, as_user, user):
+    admin = as_user("admin")
+    rows = [Endpoint(name, name, 1, 1 / 3, "serving") for name in ENDPOINTS]
+    fields = {"seq": 1, "published_at": admin.time()[0], "valid_for": 600, "limit": None, "panic": False}
+    admin.set(KEYS.ranking, ranking_document(policy=POLICY, endpoints=rows, llm=True, prefix_aware=True, **fields))
+    with (
+        Balancer(POLICY, url(redis, user), wait_seconds=PATIENCE_SECONDS) as one,
+        Balancer(POLICY, url(redis, user), wait_seconds=PATIENCE_SECONDS) as two,
+    ):
+        eventually(lambda: admin.pubsub_numsub(KEYS.prefixes_changed)[0][1] == 2)
+        one.pick(prompt="x" * 2048).release()
+        eventually(lambda: selector_of(two).prefixes.block_count() == 2)
+    assert {entry["object"] for entry in admin.acl_log()} <= {KEYS.ranking}

@@ -1,0 +1,185 @@
+"""Cache-aware choice of an LLM server. This module does no I/O, and the selector's lock guards its state.
+
+A request goes to the server with the lowest
+
+    (work in flight + MISS_WEIGHT x uncached bytes of this prompt) x sqrt(requests in flight + 1)
+
+A request's work is its uncached bytes plus a small share of all its bytes, and counts until its response ends. So a
+conversation stays where it is cached, a new prompt goes to the least loaded server, and a hot prefix spreads once
+waiting costs more than computing it again. Latency plays no part, because it reflects the length of the response.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from math import sqrt
+from statistics import median_low
+from typing import NamedTuple
+
+from trimtab import contract
+from trimtab.balancer.affinity import rendezvous_order
+from trimtab.balancer.health import FAILURE_FACTOR, FAILURES_MAX, Endpoint
+from trimtab.balancer.prefix_index import PrefixIndex
+from trimtab.balancer.prompt import Prompt
+
+MISS_WEIGHT = 8
+"""An uncached byte costs as much as this many bytes of work in flight. Higher means more cache hits, less balance."""
+CACHED_WORK_DIVISOR = 16
+"""A cached byte is this many times less work than an uncached one, since it only slows down decoding."""
+BYTES_PER_TOKEN = 4
+"""Converts a server's cache size to prompt bytes. It is typical of English text and code."""
+DEFAULT_CACHE_TOKENS = 500_000
+"""The assumed cache size if no server reports one. Being off by a factor of two costs about a tenth of the goodput."""
+MAX_INDEX_BLOCKS = 300_000
+"""Blocks in all servers' indexes together, which take up to about 55 MB."""
+MAX_STORED_RESPONSES = 100_000
+"""Stored responses whose server is remembered, which take up to about 18 MB."""
+MAX_UNSENT_RECORDS = 2_000
+"""Records that wait for Redis. During an outage, the oldest ones are dropped."""
+MIN_FAILURES = 0.5
+"""The failure score from which a server is avoided. Below it, the server gets requests again, to test its recovery."""
+
+
+class Record(NamedTuple):
+    """A fact that clients tell each other: a server has a prompt's blocks, or has stored a response."""
+
+    endpoint: str
+    hashes: tuple[str, ...] = ()
+    response: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """How a prompt was routed.
+
+    Attributes:
+        prompt_bytes: the prompt's size.
+        cached_bytes: the part of it that the chosen server is expected to have cached.
+        is_pinned: whether only this server can answer, because it has the stored response that the request refers to.
+    """
+
+    prompt_bytes: int
+    cached_bytes: int
+    is_pinned: bool = False
+
+    @property
+    def work(self) -> int:
+        """The request's work in bytes."""
+        return self.prompt_bytes - self.cached_bytes + self.prompt_bytes // CACHED_WORK_DIVISOR
+
+
+class PrefixRouter:
+    """The prefix indexes of all servers, the locations of stored responses, and the choice based on them.
+
+    Args:
+        secret: mixed into the hash key, and never sent to Redis.
+
+    Attributes:
+        enabled: whether the ranking asks for cache-aware routing.
+        salt: the random part of the hash key, which all clients of a policy agree on through Redis.
+        key: the key of all hashes.
+        unsent: this client's records that other clients have not been told yet.
+    """
+
+    def __init__(self, random: Callable[[], float], secret: bytes = b"") -> None:
+        self._random = random
+        self._secret = secret
+        self._indexes: dict[str, PrefixIndex] = {}
+        self._responses: OrderedDict[str, str] = OrderedDict()
+        self.enabled = False
+        self.unsent: deque[Record] = deque(maxlen=MAX_UNSENT_RECORDS)
+        self.salt = ""
+        self.key = b""
+        self.adopt_salt(secrets.token_hex(16))
+
+    def adopt_salt(self, salt: str) -> None:
+        """Switch to another salt, and forget everything that was hashed with the previous one."""
+        self.salt = salt
+        self.key = sha256(salt.encode() + b" " + self._secret).digest()
+        self.unsent.clear()
+        self._responses.clear()
+        for index in self._indexes.values():
+            index.clear()
+
+    def install(self, rows: Sequence[contract.Endpoint], *, enabled: bool) -> None:
+        """Size each server's index by a new ranking, and drop the indexes of servers that have left or restarted."""
+        self.enabled = enabled
+        reported = [row.cache_tokens for row in rows if row.cache_tokens]
+        typical_tokens = median_low(reported) if reported else DEFAULT_CACHE_TOKENS
+        indexes = {}
+        for row in rows if enabled else ():
+            index = self._indexes.get(row.endpoint)
+            started_at = row.serving_since or 0.0
+            if index is None or started_at > index.valid_since:
+                index = PrefixIndex(started_at)
+            index.capacity_bytes = BYTES_PER_TOKEN * (row.cache_tokens or typical_tokens)
+            index.max_blocks = MAX_INDEX_BLOCKS // len(rows)
+            index.evict()
+            indexes[row.endpoint] = index
+        self._indexes = indexes
+
+    def block_count(self) -> int:
+        """Return the number of blocks in all indexes."""
+        return sum(map(len, self._indexes.values()))
+
+    def cached_bytes(self, endpoint: Endpoint, prompt: Prompt) -> int:
+        """Return how much of a prompt a server is expected to have cached."""
+        index = self._indexes.get(endpoint.name)
+        return 0 if index is None else index.cached_bytes(prompt.hashes)
+
+    def server_of_response(self, response: str) -> str | None:
+        """Return the endpoint that has stored the response with this hash, or None if it is unknown."""
+        return self._responses.get(response)
+
+    def choose(self, candidates: Sequence[Endpoint], prompt: Prompt, session: str | None, now: float) -> Endpoint:
+        """Return the candidate with the lowest cost for a prompt. A session key only breaks ties."""
+        costs = [self._cost(endpoint, candidates, prompt, now) for endpoint in candidates]
+        lowest = min(costs)
+        cheapest = [endpoint for endpoint, cost in zip(candidates, costs, strict=True) if cost == lowest]
+        if session and len(cheapest) > 1:
+            return rendezvous_order(session, cheapest)[0]
+        return cheapest[int(self._random() * len(cheapest))]
+
+    def _cost(self, endpoint: Endpoint, fleet: Sequence[Endpoint], prompt: Prompt, now: float) -> float:
+        """Return the cost of sending a prompt to one server of a fleet."""
+        uncached_bytes = max(prompt.size_bytes - self.cached_bytes(endpoint, prompt), 1)
+        work = endpoint.work + endpoint.shared_work
+        requests = endpoint.in_flight + endpoint.shared - endpoint.failed
+        failures = min(endpoint.recent_failures(now) + endpoint.failed, FAILURES_MAX)
+        if failures < MIN_FAILURES:
+            return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1)
+        # A failing server is idle and seems to have every prompt that it dropped, so neither may count in its favour.
+        work = max(work, _mean(other.work + other.shared_work for other in fleet))
+        requests = max(requests, _mean(other.in_flight + other.shared for other in fleet))
+        uncached_bytes = max(uncached_bytes, prompt.size_bytes // CACHED_WORK_DIVISOR)
+        penalty: float = FAILURE_FACTOR**failures
+        return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1) * penalty
+
+    def record(self, record: Record) -> None:
+        """Apply one of this client's own records, and queue it for the other clients."""
+        if record.hashes or record.response:
+            self.apply(record)
+            self.unsent.append(record)
+
+    def apply(self, record: Record, recorded_at: float | None = None) -> None:
+        """Add a record to the index, unless its server is unknown or has restarted since the Unix time given."""
+        index = self._indexes.get(record.endpoint)
+        if index is None:
+            return
+        if record.response:
+            self._responses[record.response] = sys.intern(record.endpoint)
+            if len(self._responses) > MAX_STORED_RESPONSES:
+                self._responses.popitem(last=False)
+        elif recorded_at is None or recorded_at >= index.valid_since:
+            index.add(record.hashes)
+
+
+def _mean(values: Iterable[float]) -> float:
+    """Return the arithmetic mean of at least one value."""
+    listed = list(values)
+    return sum(listed) / len(listed)
