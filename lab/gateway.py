@@ -106,7 +106,7 @@ class Gateway:
     """An Envoy and its endpoint picker for one policy. Clients call `url`. Usable as a context manager.
 
     The policy's ranking must already be in Redis, unless `fallback` lists endpoints to use until it is. `change` may
-    edit Envoy's configuration before it starts.
+    edit Envoy's configuration before it starts, and `flags` are passed to the picker.
     """
 
     def __init__(
@@ -116,6 +116,8 @@ class Gateway:
         redis_url: str,
         fallback: Sequence[str] = (),
         change: Callable[[Any], None] = lambda _: None,
+        *,
+        flags: Sequence[str] = (),
     ) -> None:
         self._folder = folder
         self._arguments = [
@@ -123,6 +125,7 @@ class Gateway:
             "--tls",
             f"--redis-url={redis_url}",
             *(f"--fallback={endpoint}" for endpoint in fallback),
+            *flags,
         ]
         self.port, self.picker_port = free_port(), free_port()
         self.url = f"http://127.0.0.1:{self.port}"

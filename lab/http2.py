@@ -11,7 +11,7 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.admission import HoldQueue
+from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.envoy import eds, ext_proc, health
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.frames import (
@@ -27,6 +27,7 @@ from trimtab_gateway.grpc.frames import (
     frame,
 )
 from trimtab_gateway.grpc.stream import GrpcStream, WatchRegistry
+from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.server import services
 
 PATHS = (ext_proc.PATH, eds.PATH, health.CHECK, health.WATCH, b"/nothing")
@@ -75,7 +76,8 @@ class Peer:
         self.balancer._selector.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
         self.followers = WatchRegistry()
         self.waiting = HoldQueue(self.balancer, self.followers, clock=clock)
-        factories = services(self.balancer, self.followers, self.waiting)
+        self.picker = ext_proc.Picker(Scheduler(self.balancer, clock), self.waiting)
+        factories = services(self.picker, self.followers)
         self.peers = GrpcServer({path: partial(self._count, factory) for path, factory in factories.items()})
         self.calls = 0
         self.answers: dict[int, StreamResponse] = {}
@@ -122,6 +124,7 @@ class Peer:
     def leaked_resources(self) -> dict[str, Any]:
         """Return the resources that the server still holds, by name; empty if none leaked."""
         resources = {
+            "collected bytes": self.picker.body_budget.used_bytes,
             "in flight": self.balancer.status().in_flight,
             "bytes": self.peers.buffered_bytes,
             "followers": set(self.followers),

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from trimtab import __version__
 from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
-from trimtab_controller.settings import Settings, env_var_name, flag_name
+from trimtab_controller.settings import Settings, env_var_name, flag_name, read_secret
 from trimtab_controller.terminal import print_safe
 
 EXIT_OK = 0
@@ -134,6 +134,14 @@ def _parse_wait_seconds(text: str) -> float:
     return seconds
 
 
+def _parse_address(text: str) -> str:
+    """Return a listening address if it has the form HOST:PORT; raise `ArgumentTypeError` otherwise."""
+    host, _, port = text.strip().rpartition(":")
+    if not (host and port.isdecimal() and int(port) <= 65535):
+        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT, such as 0.0.0.0:9003")
+    return text.strip()
+
+
 def _parse_price(text: str) -> float:
     """Parse a positive price such as `2.50` or `$2.50`; raise `ArgumentTypeError` for anything else."""
     try:
@@ -189,7 +197,7 @@ def _gateway(arguments: argparse.Namespace) -> int:
         import uvloop
 
         from trimtab_gateway.grpc.tls import certificate
-        from trimtab_gateway.server import serve
+        from trimtab_gateway.server import ListenError, serve
 
         tls_certificate = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
     except ImportError as error:
@@ -202,15 +210,28 @@ def _gateway(arguments: argparse.Namespace) -> int:
 
     settings = Settings.load(vars(arguments))
     configure(settings.log_format, settings.log_level)
+    prefix_key = read_secret(arguments.prefix_key_file, "prefix_key_file") if arguments.prefix_key_file else ""
+    if arguments.prefix_key_file and not prefix_key:
+        raise ConfigError(f"--prefix-key-file {arguments.prefix_key_file}: it is empty")
     try:
-        balancer = AsyncBalancer(
-            arguments.policy, connect_asyncio(settings, arguments.policy), fallback=arguments.fallback
+        redis = connect_asyncio(settings, arguments.policy)
+        balancer = AsyncBalancer(arguments.policy, redis, fallback=arguments.fallback, prefix_key=prefix_key)
+        uvloop.run(
+            serve(
+                balancer,
+                settings.listen,
+                tls_certificate,
+                arguments.wait_seconds,
+                arguments.wait_requests,
+                metrics_listen=arguments.metrics_listen,
+                names_server=arguments.server_header,
+            )
         )
-        uvloop.run(serve(balancer, settings.listen, tls_certificate, arguments.wait_seconds, arguments.wait_requests))
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    except RuntimeError as error:
-        raise TrimtabError(f"--listen {settings.listen}: {error}") from error
+    except ListenError as error:
+        flag = "--listen" if error.address == settings.listen else "--metrics-listen"
+        raise TrimtabError(f"{flag} {error.address}: {error}") from error
     return EXIT_OK
 
 
@@ -334,6 +355,21 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=int,
         default=1000,
         help=f"{waits} hold at most this many requests; default: 1000",
+    )
+    gateway.add_argument(
+        "--metrics-listen",
+        metavar="HOST:PORT",
+        type=_parse_address,
+        help="serve the picker's Prometheus metrics at this address; default: none",
+    )
+    gateway.add_argument(
+        "--server-header", action="store_true", help="name the server in each response's x-trimtab-server header"
+    )
+    gateway.add_argument(
+        "--prefix-key-file",
+        metavar="FILE",
+        default="",
+        help="a secret for hashing prompts that never enters Redis; all gateways of a policy need the same one",
     )
     gateway.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
     gateway.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")

@@ -6,17 +6,21 @@ import asyncio
 import logging
 import signal
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.admission import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
+from trimtab.balancer.base import selector_of
+from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.envoy import access_log, eds, ext_proc, health
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
 from trimtab_gateway.grpc.stream import GrpcStream, WatchRegistry
 from trimtab_gateway.grpc.tls import Certificate
+from trimtab_gateway.scheduling.address import envoy_address
+from trimtab_gateway.scheduling.metrics import serve_metrics
+from trimtab_gateway.scheduling.scheduler import Scheduler
 from trimtab_gateway.shutdown import drain
 
 POLL_SECONDS = 0.2
@@ -24,15 +28,21 @@ POLL_SECONDS = 0.2
 POLLS_PER_SECOND = 5
 
 
-def services(
-    balancer: AsyncBalancer, watches: WatchRegistry, hold_queue: HoldQueue
-) -> dict[bytes, Callable[[], GrpcStream]]:
+class ListenError(Exception):
+    """An address cannot be bound."""
+
+    def __init__(self, address: str, error: OSError) -> None:
+        super().__init__(f"cannot listen there: {error.strerror or error}")
+        self.address = address
+
+
+def services(picker: ext_proc.Picker, watches: WatchRegistry) -> dict[bytes, Callable[[], GrpcStream]]:
     """Map each gRPC method path that the gateway serves to a factory for its stream handler."""
-    requests: dict[str, ext_proc.ExtProcStream] = {}
+    balancer = picker.scheduler.balancer
     return {
-        ext_proc.PATH: partial(ext_proc.ExtProcStream, balancer, hold_queue, requests),
-        access_log.PATH: partial(access_log.AccessLogStream, watches, balancer, requests),
-        eds.PATH: partial(eds.EdsStream, watches, balancer, hold_queue),
+        ext_proc.PATH: partial(ext_proc.ExtProcStream, picker),
+        access_log.PATH: partial(access_log.AccessLogStream, watches, picker.scheduler),
+        eds.PATH: partial(eds.EdsStream, watches, balancer, picker.hold_queue),
         health.CHECK: partial(health.HealthCheckStream, balancer),
         health.WATCH: partial(health.HealthWatchStream, watches, balancer),
     }
@@ -45,6 +55,8 @@ async def serve(
     wait_seconds: float = WAIT_SECONDS,
     wait_requests: int = WAIT_REQUESTS,
     *,
+    metrics_listen: str | None = None,
+    names_server: bool = False,
     clock: Clock = SYSTEM_CLOCK,
 ) -> None:
     """Serve Envoy's gRPC services on `listen` (HOST:PORT) until SIGTERM or SIGINT, with TLS if there is a certificate.
@@ -53,20 +65,31 @@ async def serve(
     `wait_requests` requests are held for `wait_seconds` each, measured on `clock`. Connection timeouts use the event
     loop's clock.
 
+    Args:
+        metrics_listen: HOST:PORT for Prometheus metrics, if any.
+        names_server: whether responses get a header that names their server.
+
     Raises:
-        RuntimeError: the address cannot be bound.
+        ListenError: an address cannot be bound.
     """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     watches = WatchRegistry()
     hold_queue = HoldQueue(balancer, watches, wait_seconds, wait_requests, clock=clock)
-    server = GrpcServer(services(balancer, watches, hold_queue))
-    async with balancer:
+    scheduler = Scheduler(balancer, clock)
+    server = GrpcServer(services(ext_proc.Picker(scheduler, hold_queue, names_server), watches))
+    async with balancer, AsyncExitStack() as stack:
+        if metrics_listen:
+            host, _, port = metrics_listen.rpartition(":")
+            try:
+                stack.enter_context(serve_metrics(scheduler.metrics, host.strip("[]"), int(port)))
+            except OSError as error:
+                raise ListenError(metrics_listen, error) from error
         try:
             listener = Listener(listen, server.create_connection, certificate)
         except OSError as error:
-            raise RuntimeError(f"cannot listen there: {error.strerror or error}") from error
+            raise ListenError(listen, error) from error
         async with listener:
             last_line = ""
             polls = 0
@@ -90,11 +113,13 @@ def _log_status_change(balancer: AsyncBalancer, last_line: str) -> str:
     status = balancer.status()
     problems = [status.fault] if status.fault else []
     problems += [
-        f"{name} is left out: it is not http://IP:PORT" for name in status.endpoints if not ext_proc.envoy_address(name)
+        f"{name} is left out: it is not http://IP:PORT" for name in status.endpoints if not envoy_address(name)
     ]
     routing = (
         "the service sleeps, and requests wait" if status.asleep else f"requests go to {len(status.serving)} servers"
     )
+    if selector_of(balancer).prefixes.enabled and not status.asleep:
+        routing += " by prompt prefix"
     line = "; ".join([f"ranking {status.state}, {routing}", *problems])
     if line != last_line:
         logging.getLogger("gateway").log(logging.WARNING if problems else logging.INFO, "%s: %s", balancer.policy, line)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from trimtab_gateway.admission import HoldQueue
+from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.grpc.connection import Connection, GrpcServer
 
 POLL_SECONDS = 0.05

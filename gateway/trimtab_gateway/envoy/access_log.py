@@ -1,16 +1,23 @@
-"""Receives Envoy's access log of responses that failed after their headers.
+"""Receives Envoy's access log, which reports what the picker cannot see without reading response bodies.
 
-Envoy logs only these responses, so a successful response costs nothing here.
+Envoy logs only responses that failed after their headers, LLM requests whose client hung up, and the ids of stored
+responses. Any other response costs nothing here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-from trimtab import AsyncBalancer
-from trimtab_gateway.envoy.ext_proc import REQUEST_ID, SERVED, ExtProcStream, envoy_address
-from trimtab_gateway.envoy.protos import Metadata, StreamAccessLogsMessage, namespace_of, parse_message
+from trimtab_gateway.envoy.ext_proc import SERVED
+from trimtab_gateway.envoy.protos import (
+    HttpAccessLogEntry,
+    Metadata,
+    StreamAccessLogsMessage,
+    namespace_of,
+    parse_message,
+)
+from trimtab_gateway.envoy.replies import REQUEST_ID
 from trimtab_gateway.grpc.stream import WatchRegistry, WatchStream
+from trimtab_gateway.scheduling.metrics import Failure
+from trimtab_gateway.scheduling.scheduler import Scheduler
 
 PATH = b"/envoy.service.accesslog.v3.AccessLogService/StreamAccessLogs"
 TRUNCATED_STATUS = 502
@@ -18,30 +25,36 @@ TRUNCATED_STATUS = 502
 
 
 class AccessLogStream(WatchStream):
-    """One Envoy worker's access log. `requests` maps the ids that the picker assigned to the requests in flight."""
+    """One Envoy worker's access log."""
 
-    def __init__(self, watches: WatchRegistry, balancer: AsyncBalancer, requests: Mapping[str, ExtProcStream]) -> None:
+    def __init__(self, watches: WatchRegistry, scheduler: Scheduler) -> None:
         super().__init__(watches)
-        self._balancer = balancer
-        self._requests = requests
+        self._scheduler = scheduler
 
     def on_request(self, message: bytes) -> None:
-        """Count each logged response against its server."""
+        """Report each logged response to the scheduler."""
         for entry in parse_message(StreamAccessLogsMessage, message).http_logs.log_entry:
-            metadata = entry.common_properties.metadata
-            error_event = _metadata_string(metadata, "trimtab", "error_event")
-            status = int(error_event) if error_event.isdecimal() and len(error_event) == 3 else TRUNCATED_STATUS
-            request = self._requests.get(_metadata_string(metadata, "envoy.lb", REQUEST_ID))
-            if request is not None:
-                request.stream_failed(status)
-            elif error_event == "500":  # too late for its ticket, but a failure all the same
-                self._record_failure(_metadata_string(metadata, "envoy.lb", SERVED))
+            self._report(entry)
 
-    def _record_failure(self, server: str) -> None:
-        """Count one failure against the endpoint whose IP:PORT is `server`."""
-        for endpoint in self._balancer.status().endpoints:
-            if server and envoy_address(endpoint) == server:
-                self._balancer.record(endpoint, 0.0, ok=False)
+    def _report(self, entry: HttpAccessLogEntry) -> None:
+        """Report one response's failure, hang-up or id."""
+        metadata = entry.common_properties.metadata
+        flags = entry.common_properties.response_flags
+        error_event = _metadata_string(metadata, "trimtab", "error_event")
+        response_id = _metadata_string(metadata, "trimtab", "response_id")
+        assignment = self._scheduler.assignments.get(_metadata_string(metadata, "envoy.lb", REQUEST_ID))
+        if assignment is None:
+            server = _metadata_string(metadata, "envoy.lb", SERVED)
+            self._scheduler.record_late_report(server, failed=error_event == "500", response_id=response_id)
+            return
+        if response_id:
+            assignment.on_response_id(response_id)
+        if error_event.isdecimal() and len(error_event) == 3:
+            assignment.on_stream_failure(int(error_event), Failure.ERROR_EVENT)
+        elif flags.upstream_connection_termination or flags.upstream_remote_reset or flags.upstream_protocol_error:
+            assignment.on_stream_failure(TRUNCATED_STATUS, Failure.CUT_STREAM)
+        elif not entry.response.response_body_bytes:
+            assignment.on_unanswered()
 
     def push_updates(self) -> None:
         """Do nothing, because the access log service sends no responses."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from trimtab import AsyncBalancer
 from trimtab.balancer import State
-from trimtab_gateway.admission import HoldQueue
-from trimtab_gateway.envoy.ext_proc import envoy_address
+from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.envoy.protos import ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse, parse_message
 from trimtab_gateway.grpc.stream import WatchRegistry, WatchStream
+from trimtab_gateway.scheduling.address import envoy_address
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 

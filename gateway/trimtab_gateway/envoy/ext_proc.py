@@ -1,316 +1,375 @@
-"""The endpoint picker: choose a server for each request, and count it as in flight until its response ends.
+"""Envoy's external processing (ext_proc), in the Gateway API Inference Extension's Endpoint Picker Protocol.
 
-This implements Envoy's external processing (ext_proc) as specified by the Endpoint Picker Protocol of the Gateway API
-Inference Extension. Each gRPC stream carries one HTTP request.
+Each gRPC stream carries one HTTP request through three stages: parse (`request`), admit (`admission`), and pick a
+server (`scheduling`). A prompt reaches the picker in one of two ways. Inference Extension gateways stream every body
+through it, so it collects the chunks before it answers the headers. The bundled Envoy sends one only when asked.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from functools import lru_cache
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
 from http import HTTPStatus
-from ipaddress import ip_address
-from secrets import token_hex
 from typing import Final
 from weakref import WeakSet
 
-from trimtab import AsyncBalancer, NoEndpoints, TrimtabError
-from trimtab.balancer import State, Ticket
-from trimtab.balancer.base import has_alternative, retry_budget
+from trimtab.balancer.base import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
+from trimtab.balancer.prompt import MAX_BODY_BYTES, Prompt
+from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
-from trimtab.integrations.target import SESSION_HEADER, parse_endpoint
-from trimtab_gateway.admission import HoldQueue
+from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.envoy import replies
 from trimtab_gateway.envoy.protos import (
-    HeadersResponse,
     HttpHeaders,
-    HttpStatus,
-    ImmediateResponse,
     ProcessingRequest,
     ProcessingResponse,
     ProtocolConfiguration,
-    Value,
     namespace_of,
     parse_message,
 )
-from trimtab_gateway.grpc.stream import UNAVAILABLE, GrpcError, GrpcStream
+from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError, GrpcStream
+from trimtab_gateway.request.body import BodyBudget, BodyCollector
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.scheduling.metrics import Failure
+from trimtab_gateway.scheduling.scheduler import Assignment, NoRanking, Scheduler
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
-DESTINATION = "x-gateway-destination-endpoint"
 SERVED = "x-gateway-destination-endpoint-served"
 SUBSET = "x-gateway-destination-endpoint-subset"
-REQUEST_ID = "trimtab-request"
-"""Metadata by which Envoy's access log names the request."""
-MAY_RETRY = "trimtab-may-retry"
-"""Metadata that lets Envoy retry a 429 or 503 once. The picker keeps the retry budget."""
-ABORTED_STATUS = 499
-"""Status recorded for a response that ends early for an unknown reason. Like any 4xx, it only blames outliers."""
 LOG_GRACE_SECONDS = 0.02
-"""Time for which a finished event stream stays in flight, because its access log entry may arrive just after."""
+"""Time for which a finished request stays in flight if its access log entry may arrive just after."""
+STREAMED = 1
+"""The body mode in which the proxy routes a request without waiting for the answer to its body."""
 FULL_DUPLEX_STREAMED = 4
-"""The ext_proc body mode in which the processor must echo each chunk."""
+"""The body mode in which the processor must echo each chunk."""
 PROXY_TIMEOUT_MARGIN_SECONDS = 10
-"""Added to the proxy's timeout for a held request, so that the picker's 503 comes first."""
+"""Added to the proxy's timeout for a held request, so that the picker's answer comes first."""
+UPLOAD_SECONDS = 10.0
+"""How long a streamed body may take to arrive. A slower one is routed by load, which frees its memory."""
+UNANNOUNCED_BODY_SECONDS = 0.15
+"""The same if the proxy does not state its body mode, and so may send no body. It is below Envoy's default timeout."""
+MESSAGE_OVERHEAD_BYTES = 1 << 16
+"""Room for what an ext_proc message holds besides a body."""
 BODIES: Final = ("request_body", "response_body")
 TRAILERS: Final = ("request_trailers", "response_trailers")
 
-_connections_reporting_servers: WeakSet[object] = WeakSet()
-"""Connections whose gateway has been seen to report which server answered."""
+log = logging.getLogger("gateway")
 
 
-@lru_cache(maxsize=4096)
-def envoy_address(endpoint: str) -> str:
-    """Convert an endpoint URL to Envoy's IP:PORT form. Return "" unless it is plain HTTP with an IP address."""
-    with suppress(TrimtabError, ValueError):
-        parts = parse_endpoint(endpoint)
-        ip_address(parts.hostname or "")
-        if parts.scheme == "http":
-            return parts.netloc if parts.port else f"{parts.netloc}:80"
-    return ""
+@dataclass(slots=True)
+class Picker:
+    """What all ext_proc streams of a process share.
+
+    Attributes:
+        names_server: whether responses get a header that names their server.
+        reporting_servers: the connections whose proxy has been seen to report which server answered.
+        withholding_bodies: the connections whose proxy has ignored a request for a body.
+    """
+
+    scheduler: Scheduler
+    hold_queue: HoldQueue
+    names_server: bool = False
+    body_budget: BodyBudget = field(default_factory=BodyBudget)
+    reporting_servers: WeakSet[object] = field(default_factory=WeakSet)
+    withholding_bodies: WeakSet[object] = field(default_factory=WeakSet)
+    has_warned: bool = False
+
+    def warn_about_proxy(self) -> None:
+        """Warn once that the proxy's configuration prevents cache-aware routing."""
+        if not self.has_warned:
+            self.has_warned = True
+            log.warning(
+                "%s: the proxy does not send prompts, so requests are routed by load; update its ext_proc filter "
+                "from manifests/components/gateway/envoy.yaml (allow_mode_override and allowed_headers)",
+                self.scheduler.balancer.policy,
+            )
 
 
 class ExtProcStream(GrpcStream):
     """One proxied HTTP request, from its headers until the response ends or the client disconnects."""
 
-    def __init__(self, balancer: AsyncBalancer, hold_queue: HoldQueue, in_flight: dict[str, ExtProcStream]) -> None:
+    _request = Request({}, has_body=False)
+    _body_modes: ProtocolConfiguration | None = None  # how the proxy sends bodies; None if it does not say
+    _collector: BodyCollector | None = None  # while a streamed prompt arrives
+    _timer: asyncio.TimerHandle | None = None
+    _assignment: Assignment | None = None
+    _error_scanner: ErrorEventScanner | None = None
+    _id_scanner: ResponseIdScanner | None = None
+    _is_held = False  # during a cold start
+    _has_asked_for_body = False
+    _awaits_body_end = False
+    _has_response_bytes = False
+    _may_be_logged = False
+
+    def __init__(self, picker: Picker) -> None:
         super().__init__()
-        self._in_flight = in_flight
-        self._id = ""
-        self._balancer = balancer
-        self._hold_queue = hold_queue
-        self._held_message: ProcessingRequest | None = None  # request headers, during a cold start
-        self._ticket: Ticket | None = None
-        self._status = 0  # of the server's response; 0 if the client gave up first
-        self._may_retry = False
-        self._scanner: ErrorEventScanner | None = None
-        self._awaits_body_end = False
-        self._may_be_logged = False
-        self._body_modes: ProtocolConfiguration | None = None  # how the proxy sends bodies
+        self._picker = picker
+        self._scheduler = picker.scheduler
+        self._hold_queue = picker.hold_queue
 
     def on_message(self, data: bytes) -> None:
-        """Handle one ext_proc message: route on request headers, record the response status, and pass bodies on."""
+        """Handle one ext_proc message: route on the request's headers or prompt, and track the response."""
         message = parse_message(ProcessingRequest, data)
         if message.HasField("request_headers"):
-            if self._hold_queue.is_holding or self._balancer.asleep:
-                self._hold(message)
-            else:
-                self.send(self._pick_endpoint(message))
+            self._on_request_headers(message)
         elif message.HasField("response_headers"):
             self._on_response_headers(message)
-            self.send(_CONTINUE_RESPONSE_HEADERS)
+        elif self._has_asked_for_body and message.HasField("request_body"):
+            self._has_asked_for_body = False
+            self.max_message_bytes = None
+            self._schedule("request_body", message.request_body.body)
+        elif self._collector is not None:
+            self._collect(self._collector, message)
         else:
-            part = next((name for name in BODIES + TRAILERS if message.HasField(name)), None)
-            if part in ("response_body", "response_trailers"):
-                self._on_response_body(message)
-            response = ProcessingResponse()
-            if part in BODIES and self._is_full_duplex(part):
-                getattr(response, part).response.body_mutation.streamed_response.CopyFrom(getattr(message, part))
-            elif part is not None:
-                getattr(response, part).SetInParent()
-            self.send(response.SerializeToString())
+            self._pass_on(message)
 
-    def on_stream_closed(self) -> None:
-        """Leave the hold queue and release the in-flight count, after a short grace period for event streams."""
-        if self._held_message is not None:
-            self._hold_queue.remove(self)
-        if self._may_be_logged:
-            asyncio.get_running_loop().call_later(LOG_GRACE_SECONDS, self._release_ticket)
+    # Parsing and admission
+
+    def _on_request_headers(self, message: ProcessingRequest) -> None:
+        """Parse the request's headers, then hold the request during a cold start or let it go on."""
+        if self._assignment is not None or self._collector is not None:
+            raise GrpcError(INTERNAL, "a second request on one call")
+        if message.HasField("protocol_config"):
+            self._body_modes = message.protocol_config
+        hint = namespace_of(message.metadata_context, "envoy.lb.subset_hint").get(SUBSET)
+        subset = None if hint is None else frozenset(value.string_value for value in hint.list_value.values)
+        headers = message.request_headers
+        self._request = Request(_header_map(headers), not headers.end_of_stream, subset)
+        if not self._hold_queue.must_wait():
+            self._on_admitted()
+        elif self._hold_queue.hold(self):
+            self._is_held = self.paused = True
+            self.send(replies.extend_timeout(int(self._hold_queue.timeout_seconds) + PROXY_TIMEOUT_MARGIN_SECONDS))
         else:
-            self._release_ticket()
+            self.send(replies.retry_later(self._hold_queue.retry_after()))
 
-    def _release_ticket(self) -> None:
-        """Stop counting the request as in flight, and report its response status to the balancer."""
-        self._in_flight.pop(self._id, None)
-        if self._ticket is None:
-            return
-        if self._awaits_body_end:
-            self._ticket.release_with_status(ABORTED_STATUS)
-        elif self._status:
-            self._ticket.release_with_status(self._status)
-        else:
-            self._ticket.release(None)
+    def dispatch(self) -> None:
+        """Resume a held request, now that the cold start is over."""
+        if self._is_held:
+            self._is_held = False
+            self.resume(self._on_admitted)
 
-    def stream_failed(self, status: int) -> None:
-        """Record `status` as the outcome of a response that failed after its headers reported success."""
-        if self._ticket is not None and self._status:
-            self._ticket.release_with_status(status)
-
-    def _on_response_body(self, message: ProcessingRequest) -> None:
-        """Scan a chunk of the response body for error events, and note whether the body is complete."""
-        body = message.response_body
-        if body.end_of_stream or message.HasField("response_trailers"):
-            self._awaits_body_end = False
-        if self._scanner is not None and (status := self._scanner.scan(body.body)):
-            self.stream_failed(status)
-
-    def needs_draining(self) -> bool:
-        """Return whether the proxy may send bodies through this call, so that closing it would cut the request."""
-        modes = self._body_modes
-        if self._held_message is not None and self._held_message.HasField("protocol_config"):
-            modes = self._held_message.protocol_config
-        return modes is None or bool(modes.request_body_mode or modes.response_body_mode)
+    def reject(self) -> None:
+        """Answer a held request with 503 and Retry-After."""
+        self._is_held = False
+        self.resume(lambda: self.send(replies.retry_later(self._hold_queue.retry_after())))
 
     def shed(self, reason: str) -> None:
         """Answer 503 with Retry-After if the request waits for a cold start. A failed call would become a 500."""
-        if self._held_message is None:
+        if not self._is_held:
             super().shed(reason)
             return
         self._hold_queue.remove(self)
         self.reject()
         self.finish()
 
-    def _hold(self, message: ProcessingRequest) -> None:
-        """Pause the request in the hold queue and extend the proxy's timeout, or answer 503 if the queue is full."""
-        if not self._hold_queue.hold(self):
-            self.send(_retry_later_response(self._hold_queue.retry_after()))
-            return
-        self._held_message = message
-        self.paused = True
-        timeout_override = ProcessingResponse()
-        timeout_seconds = int(self._hold_queue.timeout_seconds) + PROXY_TIMEOUT_MARGIN_SECONDS
-        timeout_override.override_message_timeout.seconds = timeout_seconds
-        self.send(timeout_override.SerializeToString())
+    def _on_admitted(self) -> None:
+        """Get the request's prompt if routing needs it and the proxy can deliver it; otherwise route at once."""
+        if not self._wants_prompt():
+            self._schedule("request_headers", None)
+        elif self._is_full_duplex("request_body"):
+            self._collector = BodyCollector(self._picker.body_budget)
+            seconds = UNANNOUNCED_BODY_SECONDS if self._body_modes is None else UPLOAD_SECONDS
+            self._resume_after(seconds, partial(self._end_collection, is_complete=False))
+        elif (fallback := self._scheduler.suggest(self._request)) is None:
+            self._schedule("request_headers", None)
+        else:
+            self._has_asked_for_body = True
+            self.max_message_bytes = MAX_BODY_BYTES + MESSAGE_OVERHEAD_BYTES
+            self.send(replies.request_body(fallback))
 
-    def dispatch(self) -> None:
-        """Pick a server for a held request and resume it, now that the cold start is over."""
-        message = self._held_message
-        self._held_message = None
-        if message is not None:
-            self.resume(lambda: self.send(self._pick_endpoint(message)))
+    def _wants_prompt(self) -> bool:
+        """Return whether the request has a prompt that routing needs, and that can arrive before it is routed."""
+        request = self._request
+        if not self._scheduler.is_prefix_aware:
+            return False
+        is_too_late = self._body_modes is not None and self._body_modes.request_body_mode == STREAMED
+        if is_too_late or ":path" not in request.headers or self.connection in self._picker.withholding_bodies:
+            self._picker.warn_about_proxy()
+            return False
+        return request.calls_generation_api and request.is_body_readable
 
-    def reject(self) -> None:
-        """Answer a held request with 503 and Retry-After."""
-        self._held_message = None
-        self.resume(lambda: self.send(_retry_later_response(self._hold_queue.retry_after())))
+    def on_oversized_message(self) -> None:
+        """End the call without an error, so that the proxy sends a body that is too large to the fallback server."""
+        self._scheduler.metrics.unread_prompts += 1
+        self.finish()
 
-    def _pick_endpoint(self, message: ProcessingRequest) -> bytes:
-        """Pick a server, honouring the subset hint and session header, and return the serialized ext_proc response.
+    def _collect(self, collector: BodyCollector, message: ProcessingRequest) -> None:
+        """Keep a chunk of a streamed prompt, and route the request once it is complete or too large."""
+        chunk = message.request_body
+        if not message.HasField("request_body"):  # trailers end the body
+            self._end_collection(is_complete=True, last_message=message)
+        elif not collector.add(chunk.body) or chunk.end_of_stream:
+            self._end_collection(is_complete=chunk.end_of_stream)
 
-        The response is a 503 if no server qualifies.
+    def _end_collection(self, *, is_complete: bool, last_message: ProcessingRequest | None = None) -> None:
+        """Route the request by the body that has been collected, then return that body to the proxy."""
+        body = self._stop_collecting()
+
+        def echo() -> None:
+            """Return the body, and answer the message that ended it."""
+            for reply in replies.echo_request_body(body, is_complete=is_complete and last_message is None):
+                self.send(reply)
+            if last_message is not None:
+                self._pass_on(last_message)
+
+        self._schedule("request_headers", body if is_complete else None, echo)
+
+    def _stop_collecting(self) -> bytes:
+        """Cancel the upload's timeout, and return the body that has been collected."""
+        if self._timer is not None:
+            self._timer.cancel()
+        collector = self._collector
+        self._collector = None
+        return b"" if collector is None else collector.take()
+
+    def _resume_after(self, seconds: float, action: Callable[[], None]) -> None:
+        """Run `action` on this stream after a delay, unless the stream closes first."""
+        self._timer = asyncio.get_running_loop().call_later(seconds, self.resume, action)
+
+    # Scheduling
+
+    def _schedule(self, phase: replies.Phase, body: bytes | None, then: Callable[[], None] | None = None) -> None:
+        """Route the request, after a short wait if it refers to a response that another gateway has yet to report."""
+        prompt, parse_seconds = self._scheduler.read_prompt(self._request, body)
+
+        def route(remaining_seconds: float) -> None:
+            """Answer the proxy, or try again shortly."""
+            if remaining_seconds > 0.0 and self._scheduler.should_wait_for(prompt):
+                self.paused = True
+                remaining_seconds -= RESPONSE_RECORD_POLL_SECONDS
+                self._resume_after(RESPONSE_RECORD_POLL_SECONDS, partial(route, remaining_seconds))
+            elif self._route(phase, prompt, parse_seconds) and then is not None:
+                then()
+
+        if prompt is not None and self._scheduler.should_wait_for(prompt):
+            self.send(replies.extend_timeout(PROXY_TIMEOUT_MARGIN_SECONDS))
+        route(RESPONSE_RECORD_WAIT_SECONDS if prompt is not None else 0.0)
+
+    def _route(self, phase: replies.Phase, prompt: Prompt | None, parse_seconds: float) -> bool:
+        """Send the proxy a server for the request and return True, or send a 503 and return False.
 
         Raises:
-            GrpcError: no ranking is known yet, so the proxy should choose by itself.
+            GrpcError: no ranking is known yet. The proxy then picks a server itself, or holds the request.
         """
-        if message.HasField("protocol_config"):
-            self._body_modes = message.protocol_config
-        hint = _metadata(message, "envoy.lb.subset_hint").get(SUBSET)
-        exclude = (
-            () if hint is None else self._endpoints_except({value.string_value for value in hint.list_value.values})
-        )
-        key = _header_value(message.request_headers, SESSION_HEADER)
         try:
-            self._ticket = self._balancer.pick(exclude=exclude, key=key)
-        except NoEndpoints as error:
-            if self._balancer.status().state is State.NONE:
-                # Without a ranking, fail open: the proxy picks a server itself, or holds the request if there is none.
-                self._balancer.ask_for_servers()
-                raise GrpcError(UNAVAILABLE, str(error)) from error
-            return bytes(_NO_SERVER)
-        budget = retry_budget(self._balancer)
-        budget.deposit()
-        self._may_retry = budget.allows_retry() and has_alternative(self._balancer)
-        self._id = token_hex(8)
-        self._in_flight[self._id] = self
-        return _routing_response(envoy_address(self._ticket.endpoint), self._id, may_retry=self._may_retry)
+            assignment = self._scheduler.assign(self._request, prompt, parse_seconds)
+        except NoRanking as error:
+            raise GrpcError(UNAVAILABLE, str(error)) from error
+        if assignment is None:
+            fell_asleep = self._scheduler.balancer.asleep  # while the body was arriving
+            self.send(replies.retry_later(self._hold_queue.retry_after()) if fell_asleep else replies.NO_SERVER)
+            return False
+        self._assignment = assignment
+        report: replies.Report = ""
+        if self._scheduler.is_llm:
+            report = "response-id" if self._tracks_response_id() else "hang-up"
+        self.send(
+            replies.route(phase, assignment.address, assignment.id, may_retry=assignment.may_retry, report=report)
+        )
+        return True
+
+    def _tracks_response_id(self) -> bool:
+        """Return whether later requests may refer to this one's response, and can then be routed to its server."""
+        return self._scheduler.is_prefix_aware and self._request.creates_response
+
+    # The response
 
     def _on_response_headers(self, message: ProcessingRequest) -> None:
-        """Record the response status and any retry, and move the in-flight count if a different server answered."""
-        served_value = _metadata(message, "envoy.lb").get(SERVED)
-        served = "" if served_value is None else served_value.string_value
-        if served:
-            _connections_reporting_servers.add(self.connection)
-        status = _int_header(message.response_headers, ":status")
+        """Report the response's status and server to the scheduler, and let the response continue."""
+        headers = _header_map(message.response_headers)
+        status = _as_integer(headers.get(":status", ""))
+        served_value = namespace_of(message.metadata_context, "envoy.lb").get(SERVED)
+        served_by = "" if served_value is None else served_value.string_value
+        if served_by:
+            self._picker.reporting_servers.add(self.connection)
         # If a gateway normally reports the server but does not here, it generated the error itself.
-        reports_servers = self.connection in _connections_reporting_servers
-        is_from_server = status < HTTPStatus.BAD_REQUEST or served or not reports_servers
-        self._status = status if is_from_server else 0
-        self._expect_body(message.response_headers)
-        attempts = _int_header(message.response_headers, "x-envoy-attempt-count")
-        if attempts > 1 and self._may_retry:
-            retry_budget(self._balancer).withdraw()
-        if self._ticket is None or served in ("", envoy_address(self._ticket.endpoint)):
-            return
-        # Another server answered: the chosen one refused or was unreachable, or the proxy does not know it yet.
-        self._ticket.release(ok=False if attempts > 1 else None)
-        try:
-            self._ticket = self._balancer.pick(exclude=self._endpoints_except({served}))
-        except NoEndpoints:
-            self._ticket = None
+        reports_servers = self.connection in self._picker.reporting_servers
+        is_from_server = status < HTTPStatus.BAD_REQUEST or served_by or not reports_servers
+        if self._has_asked_for_body and status < HTTPStatus.BAD_REQUEST:
+            self._picker.withholding_bodies.add(self.connection)
+        assignment = self._assignment
+        if assignment is not None:
+            attempts = _as_integer(headers.get("x-envoy-attempt-count", ""))
+            assignment.on_response(status if is_from_server else 0, served_by, attempts)
+            if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES and not message.response_headers.end_of_stream:
+                self._expect_body(has_events=is_event_stream(headers.get("content-type")))
+        self._has_response_bytes = not (self._awaits_body_end or self._may_be_logged)
+        if self._picker.names_server and assignment is not None and is_from_server:
+            self.send(replies.name_server(assignment.address))
+        else:
+            self.send(replies.CONTINUE_RESPONSE_HEADERS)
 
-    def _expect_body(self, headers: HttpHeaders) -> None:
+    def _expect_body(self, *, has_events: bool) -> None:
         """Prepare to detect failures in the body of a 2xx response, by scanning it or through Envoy's access log."""
-        if not HTTPStatus.OK <= self._status < HTTPStatus.MULTIPLE_CHOICES or headers.end_of_stream:
-            return
-        has_events = is_event_stream(_header_value(headers, "content-type"))
         if self._is_full_duplex("response_body"):
             self._awaits_body_end = self._body_modes is not None
-            self._scanner = ErrorEventScanner() if has_events else None
+            self._error_scanner = ErrorEventScanner() if has_events else None
+            self._id_scanner = ResponseIdScanner() if self._tracks_response_id() else None
         else:
             self._may_be_logged = has_events
+
+    def _pass_on(self, message: ProcessingRequest) -> None:
+        """Let a body chunk or trailers continue unchanged, after scanning those of the response."""
+        part = next((name for name in BODIES + TRAILERS if message.HasField(name)), None)
+        if part in ("response_body", "response_trailers"):
+            self._scan_response(message)
+        response = ProcessingResponse()
+        if part in BODIES and self._is_full_duplex(part):
+            getattr(response, part).response.body_mutation.streamed_response.CopyFrom(getattr(message, part))
+        elif part is not None:
+            getattr(response, part).SetInParent()
+        self.send(response.SerializeToString())
+
+    def _scan_response(self, message: ProcessingRequest) -> None:
+        """Scan a chunk of the response body for error events and the response's id, and note whether it is the last."""
+        chunk = message.response_body
+        self._has_response_bytes = True
+        if chunk.end_of_stream or message.HasField("response_trailers"):
+            self._awaits_body_end = False
+        if self._assignment is None:
+            return
+        if self._error_scanner is not None and (status := self._error_scanner.scan(chunk.body)):
+            self._assignment.on_stream_failure(status, Failure.ERROR_EVENT)
+        if self._id_scanner is not None and (response_id := self._id_scanner.scan(chunk.body)):
+            self._assignment.on_response_id(response_id)
+
+    def on_stream_closed(self) -> None:
+        """Free what the request holds, and stop counting it, after a short grace period for its access log entry."""
+        if self._is_held:
+            self._hold_queue.remove(self)
+        self._stop_collecting()
+        assignment = self._assignment
+        if assignment is None:
+            return
+        if self._may_be_logged:
+            asyncio.get_running_loop().call_later(LOG_GRACE_SECONDS, assignment.finish)
+            return
+        if not self._has_response_bytes and self._scheduler.is_llm:
+            assignment.on_unanswered()
+        assignment.finish(is_complete=not self._awaits_body_end)
+
+    def needs_draining(self) -> bool:
+        """Return whether the proxy may send bodies through this call, so that closing it would cut the request."""
+        modes = self._body_modes
+        return modes is None or bool(modes.request_body_mode or modes.response_body_mode)
 
     def _is_full_duplex(self, body: str) -> bool:
         """Return whether chunks of this body must be echoed to the proxy. That is the Inference Extension's default."""
         return self._body_modes is None or getattr(self._body_modes, f"{body}_mode") == FULL_DUPLEX_STREAMED
 
-    def _endpoints_except(self, addresses: set[str]) -> list[str]:
-        """Return the balancer's endpoints whose IP:PORT is not in `addresses`."""
-        return [name for name in self._balancer.status().endpoints if envoy_address(name) not in addresses]
+
+def _header_map(headers: HttpHeaders) -> dict[str, str]:
+    """Return the first value of each HTTP header, by its lower-case name."""
+    return {
+        header.key.lower(): header.raw_value.decode("latin-1") or header.value
+        for header in reversed(headers.headers.headers)
+    }
 
 
-_CONTINUE_RESPONSE_HEADERS = ProcessingResponse(response_headers=HeadersResponse()).SerializeToString()
-_NO_SERVER = ProcessingResponse(
-    immediate_response=ImmediateResponse(status=HttpStatus(code=503), body=b"no model server is ready\n")
-).SerializeToString()
-
-
-def _retry_later_response(seconds: int) -> bytes:
-    """Serialize an ext_proc response that rejects the request with 503 and a Retry-After of `seconds`."""
-    response = ProcessingResponse()
-    response.immediate_response.status.code = 503
-    response.immediate_response.body = b"the model is starting; try again in %d s\n" % seconds
-    header = response.immediate_response.headers.set_headers.add().header
-    header.key = "retry-after"
-    header.raw_value = b"%d" % seconds
-    return bytes(response.SerializeToString())
-
-
-def _routing_response(destination: str, request_id: str, *, may_retry: bool) -> bytes:
-    """Serialize the ext_proc response that routes a request to `destination`."""
-    return _routing_template(destination, may_retry=may_retry).replace(_ID_PLACEHOLDER, request_id.encode())
-
-
-_ID_PLACEHOLDER = b"?" * 16
-"""As long as a request id, so that replacing it keeps the serialized message valid."""
-
-
-@lru_cache(maxsize=4096)
-def _routing_template(destination: str, *, may_retry: bool) -> bytes:
-    """Serialize a routing response for `destination` with a placeholder for the request id, so it can be cached."""
-    response = ProcessingResponse()
-    header = response.request_headers.response.header_mutation.set_headers.add().header
-    header.key = DESTINATION
-    header.raw_value = destination.encode()
-    metadata = response.dynamic_metadata.fields.add(key="envoy.lb").value.struct_value
-    metadata.fields.add(key=DESTINATION).value.string_value = destination
-    metadata.fields.add(key=REQUEST_ID).value.string_value = _ID_PLACEHOLDER.decode()
-    metadata.fields.add(key=MAY_RETRY).value.string_value = "yes" if may_retry else "no"
-    return bytes(response.SerializeToString())
-
-
-def _metadata(message: ProcessingRequest, namespace: str) -> dict[str, Value]:
-    """Return the dynamic metadata that the proxy attached to a message under this namespace."""
-    return namespace_of(message.metadata_context, namespace)
-
-
-def _header_value(headers: HttpHeaders, name: str) -> str | None:
-    """Return the first value of an HTTP header, or None. `name` is lower case and is matched case-insensitively."""
-    for header in headers.headers.headers:
-        if header.key.lower() == name:
-            return header.raw_value.decode("latin-1") or str(header.value)
-    return None
-
-
-def _int_header(headers: HttpHeaders, name: str) -> int:
-    """Return an HTTP header's value as an integer, or 0 if it is absent or not a number."""
-    text = _header_value(headers, name) or ""
+def _as_integer(text: str) -> int:
+    """Return a header's value as an integer, or 0 if it is not a number."""
     return int(text) if text.isdecimal() and len(text) < 10 else 0

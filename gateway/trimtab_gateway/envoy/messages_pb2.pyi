@@ -193,6 +193,7 @@ class ProcessingResponse(google.protobuf.message.Message):
     RESPONSE_TRAILERS_FIELD_NUMBER: builtins.int
     IMMEDIATE_RESPONSE_FIELD_NUMBER: builtins.int
     DYNAMIC_METADATA_FIELD_NUMBER: builtins.int
+    MODE_OVERRIDE_FIELD_NUMBER: builtins.int
     OVERRIDE_MESSAGE_TIMEOUT_FIELD_NUMBER: builtins.int
     @property
     def request_headers(self) -> global___HeadersResponse: ...
@@ -211,6 +212,8 @@ class ProcessingResponse(google.protobuf.message.Message):
     @property
     def dynamic_metadata(self) -> global___Struct: ...
     @property
+    def mode_override(self) -> global___ProcessingMode: ...
+    @property
     def override_message_timeout(self) -> global___Duration: ...
     def __init__(
         self,
@@ -223,12 +226,34 @@ class ProcessingResponse(google.protobuf.message.Message):
         response_trailers: global___TrailersResponse | None = ...,
         immediate_response: global___ImmediateResponse | None = ...,
         dynamic_metadata: global___Struct | None = ...,
+        mode_override: global___ProcessingMode | None = ...,
         override_message_timeout: global___Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["dynamic_metadata", b"dynamic_metadata", "immediate_response", b"immediate_response", "override_message_timeout", b"override_message_timeout", "request_body", b"request_body", "request_headers", b"request_headers", "request_trailers", b"request_trailers", "response_body", b"response_body", "response_headers", b"response_headers", "response_trailers", b"response_trailers"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["dynamic_metadata", b"dynamic_metadata", "immediate_response", b"immediate_response", "override_message_timeout", b"override_message_timeout", "request_body", b"request_body", "request_headers", b"request_headers", "request_trailers", b"request_trailers", "response_body", b"response_body", "response_headers", b"response_headers", "response_trailers", b"response_trailers"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["dynamic_metadata", b"dynamic_metadata", "immediate_response", b"immediate_response", "mode_override", b"mode_override", "override_message_timeout", b"override_message_timeout", "request_body", b"request_body", "request_headers", b"request_headers", "request_trailers", b"request_trailers", "response_body", b"response_body", "response_headers", b"response_headers", "response_trailers", b"response_trailers"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["dynamic_metadata", b"dynamic_metadata", "immediate_response", b"immediate_response", "mode_override", b"mode_override", "override_message_timeout", b"override_message_timeout", "request_body", b"request_body", "request_headers", b"request_headers", "request_trailers", b"request_trailers", "response_body", b"response_body", "response_headers", b"response_headers", "response_trailers", b"response_trailers"]) -> None: ...
 
 global___ProcessingResponse = ProcessingResponse
+
+@typing.final
+class ProcessingMode(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESPONSE_HEADER_MODE_FIELD_NUMBER: builtins.int
+    REQUEST_BODY_MODE_FIELD_NUMBER: builtins.int
+    RESPONSE_TRAILER_MODE_FIELD_NUMBER: builtins.int
+    response_header_mode: builtins.int
+    request_body_mode: builtins.int
+    response_trailer_mode: builtins.int
+    def __init__(
+        self,
+        *,
+        response_header_mode: builtins.int = ...,
+        request_body_mode: builtins.int = ...,
+        response_trailer_mode: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_body_mode", b"request_body_mode", "response_header_mode", b"response_header_mode", "response_trailer_mode", b"response_trailer_mode"]) -> None: ...
+
+global___ProcessingMode = ProcessingMode
 
 @typing.final
 class HeadersResponse(google.protobuf.message.Message):
@@ -748,15 +773,19 @@ class HttpAccessLogEntry(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     COMMON_PROPERTIES_FIELD_NUMBER: builtins.int
+    RESPONSE_FIELD_NUMBER: builtins.int
     @property
     def common_properties(self) -> global___AccessLogCommon: ...
+    @property
+    def response(self) -> global___HttpResponseProperties: ...
     def __init__(
         self,
         *,
         common_properties: global___AccessLogCommon | None = ...,
+        response: global___HttpResponseProperties | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["common_properties", b"common_properties"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["common_properties", b"common_properties"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["common_properties", b"common_properties", "response", b"response"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["common_properties", b"common_properties", "response", b"response"]) -> None: ...
 
 global___HttpAccessLogEntry = HttpAccessLogEntry
 
@@ -764,18 +793,58 @@ global___HttpAccessLogEntry = HttpAccessLogEntry
 class AccessLogCommon(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    RESPONSE_FLAGS_FIELD_NUMBER: builtins.int
     METADATA_FIELD_NUMBER: builtins.int
+    @property
+    def response_flags(self) -> global___ResponseFlags: ...
     @property
     def metadata(self) -> global___Metadata: ...
     def __init__(
         self,
         *,
+        response_flags: global___ResponseFlags | None = ...,
         metadata: global___Metadata | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["metadata", b"metadata"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["metadata", b"metadata"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["metadata", b"metadata", "response_flags", b"response_flags"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["metadata", b"metadata", "response_flags", b"response_flags"]) -> None: ...
 
 global___AccessLogCommon = AccessLogCommon
+
+@typing.final
+class ResponseFlags(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    UPSTREAM_REMOTE_RESET_FIELD_NUMBER: builtins.int
+    UPSTREAM_CONNECTION_TERMINATION_FIELD_NUMBER: builtins.int
+    UPSTREAM_PROTOCOL_ERROR_FIELD_NUMBER: builtins.int
+    upstream_remote_reset: builtins.bool
+    upstream_connection_termination: builtins.bool
+    upstream_protocol_error: builtins.bool
+    def __init__(
+        self,
+        *,
+        upstream_remote_reset: builtins.bool = ...,
+        upstream_connection_termination: builtins.bool = ...,
+        upstream_protocol_error: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["upstream_connection_termination", b"upstream_connection_termination", "upstream_protocol_error", b"upstream_protocol_error", "upstream_remote_reset", b"upstream_remote_reset"]) -> None: ...
+
+global___ResponseFlags = ResponseFlags
+
+@typing.final
+class HttpResponseProperties(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESPONSE_BODY_BYTES_FIELD_NUMBER: builtins.int
+    response_body_bytes: builtins.int
+    def __init__(
+        self,
+        *,
+        response_body_bytes: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["response_body_bytes", b"response_body_bytes"]) -> None: ...
+
+global___HttpResponseProperties = HttpResponseProperties
 
 @typing.final
 class HealthCheckRequest(google.protobuf.message.Message):

@@ -239,6 +239,8 @@ class Connection(ConnectionWriter):
             end = MESSAGE_PREFIX.size + size
             if compressed:
                 stream.finish(UNIMPLEMENTED, "compressed messages are not supported")
+            elif stream.max_message_bytes is not None and size > stream.max_message_bytes:
+                self._run_handler(stream, stream.on_oversized_message)
             elif size > MAX_BUFFERED_BYTES:
                 stream.finish(RESOURCE_EXHAUSTED, f"a message is larger than {MAX_BUFFERED_BYTES >> 20} MiB")
             elif len(stream.receive_buffer) >= end:

@@ -44,6 +44,7 @@ class GrpcStream:
     connection: StreamTransport
     stream_id: int
     send_window: int  # bytes that flow control allows us to send
+    max_message_bytes: int | None = None  # a limit of this call's own; see `on_oversized_message`
 
     def __init__(self) -> None:
         self.headers_sent = False
@@ -59,6 +60,10 @@ class GrpcStream:
     def on_message(self, message: bytes) -> None:
         """Handle one complete message from the client. Subclasses must override this."""
         raise NotImplementedError
+
+    def on_oversized_message(self) -> None:
+        """End the call, because the client is sending a message over `max_message_bytes`."""
+        self.finish(RESOURCE_EXHAUSTED, "a message is too large")
 
     def on_half_close(self) -> None:
         """Finish the call with OK, now that the client has stopped sending."""

@@ -66,17 +66,28 @@ static_resources:
                       message_timeout: 0.2s
                       max_message_timeout: 3600s # the picker extends the timeout during a cold start
                       processing_mode: { request_header_mode: SEND, response_header_mode: SEND, response_trailer_mode: SEND }
+                      allow_mode_override: true # the picker asks for the bodies that hold a prompt, and for no others
                       forward_rules: # forward only the headers that the picker needs, so it never sees client credentials
-                        allowed_headers: { patterns: [{ exact: ":status" }, { exact: content-type }, { exact: x-envoy-attempt-count }, { exact: x-session-id }] }
+                        allowed_headers:
+                          patterns:
+                            - exact: ":method"
+                            - exact: ":path"
+                            - exact: ":status"
+                            - exact: content-encoding
+                            - exact: content-length
+                            - exact: content-type
+                            - exact: x-envoy-attempt-count
+                            - exact: x-session-id
                       metadata_options:
                         forwarding_namespaces: { untyped: [envoy.lb] }
-                        receiving_namespaces: { untyped: [envoy.lb] }
-                  - name: envoy.filters.http.lua # finds error events in streams, by the rules of trimtab/integrations/streams.py
+                        receiving_namespaces: { untyped: [envoy.lb, trimtab] }
+                  - name: envoy.filters.http.lua # finds error events and the ids of stored responses, by the rules of streams.py and responses_api.py in trimtab/integrations/
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
                       default_source_code:
                         inline_string: |
                           local LONGEST_EVENT_BYTES = 16384
+                          local MAX_SCANNED_BYTES = 65536
                           local ERROR_EVENTS = {
                             '\nevent: ?error\r?\ndata:[^\n]*\n',
                             '\nevent: ?response%.failed\r?\ndata:[^\n]*\n',
@@ -102,12 +113,30 @@ static_resources:
                             return text:match('^.*\n\r?(\n.*)$') or text
                           end
 
+                          -- Return a function that scans one chunk for the response's id, and returns whether to go on.
+                          local function id_scanner(response)
+                            local tail, remaining = '', MAX_SCANNED_BYTES
+                            return function(bytes)
+                              local text = tail .. bytes:sub(1, remaining)
+                              local id = text:match('"id"%s*:%s*"(resp[_-][%w_-]+)"')
+                              if id then response:streamInfo():dynamicMetadata():set('trimtab', 'response_id', id) end
+                              tail, remaining = text:sub(-256), remaining - #bytes
+                              return not id and remaining > 0
+                            end
+                          end
+
                           function envoy_on_response(response)
                             local content_type = response:headers():get('content-type') or ''
-                            if not content_type:lower():find('text/event-stream', 1, true) then return end
+                            local has_events = content_type:lower():find('text/event-stream', 1, true)
+                            local picked = response:streamInfo():dynamicMetadata():get('trimtab')
+                            local scan_for_id = picked and picked.report == 'response-id' and id_scanner(response)
+                            if not (has_events or scan_for_id) then return end
                             local unfinished = '\n'
                             for chunk in response:bodyChunks() do
-                              local text = unfinished .. chunk:getBytes(0, chunk:length())
+                              local bytes = chunk:getBytes(0, chunk:length())
+                              if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
+                              if not (has_events or scan_for_id) then return end
+                              local text = has_events and unfinished .. bytes or ''
                               unfinished = unfinished_event(text)
                               if #unfinished > LONGEST_EVENT_BYTES then
                                 unfinished = unfinished:sub(-1)
@@ -136,7 +165,7 @@ static_resources:
                                       value: "%RESP(:status)% %REQ(x-envoy-attempt-count)% %DYNAMIC_METADATA(envoy.lb:trimtab-may-retry)%"
                         - name: envoy.filters.http.upstream_codec
                           typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec }
-                access_log: &failed_streams # reports streams that the server cut or ended with an error event to the picker
+                access_log: &failed_streams # reports to the picker: cut streams, error events, stored responses, and LLM clients that hang up
                   - name: envoy.access_loggers.http_grpc
                     filter:
                       or_filter:
@@ -145,6 +174,15 @@ static_resources:
                           - metadata_filter:
                               match_if_key_not_found: false
                               matcher: { filter: trimtab, path: [{ key: error_event }], value: { present_match: true } }
+                          - metadata_filter:
+                              match_if_key_not_found: false
+                              matcher: { filter: trimtab, path: [{ key: response_id }], value: { present_match: true } }
+                          - and_filter:
+                              filters:
+                                - response_flag_filter: { flags: [DC, DR] }
+                                - metadata_filter:
+                                    match_if_key_not_found: false
+                                    matcher: { filter: trimtab, path: [{ key: report }], value: { present_match: true } }
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.access_loggers.grpc.v3.HttpGrpcAccessLogConfig
                       common_config:

@@ -1,6 +1,6 @@
 import pytest
 
-from trimtab_gateway.envoy.ext_proc import envoy_address
+from trimtab_gateway.scheduling.address import envoy_address
 
 
 @pytest.mark.parametrize(

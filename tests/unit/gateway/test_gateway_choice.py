@@ -11,8 +11,9 @@ from grpc_health.v1 import health_pb2
 from lab.clock import VirtualClock
 from lab.http2 import Peer, grpc_message
 from trimtab_gateway.envoy import messages_pb2
-from trimtab_gateway.envoy.ext_proc import DESTINATION, FULL_DUPLEX_STREAMED, PATH, SERVED
+from trimtab_gateway.envoy.ext_proc import FULL_DUPLEX_STREAMED, PATH, SERVED
 from trimtab_gateway.envoy.protos import ProcessingRequest
+from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
 
 BROKEN = "10.0.0.1:8000"

@@ -64,6 +64,10 @@ class HoldQueue:
     def __len__(self) -> int:
         return len(self._deadlines)
 
+    def must_wait(self) -> bool:
+        """Return whether a new request must be held."""
+        return self.is_holding or self._balancer.asleep
+
     def hold(self, request: HeldRequest) -> bool:
         """Queue a request and ask for a scale-up. Return False if the queue is full or holding is disabled."""
         now = self._clock.monotonic()
