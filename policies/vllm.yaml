@@ -10,11 +10,12 @@ spec:
     selector: {namespace: models, service: llm}
     endpoint: "http://{pod_ip}:8000"
   signals:
-    preset: vllm                      # latency, errors, running and queued requests; no CPU, because vLLM busy-waits
+    preset: vllm                      # latency, errors, running and queued requests, prefix cache; no CPU, because vLLM busy-waits
     window: 2m                        # responses are long, so a longer window smooths the rates
   slo: {ttft: 2s, itl: 100ms}         # p95 token latencies; end-to-end latency depends on the output length
   routing:
-    ejectAfter: 60s                   # eject a server whose token latency stays far above the SLO for this long
+    ejectAfter: 60s                   # eject a server that misses the SLO with tokens over twice as slow as its peers' for this long
+    # prefixAware: false              # by default, a request goes to a server that has its prompt's prefix cached
   concurrency:
     queue: llm_requests
     perInstance: 32                   # near the server's --max-num-seqs

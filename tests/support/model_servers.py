@@ -117,7 +117,7 @@ SGLANG_CACHE = [
     *counter("sglang:prompt_tokens_total", 400.0, **MODEL),
     *counter("sglang:cached_tokens_total", 300.0, cache_source="device", **MODEL),
 ]
-CACHE = {Signal.CACHE_TOKENS: 16000.0, Signal.CACHE_HIT_RATE: 0.75}
+CACHE = {Signal.CACHE_TOKENS: 16000.0, Signal.CACHE_HIT_RATE: 0.75, Signal.PREFILL_TOKENS: 100.0}
 """Expected values for the servers that export those two lists."""
 RAY = {"deployment": "llm", "application": "default", "SessionName": "s"}
 LITE = {"litellm_model_name": "m", "api_base": "http://a", "api_provider": "openai"}

@@ -199,8 +199,9 @@ def _weight_step_cells(row: Row) -> tuple[str | None, ...]:
     errors = row.get("errors")
     spread = row.get("share_by_backlog")
     share = row.get("share_by_capacity")
+    speed = row.get("speed")
     return (
-        format_number(row.get("capacity"), "/s"),
+        format_number(row.get("capacity"), "/s") if speed is None else f"{speed:.0%}",
         None if errors is None else f"{errors:.1%}{_format_factor(row.get('errors_factor'))}",
         _format_factor(row.get("memory_factor")).strip() or None,
         _format_factor(row.get("slow_start_factor")).strip() or None,

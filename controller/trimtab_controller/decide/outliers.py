@@ -11,6 +11,7 @@ from math import inf
 from statistics import median_low
 
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE, InstanceMetrics, Member
+from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.state import InstanceFault
 from trimtab_controller.policy.schema import Spec
 
@@ -24,8 +25,14 @@ SLOW_MEDIAN_FACTOR = 2.0
 """An instance counts as slow when its latency exceeds this multiple of the fleet's median."""
 
 
-def find_faults(spec: Spec, fleet: tuple[Member, ...], now: float) -> Mapping[str, InstanceFault]:
-    """Return the fault of each failing or slow instance, by name. Empty if the policy has no routing to act on it."""
+def find_faults(
+    spec: Spec, fleet: tuple[Member, ...], now: float, slowdowns: Mapping[str, float]
+) -> Mapping[str, InstanceFault]:
+    """Return the fault of each failing or slow instance, by name. Empty if the policy has no routing to act on it.
+
+    Args:
+        slowdowns: for an LLM, by which factor each server's tokens are slower than the median server's.
+    """
     if spec.routing is None:
         return {}
     routable = [member for member in fleet if member.routable]
@@ -42,12 +49,19 @@ def find_faults(spec: Spec, fleet: tuple[Member, ...], now: float) -> Mapping[st
         median_low(settled_seconds) if settled_seconds else inf,
         slow_latency_seconds(spec),
     )
-    slow = max(threshold_seconds, SLOW_MEDIAN_FACTOR * median_seconds) if median_seconds <= threshold_seconds else inf
+    slow = max(threshold_seconds, SLOW_MEDIAN_FACTOR * median_seconds)
+    excused = new
+    if spec.is_llm and spec.routing.slowAbove is None:
+        # An LLM server's latencies depend on its requests, so they only show that its slowness violates the SLO.
+        slow = threshold_seconds
+        excused = new | {member.name for member in routable if not _has_slow_tokens(member, slowdowns)}
+    if median_seconds > threshold_seconds:
+        slow = inf
     # Filter cheaply first, since most instances are healthy.
     candidates = [
         member for member in routable if (member.facts.errors or 0.0) > failing or (seconds[member.name] or 0.0) > slow
     ]
-    faults = ((member.name, _classify(member, spec, inf if member.name in new else slow)) for member in candidates)
+    faults = ((member.name, _classify(member, spec, inf if member.name in excused else slow)) for member in candidates)
     return {name: fault for name, fault in faults if fault is not None}
 
 
@@ -70,6 +84,12 @@ def is_judged_by_tokens(spec: Spec) -> bool:
 def judged_latency(metrics: InstanceMetrics, spec: Spec) -> float | None:
     """Return the instance's latency in seconds that is compared with the slowness threshold."""
     return metrics.quantile if is_judged_by_tokens(spec) else metrics.latency
+
+
+def _has_slow_tokens(member: Member, slowdowns: Mapping[str, float]) -> bool:
+    """Return whether an LLM server's tokens are slow. With a backlog, every step may include a prefill."""
+    has_backlog = member.seen is not None and member.seen.fresh_value(Signal.QUEUE)
+    return slowdowns.get(member.name, 1.0) > SLOW_MEDIAN_FACTOR and not has_backlog
 
 
 def _classify(member: Member, spec: Spec, slow: float) -> InstanceFault | None:

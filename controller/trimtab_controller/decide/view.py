@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
 from trimtab_controller.decide.outliers import find_faults
 from trimtab_controller.decide.slo import measure_service_level
+from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
 from trimtab_controller.model.state import InstanceFault, PolicyState
@@ -90,10 +91,15 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
     ranking = {} if published is None else published.weights
     slots = None if spec.concurrency is None else spec.concurrency.perInstance
     fleet = build_members(service, memory, ranking, slots, spec.slo if spec.slo.tokens else None)
-    fleet = learn_capacities(fleet, spec.signals.window, service.at, trusted=trusted)
+    slowdowns: Mapping[str, float] = {}
+    if spec.is_llm:
+        slowdowns = measure_slowdowns(fleet, spec.signals.window)
+        fleet = learn_speeds(fleet, slowdowns, trusted=trusted)
+    else:
+        fleet = learn_capacities(fleet, spec.signals.window, service.at, trusted=trusted)
     serving = tuple(m for m in fleet if m.seen is not None and m.seen.serving)
     ejected = frozenset(m.name for m in serving if ranking.get(m.name) == 0.0)
-    faults = find_faults(spec, fleet, service.at) if trusted else {}
+    faults = find_faults(spec, fleet, service.at, slowdowns) if trusted else {}
     failing = sum(fault is InstanceFault.FAILING for fault in faults.values())
     suspects = ejected if 2 * failing > len(serving) else ejected | faults.keys()
     return ServiceView(

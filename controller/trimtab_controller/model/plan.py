@@ -209,6 +209,7 @@ class Breakdown:
         most: the highest allowed weight.
         before: the previous weights.
         weight: the new weights.
+        is_relative: whether `capacity` is a share of a healthy server's instead, as it is for LLMs.
     """
 
     measured: Mapping[str, Measured]
@@ -221,6 +222,7 @@ class Breakdown:
     most: float
     before: Mapping[str, float]
     weight: Mapping[str, float]
+    is_relative: bool = False
 
     def of(self, name: str) -> dict[str, float | None]:
         """Return the steps that led to one instance's weight, in order, with None where a step does not apply."""
@@ -229,10 +231,12 @@ class Breakdown:
         m, capacity, ramp = self.measured.get(name), self.capacity[name], self.slow_start.get(name, 1.0)
         errors = None if m is None else m.errors
         full = None if m is None else m.utilisation
+        if self.is_relative:
+            full = 1.0
         errors_factor = None if errors is None or not full else (1.0 - errors) * full / (full + errors)
         unreduced = capacity * ramp
         return {
-            "capacity": capacity,
+            **({"capacity": None, "speed": capacity} if self.is_relative else {"capacity": capacity}),
             "errors": errors,
             "errors_factor": errors_factor,
             "memory_factor": self.aims[name] / unreduced if unreduced > 0.0 else None,

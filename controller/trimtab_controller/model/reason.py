@@ -120,6 +120,8 @@ class Code(Enum):
     # Weights.
     Capacity = "capacity {rate:.3g}/s"
     MedianCapacity = "capacity {rate:.3g}/s, the fleet's median: no data yet"
+    TokenSpeed = "speed {share:.0%} of a healthy server's"
+    MedianTokenSpeed = "speed {share:.0%} of a healthy server's, the fleet's median: no data yet"
     Errors = "errors {errors:.0%}"
     MemoryFull = "memory {memory:.0%} full"
     SignalsMissing = "{signals} not known now"

@@ -46,6 +46,8 @@ class Signal(StrEnum):
     """0 while the server takes no requests although its pod is ready, as a sleeping vLLM does; otherwise 1."""
     ITL_QUARTILE = "itlQuartile"
     """Lower quartile of the time between two tokens, seconds. Unlike the mean, prefills hardly raise it."""
+    PREFILL_TOKENS = "prefillTokens"
+    """Prompt tokens per second that were not found in the prefix cache."""
     CACHE_TOKENS = "cacheTokens"
     """Size of the prefix cache, tokens."""
     CACHE_HIT_RATE = "cacheHitRate"
@@ -57,7 +59,7 @@ class Signal(StrEnum):
 
 DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
 """The signals that `scaling.demand` needs. The routing of LLMs reads them too, but as optional signals."""
-OPTIONAL_SIGNALS = frozenset({Signal.ITL_QUARTILE, Signal.CACHE_TOKENS, Signal.CACHE_HIT_RATE})
+OPTIONAL_SIGNALS = frozenset({Signal.ITL_QUARTILE, Signal.PREFILL_TOKENS, Signal.CACHE_TOKENS, Signal.CACHE_HIT_RATE})
 """The signals that only refine decisions. Their absence is never a gap in the data."""
 
 

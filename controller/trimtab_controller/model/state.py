@@ -35,7 +35,8 @@ class InstanceState:
     """One instance's remembered state. It is reset when the instance's pod gets another `uid`.
 
     Args:
-        capacity: the latest estimate in requests/s; None before the first.
+        capacity: the latest estimate in requests/s, or for an LLM as a share of a healthy server's; None
+            before the first.
         endpoint: its last known address, so that a Kubernetes outage removes no instance from the ranking.
         routable: whether its pod was ready and not terminating when last known.
         serving_since: when it was first seen ready, for slow start; None if that was before this state began.

@@ -72,7 +72,9 @@ class Routing(Section):
     """Endpoint weights, published to Redis."""
 
     slowAbove: PositiveDuration | None = Field(
-        None, description="Mean latency above which an instance counts as slow. Default: slo.latency."
+        None,
+        description="Mean latency above which an instance counts as slow. Default: slo.latency; "
+        "LLM servers are compared by their inter-token latency instead.",
     )
     ejectAfter: Duration = Field(
         30.0, description="How long an instance must be slow before it is ejected.", validate_default=False

@@ -102,6 +102,7 @@ class Signals(Section):
     itlQuartile: CustomSignal | None = Field(
         None, description="Lower quartile of the inter-token latency, in seconds. Default: `itl` at quantile 0.25."
     )
+    prefillTokens: CustomSignal | None = Field(None, description="Uncached prompt tokens per second.")
     cacheTokens: CustomSignal | None = Field(None, description="Size of the prefix cache, in tokens.")
     cacheHitRate: CustomSignal | None = Field(
         None, description="Share of the prompt tokens that were found in the prefix cache, 0..1."

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from math import ceil
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.sample import OPTIONAL_SIGNALS, Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
@@ -144,7 +144,7 @@ def faults(policy):
 def _defined(policy):
     preset = policy.spec.signals.preset
     return frozenset(policy.spec.signals.custom()) | (
-        frozenset() if preset is None else load_preset(preset).queries.keys()
+        frozenset() if preset is None else load_preset(preset).queries.keys() - OPTIONAL_SIGNALS
     )
 
 

@@ -21,7 +21,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.sample import DEMAND_SIGNALS, Absent, Fresh, Invalid, Signal, Stale
+from trimtab_controller.model.sample import DEMAND_SIGNALS, OPTIONAL_SIGNALS, Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.state import InstanceState
 
 ROUTED = policy(routing={})
@@ -156,7 +156,7 @@ def test_no_bound_is_lowered_while_requests_are_in_flight_and_none_ends():
         assert any(p.hpa is not None and p.hpa.after.min_replicas < 6 for p in plans) is lowered
 
 
-@pytest.mark.parametrize("signal", [s for s in Signal if s not in (Signal.LATENCY, Signal.QUEUE)])
+@pytest.mark.parametrize("signal", [s for s in Signal if s not in {Signal.LATENCY, Signal.QUEUE, *OPTIONAL_SIGNALS}])
 @kinds
 def test_no_bound_is_lowered_while_a_signal_is_missing(signal, gap):
     extra = {

@@ -74,7 +74,11 @@ def test_unmeasurable_slo_causes_a_hold_and_lowers_nothing(slo, fleet, held):
     assert any("cannot be measured" in text for text in missing) == (held not in ([], ["slo.errors"]))
 
 
-@pytest.mark.parametrize(("times", "ejected"), [({"ttft": 5.0}, True), ({"itl": 0.045}, False)], ids=["slow", "kept"])
+@pytest.mark.parametrize(
+    ("times", "ejected"),
+    [({"itl": 0.125}, True), ({"itl": 0.045}, False), ({"ttft": 5.0}, False)],
+    ids=["slow", "kept", "long prompts"],
+)
 def test_instance_with_itl_far_above_the_slo_is_ejected(times, ejected):
     fleet = [*(server(name) for name in "abcd"), server("e", **times)]
     memory = NOTHING

@@ -198,7 +198,9 @@ def compute_weights(
     }
     total = fsum(aims.values())
     by_capacity = {name: aim / total for name, aim in aims.items()}
-    targets = _balance_backlogs(aims, by_capacity, facts, view.policy.spec.interval)
+    is_llm = view.policy.spec.is_llm
+    # An LLM server's requests in flight reflect the length of its responses, and are no backlog.
+    targets = by_capacity if is_llm else _balance_backlogs(aims, by_capacity, facts, view.policy.spec.interval)
     floor, most = max(rules.floor, MIN_FLOOR_SHARE) * equal, max_share(rules, len(instances))
     low = {name: equal if name in needed else floor for name in aims}
     high = dict.fromkeys(aims, most)
@@ -210,7 +212,9 @@ def compute_weights(
         low |= dict.fromkeys(low.keys() - gapped, most)
         high = dict.fromkeys(aims, most)
     weights = project_onto_bounds(targets, low, high)
-    breakdown = Breakdown(facts, capacities, ramps, aims, by_capacity, targets, floor, most, current_weights, weights)
+    breakdown = Breakdown(
+        facts, capacities, ramps, aims, by_capacity, targets, floor, most, current_weights, weights, is_llm
+    )
     return breakdown, {m.name: _weight_reason(m, breakdown) for m in instances}
 
 
@@ -259,6 +263,9 @@ def _weight_reason(m: Member, breakdown: Breakdown) -> Reason:
         more.append(Code.AtFloor())
     elif 1.0 > breakdown.weight[name] >= 0.999 * breakdown.most:
         more.append(Code.AtMaxShare())
+    if breakdown.is_relative:
+        code = Code.TokenSpeed if m.memory.capacity else Code.MedianTokenSpeed
+        return Reason(code, {"share": breakdown.capacity[name]}, tuple(more))
     code = Code.Capacity if m.memory.capacity else Code.MedianCapacity
     return Reason(code, {"rate": breakdown.capacity[name]}, tuple(more))
 

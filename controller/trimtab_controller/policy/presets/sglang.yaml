@@ -79,6 +79,9 @@ queries:
   itlMean: |-
     sum by ($by) (rate(sglang:inter_token_latency_seconds_sum{$selector}[$window])) / sum by ($by) (rate(sglang:inter_token_latency_seconds_count{$selector}[$window]))
     or sum by ($by) (rate(sglang:time_per_output_token_seconds_sum{$selector}[$window])) / sum by ($by) (rate(sglang:time_per_output_token_seconds_count{$selector}[$window]))
+  prefillTokens: |-
+    sum by ($by) (rate(sglang:prompt_tokens_total{$selector}[$window])) - sum by ($by) (rate(sglang:cached_tokens_total{$selector}[$window]))
+    or sum by ($by) (rate(sglang:prompt_tokens_total{$selector}[$window]))
   cacheTokens: |-
     sum by ($by) (max by ($by, dp_rank) (sglang:max_total_num_tokens{$selector}))
   cacheHitRate: |-

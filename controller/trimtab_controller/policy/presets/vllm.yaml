@@ -67,6 +67,9 @@ queries:
   awake: |-
     max by ($by) (vllm:engine_sleep_state{$selector,sleep_state="awake"})
     or group by ($by) (vllm:num_requests_running{$selector})
+  prefillTokens: |-
+    sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window])) - sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window])) > 0
+    or sum by ($by) (rate(vllm:prompt_tokens_total{$selector}[$window]))
   # The size is only in labels. A histogram whose one finite bucket ends at a label's value turns it into a number.
   # kv_cache_size_tokens is per engine, whereas every engine's num_gpu_blocks is the total of all engines.
   cacheTokens: |-
