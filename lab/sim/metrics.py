@@ -19,6 +19,17 @@ ITL_BUCKETS = (
 
 
 @dataclass(frozen=True, slots=True)
+class CacheMetrics:
+    """The size and the counters of a prefix cache. `usage` is the share that running requests hold."""
+
+    block_tokens: int
+    blocks: int
+    usage: float
+    query_tokens: float
+    hit_tokens: float
+
+
+@dataclass(frozen=True, slots=True)
 class ServerMetrics:
     """One scrape of a server's `/metrics`. `running` and `waiting` are gauges, and the rest are counters.
 
@@ -29,6 +40,7 @@ class ServerMetrics:
         latency_buckets: requests per bucket of `TTFT_BUCKETS`, not cumulative. Counts the time to first token, or the
             end-to-end latency if the profile has no TTFT SLO.
         itl_buckets: tokens per bucket of `ITL_BUCKETS`, not cumulative.
+        cache: None without prefix caching.
     """
 
     at: float
@@ -42,23 +54,41 @@ class ServerMetrics:
     latency_buckets: tuple[int, ...]
     itl_buckets: tuple[float, ...]
     rejected: int = 0
+    cache: CacheMetrics | None = None
 
 
-def format_vllm_metrics(metrics: ServerMetrics, labels: str) -> Iterator[tuple[str, str]]:
-    """Yield the metric name and the Prometheus text line of each series that vLLM would export."""
+def format_vllm_metrics(metrics: ServerMetrics, labels: str, speedup: float = 1.0) -> Iterator[tuple[str, str]]:
+    """Yield the metric name and the Prometheus text line of each series that vLLM would export.
+
+    Durations are divided by `speedup`, for a simulation that runs that many times faster than its observer's clock.
+    """
     for name, value in (
         ("vllm:num_requests_running", metrics.running),
         ("vllm:num_requests_waiting", metrics.waiting),
         ("vllm:generation_tokens_total", metrics.generated_tokens),
-        ("vllm:inter_token_latency_seconds_sum", metrics.itl_seconds_sum),
+        ("vllm:inter_token_latency_seconds_sum", metrics.itl_seconds_sum / speedup),
         ("vllm:inter_token_latency_seconds_count", metrics.generated_tokens),
         ("vllm:e2e_request_latency_seconds_count", metrics.finished),
-        ("vllm:e2e_request_latency_seconds_sum", metrics.latency_seconds_sum),
+        ("vllm:e2e_request_latency_seconds_sum", metrics.latency_seconds_sum / speedup),
     ):
         yield name, f"{name}{{{labels}}} {value}"
     for name, bounds, counts in (
         ("vllm:time_to_first_token_seconds_bucket", TTFT_BUCKETS, metrics.latency_buckets),
         ("vllm:inter_token_latency_seconds_bucket", ITL_BUCKETS, metrics.itl_buckets),
     ):
-        for bound, total in zip((*bounds, "+Inf"), accumulate(counts), strict=True):
+        scaled_bounds = [round(bound / speedup, 9) for bound in bounds]
+        for bound, total in zip((*scaled_bounds, "+Inf"), accumulate(counts), strict=True):
             yield name, f'{name}{{{labels},le="{bound}"}} {total:.0f}'
+    if metrics.cache is not None:
+        yield from _format_cache_metrics(metrics.cache, labels)
+
+
+def _format_cache_metrics(cache: CacheMetrics, labels: str) -> Iterator[tuple[str, str]]:
+    for name, value in (
+        ("vllm:kv_cache_usage_perc", cache.usage),
+        ("vllm:prefix_cache_queries_total", cache.query_tokens),
+        ("vllm:prefix_cache_hits_total", cache.hit_tokens),
+    ):
+        yield name, f"{name}{{{labels}}} {value}"
+    config = f'block_size="{cache.block_tokens}",enable_prefix_caching="True",num_gpu_blocks="{cache.blocks}"'
+    yield "vllm:cache_config_info", f"vllm:cache_config_info{{{labels},{config}}} 1"

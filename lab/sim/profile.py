@@ -39,6 +39,7 @@ class ServerProfile:
             `max_batch_size`. Applies only to servers without a prefill phase.
         max_in_flight: in-flight count at which requests are rejected, like TGI's `--max-concurrent-requests`.
         kv_cache_tokens: capacity of the KV cache.
+        cache_block_tokens: block size of the prefix cache, which lives in the KV cache; 0 disables prefix caching.
         cpu_cores: cores, of which each running request keeps one busy; 0 if CPU usage does not reflect load.
         ttft_slo_seconds: SLO for the time to first token. If infinite, the latency histogram is end-to-end instead.
         itl_slo_seconds: SLO for the inter-token latency. Both token SLOs default to those of `policies/vllm.yaml`.
@@ -56,6 +57,7 @@ class ServerProfile:
     unbounded_batch: bool = False
     max_in_flight: float = inf
     kv_cache_tokens: float = 1e9
+    cache_block_tokens: int = 0
     cpu_cores: int = 0
     ttft_slo_seconds: float = 2.0
     itl_slo_seconds: float = 0.1

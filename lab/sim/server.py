@@ -3,6 +3,7 @@
 An LLM server works as vLLM does: in engine steps, each of which generates one token for every request in the batch.
 A request waits for a batch slot and for room in the KV cache, is prefilled in chunks that lengthen the steps, and
 leaves after its last token. When the cache overflows, the newest request is preempted and returns to the queue.
+With prefix caching, a request skips the prefill of the prompt blocks that are still in the KV cache.
 
 Other servers are special cases without a prefill phase, in which a "token" is simply a unit of work.
 
@@ -14,12 +15,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from math import inf
 
-from lab.sim.metrics import ITL_BUCKETS, TTFT_BUCKETS, ServerMetrics
+from lab.sim.cache import PrefixCache
+from lab.sim.metrics import ITL_BUCKETS, TTFT_BUCKETS, CacheMetrics, ServerMetrics
 from lab.sim.profile import ServerProfile
 
 PREFILL_CHUNK_TOKENS = 2048.0
@@ -38,6 +40,8 @@ class Request:
         output_tokens: response length.
         remaining_tokens: tokens left to generate when the request next joins the batch.
         first_token_at: time of the first token, or 0 before it.
+        blocks: IDs of the prompt's whole blocks; see `PrefixCache`. Needed only for prefix caching.
+        cached_tokens: input tokens that were found in the prefix cache when the request first started.
     """
 
     at: float
@@ -45,6 +49,8 @@ class Request:
     output_tokens: float
     remaining_tokens: float
     first_token_at: float = 0.0
+    blocks: Sequence[int] = ()
+    cached_tokens: float = 0.0
 
     def __lt__(self, other: Request) -> bool:
         """Order by arrival, which breaks the tie between requests that join and leave the batch in the same steps."""
@@ -59,6 +65,7 @@ class Server:
         at: start time, in seconds.
         speed: divides the step time; 0.5 is half as fast. A change also applies to the running requests.
         on_finish: called with each request that finishes. It must not call back into the server.
+        on_first_token: likewise, with each request whose first prefill ends.
 
     Attributes:
         failing: while set, every new request is rejected.
@@ -66,6 +73,7 @@ class Server:
         batch: the running requests, as a heap of (step of the last token, step of joining, request).
         queue: the waiting requests.
         prefilling: the request whose prompt is being processed, if any.
+        kv_cache_used: tokens that the running requests hold, counting shared blocks once.
         slo_violations: requests that were rejected, or that finished outside the SLO.
     """
 
@@ -76,6 +84,7 @@ class Server:
         *,
         speed: float = 1.0,
         on_finish: Callable[[Request], None] | None = None,
+        on_first_token: Callable[[Request], None] | None = None,
     ) -> None:
         self.profile = profile
         self.at = at
@@ -83,11 +92,13 @@ class Server:
         self.failing = False
         self.next_event_at = inf
         self._on_finish = on_finish
+        self._on_first_token = on_first_token
 
         self.batch: list[tuple[float, float, Request]] = []
         self.queue: deque[Request] = deque()
         self.prefilling: Request | None = None
         self.kv_cache_used = 0.0
+        self._prefix_cache = PrefixCache(profile.cache_block_tokens) if profile.cache_block_tokens else None
         self._step = 0.0  # engine steps so far, including a fraction of the current one
         self._prefill_end_step = 0.0
         self._prefill_seconds_per_step = 0.0
@@ -99,6 +110,8 @@ class Server:
         self.generated_tokens = 0.0
         self.itl_seconds_sum = 0.0
         self.cpu_seconds = 0.0
+        self.cache_query_tokens = 0.0
+        self.cache_hit_tokens = 0.0
         self.latency_buckets = [0] * (len(TTFT_BUCKETS) + 1)
         self.itl_buckets = [0.0] * (len(ITL_BUCKETS) + 1)
 
@@ -176,6 +189,19 @@ class Server:
             latency_buckets=tuple(self.latency_buckets),
             itl_buckets=tuple(self.itl_buckets),
             rejected=self.rejected,
+            cache=self._scrape_cache(),
+        )
+
+    def _scrape_cache(self) -> CacheMetrics | None:
+        if self._prefix_cache is None:
+            return None
+        profile = self.profile
+        return CacheMetrics(
+            block_tokens=profile.cache_block_tokens,
+            blocks=int(profile.kv_cache_tokens // profile.cache_block_tokens),
+            usage=min(self.kv_cache_used / profile.kv_cache_tokens, 1.0),
+            query_tokens=self.cache_query_tokens,
+            hit_tokens=self.cache_hit_tokens,
         )
 
     def _next_event(self) -> tuple[float, float]:
@@ -234,13 +260,40 @@ class Server:
         profile = self.profile
         if self.prefilling is not None or not self.queue or len(self.batch) >= profile.max_batch_size:
             return
-        input_tokens = self.queue[0].input_tokens
-        if self.batch and self.kv_cache_used + input_tokens > profile.kv_cache_tokens:
+        request = self.queue[0]
+        shared_tokens = self._prefix_cache.pinned_tokens(request.blocks) if self._prefix_cache else 0
+        needed_tokens = request.input_tokens - shared_tokens
+        if self.batch and self.kv_cache_used + needed_tokens > profile.kv_cache_tokens:
             return
         self.prefilling = self.queue.popleft()
-        self.kv_cache_used += input_tokens
-        self._prefill_seconds_per_step = min(input_tokens, PREFILL_CHUNK_TOKENS) * profile.prefill_seconds_per_token
-        self._prefill_end_step = self._step + max(input_tokens / PREFILL_CHUNK_TOKENS, 1.0)
+        prefill_tokens = request.input_tokens - self._pin_prompt(request)
+        self.kv_cache_used += needed_tokens
+        self._prefill_seconds_per_step = min(prefill_tokens, PREFILL_CHUNK_TOKENS) * profile.prefill_seconds_per_token
+        self._prefill_end_step = self._step + max(prefill_tokens / PREFILL_CHUNK_TOKENS, 1.0)
+
+    def _pin_prompt(self, request: Request) -> float:
+        """Pin the prompt's blocks in the prefix cache, and return the number of tokens that were already there."""
+        cache = self._prefix_cache
+        if cache is None:
+            return 0.0
+        cache.evict_to_fit(self.profile.kv_cache_tokens - self.kv_cache_used)
+        cached_tokens = cache.cached_tokens(request.blocks)
+        cache.pin(request.blocks)
+        if not request.first_token_at:  # as in vLLM, resuming after a preemption does not count as a query
+            request.cached_tokens = cached_tokens
+            self.cache_query_tokens += request.input_tokens
+            self.cache_hit_tokens += cached_tokens
+        return cached_tokens
+
+    def _release_kv_cache(self, request: Request, held_tokens: float) -> None:
+        """Free the tokens of a request that leaves the batch, except for the blocks that others still use."""
+        cache = self._prefix_cache
+        if cache is not None:
+            # Eviction is lazy, so it must catch up with the peak usage before any space is freed.
+            cache.evict_to_fit(self.profile.kv_cache_tokens - self.kv_cache_used)
+            cache.unpin(request.blocks)
+            held_tokens -= cache.pinned_tokens(request.blocks)
+        self.kv_cache_used -= held_tokens
 
     def _finish_prefill(self, request: Request, at: float) -> None:
         """Move the prefilled request into the batch, and record its TTFT unless it is resuming after a preemption."""
@@ -249,6 +302,8 @@ class Server:
             request.first_token_at = at
             if self.profile.ttft_slo_seconds < inf:
                 self.latency_buckets[bisect_left(TTFT_BUCKETS, at - request.at)] += 1
+            if self._on_first_token is not None:
+                self._on_first_token(request)
         self._join_batch(request)
 
     def _join_batch(self, request: Request) -> None:
@@ -258,7 +313,7 @@ class Server:
         """Remove the request that has generated its last token, free its cache, and record its latency."""
         last_step, first_step, request = heappop(self.batch)
         latency = at - request.at
-        self.kv_cache_used -= request.input_tokens + last_step - first_step
+        self._release_kv_cache(request, request.input_tokens + last_step - first_step)
         self.finished += 1
         self.latency_seconds_sum += latency
         self.slo_violations += self._violates_slo(request, at)
@@ -281,7 +336,7 @@ class Server:
         newest = max(range(len(self.batch)), key=lambda index: self.batch[index][1])
         last_step, first_step, request = self.batch.pop(newest)
         heapify(self.batch)
-        self.kv_cache_used -= request.input_tokens + self._step - first_step
+        self._release_kv_cache(request, request.input_tokens + self._step - first_step)
         request.input_tokens += self._step - first_step
         request.remaining_tokens = last_step - self._step
         self.queue.appendleft(request)
