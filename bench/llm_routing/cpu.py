@@ -1,0 +1,111 @@
+"""`make bench-llm-routing.cpu`: compare the routers' CPU time per request, by the size of the prompt.
+
+Requests are sent one at a time to eight servers that answer at once. Every second prompt extends the one before it, and
+the others are new. The routers take turns in short rounds, so that a change in the machine's load affects all alike.
+
+Trimtab's figure covers Envoy and the picker, including the picker's exchange with Redis but not Redis itself.
+vllm-router's does not cover the tokenization that it asks of the servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+from bench.llm_routing.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
+from bench.llm_routing.results import TRIMTAB
+from bench.llm_routing.routers import ROUTERS, SMG, VLLM_ROUTER, Instance, Site
+from bench.llm_routing.servers import CHAT_PATH, FLEET_SIZE, HttpServer, ResponseStream
+from bench.report import Report
+from lab.connections import Client
+from lab.process import LabError
+from lab.throttle import process_tree
+
+REQUESTS_PER_ROUND = {2: 300, 30: 200, 400: 40}
+"""By prompt size in kB."""
+ROUNDS = 7
+MAX_CPU_RATIO = {VLLM_ROUTER: 1.0, SMG: 1.5}
+CHECKED_SIZES_KB = (30, 400)
+
+
+def answer_at_once(_server: HttpServer, _request_id: int, stream: ResponseStream) -> None:
+    """Send a whole response without simulating it."""
+    stream.send_first_token()
+    stream.finish()
+
+
+def make_bodies(size_kb: int, round_number: int) -> list[bytes]:
+    """Build one round's requests, in pairs that share the first nine tenths of the prompt."""
+    block_count = round(size_kb * 1000 / BLOCK_BYTES)
+    shared_count = block_count * 9 // 10
+    bodies = []
+    for number in range(REQUESTS_PER_ROUND[size_kb]):
+        labels = [number // 2] * shared_count + [number] * (block_count - shared_count)
+        blocks = chain_blocks(labels, f"{size_kb} kB, round {round_number}")
+        bodies.append(chat_body(number, blocks, block_count * BLOCK_TOKENS, output_tokens=2))
+    return bodies
+
+
+def cpu_seconds(instance: Instance) -> float:
+    """Return the CPU time of a router's processes so far, including that of threads which have exited."""
+    pids = [pid for process in instance.processes for pid in process_tree(process.pid)]
+    # This is the ID that clock_getcpuclockid(3) returns on Linux. Python has no wrapper for it.
+    return sum(time.clock_gettime((~pid << 3) | 2) for pid in pids)
+
+
+async def measure_round(router: str, instance: Instance, bodies: list[bytes]) -> float:
+    """Send the requests, and return the router's CPU time for each in milliseconds.
+
+    Raises:
+        LabError: a request failed.
+    """
+    client = Client(CHAT_PATH)
+    before = cpu_seconds(instance)
+    for body in bodies:
+        if (status := await client.post(instance.url, body)) != 200:
+            raise LabError(f"{router} answered with status {status}")
+    await asyncio.sleep(0.1)  # includes the work that a router defers
+    client.close()
+    return 1000 * (cpu_seconds(instance) - before) / len(bodies)
+
+
+async def measure_routers(folder: Path, stack: ExitStack) -> dict[tuple[str, int], list[float]]:
+    """Return each round's CPU milliseconds per request, by router and prompt size."""
+    servers = [HttpServer(answer_at_once) for _ in range(FLEET_SIZE)]
+    for server in servers:
+        await server.listen()
+    site = Site([server.url for server in servers], folder, stack)
+    instances = {router: (await asyncio.to_thread(start, site, 1))[0] for router, start in ROUTERS.items()}
+    samples = defaultdict(list)
+    for round_number in range(ROUNDS + 1):
+        for size_kb in REQUESTS_PER_ROUND:
+            bodies = make_bodies(size_kb, round_number)
+            for router, instance in instances.items():
+                cpu_ms = await measure_round(router, instance, bodies)
+                if round_number:  # the first round is a warm-up
+                    samples[router, size_kb].append(cpu_ms)
+    return samples
+
+
+def main() -> int:
+    report = Report("router CPU time per request, median of the rounds")
+    with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
+        samples = asyncio.run(measure_routers(Path(folder), stack))
+    for router in ROUTERS:
+        report.row(router=router, **{f"{size} kB, ms": median(samples[router, size]) for size in REQUESTS_PER_ROUND})
+    for peer, limit in MAX_CPU_RATIO.items():
+        for size_kb in CHECKED_SIZES_KB:
+            rounds = zip(samples[TRIMTAB, size_kb], samples[peer, size_kb], strict=True)
+            ratio = median(ours / theirs for ours, theirs in rounds)
+            report.check(f"{size_kb} kB: Envoy and picker / {peer}", ratio, f"<= {limit}", ratio <= limit)
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

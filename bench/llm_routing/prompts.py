@@ -1,0 +1,58 @@
+"""Turn the block IDs of a trace into the body of a chat request.
+
+Prompts are scaled down so that two cores can carry many fleets: each word of four bytes stands for `TOKENS_PER_WORD`
+simulated tokens. The servers describe their caches in words, so a router sees the usual four bytes per token.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import string
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+
+MODEL = "simulated"
+BLOCK_TOKENS = 512
+"""The block size of the traces, and of the servers' prefix caches."""
+TOKENS_PER_WORD = 8
+WORD_BYTES = 4
+BLOCK_WORDS = BLOCK_TOKENS // TOKENS_PER_WORD
+BLOCK_BYTES = BLOCK_WORDS * WORD_BYTES
+BYTE_TO_LETTER = (string.ascii_letters * 5)[:256].encode()
+
+
+def chain_blocks(labels: Iterable[object], namespace: str) -> tuple[int, ...]:
+    """Return block IDs that are equal exactly where the namespace and all labels so far are equal."""
+    digest = blake2b(namespace.encode(), digest_size=8)
+    blocks = []
+    for label in labels:
+        digest.update(f"/{label}".encode())
+        blocks.append(int.from_bytes(digest.digest()))
+    return tuple(blocks)
+
+
+@lru_cache(maxsize=50_000)
+def block_text(block: int) -> str:
+    """Return the random words that stand for a block."""
+    letters = bytearray(random.Random(block).randbytes(BLOCK_BYTES).translate(BYTE_TO_LETTER))
+    letters[WORD_BYTES - 1 :: WORD_BYTES] = b" " * BLOCK_WORDS
+    return letters.decode()
+
+
+def chat_body(request_id: int, blocks: Sequence[int], input_tokens: int, output_tokens: int) -> bytes:
+    """Build a streaming chat request. Its ID travels as `seed`, which routers forward and do not route by."""
+    words = max(input_tokens // TOKENS_PER_WORD, 2)
+    text = "".join(map(block_text, blocks))[: words * WORD_BYTES]
+    system_bytes = min(BLOCK_BYTES, len(text) - WORD_BYTES)
+    messages = [{"role": "system", "content": text[:system_bytes]}, {"role": "user", "content": text[system_bytes:]}]
+    body = {"model": MODEL, "messages": messages, "max_tokens": output_tokens, "stream": True, "seed": request_id}
+    return json.dumps(body).encode()
+
+
+def tokenize(body: bytes) -> list[int]:
+    """Return one token ID for each word of a chat request."""
+    text = "".join(message["content"] for message in json.loads(body)["messages"])
+    # The first two letters of a word give an ID with as many digits as a real tokenizer's.
+    return memoryview(text.encode()).cast("H")[:: WORD_BYTES // 2].tolist()
