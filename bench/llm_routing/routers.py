@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,6 +31,7 @@ from trimtab.contract import Keys, parse_ranking
 ENVOY = "envoy"
 VLLM_ROUTER = "vllm-router"
 SMG = "smg"
+SMG_MESH = "smg-mesh"
 PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
 PEER_PATH_VARIABLES = {VLLM_ROUTER: "BENCH_VLLM_ROUTER", SMG: "BENCH_SMG"}
 RANKING_TIMEOUT_SECONDS = 180.0
@@ -141,14 +143,24 @@ def start_vllm_routers(site: Site, count: int) -> list[Instance]:
     return [_start_peer(site, f"{VLLM_ROUTER}-{number}", command) for number in range(count)]
 
 
-def start_smgs(site: Site, count: int) -> list[Instance]:
-    """Start instances of smg, SGLang's router."""
+def start_smgs(site: Site, count: int, *, mesh: bool = False) -> list[Instance]:
+    """Start instances of smg, SGLang's router. With `mesh` they share their state, which is off by default."""
     command = [install_peer(SMG), "launch", "--log-level=warn", "--disable-tokenizer-autoload"]
     command.append(f"--load-monitor-interval={site.whole_seconds(10)}")
     command.append(f"--eviction-interval-secs={site.whole_seconds(60)}")
     # A simulated response has no events between its first and last token, which smg would take for a stuck server.
     command.append("--worker-wedge-secs=600")
-    return [_start_peer(site, f"{SMG}-{number}", command) for number in range(count)]
+    instances = []
+    mesh_addresses: list[str] = []
+    for number in range(count):
+        mesh_flags = []
+        if mesh:
+            port = free_port()
+            mesh_flags = ["--enable-mesh", "--mesh-host=127.0.0.1", f"--mesh-port={port}"]
+            mesh_flags += ["--mesh-peer-urls", *mesh_addresses]
+            mesh_addresses.append(f"127.0.0.1:{port}")
+        instances.append(_start_peer(site, f"{SMG}-{number}", [*command, *mesh_flags]))
+    return instances
 
 
 def _start_peer(site: Site, name: str, command: Sequence[object]) -> Instance:
@@ -167,4 +179,5 @@ ROUTERS: dict[str, Callable[[Site, int], list[Instance]]] = {
     ENVOY: start_envoys,
     VLLM_ROUTER: start_vllm_routers,
     SMG: start_smgs,
+    SMG_MESH: partial(start_smgs, mesh=True),
 }

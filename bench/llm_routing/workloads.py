@@ -1,7 +1,7 @@
 """The five workloads, and the traffic that each generates from a seed.
 
-Each load is set so that the best of the other routers misses the SLO for some of the requests. At a lower load all
-cache-aware routers would tie, and at a much higher one the result would only measure how queues grow.
+Each load was chosen from the other routers' results: high enough that they differ from each other, with one or with
+three instances, and low enough that the best of them still meets the SLO for most requests.
 """
 
 from __future__ import annotations
@@ -167,9 +167,11 @@ def _question(
 
 
 def _poisson_arrivals(workload: Workload, rng: random.Random) -> Iterator[float]:
+    """Yield arrival times. The rate ramps up during the warm-up, because empty caches could not sustain it."""
     at = rng.expovariate(workload.load)
     while at < workload.seconds:
-        yield at
+        if rng.random() < at / workload.warm_up_seconds:
+            yield at
         at += rng.expovariate(workload.load)
 
 
@@ -215,8 +217,8 @@ WORKLOADS = {
     for workload in (
         Workload("agents", generate_agents, load=48, seconds=480.0),
         Workload("chats", generate_chats, load=2.75, seconds=480.0),
-        Workload("system-prompts", generate_system_prompts, load=12.0, seconds=180.0, kv_cache_tokens=307_000),
+        Workload("system-prompts", generate_system_prompts, load=10.0, seconds=240.0, kv_cache_tokens=307_000),
         Workload("unshared", generate_unshared, load=2.4, seconds=480.0),
-        Workload(HOT_PREFIX, generate_hot_prefix, load=14.0, seconds=120.0),
+        Workload(HOT_PREFIX, generate_hot_prefix, load=18.0, seconds=120.0),
     )
 }
