@@ -5,7 +5,7 @@ a session header. The fleets run side by side, each in its own process; `fleet.p
 
 Environment variables, where lists are separated by commas:
     AGENTS_TRACE, CHATS_TRACE: trace files in the formats of `traces.py`. The defaults are synthetic.
-    BENCH_ROUTERS: some of trimtab, envoy, vllm-router and smg.
+    BENCH_ROUTERS: some of trimtab, envoy, vllm-router, smg and smg-mesh, whose instances share their state.
     BENCH_WORKLOADS: some of agents, chats, system-prompts, unshared and hot.
     BENCH_SEEDS: 1,2,3 by default.
     BENCH_GATEWAYS: the numbers of router instances to try, 1,3 by default.
@@ -31,7 +31,7 @@ from pathlib import Path
 
 from bench.llm_routing.fleet import Fleet
 from bench.llm_routing.results import Comparison, RunResult, Setup
-from bench.llm_routing.routers import PEER_VERSIONS, ROUTERS, VLLM_ROUTER, Site, install_peer
+from bench.llm_routing.routers import PEER_VERSIONS, ROUTERS, SMG, SMG_MESH, VLLM_ROUTER, Site, install_peer
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
 from bench.report import Report
 from lab.process import LabError
@@ -100,7 +100,9 @@ def main() -> int:
     runs = [Run(workload, seed, paths) for workload in workloads for seed in read_numbers("BENCH_SEEDS", "1,2,3")]
     routers = read_names("BENCH_ROUTERS", ROUTERS)
     setups = [Setup(router, gateways) for gateways in read_numbers("BENCH_GATEWAYS", "1,3") for router in routers]
-    for peer in PEER_VERSIONS.keys() & routers:
+    if SMG in routers:  # a mesh of one instance is plain smg
+        setups = [setup for setup in setups if setup != Setup(SMG_MESH, 1)]
+    for peer in PEER_VERSIONS.keys() & {router.replace(SMG_MESH, SMG) for router in routers}:
         install_peer(peer)
 
     report = Report(f"LLM routing (agents: {paths.agents or 'synthetic'}, chats: {paths.chats or 'synthetic'})")

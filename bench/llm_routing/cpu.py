@@ -20,13 +20,14 @@ from statistics import median
 
 from bench.llm_routing.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
 from bench.llm_routing.results import TRIMTAB
-from bench.llm_routing.routers import ROUTERS, SMG, VLLM_ROUTER, Instance, Site
+from bench.llm_routing.routers import ENVOY, ROUTERS, SMG, VLLM_ROUTER, Instance, Site
 from bench.llm_routing.servers import CHAT_PATH, FLEET_SIZE, HttpServer, ResponseStream
 from bench.report import Report
 from lab.connections import Client
 from lab.process import LabError
 from lab.throttle import process_tree
 
+COMPARED = (TRIMTAB, ENVOY, VLLM_ROUTER, SMG)
 REQUESTS_PER_ROUND = {2: 300, 30: 200, 400: 40}
 """By prompt size in kB."""
 ROUNDS = 7
@@ -81,7 +82,7 @@ async def measure_routers(folder: Path, stack: ExitStack) -> dict[tuple[str, int
     for server in servers:
         await server.listen()
     site = Site([server.url for server in servers], folder, stack)
-    instances = {router: (await asyncio.to_thread(start, site, 1))[0] for router, start in ROUTERS.items()}
+    instances = {router: (await asyncio.to_thread(ROUTERS[router], site, 1))[0] for router in COMPARED}
     samples = defaultdict(list)
     for round_number in range(ROUNDS + 1):
         for size_kb in REQUESTS_PER_ROUND:
@@ -97,7 +98,7 @@ def main() -> int:
     report = Report("router CPU time per request, median of the rounds")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
         samples = asyncio.run(measure_routers(Path(folder), stack))
-    for router in ROUTERS:
+    for router in COMPARED:
         report.row(router=router, **{f"{size} kB, ms": median(samples[router, size]) for size in REQUESTS_PER_ROUND})
     for peer, limit in MAX_CPU_RATIO.items():
         for size_kb in CHECKED_SIZES_KB:

@@ -6,9 +6,9 @@ latency nor a busy machine adds to any simulated latency.
 
 Between those stops, one real second is at most `speedup` simulated seconds, and lost time is not made up. Whatever a
 router does on a real timer therefore looks up to `speedup` times slower. Polling intervals are shortened to compensate
-(see `routers.py`), but the exchange of state between Trimtab's gateways is not: at a speedup of 10, its delay of about
-50 ms is up to 0.5 simulated seconds. When the routers cannot keep up, all such delays shrink in simulated time. Each
-result includes the speedup that was reached.
+(see `routers.py`), but the exchange of state between instances is not, for Trimtab or for smg's mesh. At a speedup of
+10, Trimtab's delay of about 50 ms is up to 0.5 simulated seconds. When the routers cannot keep up, all such delays
+shrink in simulated time. Each result includes the speedup that was reached.
 """
 
 from __future__ import annotations
