@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
@@ -85,9 +85,28 @@ class Instance:
         return self.signals.get(signal, _UNDEFINED)
 
     @property
+    def cache_hit_rate(self) -> float | None:
+        """Return the share of its prompt tokens that were cached, or None if that is unknown."""
+        hit_rate = self.optional_signals.get(Signal.CACHE_HIT_RATE)
+        return None if hit_rate is None else min(hit_rate, 1.0)
+
+    @property
     def serving(self) -> bool:
         """Return whether it takes requests, as far as this tick knows. Missing data never excludes an instance."""
         return self.ready is not False and not self.terminating
+
+
+def mean_cache_hit_rate(instances: Iterable[Instance]) -> float | None:
+    """Return the instances' prefix cache hit rate, weighted by request rate; None if no busy one reports it."""
+    hits = requests = 0.0
+    for instance in instances:
+        hit_rate = instance.cache_hit_rate
+        if hit_rate is not None:
+            rate = instance.fresh_value(Signal.RATE)
+            weight = 1.0 if rate is None else rate
+            hits += weight * hit_rate
+            requests += weight
+    return hits / requests if requests else None
 
 
 @dataclass(frozen=True, slots=True)

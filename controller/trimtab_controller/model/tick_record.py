@@ -11,7 +11,7 @@ from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint
 from trimtab_controller.model.reason import AS_WANTED, WAITING, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
 from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
-from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known
+from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
 
 MAX_RECORDED_INSTANCES = 100
@@ -155,6 +155,7 @@ def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
         "max_replicas": None if hpa is None else hpa.spec.max_replicas,
         "rate": sum(rate) if rate else None,
         "errors": sum(failed) if failed else None,
+        "cache_hit_rate": mean_cache_hit_rate(service.instances),
     }
 
 
@@ -184,12 +185,14 @@ def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
                 "age": None if row is None else row.age,
                 "why": "" if row is None else str(row.why),
                 "latency": signals.get("latency"),
+                "cache_hit_rate": instance.cache_hit_rate,
                 "signals": signals,
             }
         )
     if not service.instances_complete:
         why = "not seen now; its weight stands in Redis"
-        gone = {"endpoint": None, "state": EndpointState.STALE.value, "age": None, "why": why, "latency": None}
+        gone = {"endpoint": None, "state": EndpointState.STALE.value, "age": None, "why": why}
+        gone |= {"latency": None, "cache_hit_rate": None}
         unseen = shares.keys() - {instance.name for instance in service.instances}
         rows += [{"instance": name, "weight": shares[name], "signals": {}, **gone} for name in unseen]
     return sorted(

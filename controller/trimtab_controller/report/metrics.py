@@ -21,7 +21,7 @@ from trimtab_controller.errors import Fault
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.sample import Signal, count_by_freshness, fresh_signal_value
-from trimtab_controller.model.snapshot import SYSTEMS, known
+from trimtab_controller.model.snapshot import SYSTEMS, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
@@ -227,6 +227,11 @@ def _instance_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
     return seconds
 
 
+def _instance_cache_hit_rates(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return each instance's prefix cache hit rate; None for one that is idle or does not report it."""
+    return {(instance.name,): instance.cache_hit_rate for instance in tick.service.instances[:MAX_ENDPOINT_SERIES]}
+
+
 def _queue_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the queue's request counts by state: waiting, running and, for deferred jobs, due and late."""
     queue = known(tick.service.queue)
@@ -295,6 +300,10 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
     ("trimtab_response_time_seconds", "An instance's latency at the SLO's quantile.", "instance", _instance_latencies),
     ("trimtab_slo_seconds", "The policy's latency target.", "",
         lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.latency}),
+    ("trimtab_cache_hit_ratio", "Share of the service's prompt tokens that were found in a prefix cache.", "",
+        lambda _, tick: {(): mean_cache_hit_rate(tick.service.instances)}),
+    ("trimtab_endpoint_cache_hit_ratio", "Share of an instance's prompt tokens that were found in its prefix cache.",
+        "instance", _instance_cache_hit_rates),
     ("trimtab_queue_requests", "Requests in the queue.", "state", _queue_counts),
     ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _endpoint_state_counts),
 )

@@ -132,6 +132,7 @@ class PolicyHistory:
             "mode": self.policy.spec.mode.value,
             "interval": self.policy.spec.interval,
             "slo": {"latency": slo.latency, "quantile": slo.quantile},
+            "llm": self.policy.spec.is_llm,
         }
         if tick is None:
             return rules

@@ -42,7 +42,7 @@ def policy(name="web", **spec):
     )
 
 
-def played(history, rules, latencies, ticks=8):
+def played(history, rules, latencies, ticks=8, hit_rates=None):
     """So many real ticks of a fleet in which each instance answers as fast as given."""
     memory, weights = PolicyState(), {}
     for number in range(ticks):
@@ -50,7 +50,11 @@ def played(history, rules, latencies, ticks=8):
         signals = {
             name: {Signal.LATENCY: Fresh(s, 1.0), Signal.RATE: Fresh(10.0, 1.0)} for name, s in latencies.items()
         }
-        instances = tuple(Instance(name, f"http://{name}:8000", seen) for name, seen in signals.items())
+        optional = {name: {Signal.CACHE_HIT_RATE: hit_rate} for name, hit_rate in (hit_rates or {}).items()}
+        instances = tuple(
+            Instance(name, f"http://{name}:8000", seen, optional_signals=optional.get(name, {}))
+            for name, seen in signals.items()
+        )
         service = ServiceSnapshot(rules.key, at, instances, published=Known(Published(number, 1, None, weights)))
         plan, memory = decide(rules, service, memory)
         weights = {row.instance: row.weight for row in plan.publish.endpoints}
@@ -128,6 +132,18 @@ def test_dashboard_shows_the_slow_instance_and_its_weight(history, url, tmp_path
     assert "web-d" in notes
     assert ("ejected" in notes) if share == 0.0 else ("web-d has a latency of 3.00 s, the others of 100 ms" in notes)
     assert page.count("<svg") >= 2
+    assert "cache hit" not in page
+
+
+def test_dashboard_of_an_llm_shows_cache_hit_rates_and_calls_no_long_answer_slow(history, url, tmp_path):
+    rules = policy(signals={"preset": "vllm"})
+    history.keep([rules])
+    played(history, rules, {"web-a": 0.1, "web-b": 0.1, "web-c": 3.0}, hit_rates={"web-a": 0.9, "web-b": 0.5})
+    page, said = shown(f"{url}/#/{KEY}", tmp_path)
+    assert said == []
+    assert re.findall(r'data-head="cache hits">(.*?)<', page) == ["90 %", "50 %", "\N{EN DASH}"]
+    assert re.search(r"Prefix cache hit rate</h2><span[^>]*>70 %", page)
+    assert "has a latency of" not in page
 
 
 def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen):

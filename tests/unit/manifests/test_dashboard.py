@@ -1,4 +1,4 @@
-"""The Grafana dashboard queries only metrics that the controller exports."""
+"""The Grafana dashboard queries only metrics that the controller and the gateway export."""
 
 import json
 import re
@@ -15,11 +15,21 @@ QUERIES = [(target["expr"], target.get("legendFormat", "")) for panel in PANELS 
 TARGETS = {"namespace", "pod"}
 """Labels that Prometheus puts on each series of a pod."""
 SUFFIXES = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count"), "gauge": ("",)}
+GATEWAY_LABELS = {
+    "trimtab_gateway_picks_total": {"method"},
+    "trimtab_gateway_prompt_bytes_total": set(),
+    "trimtab_gateway_expected_cached_bytes_total": set(),
+    "trimtab_gateway_failures_total": {"class"},
+    "trimtab_gateway_pick_seconds_bucket": {"le"},
+    "trimtab_gateway_index_blocks": set(),
+}
+"""The picker's series, with their labels besides `policy`."""
 
 
 def exported():
     """Labels by name of the series."""
-    return {
+    gateway = {name: TARGETS | {"policy"} | labels for name, labels in GATEWAY_LABELS.items()}
+    return gateway | {
         family.name + suffix: TARGETS | set(collector._labelnames) | ({"le"} if suffix == "_bucket" else set())
         for collector in Metrics().registry._collector_to_names
         for family in collector.describe()

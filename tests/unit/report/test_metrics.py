@@ -156,3 +156,16 @@ def test_unused_system_is_neither_up_nor_down():
     assert 'trimtab_dependency_up{system="Kubernetes"} 1.0' in metrics.render().decode()
     metrics.keep([PROMISED])
     assert 'trimtab_dependency_up{system="Kubernetes"}' not in metrics.render().decode()
+
+
+def test_cache_hit_rate_is_weighted_by_requests_and_absent_where_unknown():
+    def server(name, rate, hit_rate):
+        optional = {} if hit_rate is None else {Signal.CACHE_HIT_RATE: hit_rate}
+        return Instance(name, None, {Signal.RATE: Fresh(rate, 1.0)}, optional_signals=optional)
+
+    service = ServiceSnapshot("models/a", 1.0, (server("a", 3.0, 1.0), server("b", 1.0, 0.0), server("c", 9.0, None)))
+    text = told(Metrics(), {"models/a": service}, [plan_of("a")], ACTED)
+    assert 'trimtab_cache_hit_ratio{policy="models/a"} 0.75' in text
+    assert 'trimtab_endpoint_cache_hit_ratio{instance="b",policy="models/a"} 0.0' in text
+    assert 'trimtab_endpoint_cache_hit_ratio{instance="c"' not in text
+    assert "cache_hit_ratio{" not in told(Metrics(), service_of("a"), [plan_of("a")], ACTED)

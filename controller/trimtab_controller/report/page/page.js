@@ -42,11 +42,12 @@ const median = (values) => values.length ? values.slice().sort((a, b) => a - b)[
 const latest = (values) => values.slice(-5).findLast(known) ?? null;
 
 // Return an instance's problem as a short label, or an empty string if it is healthy.
-function instanceProblem(row, rows, slo) {
+function instanceProblem(row, rows, service) {
   if (row.state === "stale" && row.endpoint && !known(row.age)) return "no data yet";
   if (row.state && row.state !== "serving") return row.state;
+  if (service.llm) return ""; // its latency reflects the length of its responses
   const others = median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
-  return known(row.latency) && known(others) && row.latency > slo.latency && row.latency > 2 * others ? "slow" : "";
+  return known(row.latency) && known(others) && row.latency > service.slo.latency && row.latency > 2 * others ? "slow" : "";
 }
 // Describe the service's SLO status, when it began, and the actions taken since.
 const STANDING = { over: ["SLO violated", "bad"], unknown: ["SLO not measured", "bad"], asleep: ["asleep", "soft"], idle: ["idle", "soft"] };
@@ -64,7 +65,7 @@ function standing(service) {
 const NOTE_IMPLIED_BY_STATUS = { unknown: "no data", asleep: "held" };
 function notesOf(service) {
   const rows = service.instances || [], others = (row) => median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
-  const slow = rows.filter((row) => instanceProblem(row, rows, service.slo) === "slow")
+  const slow = rows.filter((row) => instanceProblem(row, rows, service) === "slow")
     .map((row) => ({ is: "slow", text: `${row.instance} has a latency of ${seconds(row.latency)}, the others of ${seconds(others(row))}. It gets ${percent(row.weight)} of new requests.` }));
   const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ tone: tone(note.is), ...note }));
   return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
@@ -76,10 +77,10 @@ function traffic(service) {
   return [`${count(service.rate)}/s`, service.errors >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.errors)} errors/s`) : null];
 }
 
-function shares(rows, slo) {
+function shares(rows, service) {
   let x = 0;
   const parts = rows.map((row) => {
-    const wide = (row.weight || 0) * 400, from = x, odd = tone(instanceProblem(row, rows, slo)) === "bad";
+    const wide = (row.weight || 0) * 400, from = x, odd = tone(instanceProblem(row, rows, service)) === "bad";
     x += wide;
     return s("rect", { x: from + 0.5, y: 0, width: Math.max(odd ? 3 : 0, wide - 1), height: 14, fill: odd ? "var(--bad)" : "var(--blue)", opacity: odd ? 1 : 0.55 },
       s("title", {}, `${row.instance}: ${percent(row.weight)}`));
@@ -109,7 +110,7 @@ function overview(services, now) {
     return h("a", { class: "panel service", href: `#/${service.policy}`, id: `to-${service.policy}` },
       h("span", { class: "title" }, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null),
       cell("slowest instance", h("span", { class: slowest > service.slo.latency ? "bad whole" : "whole" }, slowest ? seconds(slowest) : "–"), " ", h("span", { class: "soft whole" }, `SLO ${seconds(service.slo.latency)}`)),
-      h("span", {}, h("span", { class: "label" }, `weights of ${service.count ?? 0} instances`), shares(rows, service.slo)),
+      h("span", {}, h("span", { class: "label" }, `weights of ${service.count ?? 0} instances`), shares(rows, service)),
       cell("requests", traffic(service)),
       cell(known(service.limit) ? "in flight / limit" : "in flight", ratio(service.in_flight, service.limit)),
       cell("replicas", bounds(service)),
@@ -174,7 +175,7 @@ function chart({ title, now, at, lines, slo, band, show }) {
 
 function charts(service) {
   const past = service.past, at = past.at, rows = service.instances;
-  const odd = new Set(rows.filter((row) => tone(instanceProblem(row, rows, service.slo)) === "bad").map((row) => row.instance));
+  const odd = new Set(rows.filter((row) => tone(instanceProblem(row, rows, service)) === "bad").map((row) => row.instance));
   const short = shorten(rows.map((row) => row.instance)), few = rows.length <= MAX_LABELS;
   const each = (field) => Object.entries(past.instances).map(([name, line]) => ({ name, values: line[field], kind: odd.has(name) ? "odd" : "usual", label: odd.has(name) || (few && rows.some((row) => row.instance === name)) ? short(name) : "" }))
     .sort((a, b) => (a.kind === "odd") - (b.kind === "odd")).filter((line) => line.values.some(known));
@@ -187,6 +188,8 @@ function charts(service) {
     lines: [...(past.waiting.some((value) => value > 0) ? [{ name: "waiting", values: past.waiting, kind: "waiting", label: "waiting" }] : []), { name: "limit", values: past.limit, kind: "second", label: "limit" }, { name: "in flight", values: past.in_flight, kind: "main", label: "in flight" }] }));
   if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: traffic(service), at, show: count,
     lines: [{ name: "requests", values: past.rate, kind: "main", label: "requests" }, ...(past.errors.some((value) => value > 0) ? [{ name: "errors", values: past.errors, kind: "odd", label: "errors" }] : [])] }));
+  if (past.cache_hit_rate.some(known)) found.push(chart({ title: "Prefix cache hit rate", now: percent(service.cache_hit_rate), at, show: percent,
+    lines: [{ name: "prompt tokens found in a cache", values: past.cache_hit_rate, kind: "main", label: "service" }] }));
   return h("div", { class: "charts" }, found);
 }
 
@@ -198,12 +201,14 @@ function table(heads, rows) {
 
 function instances(service) {
   const rows = showAll ? service.instances : service.instances.slice(0, MAX_ROWS), left = service.instances.length - rows.length;
+  const hasCache = service.instances.some((row) => known(row.cache_hit_rate));
   const body = rows.map((row) => {
-    const word = instanceProblem(row, service.instances, service.slo);
-    return [row.instance, h("span", { class: word ? tone(word) : "good" }, word || row.state || "seen"), percent(row.weight), seconds(row.latency), count(row.signals.inFlight), count(row.signals.rate), row.why];
+    const word = instanceProblem(row, service.instances, service);
+    return [row.instance, h("span", { class: word ? tone(word) : "good" }, word || row.state || "seen"), percent(row.weight), seconds(row.latency), count(row.signals.inFlight), count(row.signals.rate),
+      ...(hasCache ? [percent(row.cache_hit_rate)] : []), row.why];
   });
   return h("section", { class: "panel" }, h("h2", {}, "Instances"),
-    table([["instance"], ["state"], ["weight", "n"], ["latency", "n"], ["in flight", "n"], ["requests/s", "n"], ["reason", "long"]], body),
+    table([["instance"], ["state"], ["weight", "n"], ["latency", "n"], ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason", "long"]], body),
     left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
 }
 
