@@ -23,7 +23,7 @@ spec:
     max: 512
   scaling:
     scaleTargetRef: {name: llm}       # a Deployment, unless `kind` is set
-    minReplicas: 2                    # raised under load
+    minReplicas: 2                    # raised under load; lowered one replica at a time while the cache hit rate is high
     maxReplicas: 16                   # the number of replicas that your GPUs allow
     cpu: {target: 1000}               # an HPA needs a metric, but vLLM busy-waits, so this target is unreachable (request at least one core)
     memory: null                      # vLLM preallocates its memory, so usage does not reflect load

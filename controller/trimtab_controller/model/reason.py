@@ -27,6 +27,7 @@ class Code(Enum):
         "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
     RecentDemand = "{replicas} were needed within the last {minutes:.0f} minutes"
+    HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
     WorkDue = "{requests} deferred requests are due within {hours:.2g} h: {replicas} replicas meet the deadline"
     WarmUp = "warm-up {seconds:.0f} s"
     Calm = "low load for {seconds:.0f} s"
@@ -98,6 +99,7 @@ class Code(Enum):
     NotBelowMin = "not below minReplicas"
     NotAboveMax = "not above maxReplicas"
     LoadNeeds = "the load needs {replicas} replicas"
+    GradualScaleIn = "the cache hit rate is {hit_rate:.0%}, so replicas are removed gradually: {replicas} stay for now"
     OneSlowInstance = "more replicas will not help: only {instance} is over the SLO"
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
     SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
@@ -153,7 +155,9 @@ class Code(Enum):
         return Reason(self, values)
 
 
-WAITING = frozenset({Code.Cooldown, Code.RecentDemand, Code.ReplicasComing, Code.Unused, Code.Asleep})
+WAITING = frozenset(
+    {Code.Cooldown, Code.RecentDemand, Code.GradualScaleIn, Code.ReplicasComing, Code.Unused, Code.Asleep}
+)
 """Holds that end by themselves, such as a cooldown. They are not reported."""
 AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted})
 """Holds that a user or another controller intends. They are reported, but the alert TrimtabHeld ignores both sets."""

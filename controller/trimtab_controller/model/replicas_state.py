@@ -59,6 +59,25 @@ class CapacityState:
 
 
 @dataclass(frozen=True, slots=True)
+class HitRateState:
+    """The fleet's prefix cache hit rate, and the last removal of a replica with its cache.
+
+    Args:
+        at: when the hit rate was last measured.
+        current: its mean over a few minutes.
+        learned: the hit rate at which the capacity of a replica was learned.
+        replicas: the replicas that had a cache in the last tick.
+        scaled_in_at: when that number last fell.
+    """
+
+    at: float
+    current: float
+    learned: float
+    replicas: int = 0
+    scaled_in_at: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class IdleState:
     """A period in which nobody has used the service.
 
@@ -157,6 +176,7 @@ class ReplicasState:
         pods_missing_since: since when the workload has had fewer pods than requested replicas.
         asleep: set from the tick that scales the workload to zero until it runs again.
         own_min: minReplicas when it last had Trimtab's own value; None before the adoption. Likewise `own_max`.
+        hit_rate: None unless the servers have reported a prefix cache hit rate.
     """
 
     sampled: bool = False
@@ -181,6 +201,7 @@ class ReplicasState:
     pods_missing_since: float | None = None
     own_min: int | None = None
     own_max: int | None = None
+    hit_rate: HitRateState | None = None
 
 
 def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasState:

@@ -15,6 +15,7 @@ Each tick runs these steps, in `controller.decide`:
 5. Limit the proposals (`guards`): cooldowns, step sizes, pauses, and no lowering while data is missing.
    A bound that another tool has lowered is restored without these limits (`protection`).
 
+For LLM servers, `hit_rate` adapts the capacity to the prefix cache hit rate, and makes scale-in gradual.
 `scale_to_zero.decide` is the entry point. It wraps all of this, and overrides the plan for an idle service.
 `desired` computes the same floor as a metric for KEDA.
 """

@@ -28,6 +28,7 @@ class ScalingSignals:
         stabilization_reason: why clearly more replicas than the floor are kept, if they are.
         calm_seconds: how long fresh data has shown neither violations nor pressure.
         min_replicas_for_load: the fewest replicas that can carry the current load; None if that is unknown.
+        scale_in_floor: the replicas that stay for now because of their prefix caches. It never raises a bound.
     """
 
     pressure: Reason | None
@@ -40,6 +41,7 @@ class ScalingSignals:
     stabilization_reason: Reason | None
     calm_seconds: float
     min_replicas_for_load: int | None
+    scale_in_floor: Floor | None = None
 
     @property
     def floor_replicas(self) -> int:
@@ -65,7 +67,10 @@ def propose_min_replicas(rules: Scaling, current: int, signals: ScalingSignals) 
         return Move(MIN, current, current, held=signals.unhelpful or signals.stabilization_reason)
     if signals.calm_seconds < rules.steps.lowerEvery:
         return Move(MIN, current, current, held=Code.Cooldown(seconds=rules.steps.lowerEvery - signals.calm_seconds))
-    return _step_down(MIN, current, max(lowest, current - step), signals)
+    move = _step_down(MIN, current, max(lowest, current - step), signals)
+    if (kept := signals.scale_in_floor) is not None:
+        move = move.to(max(move.after or 0, min(current, kept.replicas)), kept.reason)
+    return move
 
 
 def propose_max_replicas(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_controller.decide.replicas import hpa_plan, preconditions, warmup
+from trimtab_controller.decide.replicas import hit_rate, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
@@ -53,7 +53,11 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     warm_up_seconds = warmup.warm_up_seconds(rules.warmUp, state.warm_ups)
     arrivals = state.arrivals or ArrivalsState(view.now)
     rps_per_replica = target_rps_per_replica(state.capacity, view)
-    demand = estimate_demand(view, arrivals, state.recent_demand, rps_per_replica, warm_up_seconds)
+    rps_per_replica, why_reduced = hit_rate.limit_capacity(view, state.hit_rate, state.capacity, rps_per_replica)
+    demand = estimate_demand(
+        view, arrivals, state.recent_demand, rps_per_replica, warm_up_seconds, capacity_reason=why_reduced
+    )
+    scale_in_floor = hit_rate.scale_in_floor(view, state.hit_rate)
     state = replace(state, recent_demand=demand.state)
     scheduled = schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds)
     unhelpful = why_replicas_would_not_help(view, pressure)
@@ -62,7 +66,9 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
         hpa_seen=preconditions.hpa_fingerprint_to_store(view),
-        desired_replicas=desired_replicas(view, rules, demand, scheduled, under_pressure=under_pressure),
+        desired_replicas=desired_replicas(
+            view, rules, demand, scheduled, scale_in_floor, under_pressure=under_pressure
+        ),
     )
     plan = with_hold(plan, deadline_miss_reason(demand.due_jobs_floor, rules.max.ceiling))
     plan = with_hold(plan, preconditions.schedule_override(rules, view.hpa))
@@ -94,6 +100,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         stabilization_reason=demand.stabilization_reason if follows_demand else None,
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,
         min_replicas_for_load=None if demand.missing else demand.min_replicas_for_load + len(view.ejected),
+        scale_in_floor=scale_in_floor,
     )
     context = _guard_context(view, state, rules, view.hpa, view.scale)
     if is_held_by_manager:

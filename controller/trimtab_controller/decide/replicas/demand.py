@@ -67,12 +67,15 @@ def estimate_demand(
     before: RecentDemandState,
     rps_per_replica: float | None,
     warm_up_seconds: float,
+    *,
+    capacity_reason: Reason | None = None,
 ) -> DemandEstimate:
     """Estimate the replicas that the forecast load needs, and update the stabilization window.
 
     Args:
         rps_per_replica: what one replica sustains within the SLO; None if that is not known yet.
         warm_up_seconds: how long a new replica takes to become ready.
+        capacity_reason: why `rps_per_replica` is lower than what was learned, if it is.
     """
     missing = _missing_data(view, arrivals)
     current_rps = arrival_rps(arrivals)
@@ -103,6 +106,7 @@ def estimate_demand(
     reason = Code.Demand(
         rate=current_rps, expected=expected_rps, waiting=waiting, serves=rps_per_replica or 0.0, needed=needed
     )
+    reason = reason.and_(capacity_reason)
     reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))
     stabilization_reason = None
     if _is_clearly_fewer(needed, than=stabilized):

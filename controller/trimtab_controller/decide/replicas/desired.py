@@ -10,7 +10,13 @@ from trimtab_controller.scaler.kinds import HPA
 
 
 def desired_replicas(
-    view: ServiceView, rules: Scaling, demand: DemandEstimate, scheduled: Floor | None, *, under_pressure: bool
+    view: ServiceView,
+    rules: Scaling,
+    demand: DemandEstimate,
+    scheduled: Floor | None,
+    scale_in_floor: Floor | None,
+    *,
+    under_pressure: bool,
 ) -> int | None:
     """Return the replicas that the service needs now, or None if neither demand nor the replica count is known.
 
@@ -18,12 +24,13 @@ def desired_replicas(
     current replica count or above.
 
     Args:
+        scale_in_floor: the replicas that stay for now because of their prefix caches.
         under_pressure: whether the SLO is being missed in a way that more replicas would fix.
     """
     scheduled_replicas = 0 if scheduled is None else scheduled.replicas
     needed = max(scheduled_replicas, 0 if demand.floor is None else demand.floor.replicas)
     if demand.is_complete:
-        return _clamp(needed, view, rules)
+        return _clamp(max(needed, 0 if scale_in_floor is None else scale_in_floor.replicas), view, rules)
     if view.scale is None:
         return None
     if view.scale.spec_replicas == 0:

@@ -9,6 +9,7 @@ from trimtab_controller.decide.replicas import preconditions, protection, warmup
 from trimtab_controller.decide.replicas.arrival_rate import count_arrivals
 from trimtab_controller.decide.replicas.concurrency_target import current_requests_target
 from trimtab_controller.decide.replicas.cpu_target import record_cpu_evidence
+from trimtab_controller.decide.replicas.hit_rate import track_hit_rate
 from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
 from trimtab_controller.decide.replicas.saturation import (
     why_replicas_would_not_help,
@@ -71,11 +72,14 @@ def _update_models(view: ServiceView, rules: Scaling, state: ReplicasState, pres
     startups = warmup.record_pod_startups(view, state.warm_ups)
     replicas_would_help = why_replicas_would_not_help(view, pressure) is None
     capacity = learn_capacity(view, state.capacity, arrivals.rates_valid_at, replicas_would_help=replicas_would_help)
+    hit_rate, capacity = track_hit_rate(view, state.hit_rate, capacity)
     # New replicas show in the fleet's metrics only after their warm-up, their slow start and one rate window.
     settle_seconds = 0.0 if spec.routing is None else spec.routing.slowStart
     settle_seconds += warmup.warm_up_seconds(rules.warmUp, startups) + spec.signals.window + 2.0 * spec.interval
     cpu_target = record_cpu_evidence(view, state.cpu_target, settle_seconds)
-    return replace(state, warm_ups=startups, arrivals=arrivals, capacity=capacity, cpu_target=cpu_target)
+    return replace(
+        state, warm_ups=startups, arrivals=arrivals, capacity=capacity, cpu_target=cpu_target, hit_rate=hit_rate
+    )
 
 
 def _track_hpa(view: ServiceView, state: ReplicasState) -> ReplicasState:

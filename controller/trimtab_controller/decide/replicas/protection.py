@@ -65,4 +65,6 @@ def _required_minimum(rules: Scaling, own_minimum: int, signals: ScalingSignals)
     for_load = own_minimum
     if is_calm and signals.min_replicas_for_load is not None:
         for_load = min(own_minimum, signals.min_replicas_for_load)
+    if signals.scale_in_floor is not None:
+        for_load = max(for_load, min(own_minimum, signals.scale_in_floor.replicas))
     return min(max(rules.min.floor, signals.stabilized_replicas, signals.floor_replicas, for_load), rules.min.ceiling)
