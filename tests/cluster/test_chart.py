@@ -160,7 +160,7 @@ def test_the_quick_start_installs_a_gateway_for_its_policy(helm, tmp_path):
     assert chart["ConfigMap", None, "trimtab-policies"]["data"] == {"llm.yaml": POLICIES["vllm"]}
     (daemon,) = chart["Deployment", None, "trimtab"]["spec"]["template"]["spec"]["containers"]
     (picker,) = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["initContainers"]
-    assert picker["args"] == ["gateway", "models/llm", "--listen=0.0.0.0:9002"]
+    assert picker["args"] == ["gateway", "models/llm", "--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003"]
     assert picker["image"] == daemon["image"] == values["image"]
     assert {"name": "TRIMTAB_REDIS_URL", "value": "redis://redis.models:6379/0"} in picker["env"]
 

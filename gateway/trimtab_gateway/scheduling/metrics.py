@@ -25,7 +25,7 @@ class Failure(StrEnum):
     """The classes of failed requests."""
 
     NO_SERVER = "no_server"
-    UNREACHABLE = "unreachable_or_retried"
+    RETRIED = "retried"
     REFUSED = "refused"
     SERVER_ERROR = "server_error"
     CLIENT_ERROR = "client_error"

@@ -145,7 +145,7 @@ class Assignment:
         scheduler = self._scheduler
         self.status = status
         if attempts > 1:
-            scheduler.metrics.failures[Failure.UNREACHABLE] += 1
+            scheduler.metrics.failures[Failure.RETRIED] += 1
             if self.may_retry:
                 retry_budget(scheduler.balancer).withdraw()
         if status >= HTTPStatus.BAD_REQUEST:

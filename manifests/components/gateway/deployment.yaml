@@ -34,12 +34,13 @@ spec:
         - name: picker
           image: trimtab:0.2.0
           restartPolicy: Always # a native sidecar: starts before Envoy and stops after it
-          args: [gateway, models/model-service, "--listen=0.0.0.0:9002", --tls]
+          args: [gateway, models/model-service, "--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", --tls]
           env:
             - { name: TRIMTAB_REDIS_URL, value: "redis://redis:6379/0" }
             - { name: TRIMTAB_LOG_FORMAT, value: json }
           ports:
             - { name: picker, containerPort: 9002 }
+            - { name: picker-metrics, containerPort: 9003 }
           livenessProbe: # no readiness probe: without a picker, Envoy still serves
             grpc: { port: 9002 }
             initialDelaySeconds: 10
