@@ -202,9 +202,14 @@ class _RedisSync:
         self._sends_heartbeats = session.share
         self._use_evalsha = True
         self._ready = ready
+        self._loop = asyncio.get_running_loop()
+        self._beating = asyncio.Lock()
+        self._early_beat: asyncio.Task[None] | None = None
+        self._is_early_beat_pending = False
 
     async def run(self) -> None:
         """Sync with Redis until stopped, retrying with backoff after any error, and then clean up."""
+        self._session.selector.on_prompt = self._on_prompt
         try:
             while _should_continue():
                 try:
@@ -240,11 +245,10 @@ class _RedisSync:
         beat_at = clock()
         while _should_continue() and channels == self._session.channels():
             if clock() >= beat_at or self._session.needs_heartbeat():
-                await self._send_heartbeat()
-                await self._exchange_prefixes()
-                beat_at = clock() + self._session.next_beat_seconds()
+                beat_at = await self._beat()
             elif self._session.prefix_log.is_behind:
-                await self._exchange_prefixes()
+                async with self._beating:
+                    await self._exchange_prefixes()
             if clock() >= read_at:
                 read_at = clock() + self._poll_seconds
                 await self._read_ranking()
@@ -255,6 +259,37 @@ class _RedisSync:
                 await asyncio.sleep(wait)
             elif (message := await subscription.receive(wait)) is not None and self._session.on_message(message):
                 read_at = clock()
+
+    async def _beat(self) -> float:
+        """Exchange load and prefix records with the other clients, and return the time of the next regular beat."""
+        async with self._beating:
+            self._is_early_beat_pending = False
+            await self._send_heartbeat()
+            await self._exchange_prefixes()
+            return self._session.selector.clock() + self._session.next_beat_seconds()
+
+    def _on_prompt(self) -> None:
+        """Tell the other clients about a pick right away, so that they do not send a burst to the same server."""
+        session = self._session
+        if session.heartbeat.clients > 1 and not session.error and not self._is_early_beat_pending:
+            self._is_early_beat_pending = True
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._start_early_beat)
+
+    def _start_early_beat(self) -> None:
+        """Start an early beat in a task of its own, because the main task is blocked on the subscription."""
+        if self._session.selector.on_prompt == self._on_prompt:
+            self._early_beat = self._loop.create_task(self._beat_early(self._early_beat))
+
+    async def _beat_early(self, previous: asyncio.Task[None] | None) -> None:
+        """Beat once the previous early beat has ended and the heartbeat budget allows it."""
+        with suppress(Exception):  # the main task finds and reports any problem with Redis
+            if previous is not None:
+                await previous
+            if delay_seconds := self._session.seconds_until_allowed():
+                await asyncio.sleep(delay_seconds)
+            if self._is_early_beat_pending:
+                await self._beat()
 
     async def _try_subscribe(self, subscription: AsyncSubscription) -> bool:
         """Subscribe to ranking changes. Return False if Redis denies it, so that the caller polls instead."""
@@ -301,7 +336,11 @@ class _RedisSync:
         if self._session.is_prefix_exchange_due():
             exchange = self._session.prefix_log
             try:
-                exchange.on_reply(await self._run_script(prefix_log.SCRIPT, prefix_log.SHA, *exchange.arguments()))
+                exchange.on_reply(
+                    await self._run_script(
+                        prefix_log.SCRIPT, prefix_log.SHA, *exchange.arguments(self._session.heartbeat.clients)
+                    )
+                )
             except (ResponseError, UnicodeDecodeError) as error:
                 exchange.on_rejection(error)
 
@@ -329,6 +368,11 @@ class _RedisSync:
 
     async def _shut_down(self) -> None:
         """Delete this client's heartbeat row and close the Redis client if we created it, ignoring errors."""
+        if self._session.selector.on_prompt == self._on_prompt:
+            self._session.selector.on_prompt = None
+        if self._early_beat is not None:
+            _compat.cancel(self._early_beat)
+            await asyncio.wait([self._early_beat], timeout=CALL_SECONDS)
         with suppress(Exception):  # a cluster client also raises built-in exceptions while slots migrate
             async with _compat.timeout(CALL_SECONDS):
                 if self._sends_heartbeats:

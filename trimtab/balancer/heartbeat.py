@@ -63,9 +63,11 @@ class Heartbeat:
         min_seconds, max_seconds = PERIOD_SECONDS
         if not self.clients:
             return max_seconds
-        return min(
-            max_seconds, max(min_seconds, self.clients * max(1.0, endpoints / REFERENCE_ENDPOINTS) / BEATS_PER_SECOND)
-        )
+        return min(max_seconds, max(min_seconds, self.spacing_seconds(endpoints)))
+
+    def spacing_seconds(self, endpoints: int) -> float:
+        """Return the shortest time between this client's heartbeats that keeps all clients within their budget."""
+        return self.clients * max(1.0, endpoints / REFERENCE_ENDPOINTS) / BEATS_PER_SECOND
 
     def max_total_age_seconds(self) -> float:
         """Return the age at which Redis should recompute the total of all rows.

@@ -26,6 +26,6 @@ if #ARGV > 7 and salt == offered then
   end
   redis.call('PEXPIRE', log, life)
   redis.call('PEXPIRE', salt_key, life)
-  if channel ~= '' then redis.pcall('PUBLISH', channel, client) end
 end
+if channel ~= '' then redis.pcall('PUBLISH', channel, client) end
 return reply

@@ -25,8 +25,10 @@ LOG_TTL_SECONDS = 24 * 3600
 """Time after the last record at which the log and the salt expire."""
 BATCH_SIZE = 200
 """Records that are written, and read, in one call. It bounds how long a call blocks Redis and the picker."""
-ANNOUNCE_SECONDS = 1.0
-"""A client announces new records at most this often. Announcements wake idle clients; active ones read anyway."""
+DELIVERIES_PER_SECOND = 4000.0
+"""Budget for announcements, each of which reaches every client. A few clients can announce every request."""
+READ_SECONDS = 1.0
+"""An active client reads the log, and may announce, at least this often."""
 RETRY_SECONDS = 10.0
 """Pause after Redis has rejected an exchange."""
 
@@ -54,6 +56,7 @@ class PrefixLog:
         self._keys = keys
         self._client = client[:8]
         self._cursor = _START
+        self._picks = 0
         self._announced_at = self._exchanged_at = self._retry_at = -math.inf
         self.has_news = True
         self.is_behind = False
@@ -69,17 +72,21 @@ class PrefixLog:
         now = self._selector.clock()
         if not router.enabled or now < self._retry_at:
             return False
-        return self.has_news or bool(router.unsent) or (is_active and now - self._exchanged_at >= ANNOUNCE_SECONDS)
+        has_picked = bool(router.unsent) or self._selector.picks != self._picks
+        return self.has_news or has_picked or (is_active and now - self._exchanged_at >= READ_SECONDS)
 
-    def arguments(self) -> tuple[Any, ...]:
-        """Build the script's key count, KEYS and ARGV, taking a batch of records from the unsent ones."""
+    def arguments(self, clients: int) -> tuple[Any, ...]:
+        """Build the script's key count, KEYS and ARGV, taking a batch of the unsent records for this many clients."""
         router = self._selector.prefixes
         now = self._selector.clock()
         self._exchanged_at = now
         self.has_news = self.is_behind = False
         lines = [self._format(router.unsent.popleft()) for _ in range(min(len(router.unsent), BATCH_SIZE))]
+        has_picked = bool(lines) or self._selector.picks != self._picks
+        self._picks = self._selector.picks
         channel = ""
-        if lines and now - self._announced_at >= ANNOUNCE_SECONDS:
+        announce_seconds = min(clients * clients / DELIVERIES_PER_SECOND, READ_SECONDS) if clients > 1 else READ_SECONDS
+        if has_picked and now - self._announced_at >= announce_seconds:
             channel = self._keys.prefixes_changed
             self._announced_at = now
         keys = (self._keys.prefixes, self._keys.prefix_salt)

@@ -17,7 +17,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from math import sqrt
+from math import inf, sqrt
 from statistics import median_low
 from typing import NamedTuple
 
@@ -27,8 +27,16 @@ from trimtab.balancer.health import FAILURE_FACTOR, FAILURES_MAX, Endpoint
 from trimtab.balancer.prefix_index import PrefixIndex
 from trimtab.balancer.prompt import Prompt
 
-MISS_WEIGHT = 8
-"""An uncached byte costs as much as this many bytes of work in flight. Higher means more cache hits, less balance."""
+MISS_WEIGHT = 16
+"""An uncached byte costs as much as this many bytes of work in flight. Higher means more cache hits, less balance.
+
+At 8, the imbalance after a burst through several gateways made prefixes spill over and evict each other.
+"""
+MAX_IMBALANCE = 8
+"""A server is skipped while it has this many times the requests of another, each counted with the new one.
+
+Otherwise one hot prefix would put 40 requests on a server before the next server gets any.
+"""
 CACHED_WORK_DIVISOR = 16
 """A cached byte is this many times less work than an uncached one, since it only slows down decoding."""
 BYTES_PER_TOKEN = 4
@@ -136,9 +144,11 @@ class PrefixRouter:
         """Return the endpoint that has stored the response with this hash, or None if it is unknown."""
         return self._responses.get(response)
 
-    def choose(self, candidates: Sequence[Endpoint], prompt: Prompt, session: str | None, now: float) -> Endpoint:
-        """Return the candidate with the lowest cost for a prompt. A session key only breaks ties."""
-        costs = [self._cost(endpoint, candidates, prompt, now) for endpoint in candidates]
+    def choose(self, fleet: Sequence[Endpoint], prompt: Prompt, session: str | None, now: float) -> Endpoint:
+        """Return the server with the lowest cost for a prompt. A session key only breaks ties."""
+        fewest = min((_requests(e) for e in fleet if _failures(e, now) < MIN_FAILURES), default=inf)
+        candidates = [e for e in fleet if _requests(e) + 1 <= MAX_IMBALANCE * (fewest + 1)]
+        costs = [self._cost(endpoint, fleet, prompt, now) for endpoint in candidates]
         lowest = min(costs)
         cheapest = [endpoint for endpoint, cost in zip(candidates, costs, strict=True) if cost == lowest]
         if session and len(cheapest) > 1:
@@ -149,13 +159,13 @@ class PrefixRouter:
         """Return the cost of sending a prompt to one server of a fleet."""
         uncached_bytes = max(prompt.size_bytes - self.cached_bytes(endpoint, prompt), 1)
         work = endpoint.work + endpoint.shared_work
-        requests = endpoint.in_flight + endpoint.shared - endpoint.failed
-        failures = min(endpoint.recent_failures(now) + endpoint.failed, FAILURES_MAX)
+        requests = _requests(endpoint)
+        failures = _failures(endpoint, now)
         if failures < MIN_FAILURES:
             return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1)
         # A failing server is idle and seems to have every prompt that it dropped, so neither may count in its favour.
         work = max(work, _mean(other.work + other.shared_work for other in fleet))
-        requests = max(requests, _mean(other.in_flight + other.shared for other in fleet))
+        requests = max(requests, _mean(map(_requests, fleet)))
         uncached_bytes = max(uncached_bytes, prompt.size_bytes // CACHED_WORK_DIVISOR)
         penalty: float = FAILURE_FACTOR**failures
         return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1) * penalty
@@ -177,6 +187,16 @@ class PrefixRouter:
                 self._responses.popitem(last=False)
         elif recorded_at is None or recorded_at >= index.valid_since:
             index.add(record.hashes)
+
+
+def _requests(endpoint: Endpoint) -> float:
+    """Return all clients' requests in flight on a server."""
+    return endpoint.in_flight + endpoint.shared - endpoint.failed
+
+
+def _failures(endpoint: Endpoint, now: float) -> float:
+    """Return all clients' recent failures on a server."""
+    return min(endpoint.recent_failures(now) + endpoint.failed, FAILURES_MAX)
 
 
 def _mean(values: Iterable[float]) -> float:

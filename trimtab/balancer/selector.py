@@ -112,6 +112,8 @@ class Selector:
         self.generation = 0
         self.on_refresh: Callable[[float], None] | None = None
         """Called a few times a second with the time, while endpoints are being picked."""
+        self.on_prompt: Callable[[], None] | None = None
+        """Called after each pick by prompt."""
 
     def install(self, weights: Iterable[tuple[str, float]], utilisation: float | None = None) -> None:
         """Replace the endpoint table with (endpoint, weight) pairs, best first, keeping each endpoint's statistics."""
@@ -223,6 +225,8 @@ class Selector:
             ticket = self._open_ticket(endpoint, cost, now)
             ticket.placement = placement
             endpoint.work += placement.work
+        if self.on_prompt is not None:
+            self.on_prompt()
         return ticket
 
     def _candidates(self, prompt: Prompt, exclude: Collection[str]) -> list[Endpoint]:
@@ -579,4 +583,5 @@ class Selector:
         for endpoint in self._known.values():
             endpoint.in_flight = endpoint.work = 0
         self.prefixes.unsent.clear()
+        self.on_prompt = None
         self.clear_peer_load()

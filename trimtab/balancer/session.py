@@ -77,6 +77,7 @@ class Session:
         self._idle = False
         self._has_active_peers = self._was_woken = False
         self._may_use_prefix_channel = True
+        self._beat_at = -math.inf
         self._retries = 0
         self.last_active_at = selector.clock()
         """When the background thread or task last ran."""
@@ -123,7 +124,8 @@ class Session:
         """Return how long to wait for a message, given the time at which the next call is due."""
         if self.prefix_log.is_behind and self.is_prefix_exchange_due():
             return 0.0
-        return max(0.0, min(MAX_BLOCK_SECONDS, due_at - self.selector.clock()))
+        longest_seconds = min(self.seconds_until_allowed(), MAX_BLOCK_SECONDS) if self._was_woken else MAX_BLOCK_SECONDS
+        return max(0.0, min(longest_seconds, due_at - self.selector.clock()))
 
     def on_message(self, message: Mapping[str, Any]) -> bool:
         """Handle a pub/sub message, and return whether the ranking must be read."""
@@ -184,13 +186,21 @@ class Session:
             self._last_activity = activity
             self._busy_at = now
         self._was_woken = False
+        self._beat_at = now
         self._idle = now - self._busy_at >= IDLE_AFTER_SECONDS or not (self.selector.picks or self._has_active_peers)
         period = max(IDLE_HEARTBEAT_SECONDS if self._idle else 0.0, self._period_seconds())
         return period * random.uniform(1.0 - JITTER, 1.0 + JITTER)  # noqa: S311 - not security-sensitive
 
     def needs_heartbeat(self) -> bool:
-        """Return whether an idle client has become active, and should refresh its stale peer load at once."""
-        return self._idle and (self._was_woken or (self.selector.picks, self.selector.held) != self._last_activity)
+        """Return whether to send a heartbeat early: an idle client has become active, or a peer has news."""
+        if self._was_woken and not self.seconds_until_allowed():
+            return True
+        return self._idle and (self.selector.picks, self.selector.held) != self._last_activity
+
+    def seconds_until_allowed(self) -> float:
+        """Return how long the heartbeat budget delays an early heartbeat."""
+        spacing_seconds = self.heartbeat.spacing_seconds(len(self.selector.names()))
+        return max(0.0, self._beat_at + spacing_seconds - self.selector.clock())
 
     def is_suspended(self) -> bool:
         """Return whether heartbeats are suspended, because nothing has been in flight for a while."""

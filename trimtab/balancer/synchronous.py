@@ -290,7 +290,11 @@ class _RedisSync:
         if self._session.is_prefix_exchange_due():
             exchange = self._session.prefix_log
             try:
-                exchange.on_reply(self._run_script(prefix_log.SCRIPT, prefix_log.SHA, *exchange.arguments()))
+                exchange.on_reply(
+                    self._run_script(
+                        prefix_log.SCRIPT, prefix_log.SHA, *exchange.arguments(self._session.heartbeat.clients)
+                    )
+                )
             except (ResponseError, UnicodeDecodeError) as error:
                 exchange.on_rejection(error)
 

@@ -96,6 +96,12 @@ def test_a_hot_prefix_spreads_over_all_servers_under_load(fleet):
     assert max(counts.values()) <= 1.25 * min(counts.values())
 
 
+@pytest.mark.parametrize("requests", [9, 20, 32])
+def test_a_hot_prefix_leaves_no_server_idle_while_another_has_over_eight_requests(fleet, requests):
+    held = [fleet.take(text("hot", 100_000) + f"{number}") for number in range(requests)]
+    assert max(Counter(ticket.endpoint for ticket in held).values()) == 8
+
+
 def test_a_new_prompt_avoids_the_server_with_a_large_prefill(fleet):
     large = fleet.take(text("large", 400_000))
     small = [fleet.take(text(number, 2000)) for number in range(12)]
