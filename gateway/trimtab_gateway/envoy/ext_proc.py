@@ -56,6 +56,8 @@ MESSAGE_OVERHEAD_BYTES = 1 << 16
 BODIES: Final = ("request_body", "response_body")
 TRAILERS: Final = ("request_trailers", "response_trailers")
 
+_NO_REQUEST = Request({}, has_body=False)
+
 log = logging.getLogger("gateway")
 
 
@@ -91,7 +93,7 @@ class Picker:
 class ExtProcStream(GrpcStream):
     """One proxied HTTP request, from its headers until the response ends or the client disconnects."""
 
-    _request = Request({}, has_body=False)
+    _request = _NO_REQUEST
     _body_modes: ProtocolConfiguration | None = None  # how the proxy sends bodies; None if it does not say
     _collector: BodyCollector | None = None  # while a streamed prompt arrives
     _timer: asyncio.TimerHandle | None = None
@@ -130,7 +132,7 @@ class ExtProcStream(GrpcStream):
 
     def _on_request_headers(self, message: ProcessingRequest) -> None:
         """Parse the request's headers, then hold the request during a cold start or let it go on."""
-        if self._assignment is not None or self._collector is not None:
+        if self._request is not _NO_REQUEST:
             raise GrpcError(INTERNAL, "a second request on one call")
         if message.HasField("protocol_config"):
             self._body_modes = message.protocol_config

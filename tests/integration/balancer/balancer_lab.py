@@ -223,6 +223,9 @@ class Model(BaseHTTPRequestHandler):
         self.send_header("Content-Type", "text/event-stream; charset=utf-8")
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
+        if ending == "never":
+            self.server.go_on.wait()
+            return
         for chunk in (TOKEN, TOKEN, *ENDINGS[ending]):
             self.wfile.write(b"%x\r\n%s\r\n" % (len(chunk), chunk))
         if ending == "cut":

@@ -188,3 +188,10 @@ def test_failures_are_counted_by_class(gateway, path, failure):
     before = gateway.metric("failures_total", **{"class": failure})
     gateway.post(path, data=b"{}")
     eventually(lambda: gateway.metric("failures_total", **{"class": failure}) == before + 1)
+
+
+def test_a_client_that_leaves_before_the_first_byte_is_counted_as_unanswered(gateway):
+    before = gateway.metric("failures_total", **{"class": "unanswered"})
+    gateway.post("/events/done", data=b"{}")
+    gateway.post("/events/never", data=b"{}", stream=True).close()
+    eventually(lambda: gateway.metric("failures_total", **{"class": "unanswered"}) == before + 1)
