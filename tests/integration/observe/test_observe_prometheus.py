@@ -241,3 +241,24 @@ def test_a_dead_target_without_a_preset_is_never_fresh(empty_url, policy, read):
     rates = [read(empty_url, made, at=NOW + seconds + 0.5)[0][made.key]["a"][Signal.RATE] for seconds in range(10)]
 
     assert [type(rate) for rate in rates] == [Fresh] + [Stale] * 9
+
+
+def test_absent_optional_signal_is_no_sample_and_no_problem(url, policy, read):
+    made = policy(signals={**PLAIN, "cacheHitRate": {"query": "sum by ($by) (no_such_metric{$selector})"}})
+    judged, answer = read(url, made)
+    assert Signal.CACHE_HIT_RATE not in judged[made.key]["a"]
+    assert answer.policies[made.key].optional == {Signal.CACHE_HIT_RATE: {}}
+    assert answer.problems == first_answer(url, policy(signals=PLAIN), NOW).problems
+
+
+def test_optional_signal_keeps_only_valid_values(url, policy, read):
+    made = policy(signals={**PLAIN, "cacheHitRate": PLAIN["latency"]})
+    assert read(url, made)[1].policies[made.key].optional == {Signal.CACHE_HIT_RATE: {"a": 0.25}}
+
+
+def test_failed_optional_query_is_reported_and_leaves_the_metrics_complete(url, policy, read):
+    made = policy(signals={**PLAIN, "cacheHitRate": {"query": "sum by ($by) (hits{$selector}) percent"}})
+    judged, answer = read(url, made)
+    assert any("signal cacheHitRate" in problem for problem in answer.problems)
+    assert answer.policies[made.key].problem is None
+    assert isinstance(judged[made.key]["a"][Signal.LATENCY], Fresh)
