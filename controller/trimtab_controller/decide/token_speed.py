@@ -106,7 +106,11 @@ def _measure_speed(member: Member, slowdown: float | None) -> float | None:
     if slowdown is None and (not metrics.rate or metrics.gaps):
         return None
     errors = metrics.errors or 0.0
-    return max(_speed_factor(slowdown or 1.0) * (1.0 - errors) / (1.0 + errors), MIN_SPEED)
+    speed = _speed_factor(slowdown or 1.0) * (1.0 - errors) / (1.0 + errors)
+    if slowdown is None and member.seen.fresh_value(Signal.TOKENS):
+        # Too few tokens do not show a recovery: a slow server has few because of its low weight.
+        speed = min(speed, member.memory.capacity or 1.0)
+    return max(speed, MIN_SPEED)
 
 
 def _hangs(member: Member) -> bool:

@@ -98,6 +98,19 @@ def test_slow_server_that_is_no_outlier_only_loses_weight(times, slo):
     assert row(plans[-1], "x").why == "speed 20% of a healthy server's"
 
 
+def test_slow_server_regains_weight_only_with_enough_fast_tokens():
+    def share_after(*phases):
+        memory = NOTHING
+        for tick, odd in enumerate(odd for odd in phases for _ in range(15)):
+            fleet = [*(server(name) for name in "abc"), odd]
+            plan, memory = decide(rules({"itl": "200ms"}), snapshot(fleet, 1000.0 + 15.0 * tick), memory)
+        return weights(plan)["x"]
+
+    slow = server("x", **SLOW)
+    assert share_after(slow, server("x", **SLOW, batch=0.01)) == pytest.approx(share_after(slow))
+    assert share_after(slow, server("x")) == pytest.approx(0.25, rel=0.02)
+
+
 def test_explicit_slow_above_ejects_by_end_to_end_latency():
     assert 0.0 in shares(play(server("x", length=1000.0), rules(slowAbove="10s")))
 
