@@ -24,6 +24,7 @@ from unittest import mock
 
 HERE = Path(__file__).parent
 ROOT = Path.cwd() if __name__ == "__main__" else HERE.parents[1]
+INTERNAL_INTEGRATIONS = ("prompts", "responses_api", "target", "transport")
 Entries = Iterator[tuple[str, str]]
 PROMISED = ("trimtab", "trimtab.balancer", "trimtab.queue")
 """Modules whose `__all__` is the promise; of the others below, each name that they define."""
@@ -42,7 +43,7 @@ def library() -> Entries:
     yield from ((name, said) for name, said in ticket if not name.startswith("Ticket("))
     folder = Path(import_module("trimtab.integrations").__file__ or "").parent
     adapters = [
-        f"integrations.{path.stem}" for path in folder.glob("[a-z]*.py") if path.stem not in ("transport", "target")
+        f"integrations.{path.stem}" for path in folder.glob("[a-z]*.py") if path.stem not in INTERNAL_INTEGRATIONS
     ]
     for module in ("trimtab.errors", "trimtab.contract", *(f"trimtab.{name}" for name in adapters)):
         yield module, "module"
