@@ -60,6 +60,11 @@ class PrefixIndex:
                 self._size_bytes += _BLOCK_BYTES[position]
         self.evict()
 
+    def discard(self, hashes: Sequence[str]) -> None:
+        """Forget these blocks."""
+        for block in hashes:
+            self._size_bytes -= self._blocks.pop(block, 0)
+
     def evict(self) -> None:
         """Drop the least recently used blocks until the index is within its limits."""
         while self._blocks and (self._size_bytes > self.capacity_bytes or len(self._blocks) > self.max_blocks):

@@ -37,6 +37,7 @@ SHA = sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 
 _START = "0-0"
 _PROMPT = "p"
+_RETRACTED = "x"
 _RESPONSE = "r"
 _MAX_HASHES_CHARACTERS = HASH_CHARACTERS * len(BLOCK_ENDS)
 _MAX_RESPONSE_CHARACTERS = 16
@@ -124,7 +125,8 @@ class PrefixLog:
         """Serialize one of this client's records."""
         if record.response:
             return f"{self._client} {_RESPONSE} {record.response} {record.endpoint}"
-        return f"{self._client} {_PROMPT} {''.join(record.hashes)} {record.endpoint}"
+        kind = _PROMPT if record.is_cached else _RETRACTED
+        return f"{self._client} {kind} {''.join(record.hashes)} {record.endpoint}"
 
     def _parse(self, line: str) -> Record | None:
         """Parse another client's record. Return None for an own or a malformed one, which any client can write."""
@@ -134,9 +136,10 @@ class PrefixLog:
         _, kind, text, endpoint = parts
         if kind == _RESPONSE and len(text) <= _MAX_RESPONSE_CHARACTERS:
             return Record(endpoint, response=text)
-        if kind == _PROMPT and len(text) <= _MAX_HASHES_CHARACTERS:
+        if kind in (_PROMPT, _RETRACTED) and len(text) <= _MAX_HASHES_CHARACTERS:
             starts = range(0, len(text), HASH_CHARACTERS)
-            return Record(endpoint, tuple(text[start : start + HASH_CHARACTERS] for start in starts))
+            hashes = tuple(text[start : start + HASH_CHARACTERS] for start in starts)
+            return Record(endpoint, hashes, is_cached=kind == _PROMPT)
         return None
 
 

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import secrets
 import sys
+from bisect import bisect
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from math import inf, sqrt
@@ -25,7 +26,9 @@ from trimtab import contract
 from trimtab.balancer.affinity import rendezvous_order
 from trimtab.balancer.health import FAILURE_FACTOR, FAILURES_MAX, Endpoint
 from trimtab.balancer.prefix_index import PrefixIndex
-from trimtab.balancer.prompt import Prompt
+from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
+from trimtab.balancer.weighted_table import WeightedTable
+from trimtab.errors import NoEndpoints
 
 MISS_WEIGHT = 16
 """An uncached byte costs as much as this many bytes of work in flight. Higher means more cache hits, less balance.
@@ -54,11 +57,12 @@ MIN_FAILURES = 0.5
 
 
 class Record(NamedTuple):
-    """A fact that clients tell each other: a server has a prompt's blocks, or has stored a response."""
+    """A fact that clients tell each other: a server has a prompt's blocks, lacks them, or has stored a response."""
 
     endpoint: str
     hashes: tuple[str, ...] = ()
     response: str = ""
+    is_cached: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +73,13 @@ class Placement:
         prompt_bytes: the prompt's size.
         cached_bytes: the part of it that the chosen server is expected to have cached.
         is_pinned: whether only this server can answer, because it has the stored response that the request refers to.
+        new_blocks: the hashes that this request added to the server's index.
     """
 
     prompt_bytes: int
     cached_bytes: int
     is_pinned: bool = False
+    new_blocks: tuple[str, ...] = ()
 
     @property
     def work(self) -> int:
@@ -144,6 +150,31 @@ class PrefixRouter:
         """Return the endpoint that has stored the response with this hash, or None if it is unknown."""
         return self._responses.get(response)
 
+    def pinned_server(self, table: WeightedTable, prompt: Prompt, exclude: Collection[str]) -> list[Endpoint]:
+        """Return the server that stores the response that a prompt refers to, as a list of one; empty if none does."""
+        holder = self.server_of_response(prompt.previous_response)
+        if holder is None or holder in exclude:
+            return []
+        return [endpoint for endpoint in table.endpoints if endpoint.name == holder]
+
+    def candidates(
+        self, table: WeightedTable, prompt: Prompt, exclude: Collection[str], too_fast: Sequence[Endpoint]
+    ) -> list[Endpoint]:
+        """Return the servers that may get a prompt, with weight 0 as a last resort. May raise `NoEndpoints`.
+
+        An implausibly fast server competes only for an equal share of the prompts, and for those that it alone has.
+        """
+        allowed = [e for e in table.serving if e.name not in exclude]
+        allowed = allowed or [e for e in table.unweighted if e.name not in exclude]
+        if not allowed:
+            raise NoEndpoints(excluded=frozenset(exclude) if table.endpoints else ())
+        suspects = [endpoint for endpoint in too_fast if endpoint in allowed]
+        others = [endpoint for endpoint in allowed if endpoint not in suspects] if suspects else []
+        if not others or self._random() * len(allowed) < len(suspects):
+            return allowed
+        best_elsewhere = max(self.cached_bytes(endpoint, prompt) for endpoint in others)
+        return others + [endpoint for endpoint in suspects if self.cached_bytes(endpoint, prompt) > best_elsewhere]
+
     def choose(self, fleet: Sequence[Endpoint], prompt: Prompt, session: str | None, now: float) -> Endpoint:
         """Return the server with the lowest cost for a prompt. A session key only breaks ties."""
         fewest = min((_requests(e) for e in fleet if _failures(e, now) < MIN_FAILURES), default=inf)
@@ -163,12 +194,23 @@ class PrefixRouter:
         failures = _failures(endpoint, now)
         if failures < MIN_FAILURES:
             return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1)
-        # A failing server is idle and seems to have every prompt that it dropped, so neither may count in its favour.
+        # A failing server is idle and may still have the prompt cached, but neither must make it the cheapest.
         work = max(work, _mean(other.work + other.shared_work for other in fleet))
         requests = max(requests, _mean(map(_requests, fleet)))
         uncached_bytes = max(uncached_bytes, prompt.size_bytes // CACHED_WORK_DIVISOR)
         penalty: float = FAILURE_FACTOR**failures
         return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1) * penalty
+
+    def place(self, endpoint: Endpoint, prompt: Prompt, *, is_pinned: bool) -> Placement:
+        """Record that a prompt goes to this server, and return what that is expected to cost."""
+        cached_bytes = self.cached_bytes(endpoint, prompt)
+        self.record(Record(endpoint.name, prompt.hashes))
+        new_blocks = prompt.hashes[bisect(BLOCK_ENDS, cached_bytes) :]
+        return Placement(prompt.size_bytes, cached_bytes, is_pinned, new_blocks)
+
+    def retract(self, endpoint: Endpoint, placement: Placement) -> None:
+        """Record that a server did not process a prompt, so that a retry is not drawn back to it."""
+        self.record(Record(endpoint.name, placement.new_blocks, is_cached=False))
 
     def record(self, record: Record) -> None:
         """Apply one of this client's own records, and queue it for the other clients."""
@@ -185,6 +227,8 @@ class PrefixRouter:
             self._responses[record.response] = sys.intern(record.endpoint)
             if len(self._responses) > MAX_STORED_RESPONSES:
                 self._responses.popitem(last=False)
+        elif not record.is_cached:
+            index.discard(record.hashes)
         elif recorded_at is None or recorded_at >= index.valid_since:
             index.add(record.hashes)
 

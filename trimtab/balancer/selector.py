@@ -41,7 +41,7 @@ from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvou
 from trimtab.balancer.health import FAILURE_FACTOR, SAMPLE_WEIGHT, Endpoint
 from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
 from trimtab.balancer.peer_load import DEFAULT_AGE_SECONDS, PeerLoad
-from trimtab.balancer.prefix_router import Placement, PrefixRouter, Record
+from trimtab.balancer.prefix_router import PrefixRouter, Record
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id, read_prompt
 from trimtab.balancer.retries import RetryBudget
 from trimtab.balancer.ticket import Ticket
@@ -217,34 +217,16 @@ class Selector:
     ) -> Ticket:
         """Choose an endpoint by its prefix cache and work in flight, and charge it the request's work."""
         with self._lock:
-            holder = self.prefixes.server_of_response(prompt.previous_response)
-            pinned = [e for e in self._table.endpoints if e.name == holder and holder not in exclude] if holder else []
-            endpoint = self.prefixes.choose(pinned or self._candidates(prompt, exclude), prompt, key, now)
-            placement = Placement(prompt.size_bytes, self.prefixes.cached_bytes(endpoint, prompt), bool(pinned))
-            self.prefixes.record(Record(endpoint.name, prompt.hashes))
+            pinned = self.prefixes.pinned_server(self._table, prompt, exclude)
+            candidates = pinned or self.prefixes.candidates(self._table, prompt, exclude, self._too_fast)
+            endpoint = self.prefixes.choose(candidates, prompt, key, now)
+            placement = self.prefixes.place(endpoint, prompt, is_pinned=bool(pinned))
             ticket = self._open_ticket(endpoint, cost, now)
             ticket.placement = placement
             endpoint.work += placement.work
         if self.on_prompt is not None:
             self.on_prompt()
         return ticket
-
-    def _candidates(self, prompt: Prompt, exclude: Collection[str]) -> list[Endpoint]:
-        """Return the endpoints that may get a prompt, with weight 0 as a last resort. May raise `NoEndpoints`.
-
-        An implausibly fast endpoint competes only for an equal share of the prompts, and for those that it alone has.
-        """
-        table = self._table
-        allowed = [e for e in table.serving if e.name not in exclude]
-        allowed = allowed or [e for e in table.unweighted if e.name not in exclude]
-        if not allowed:
-            raise NoEndpoints(excluded=frozenset(exclude) if table.endpoints else ())
-        too_fast = [endpoint for endpoint in self._too_fast if endpoint in allowed]
-        others = [endpoint for endpoint in allowed if endpoint not in too_fast] if too_fast else []
-        if not others or self._random() * len(allowed) < len(too_fast):
-            return allowed
-        best_elsewhere = max(self.prefixes.cached_bytes(endpoint, prompt) for endpoint in others)
-        return others + [e for e in too_fast if self.prefixes.cached_bytes(e, prompt) > best_elsewhere]
 
     def record_response(self, endpoint: str, response_id: str) -> None:
         """Remember which endpoint has stored a response, and tell the other clients."""
@@ -412,6 +394,8 @@ class Selector:
             self.held -= ticket.cost
             if ticket.placement is not None:
                 endpoint.work -= ticket.placement.work
+                if ok is False:
+                    self.prefixes.retract(endpoint, ticket.placement)
             elapsed = now - ticket.started if seconds is None else seconds
             self._observe(endpoint, elapsed, ok, now)
             if ok and 0.0 <= elapsed < inf:
@@ -443,6 +427,8 @@ class Selector:
                 endpoint.rejections_counted += 1.0
                 self.release(ticket, False, None)
             else:
+                if ticket.placement is not None and status != _CLIENT_CLOSED_STATUS:
+                    self.prefixes.retract(endpoint, ticket.placement)
                 self.release(ticket, None, None)
 
     def release_unanswered(self, ticket: Ticket) -> None:

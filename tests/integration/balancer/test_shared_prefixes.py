@@ -45,6 +45,15 @@ def test_a_conversation_continues_on_its_server_through_another_client(lab, foll
     assert [route(two, text(number, 5000)) for number in range(20)] == servers
 
 
+def test_a_rejected_prompt_leaves_every_clients_index(lab, follow):
+    lab.publish(1, SERVERS, **LLM)
+    one, two = follow(), follow()
+    ticket = one.pick(prompt=text("chat"))
+    eventually(lambda: blocks(two) == 4)
+    ticket.release_with_status(404)
+    eventually(lambda: blocks(two) == 0)
+
+
 def test_prefixes_are_shared_through_a_redis_cluster_and_a_client_that_returns_bytes(redis_cluster, follow, own_client):
     redis_cluster.publish(1, SERVERS, **LLM)
     one, two = (follow(own_client("RedisCluster", host="127.0.0.1", port=redis_cluster.port)) for _ in range(2))

@@ -11,6 +11,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from trimtab import Balancer, TrimtabError
+from trimtab.contract import Endpoint, ranking_document
 
 ENDPOINTS = ["http://10.0.0.1:8000", "http://10.0.0.2:8000", "http://vllm"]
 BASES = ["http://10.0.0.1:8000/v1", "http://10.0.0.2:8000/v1/", "http://vllm:80/v1"]
@@ -39,12 +40,12 @@ class Proxy:
         self.balancer = Balancer("models/m", fallback=ENDPOINTS)
         self.routing = ours.Routing(self.balancer)
 
-    def choose(self, *bases, **request):
+    def choose(self, *bases, messages=(), **request):
         """The bases that LiteLLM may still choose from, and what it keeps with the request."""
         deployments = [{"litellm_params": {"model": "openai/m", "api_base": base}, "model_info": {}} for base in bases]
         kwargs = {"metadata": {"model_group": "m"}, **request}
         call = self.routing.async_filter_deployments(
-            model="m", healthy_deployments=deployments, messages=[], request_kwargs=kwargs, parent_otel_span=None
+            model="m", healthy_deployments=deployments, messages=messages, request_kwargs=kwargs, parent_otel_span=None
         )
         return [d["litellm_params"]["api_base"] for d in asyncio.run(call)], {"litellm_params": kwargs}
 
@@ -60,6 +61,15 @@ class Proxy:
 @pytest.fixture
 def proxy(ours):
     return Proxy(ours)
+
+
+def test_a_conversation_stays_on_the_llm_server_that_has_its_messages_cached(proxy):
+    rows = [Endpoint(name, name, 1, 1 / len(ENDPOINTS), "serving") for name in ENDPOINTS]
+    fields = {"seq": 1, "published_at": 0.0, "valid_for": 900, "limit": None, "panic": False}
+    ranking = ranking_document(policy="models/m", endpoints=rows, llm=True, prefix_aware=True, **fields)
+    assert proxy.balancer._ranking_cache.offer(ranking, 0.0)
+    turns = [proxy.choose(*BASES, messages=[{"role": "user", "content": "x" * (50_000 + turn)}]) for turn in range(6)]
+    assert len({base for (base,), _ in turns}) == 1
 
 
 def test_litellm_gets_one_deployment_that_is_counted_until_the_request_ends(proxy):

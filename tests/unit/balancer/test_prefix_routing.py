@@ -156,9 +156,17 @@ def test_a_server_that_fails_fast_gets_few_requests_and_its_share_after_recovery
 
 
 def test_one_failure_does_not_move_a_cached_conversation(fleet):
-    first = fleet.take(text("chat", 100_000))
-    first.release(False)
-    assert fleet.send(text("chat", 101_000)).endpoint == first.endpoint
+    home = fleet.send(text("chat", 100_000)).endpoint
+    fleet.take(text("chat", 110_000)).release(False)
+    assert fleet.send(text("chat", 110_000)).endpoint == home
+
+
+@pytest.mark.parametrize(("status", "cached_bytes"), [(200, 8192), (499, 8192), (400, 4096), (404, 4096), (503, 4096)])
+def test_a_rejected_prompt_is_not_taken_for_cached(clock, status, cached_bytes):
+    fleet = Fleet(clock, names="a")
+    fleet.send(text("chat", 4096))
+    fleet.take(text("chat", 8192)).release_with_status(status)
+    assert fleet.send(text("chat", 8192)).placement.cached_bytes == cached_bytes
 
 
 def test_an_implausibly_fast_server_gets_about_its_share(fleet):
