@@ -157,7 +157,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     assert install in table
     assert f"remove minReplicas from the manifest of HPA {namespace}/llm." in table
     assert f"minReplicaCount of ScaledObject {namespace}/embed," in table
-    assert person.types(plan).count("capacity") == 2 * len(SERVERS)
+    assert person.types(plan).count("none -> 0.5") == 2 * len(SERVERS)
     assert objects(api, namespace) == before
     person.types(install)
     addresses = {inside: f"127.0.0.1:{server.port}" for inside, server in fleet.items()}

@@ -81,22 +81,33 @@ def test_deleted_hpa_is_not_recreated_until_requested(steered, theirs):
 
 
 @pytest.mark.parametrize("theirs", [None, hpa(least=2, most=12)], ids=["created by Trimtab", "applied by a person"])
-def test_manually_recreated_hpa_is_respected(steered, theirs):
-    if theirs:
-        steered.kubectl("apply", body=theirs)
+def test_manually_recreated_hpa_is_respected_while_it_covers_the_need(steered, theirs):
+    recreate_hpa(steered, theirs, hpa(least=11, most=13))
+    with steered.daemon() as daemon:
+        reports = [daemon.tick() for _ in range(4)]
+        assert steered.bounds() == (11, 13)
+        advice = re.search(r"made anew .* To hand it over: kubectl (.*)", holds(reports[-1]))[1]
+        steered.kubectl(*shlex.split(advice))
+        daemon.tick_until(lambda _: steered.bounds()[0] < 11)
+
+
+def test_manually_recreated_hpa_below_the_need_is_raised(steered):
+    recreate_hpa(steered, None, hpa(least=3, most=5))
+    with steered.daemon() as daemon:
+        daemon.tick_until(lambda _: steered.bounds() == (9, 10))
+
+
+def recreate_hpa(steered, original, replacement):
+    """Replace a managed HPA while the controller is down, and make the load need 9 replicas."""
+    if original:
+        steered.kubectl("apply", body=original)
     with steered.daemon() as daemon:
         daemon.tick_until(done("hpa"))
         daemon.tick()
     steered.kubectl("delete", "hpa", "web")
-    steered.kubectl("create", body=hpa(least=3, most=5))
+    steered.kubectl("create", body=replacement)
     steered.policy(least=(8, 9))
     steered.backlog(30)
-    with steered.daemon() as daemon:
-        reports = [daemon.tick() for _ in range(4)]
-        assert steered.bounds() == (3, 5)
-        advice = re.search(r"made anew .* To hand it over: kubectl (.*)", holds(reports[-1]))[1]
-        steered.kubectl(*shlex.split(advice))
-        daemon.tick_until(lambda _: steered.bounds()[0] > 3)
 
 
 def test_reapplied_manifest_after_a_deletion_is_adopted_again(steered, daemon):

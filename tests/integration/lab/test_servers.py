@@ -82,7 +82,7 @@ def test_paused_redis_hangs_and_resumes(tmp_path):
         client.set("key", "value")
         redis.process.pause()
         before = time.monotonic()
-        assert not redis._answers()
+        assert not redis._responds_to_ping()
         assert 1.0 <= time.monotonic() - before < 1.5
         redis.process.resume()
         assert client.get("key") == "value"
