@@ -103,10 +103,11 @@ def _listen(part: Any, port: int) -> None:
 
 
 class Gateway:
-    """An Envoy and its endpoint picker for one policy. Clients call `url`. Usable as a context manager.
+    """An Envoy and its endpoint picker for a policy. Clients call `url`. Usable as a context manager.
 
     The policy's ranking must already be in Redis, unless `fallback` lists endpoints to use until it is. `change` may
-    edit Envoy's configuration before it starts, and `flags` are passed to the picker.
+    edit Envoy's configuration before it starts, and `flags` are passed to the picker. To serve more policies, name them
+    in `flags`, or pass `--namespace=NAME` as the policy.
     """
 
     def __init__(
@@ -122,10 +123,10 @@ class Gateway:
         self._folder = folder
         self._arguments = [
             policy,
+            *flags,
             "--tls",
             f"--redis-url={redis_url}",
             *(f"--fallback={endpoint}" for endpoint in fallback),
-            *flags,
         ]
         self.port, self.picker_port = free_port(), free_port()
         self.url = f"http://127.0.0.1:{self.port}"

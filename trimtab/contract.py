@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 DOCUMENT_VERSION = 1
@@ -20,6 +20,17 @@ FAILURE_REPORT_SECONDS = 30.0
 """A client's row in `Keys.inflight` reports an endpoint's failures (field "e") for this long after the last one."""
 WANTED_SECONDS = 60
 """TTL of a wake request in `Keys.wanted`. Clients that wait longer repeat it."""
+ADMISSION_GAUGE_SECONDS = 5.0
+"""Age from which the gauges in `Keys.admission_counters` mean 0. Gateways with requests refresh them every second."""
+
+
+def policy_index_key(namespace: str) -> str:
+    """Return the key of the sorted set that lists a namespace's policies with a ranking, by name.
+
+    A score is the Unix time at which the policy's ranking expires. A negative score marks a policy that was removed,
+    and is minus the Unix time of the removal.
+    """
+    return f"trimtab:{{{namespace}}}:policies"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +104,32 @@ class Keys:
     def prefixes_changed(self) -> str:
         """Pub/sub channel on which a client announces that it has added to `prefixes`."""
         return self._key("prefixes:changed")
+
+    @property
+    def models(self) -> str:
+        """Key of the model names that gateways last found on the servers (JSON list), for a service scaled to zero."""
+        return self._key("models")
+
+    @property
+    def admission(self) -> str:
+        """Key of the hash in which each gateway stores the permits that it holds and those that it waits for."""
+        return self._key("admission")
+
+    @property
+    def admission_changed(self) -> str:
+        """Pub/sub channel on which a gateway announces that a permit has become free."""
+        return self._key("admission:changed")
+
+    @property
+    def admission_counters(self) -> str:
+        """Key of the hash with all gateways' admission totals. It is absent until the first request.
+
+        Counters, which are missing while 0: `arrived` (requests, without client retries that are marked as such),
+        `admitted` (sent to a server), `refused` (answered by the gateway, or abandoned while waiting) and `late`
+        (missed the SLO only because of their wait). `since` is the Unix time in ms at which counting began.
+        Gauges: `waiting` and `in_flight`, as of the Unix time `at` in ms.
+        """
+        return self._key("admission:counters")
 
     def queue(self, name: str) -> QueueKeys:
         """Return the keys of the request queue `name`."""
@@ -185,6 +222,11 @@ class QueueKeys:
         return self._versioned_key("places")
 
     @property
+    def gateway_slots(self) -> str:
+        """Key of the number of the limit's slots that gateways have reserved, which workers must leave free."""
+        return f"{self.prefix}:gateway_slots"
+
+    @property
     def waited(self) -> str:
         """Key of the set of request ids for whose results a caller is waiting."""
         return self._versioned_key("waited")
@@ -267,6 +309,20 @@ class Endpoint:
 
 
 @dataclass(frozen=True, slots=True)
+class Admission:
+    """What gateways need for a policy's admission control. None stands for a target that does not apply."""
+
+    first_token_seconds: float | None = None
+    """The SLO for the time to first token."""
+    response_seconds: float | None = None
+    """The SLO for the whole response."""
+    max_wait_seconds: float | None = None
+    """How long a request may wait; None to derive that from the SLO."""
+    queue: str | None = None
+    """The request queue whose workers share the concurrency limit; None if the policy has no limit."""
+
+
+@dataclass(frozen=True, slots=True)
 class Ranking:
     """One ranking document: best endpoint first, weights sum to 1. `published_at` is seconds since the epoch."""
 
@@ -289,6 +345,10 @@ class Ranking:
     """Whether the servers generate text, so that their latency reflects the length of a response, not their speed."""
     prefix_aware: bool = False
     """Whether clients should route each request by its prompt."""
+    models: tuple[str, ...] | None = None
+    """The model names that the policy lists; None if gateways should ask the servers."""
+    admission: Admission | None = None
+    """None unless gateways should hold requests while the fleet is full."""
 
 
 def _as_json(document: Any) -> str:
@@ -311,6 +371,8 @@ def ranking_document(
     utilisation: float | None = None,
     llm: bool = False,
     prefix_aware: bool = False,
+    models: Iterable[str] | None = None,
+    admission: Admission | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
     """Serialize a ranking document. Equal arguments produce identical text.
@@ -335,6 +397,8 @@ def ranking_document(
         **({} if utilisation is None else {"utilisation": utilisation}),
         **({"llm": True} if llm else {}),
         **({"prefix_aware": True} if prefix_aware else {}),
+        **({} if models is None else {"models": list(models)}),
+        **({} if admission is None else {"admission": asdict(admission)}),
         "endpoints": [
             {
                 "endpoint": row.endpoint,
@@ -388,6 +452,31 @@ def parse_ranking(text: str | bytes) -> Ranking:
         utilisation=_number_field(document, "utilisation", optional=True),
         llm=document.get("llm") is True,
         prefix_aware=document.get("prefix_aware") is True,
+        models=_parse_models(document.get("models")),
+        admission=_parse_admission(document.get("admission")),
+    )
+
+
+def _parse_models(names: Any) -> tuple[str, ...] | None:
+    """Parse a ranking's `models`. Raise `InvalidDocument` if it is malformed."""
+    if names is None:
+        return None
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise InvalidDocument("models is not a list of strings")
+    return tuple(names)
+
+
+def _parse_admission(section: Any) -> Admission | None:
+    """Parse a ranking's `admission`. Raise `InvalidDocument` if it is malformed."""
+    if section is None:
+        return None
+    if not isinstance(section, dict):
+        raise InvalidDocument("admission is not an object")
+    return Admission(
+        first_token_seconds=_number_field(section, "first_token_seconds", optional=True),
+        response_seconds=_number_field(section, "response_seconds", optional=True),
+        max_wait_seconds=_number_field(section, "max_wait_seconds", optional=True),
+        queue=None if section.get("queue") is None else _string_field(section, "queue"),
     )
 
 
