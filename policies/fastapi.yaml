@@ -16,6 +16,7 @@ spec:
   slo: {latency: 500ms, quantile: 0.95, errors: 1%}
   routing: {}                         # publish load balancing weights; remove the section to disable them
   concurrency: {queue: model_requests, perInstance: 5, min: 1, max: 200}
+  # admission: {maxWait: 300ms}       # the gateway holds requests above the limit, and answers 429 after this long; {} derives that from the SLO
   scaling:
     scaleTargetRef: {kind: Deployment, name: model-service}   # Trimtab manages its HPA, or creates one
     minReplicas: 2                    # raised under load, up to maxReplicas; a range such as {from: 2, to: 6} caps it

@@ -170,7 +170,8 @@ class App:
         due = [policy for policy in policies if policy.key not in early and self._is_due(policy, started)]
         due = self.load.first(due, self._ticked_at, started)
         self._ticked_at |= dict.fromkeys((policy.key for policy in due), started)
-        if due := [*(policy for policy in policies if policy.key in early), *due]:
+        due = [*(policy for policy in policies if policy.key in early), *due]
+        if due or self._must_mark_removals():
             cpu = self.clock.cpu_time()
             with _garbage_collector_paused():
                 report = self.loop.tick(due, deadline)
@@ -187,6 +188,10 @@ class App:
             self.restorer.tick(self.loop.leader.fence(), deadline)
         self._report_leadership()
         self.metrics.duration.observe(self.clock.monotonic() - started)
+
+    def _must_mark_removals(self) -> bool:
+        """Return whether the policy index needs a tick although no policy is due, as when a shard has lost its last."""
+        return self.loop.actor is not None and bool(self.loop.actor.index.pending_removals) and self.loop.leads()
 
     def _before_stop(self) -> None:
         """Reset external queues to their default limit before shutting down, if this replica leads."""
@@ -248,6 +253,8 @@ class App:
             retain_only(kept)
         self.metrics.keep(mine)
         self.metrics.history.elsewhere = {policy: replica for policy, replica in replicas.items() if replica}
+        if self.loop.actor:
+            self.loop.actor.index.update_policies(state.policies, state.stopped())
         if self.restorer:
             self.restorer.changed(state.policies, state.stopped())
         self.health.interval_seconds = interval = shortest_interval(mine)

@@ -14,6 +14,7 @@ import redis as redis_py
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.act.bullmq import OUTPUT, OutputWriter, output_system
 from trimtab_controller.act.kubernetes import ScalingWriter
+from trimtab_controller.act.policy_index import INDEX, PolicyIndex
 from trimtab_controller.act.publish import PIPELINE_SIZE, Publisher
 from trimtab_controller.act.write_batch import EVENT, HPA, PUBLISH, STATE, Task, WriteBatch, has_effect
 from trimtab_controller.clients.deadline import BackgroundCall, Deadline
@@ -47,6 +48,7 @@ class Actor:
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._publisher = Publisher(redis, clock)
+        self.index = PolicyIndex(redis, clock)
         self._outputs = OutputWriter(settings, redis)
         self._scaling = ScalingWriter(kube, settings.identity, installation, clock) if kube else None
         self._last_limits: dict[str, tuple[int, int | None]] = {}
@@ -82,7 +84,7 @@ class Actor:
             self._calls[batch.system].wait(cutoff)
         # A lane that is still busy may add to its outcomes later: what it has by now is what counts.
         done = {key: outcomes for batch in batches for key, outcomes in tuple(batch.outcomes.items())}
-        unwritten = done.get(("", STATE), ())
+        unwritten = (*done.get(("", STATE), ()), *done.get(("", INDEX), ()))
         return (*(outcome for task in planned for outcome in _policy_outcomes(task, done)), *unwritten)
 
     def give_back(self, live: HpaView, fence: Fence, deadline: Deadline, *, renamed: bool) -> tuple[Outcome, ...]:
@@ -120,7 +122,7 @@ class Actor:
     def _publish_all(
         self, planned: Sequence[Task], states: Sequence[tuple[LoadPolicy, PolicyState]], batch: WriteBatch
     ) -> None:
-        """Publish every plan's ranking and limit to Redis in pipelines, then store the policies' states."""
+        """Publish every plan's ranking and limit to Redis in pipelines, then write the states and the policy index."""
         wanted = [(policy.key, plan) for policy, plan in planned if has_effect(PUBLISH, policy, plan)]
         for first in range(0, len(wanted), PIPELINE_SIZE):
             part = wanted[first : first + PIPELINE_SIZE]
@@ -129,6 +131,18 @@ class Actor:
                 batch.run(policy, PUBLISH, partial(self._publish, policy, plan, batch.fence))
         if states:
             batch.run("", STATE, partial(self._publisher.remember, states))
+        expiries = {
+            policy.key: plan.at + policy.spec.valid_for
+            for policy, plan in planned
+            if self._has_published_ranking(policy, batch)
+        }
+        if expiries or self.index.pending_removals:
+            batch.run("", INDEX, partial(self.index.write, expiries))
+
+    def _has_published_ranking(self, policy: LoadPolicy, batch: WriteBatch) -> bool:
+        """Return whether this batch has written or renewed the ranking of a policy with `routing`."""
+        is_published = any(outcome.result is Result.DONE for outcome in batch.outcomes.get((policy.key, PUBLISH), ()))
+        return is_published and policy.spec.routing is not None and self._publisher.has_ranking.get(policy.key, False)
 
     def _send(self, wanted: Sequence[tuple[str, Plan]], fence: Fence) -> None:
         """Send the publishes of several plans to Redis in one round trip."""

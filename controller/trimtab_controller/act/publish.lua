@@ -5,6 +5,7 @@
 --       document ('' keeps the ranking and lets it live on)
 -- Replies {'ok' | 'epoch' | 'seq' | 'fence' | 'ranking', stored epoch, stored seq}: 'epoch' and 'seq' mean refused as too old; 'fence' and
 --         'ranking' that no publish wrote that key: nothing but a foreign fence is changed, and this one may be sent again.
+--         An 'ok' has a fourth element: 1 if the policy now has a ranking, else 0.
 -- The first command that writes is one that a full Redis refuses, so that nothing is half done.
 local epoch, seq, lifetime = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3]
 local stored = redis.pcall('HMGET', KEYS[4], 'epoch', 'seq')
@@ -29,8 +30,9 @@ for i, row in ipairs(ARGV[9] ~= '' and cjson.decode(ARGV[9]).endpoints or {}) do
   weights[2 * i - 1], weights[2 * i] = row.weight, row.endpoint
 end
 redis.call('HSET', KEYS[4], 'epoch', string.format('%d', epoch), 'seq', string.format('%d', seq))
+local has_ranking = 1
 if ARGV[9] == '' then
-  redis.call('PEXPIRE', KEYS[1], lifetime)
+  has_ranking = redis.call('PEXPIRE', KEYS[1], lifetime)
   redis.call('PEXPIRE', KEYS[2], lifetime)
 else
   redis.call('SET', KEYS[1], ARGV[9], 'PX', lifetime)
@@ -49,4 +51,4 @@ if ARGV[7] == '' then redis.call('DEL', KEYS[5]) else redis.call('SET', KEYS[5],
 -- A key of the wrong type there is the queue's trouble, which its own scripts tell.
 if ARGV[6] ~= '' then redis.pcall('HSET', KEYS[6], 'default_limit', ARGV[6]) end
 redis.call('PUBLISH', ARGV[4], string.format('%d', seq))
-return {'ok', epoch, seq}
+return {'ok', epoch, seq, has_ranking}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from hashlib import sha1
 from importlib.resources import files
 from typing import Any, NamedTuple, cast
@@ -14,7 +14,7 @@ from pydantic_core import to_json
 from redis.exceptions import NoScriptError
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.contract import Endpoint, Keys, ranking_document
+from trimtab.contract import Endpoint, InvalidDocument, Keys, parse_ranking, ranking_document
 from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
 from trimtab_controller.clients.state_codec import encode_state
 from trimtab_controller.errors import LostLease, Rejected
@@ -44,11 +44,21 @@ class _LastPublish:
 
 
 class _Message(NamedTuple):
-    """The keys and arguments of one call of `publish.lua`, and its ranking's SHA-1."""
+    """The keys and arguments of one call of `publish.lua`, and its ranking's SHA-1; empty if it has none."""
 
     keys: list[str]
     arguments: list[Any]
     digest: str
+
+
+class _Reply(NamedTuple):
+    """The reply of `publish.lua`, with the SHA-1 of the ranking that was sent."""
+
+    digest: str
+    verdict: str
+    epoch: int
+    seq: int
+    has_ranking: bool
 
 
 class Publisher:
@@ -66,6 +76,8 @@ class Publisher:
         """Policy -> the epoch that Redis refuses, and since when."""
         self.foreign: dict[str, str] = {}
         """Policy -> the key that its last publish found written by something else, and replaced."""
+        self.has_ranking: dict[str, bool] = {}
+        """Policy -> whether its last publish wrote or renewed a ranking."""
 
     def send(self, wanted: Iterable[tuple[str, Publish]], *, at: float, fence: Fence) -> None:
         """Send several policies' publishes in one round trip. `publish` then consumes each reply."""
@@ -97,15 +109,16 @@ class Publisher:
             if foreign and last is not None and publish.endpoints is None:  # what stands must not stay
                 publish = replace(publish, endpoints=last.ranking.endpoints, panic=last.ranking.panic)
             sent = self._seq.get(policy, 0) + 1
-            digest, verdict, epoch, seq = self._reply(policy, publish, at, fence, foreign=bool(foreign))
+            digest, verdict, epoch, seq, has_ranking = self._reply(policy, publish, at, fence, foreign=bool(foreign))
             self._seq[policy] = seq
             if verdict == "ok":
                 self._refused.pop(policy, None)
                 self.foreign[policy] = foreign
+                self.has_ranking[policy] = has_ranking
                 if publish.endpoints is not None:
                     self._last[policy] = _LastPublish(epoch, seq, publish, digest)
                 elif last is not None:
-                    self._last[policy] = replace(last, epoch=epoch, seq=seq)
+                    self._last[policy] = replace(last, epoch=epoch, seq=seq, digest=digest or last.digest)
                 return seq
             if verdict == "epoch":
                 if not self._refused_for_long(policy, fence):
@@ -123,7 +136,7 @@ class Publisher:
 
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the state of every policy whose key is not in `kept`."""
-        retain_only(kept, self._seq, self._last, self._refused, self.foreign)
+        retain_only(kept, self._seq, self._last, self._refused, self.foreign, self.has_ranking)
 
     def remember_hpa(self, policy: str, mark: str) -> None:
         """Store the fingerprint of the policy's HPA in Redis, so that its deletion is recognized later."""
@@ -151,12 +164,8 @@ class Publisher:
             self._refused[policy] = fence.epoch, since
         return self._clock.monotonic() - since >= REFUSED_SECONDS
 
-    def _reply(
-        self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool
-    ) -> tuple[str, str, int, int]:
-        """Run the publish script, or take its pipelined reply; return the ranking's digest, verdict, epoch and
-        sequence.
-        """
+    def _reply(self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool) -> _Reply:
+        """Run the publish script, or take its pipelined reply."""
         reply: Any
         message, reply = self._sent.pop(policy, (None, None))
         if message is None or isinstance(reply, NoScriptError):
@@ -165,7 +174,7 @@ class Publisher:
                 reply = self._script(keys=message.keys, args=message.arguments)
         if isinstance(reply, Exception):
             raise translate_redis_error(reply)
-        return message.digest, str(reply[0]), int(reply[1]), int(reply[2])
+        return _Reply(message.digest, str(reply[0]), int(reply[1]), int(reply[2]), any(reply[3:]))
 
     def _message(self, policy: str, publish: Publish, at: float, fence: Fence, *, foreign: bool = False) -> _Message:
         """Build the publish script's keys and arguments. `foreign` replaces a ranking that someone else has written."""
@@ -180,9 +189,14 @@ class Publisher:
             default = str(publish.default_limit)
             names.append(keys.queue(publish.queue).counters)
         document = _ranking_json(policy, publish, seq + 1, at)
+        if not document and publish.amends_ranking:
+            with redis_errors():
+                stored: Any = self._client.get(keys.ranking)
+            document = _amended_json(stored or "", publish, seq + 1)
         lifetime = round(publish.valid_for_seconds * 1000)
         arguments = [fence.epoch, seq + 1, lifetime, keys.changed, limit, default, _overload_value(publish), stands]
-        return _Message(names, [*arguments, document], sha1(document.encode(), usedforsecurity=False).hexdigest())
+        digest = sha1(document.encode(), usedforsecurity=False).hexdigest() if document else ""
+        return _Message(names, [*arguments, document], digest)
 
 
 def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
@@ -203,8 +217,25 @@ def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
         utilisation=publish.utilisation,
         llm=publish.llm,
         prefix_aware=publish.prefix_aware,
+        models=publish.models,
+        admission=publish.admission,
         write=_as_json,
     )
+
+
+def _amended_json(stored: str, publish: Publish, seq: int) -> str:
+    """Return a stored ranking with the publish's settings for gateways, or an empty string if it is invalid."""
+    try:
+        parse_ranking(stored)
+    except InvalidDocument:
+        return ""
+    document = {name: value for name, value in json.loads(stored).items() if name not in {"models", "admission"}}
+    document |= {"seq": seq, "limit": publish.limit}
+    if publish.models is not None:
+        document["models"] = publish.models
+    if publish.admission is not None:
+        document["admission"] = asdict(publish.admission)
+    return _as_json(document)
 
 
 def _as_json(document: Any) -> str:

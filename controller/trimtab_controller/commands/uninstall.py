@@ -6,14 +6,14 @@ import contextlib
 import math
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import chain
 from typing import Any
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.contract import InvalidDocument, Keys, parse_ranking
+from trimtab.contract import InvalidDocument, Keys, parse_ranking, policy_index_key
 from trimtab_controller.act.hpa import HpaWriter
 from trimtab_controller.act.policy_backup import backup_key
 from trimtab_controller.act.scale_to_zero import SleepWriter, is_wake_paused
@@ -42,7 +42,7 @@ RECENT_RANKING_SECONDS = 60.0
 """A ranking newer than this indicates that a controller is still running."""
 PAGE_SIZE = 200
 """HPAs or ScaledObjects per API call."""
-HOUSEKEEPING_KEYS = {"counters", "wake"}
+HOUSEKEEPING_KEYS = {"counters", "wake", "gateway_slots"}
 """Keys of a queue that hold no request, result or dead letter."""
 
 
@@ -288,7 +288,24 @@ def _delete_redis_keys(
                 print_safe(f"Redis: {queue} holds requests or results, and stays; --queues deletes it too")
             else:
                 deleted += redis.unlink(*names)
+        deleted += _clear_policy_indexes(redis, keys, other_installations_policies)
         return deleted if keep_state else deleted + int(redis.unlink(own))
+
+
+def _clear_policy_indexes(redis: Any, keys: Collection[str], kept_policies: Collection[str]) -> int:
+    """Remove all but `kept_policies` from the policy indexes among `keys`, and return how many indexes are gone."""
+    kept_namespaces = {policy.partition("/")[0] for policy in kept_policies}
+    deleted = 0
+    for key in keys:
+        namespace = key.removeprefix("trimtab:{").partition("}:")[0]
+        if key != policy_index_key(namespace):
+            continue
+        if namespace not in kept_namespaces:
+            deleted += redis.unlink(key)
+        elif names := [name for name in redis.zrange(key, 0, -1) if f"{namespace}/{name}" not in kept_policies]:
+            redis.zrem(key, *names)
+            deleted += not redis.exists(key)
+    return deleted
 
 
 def _require_no_recent_ranking(rankings: Sequence[Any], now: float) -> None:

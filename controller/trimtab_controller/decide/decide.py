@@ -12,6 +12,7 @@ from typing import Any
 from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
+from trimtab_controller.decide.routing.gateway import add_gateway_settings
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import ServiceView, build_view
 from trimtab_controller.model.plan import Hold, Plan, Publish
@@ -62,5 +63,6 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     for name, controller in CONTROLLERS.items():
         plan, states[name] = controller(view, getattr(memory, name), plan)
     plan = concurrency.report_stopped_queue(view, plan)
+    plan = add_gateway_settings(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)
     return plan, PolicyState(service.at, read_only({m.name: m.memory for m in view.fleet}), begun=begun, **states)

@@ -8,6 +8,7 @@ from dataclasses import field as field_
 from enum import StrEnum
 from typing import Any, Protocol
 
+from trimtab.contract import Admission
 from trimtab_controller.model.reason import Code, Reason, to_json_types
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaSpec
@@ -90,6 +91,11 @@ class Publish:
     """Whether the servers generate text, so that clients must not take their latency for their speed."""
     prefix_aware: bool = False
     """Whether clients should route each request by its prompt."""
+    models: tuple[str, ...] | None = None
+    """The model names that the policy lists for gateways."""
+    admission: Admission | None = None
+    amends_ranking: bool = False
+    """Whether the published ranking keeps its rows, but gets this publish's models, admission settings and limit."""
 
 
 @dataclass(frozen=True, slots=True)

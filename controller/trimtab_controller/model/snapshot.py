@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
+from trimtab.contract import Admission
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Absent, Sample, Signal, fresh_signal_value
 
@@ -289,6 +290,12 @@ class Published:
     """The size of each LLM server's prefix cache, by instance name."""
     serving_since: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     """When each LLM server last started, by instance name."""
+    models: tuple[str, ...] | None = None
+    """The ranking's model names."""
+    admission: Admission | None = None
+    """The ranking's admission settings."""
+    admission_limit: int | None = None
+    """The limit in a ranking with admission settings. Gateways fall back to it while Redis is unavailable."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import Any
 import redis
 from pydantic_core import from_json
 
-from trimtab.contract import Keys
+from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab.errors import QueueError
 from trimtab.queue import Counters, inspect_command, parse_inspection
 from trimtab_controller.clients.redis import SYSTEM, redis_errors, translate_redis_error
@@ -141,6 +141,7 @@ def _parse_published(
     if not any((*fence, ranking, limit)):
         return Known(None)
     published_at, weights, llm_rows = _parse_ranking(policy, ranking, problems)
+    for_gateways = _parse_gateway_settings(ranking)
     return Known(
         Published(
             seq=_integer_or_problem(policy, "the fence's seq", fence[1], problems) or 0,
@@ -152,8 +153,21 @@ def _parse_published(
             hpa=fence[3] or "",
             cache_tokens=read_only({name: int(size) for name, size in _column(llm_rows, "cache_tokens").items()}),
             serving_since=read_only(_column(llm_rows, "serving_since")),
+            models=None if for_gateways is None else for_gateways.models,
+            admission=None if for_gateways is None else for_gateways.admission,
+            admission_limit=for_gateways.limit if for_gateways and for_gateways.admission else None,
         )
     )
+
+
+def _parse_gateway_settings(text: str) -> Ranking | None:
+    """Parse a ranking that has settings for gateways; return None for any other, without the cost of parsing it."""
+    if '"models":' not in text and '"admission":' not in text:
+        return None
+    try:
+        return parse_ranking(text)
+    except InvalidDocument:
+        return None
 
 
 def parse_integer(text: str | bytes | None) -> int | None:

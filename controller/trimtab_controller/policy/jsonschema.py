@@ -87,7 +87,7 @@ def _other_spellings(node: dict[str, Any], name: str, *, is_percent: bool) -> li
     kind = node.get("type")
     choices = BOOLEANS if kind == "boolean" else node.get("enum") or ([node["const"]] if "const" in node else [])
     if kind == "array":
-        return [node["items"]] if name in {"days", "dates", "allow"} else []
+        return [node["items"]] if name in {"days", "dates", "allow", "models"} else []
     if node.get("pattern") in {DNS_NAME, DNS_LABEL, QUEUE_NAME}:
         return [{"type": "number"}]
     if kind == "integer":

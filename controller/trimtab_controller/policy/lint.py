@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from itertools import chain
 
 from trimtab_controller.errors import Fault, Suspicious
 from trimtab_controller.policy.cross_validation import PolicySource
+from trimtab_controller.policy.gateway_checks import gateway_warnings
 from trimtab_controller.policy.lookalikes import describe_lookalike
 from trimtab_controller.policy.quantity import duration_seconds, ratio
+from trimtab_controller.policy.schema import Spec
 from trimtab_controller.policy.yaml import Path, dotted, one_line_text
 
 Finding = tuple[Path, str]
@@ -16,6 +19,7 @@ Finding = tuple[Path, str]
 _NULL_SECTIONS: Mapping[str, str] = {
     "routing": "null enables routing with its defaults; remove the line to disable it",
     "concurrency": "null enables the concurrency limit with its defaults; remove the line to disable it",
+    "admission": "null enables admission control with its defaults; remove the line to disable it",
     "slo": "null does not disable the SLO: the default SLO applies; set your own targets",
     "scaling.steps": "null does not remove the step limits: the defaults apply; set `replicas` or `percent`",
 }
@@ -50,14 +54,11 @@ _LOWEST_PLAUSIBLE_QUANTILE = 0.5
 _PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*' | `[^`]*` | \#.* """, re.VERBOSE)
 
 
-def lint(source: PolicySource) -> Iterator[Fault]:
+def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     """Yield the warnings for a policy that has passed validation."""
     checks = (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector, _check_queries)
-    for check in checks:
-        for path, message in check(source):
-            yield Suspicious(
-                source.file, source.document.line_of(path), dotted(path), message, one_line_text(source.key)
-            )
+    for path, message in chain(*(check(source) for check in checks), gateway_warnings(spec)):
+        yield Suspicious(source.file, source.document.line_of(path), dotted(path), message, one_line_text(source.key))
 
 
 def _spec_path(field: str) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ from trimtab_controller.policy.cross_validation import (
 )
 from trimtab_controller.policy.error_messages import describe_error, error_path
 from trimtab_controller.policy.files import PolicyFile, read_path
+from trimtab_controller.policy.gateway_checks import gateway_errors
 from trimtab_controller.policy.lint import lint
 from trimtab_controller.policy.migrations import migrate
 from trimtab_controller.policy.normalize import normalize
@@ -166,7 +167,7 @@ def _validate_files(
             faults += own_faults
             if item is not None:
                 valid.append(item)
-                warnings += lint(source)
+                warnings += lint(source, item.policy.spec)
             if isinstance(document.value, dict):
                 sources.append(source)
     return valid, sources, faults, warnings
@@ -200,9 +201,11 @@ def _validate(source: PolicySource) -> tuple[list[Fault], LoadPolicy | None]:
         ], None
     faults = [*check_preset_exists(source), *check_empty_targets(source)]
     try:
-        return faults, LoadPolicy.model_validate(document.value)
+        policy = LoadPolicy.model_validate(document.value)
     except ValidationError as error:
         details = error.errors(include_url=False)
+    else:
+        return [*faults, *(source.fault(path, message) for path, message in gateway_errors(policy.spec))], policy
     reported = {error_path(detail) for detail in details}
     faults += [
         source.fault(error_path(one), describe_error(one)) for one in details if error_path(one) not in document.faulty

@@ -84,7 +84,7 @@ def _convert(value: Any, alternatives: Iterable[_Alternative], path: Path, docum
 
 
 def _convert_list(value: Any, item_type: Any, path: Path, document: Document) -> Any:
-    """Normalize a list field: wrap a single string in a list, expand day ranges, and normalize each item."""
+    """Normalize a list field: wrap a single string in a list, expand day ranges and names, and normalize each item."""
     items = [value] if isinstance(value, str) else value
     if not isinstance(items, list):
         return value
@@ -92,6 +92,8 @@ def _convert_list(value: Any, item_type: Any, path: Path, document: Document) ->
         expanded = [expand_days(item) if isinstance(item, str) else None for item in items]
         if all(expanded):
             return [day for days in expanded for day in days or ()]
+    if path[-1] == "models" and isinstance(value, str):
+        items = [name.strip() for name in value.split(",")]
     if path[-1] == "between" and items is not value:
         return value  # one value is not a range
     alternatives = tuple(_alternatives(item_type))

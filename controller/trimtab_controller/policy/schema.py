@@ -38,6 +38,7 @@ from trimtab_controller.scaler.kinds import HPA, KINDS
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 
 TimeOfDay = Annotated[str, Field(pattern=TIME_OF_DAY)]
+ModelName = Annotated[str, Field(min_length=1, max_length=256)]
 
 
 WithDefaults = BeforeValidator(lambda value: {} if value is None else value)
@@ -100,10 +101,25 @@ class Routing(Section):
         description="Route each request to a server that has its prompt's prefix cached. Default: on with LLM presets. "
         "`true` also marks any other server as an LLM.",
     )
+    models: Annotated[list[ModelName], Field(min_length=1, max_length=1000)] | None = Field(
+        None, description="Model names that the gateway routes to this service. Default: those that its servers list."
+    )
+
+
+MAX_WAIT_SECONDS = 3500.0
+"""The longest wait at the gateway, which must answer before Envoy's timeout of an hour."""
+
+
+class Admission(Section):
+    """Admission control: while the fleet is full, the gateway holds requests, and refuses those that wait too long."""
+
+    maxWait: Annotated[PositiveDuration, AfterValidator(at_most(MAX_WAIT_SECONDS))] | None = Field(
+        None, description="How long a request may wait for admission. Default: as long as it can still meet the SLO."
+    )
 
 
 class Concurrency(Section):
-    """The fleet-wide concurrency limit of the request queue."""
+    """The fleet-wide concurrency limit of the request queue and of admission control."""
 
     queue: Annotated[str, Field(min_length=1, max_length=200, pattern=QUEUE_NAME)] = Field(
         "model_requests", description="Name of the request queue in Redis."
@@ -327,6 +343,9 @@ class Spec(Section):
     )
     concurrency: Annotated[Concurrency | None, WithDefaults] = Field(
         None, description="Manage the request queue's concurrency limit. Disabled if omitted."
+    )
+    admission: Annotated[Admission | None, WithDefaults] = Field(
+        None, description="Hold or refuse requests at the gateway while the fleet is full. Disabled if omitted."
     )
     scaling: Annotated[Scaling | None, WithDefaults] = Field(
         None, description="Manage the workload's autoscaler. Disabled if omitted."

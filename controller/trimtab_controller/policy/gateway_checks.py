@@ -1,0 +1,51 @@
+"""Check that the gateway can do what a valid policy asks of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from trimtab_controller.policy.schema import Spec
+from trimtab_controller.policy.yaml import Path
+
+_ADMISSION = ("spec", "admission")
+_ENDPOINT = ("spec", "instances", "endpoint")
+
+
+def gateway_errors(spec: Spec) -> Iterator[tuple[Path, str]]:
+    """Yield the field and message of each reason why `admission` or `routing.models` could not take effect."""
+    if spec.admission is not None and spec.routing is None:
+        yield _ADMISSION, "the gateway applies admission control, and it needs a ranking: add `routing: {}`"
+    if spec.admission is not None and spec.concurrency is None and not spec.is_llm:
+        fix = "add `concurrency: {perInstance: N}`, with the requests that one server handles at once"
+        yield _ADMISSION, f"a service that is not an LLM is admitted by its concurrency limit: {fix}"
+    field = _gateway_only_field(spec)
+    if field and (problem := _endpoint_problem(spec.instances.endpoint)):
+        yield _ENDPOINT, f"{problem}, or remove {field}, which only the gateway uses"
+
+
+def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
+    """Yield the field and message of each limitation that the policy would meet behind a gateway."""
+    if spec.admission is not None and spec.concurrency is None:
+        yield (
+            _ADMISSION,
+            "only streaming requests are limited; to limit non-streaming ones too, add `concurrency: {perInstance: N}`",
+        )
+    if spec.routing is not None and (problem := _endpoint_problem(spec.instances.endpoint)):
+        yield _ENDPOINT, f"{problem}, or use the Python client, which supports this endpoint"
+
+
+def _gateway_only_field(spec: Spec) -> str:
+    """Return the name of a field that the policy sets and only the gateway uses; empty if there is none."""
+    if spec.admission is not None:
+        return "admission"
+    return "routing.models" if spec.routing is not None and spec.routing.models is not None else ""
+
+
+def _endpoint_problem(template: str) -> str:
+    """Explain why the gateway cannot use an endpoint template, and name the fix; empty if it can."""
+    scheme, _, address = template.rpartition("://")
+    if scheme.lower() == "https":
+        return "the gateway connects to servers without TLS, so it cannot use https: give an http:// endpoint"
+    if address.partition("/")[2]:
+        return "the gateway forwards each request's own path, so it cannot use an endpoint with a path: drop the path"
+    return ""
