@@ -79,7 +79,7 @@ format: env  ## format and fix what can be fixed
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 
-bench: bench-idle bench-many bench-queue bench-balancer bench-fleet bench-gateway bench-limit bench-routing bench-llm-routing  ## all benchmarks (bench-scaling needs TRACE=FILE)
+bench: bench-idle bench-many bench-queue bench-balancer bench-fleet bench-gateway bench-limit bench-routing bench-llm-routing bench-admission  ## all benchmarks (bench-scaling needs TRACE=FILE)
 
 bench-queue-chaos: env tools
 	@$(BIN)/python -m bench.queue.chaos
@@ -95,6 +95,12 @@ bench-llm-routing: env tools
 
 bench-llm-routing.cpu: env tools
 	@$(BIN)/python -m bench.llm_routing.cpu
+
+bench-admission: env tools
+	@$(BIN)/python -m bench.llm_routing.admission
+
+bench-admission.capacity: env
+	@$(BIN)/python -m bench.llm_routing.admission.capacity
 
 bench-shares: test-tools cluster
 	@SHARES_KILLS=50 $(BIN)/pytest -q -s tests/cluster/test_sharding_failover.py

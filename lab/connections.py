@@ -4,8 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 from urllib.parse import urlsplit
+
+
+class ResponseHead(NamedTuple):
+    """A response's status code, and its status line and headers in lower case."""
+
+    status: int
+    text: str
+
+    def header(self, name: str) -> str:
+        """Return the value of the header with this lower-case name, or an empty string."""
+        return self.text.partition(f"\r\n{name}: ")[2].partition("\r\n")[0]
 
 
 class Client:
@@ -22,12 +34,20 @@ class Client:
     async def post_with_server(
         self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object] = lambda: None
     ) -> tuple[int, str]:
-        """Send a POST request and return its status code and `X-Served-By` header (empty if absent).
+        """Send a POST request and return its status code and `X-Served-By` header (empty if absent)."""
+        response = await self.request(endpoint, body, on_first_chunk)
+        return response.status, response.header("x-served-by")
+
+    async def request(
+        self, endpoint: str, body: bytes, on_first_chunk: Callable[[], object], headers: Mapping[str, str] | None = None
+    ) -> ResponseHead:
+        """Send a POST request, read the whole response, and return its head.
 
         Args:
             endpoint: `http://host:port`.
             body: JSON.
             on_first_chunk: called when the first chunk of a streamed response arrives.
+            headers: further request headers.
 
         Raises:
             OSError, EOFError: the connection failed.
@@ -39,6 +59,8 @@ class Client:
         reader, writer = idle.pop() if idle else await asyncio.open_connection(parts.hostname, parts.port)
         try:
             head = f"POST {self._path} HTTP/1.1\r\nHost: {parts.netloc}\r\nContent-Type: application/json\r\n"
+            if headers:
+                head += "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
             response_head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower()
             length = response_head.partition("content-length:")[2].partition("\r\n")[0]
@@ -53,7 +75,7 @@ class Client:
             writer.close()
         else:
             idle.append((reader, writer))
-        return int(response_head.split(" ", 2)[1]), response_head.partition("\r\nx-served-by: ")[2].partition("\r\n")[0]
+        return ResponseHead(int(response_head.split(" ", 2)[1]), response_head)
 
     def close(self) -> None:
         """Close the idle connections."""

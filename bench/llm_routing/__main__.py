@@ -23,7 +23,7 @@ import multiprocessing
 import os
 import sys
 import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
@@ -32,7 +32,8 @@ from pathlib import Path
 from bench.llm_routing.fleet import Fleet
 from bench.llm_routing.results import Comparison, RunResult, Setup
 from bench.llm_routing.routers import PEER_VERSIONS, ROUTERS, SMG, SMG_MESH, VLLM_ROUTER, Site, install_peer
-from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths
+from bench.llm_routing.settings import read_names, read_numbers, read_trace_paths
+from bench.llm_routing.workloads import WORKLOADS, Run
 from bench.report import Report
 from lab.process import LabError
 
@@ -70,30 +71,8 @@ def measure(setup: Setup, runs: Sequence[Run], folder: Path) -> list[RunResult]:
     return asyncio.run(play_runs(setup, runs, folder))
 
 
-def read_names(variable: str, known: Collection[str]) -> list[str]:
-    """Read a selection of names from an environment variable, and exit if one is unknown."""
-    names = os.environ.get(variable, ",".join(known)).split(",")
-    if unknown := [name for name in names if name not in known]:
-        sys.exit(f"{variable}: unknown name {unknown[0]!r}; expected some of {', '.join(known)}")
-    return names
-
-
-def read_numbers(variable: str, default: str) -> list[int]:
-    """Read a list of integers from an environment variable."""
-    return [int(number) for number in os.environ.get(variable, default).split(",")]
-
-
-def read_trace_path(variable: str) -> Path | None:
-    """Read the path of a trace from an environment variable, and exit if there is no such file."""
-    if not (path := os.environ.get(variable)):
-        return None
-    if not Path(path).is_file():
-        sys.exit(f"{variable}: no such file: {path}")
-    return Path(path)
-
-
 def main() -> int:
-    paths = TracePaths(agents=read_trace_path("AGENTS_TRACE"), chats=read_trace_path("CHATS_TRACE"))
+    paths = read_trace_paths()
     load_factor = float(os.environ.get("BENCH_LOAD", "1"))
     workloads = [WORKLOADS[name] for name in read_names("BENCH_WORKLOADS", WORKLOADS)]
     workloads = [replace(workload, load=workload.load * load_factor) for workload in workloads]

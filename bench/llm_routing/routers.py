@@ -6,9 +6,10 @@ Each router keeps its defaults, except that its timers are divided by the speedu
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +36,8 @@ SMG_MESH = "smg-mesh"
 PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
 PEER_PATH_VARIABLES = {VLLM_ROUTER: "BENCH_VLLM_ROUTER", SMG: "BENCH_SMG"}
 RANKING_TIMEOUT_SECONDS = 180.0
+DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m)")
+UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 
 
 class Instance(NamedTuple):
@@ -80,9 +83,17 @@ def install_peer(name: str) -> Path:
     return program
 
 
-def start_trimtab(site: Site, count: int) -> list[Instance]:
-    """Start Prometheus, Redis, the controller with the shipped vLLM policy, and the gateways."""
+def start_trimtab(
+    site: Site, count: int, *, flags: Sequence[str] = (), spec: Mapping[str, Any] | None = None
+) -> list[Instance]:
+    """Start Prometheus, Redis, the controller with the shipped vLLM policy, and the gateways.
+
+    Args:
+        flags: further flags for `trimtab gateway`.
+        spec: fields to merge into the policy's `spec`, with durations in simulated time.
+    """
     policy = _scaled_policy(site)
+    merge_scaled(policy["spec"], spec or {}, site)
     key = "{namespace}/{name}".format(**policy["metadata"])
     labels = policy["spec"]["instances"]["selector"]
     targets = [
@@ -109,7 +120,10 @@ def start_trimtab(site: Site, count: int) -> list[Instance]:
             return sum(endpoint.weight > 0 for endpoint in endpoints) == len(site.servers)
 
         wait_until(all_servers_ranked, RANKING_TIMEOUT_SECONDS, "a ranking of all servers")
-    gateways = [site.stack.enter_context(Gateway(site.folder / f"gateway-{n}", key, redis.url)) for n in range(count)]
+    gateways = [
+        site.stack.enter_context(Gateway(site.folder / f"gateway-{number}", key, redis.url, flags=flags))
+        for number in range(count)
+    ]
     return [Instance(gateway.url, (gateway.envoy, gateway.picker)) for gateway in gateways]
 
 
@@ -125,6 +139,17 @@ def _scaled_policy(site: Site) -> dict[str, Any]:
     return policy
 
 
+def merge_scaled(spec: dict[str, Any], changes: Mapping[str, Any], site: Site) -> None:
+    """Merge changes into a part of a policy, converting durations such as `2.5s` from simulated to real time."""
+    for name, value in changes.items():
+        if isinstance(value, Mapping):
+            merge_scaled(spec.setdefault(name, {}), value, site)
+        elif isinstance(value, str) and (duration := DURATION.fullmatch(value)):
+            spec[name] = site.duration(float(duration[1]) * UNIT_SECONDS[duration[2]])
+        else:
+            spec[name] = value
+
+
 def start_envoys(site: Site, count: int) -> list[Instance]:
     """Start Envoys with least-request load balancing."""
     servers = site.folder / "servers.json"
@@ -137,13 +162,13 @@ def start_envoys(site: Site, count: int) -> list[Instance]:
     return instances
 
 
-def start_vllm_routers(site: Site, count: int) -> list[Instance]:
-    """Start instances of vllm-router."""
+def start_vllm_routers(site: Site, count: int, *, flags: Sequence[str] = ()) -> list[Instance]:
+    """Start instances of vllm-router, with any further flags."""
     command = [install_peer(VLLM_ROUTER), "--log-level=warning", f"--eviction-interval-secs={site.whole_seconds(120)}"]
-    return [_start_peer(site, f"{VLLM_ROUTER}-{number}", command) for number in range(count)]
+    return [_start_peer(site, f"{VLLM_ROUTER}-{number}", [*command, *flags]) for number in range(count)]
 
 
-def start_smgs(site: Site, count: int, *, mesh: bool = False) -> list[Instance]:
+def start_smgs(site: Site, count: int, *, mesh: bool = False, flags: Sequence[str] = ()) -> list[Instance]:
     """Start instances of smg, SGLang's router. With `mesh` they share their state, which is off by default."""
     command = [install_peer(SMG), "launch", "--log-level=warn", "--disable-tokenizer-autoload"]
     command.append(f"--load-monitor-interval={site.whole_seconds(10)}")
@@ -159,7 +184,7 @@ def start_smgs(site: Site, count: int, *, mesh: bool = False) -> list[Instance]:
             mesh_flags = ["--enable-mesh", "--mesh-host=127.0.0.1", f"--mesh-port={port}"]
             mesh_flags += ["--mesh-peer-urls", *mesh_addresses]
             mesh_addresses.append(f"127.0.0.1:{port}")
-        instances.append(_start_peer(site, f"{SMG}-{number}", [*command, *mesh_flags]))
+        instances.append(_start_peer(site, f"{SMG}-{number}", [*command, *mesh_flags, *flags]))
     return instances
 
 

@@ -69,18 +69,24 @@ class HttpServer:
     Args:
         on_request: called with this server, the ID of a chat request and its response, which the callee must finish.
         speedup: simulated seconds per real second. Metrics report real seconds.
+        engine_type: the class of the simulation.
 
     Attributes:
         engine: the simulation. Its owner submits requests and advances its clock.
         tokenize_calls: how often a router has asked for the tokens of a request.
     """
 
-    def __init__(self, on_request: Callable[[HttpServer, int, ResponseStream], None], speedup: float = 1.0) -> None:
+    def __init__(
+        self,
+        on_request: Callable[[HttpServer, int, ResponseStream], None],
+        speedup: float = 1.0,
+        engine_type: type[Server] = Server,
+    ) -> None:
         self._on_request = on_request
         self._speedup = speedup
         self._started_at = time.time()
         self._streams: dict[int, ResponseStream] = {}
-        self.engine = Server(PROFILE, on_first_token=self._on_first_token, on_finish=self._on_finish)
+        self.engine = engine_type(PROFILE, on_first_token=self._on_first_token, on_finish=self._on_finish)
         self.on_finish: Callable[[Request], None] = lambda _: None
         self.tokenize_calls = 0
         self.url = ""

@@ -1,4 +1,4 @@
-"""The five workloads, and the traffic that each generates from a seed.
+"""The workloads, and the traffic that each generates from a seed.
 
 Each load was chosen from the other routers' results: high enough that they differ from each other, with one or with
 three instances, and low enough that the best of them still meets the SLO for most requests.
@@ -79,10 +79,13 @@ class Run:
     workload: Workload
     seed: int
     trace_paths: TracePaths
+    label: str = ""
+    """Distinguishes runs of the same workload and seed."""
 
     @property
     def name(self) -> str:
-        return f"{self.workload.name}, seed {self.seed}"
+        name = f"{self.workload.name}, seed {self.seed}"
+        return f"{name}, {self.label}" if self.label else name
 
     def users(self) -> list[User]:
         """Generate the traffic."""
@@ -152,6 +155,17 @@ def generate_hot_prefix(run: Run) -> list[User]:
         )
         users.append(question)
     return users
+
+
+def generate_short(run: Run) -> list[User]:
+    """Generate unrelated prompts of about 100 tokens with answers of about 40, as in classification or autocomplete."""
+    rng = random.Random(run.name)
+    return [
+        _question(
+            run, at, prefix="", prefix_blocks=0, question_tokens=rng.randint(50, 150), output_tokens=rng.randint(20, 60)
+        )
+        for at in _poisson_arrivals(run.workload, rng)
+    ]
 
 
 def _single_request(at: float, blocks: tuple[int, ...], input_tokens: int, output_tokens: int) -> User:

@@ -42,6 +42,7 @@ class Request:
         first_token_at: time of the first token, or 0 before it.
         blocks: IDs of the prompt's whole blocks; see `PrefixCache`. Needed only for prefix caching.
         cached_tokens: input tokens that were found in the prefix cache when the request first started.
+        finished_at: time of the last token, or 0 before it.
     """
 
     at: float
@@ -51,6 +52,7 @@ class Request:
     first_token_at: float = 0.0
     blocks: Sequence[int] = ()
     cached_tokens: float = 0.0
+    finished_at: float = 0.0
 
     def __lt__(self, other: Request) -> bool:
         """Order by arrival, which breaks the tie between requests that join and leave the batch in the same steps."""
@@ -312,6 +314,7 @@ class Server:
     def _finish_request(self, at: float) -> None:
         """Remove the request that has generated its last token, free its cache, and record its latency."""
         last_step, first_step, request = heappop(self.batch)
+        request.finished_at = at
         latency = at - request.at
         self._release_kv_cache(request, request.input_tokens + last_step - first_step)
         self.finished += 1

@@ -1,0 +1,1 @@
+"""The benchmark of admission control: goodput under overload, and its cost below capacity."""
