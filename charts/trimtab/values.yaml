@@ -11,6 +11,18 @@ policies: {}
 # Components from manifests/components: dashboard, gateway, known-names, leader-election, monitoring, network-policy, redis-password, shares.
 components: []
 
+# One gateway for all services, at http://trimtab-gateway.NAMESPACE (docs/gateway.md).
+gateway:
+  enabled: false
+  # Serve every policy in these namespaces. If this and `policies` are empty: the release's namespace and those in the top-level `namespaces`.
+  namespaces: []
+  # Or serve only these policies, as namespace/name. A single policy gets every request, whatever its model.
+  policies: []
+  # The number of pods; 2 if unset.
+  replicas: null
+  # More flags for `trimtab gateway` (docs/commands.md), such as "--wait-requests=200".
+  extraArgs: []
+
 # Labels for every object. kube-prometheus-stack selects the PodMonitor and alerts by `release: NAME-OF-ITS-RELEASE`.
 labels: {}
 

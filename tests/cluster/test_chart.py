@@ -14,6 +14,7 @@ from support.eventually import eventually
 CHART = ROOT / "charts" / "trimtab"
 COMPONENTS = sorted(folder.name for folder in (ROOT / "manifests" / "components").iterdir())
 POLICIES = {path.stem: path.read_text() for path in (ROOT / "policies").glob("*.yaml") if path.stem != "kustomization"}
+PICKER_FLAGS = ["--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls"]
 DEPLOYMENT = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "trimtab"}}
 
 
@@ -81,7 +82,8 @@ def kustomize(cluster, tmp_path):
             shutil.copytree(ROOT / part, tmp_path / part)
         folder = tmp_path / "manifests" / "here"
         folder.mkdir()
-        patches = [{"patch": yaml.safe_dump(patch)} for patch in kustomization.pop("patches", [])]
+        given = kustomization.pop("patches", [])
+        patches = [patch if "target" in patch else {"patch": yaml.safe_dump(patch)} for patch in given]
         text = yaml.safe_dump({"resources": ["../base"], "patches": patches, **kustomization})
         (folder / "kustomization.yaml").write_text(text)
         return cluster.kubectl("kustomize", str(folder))
@@ -127,6 +129,65 @@ def test_gateway_uses_the_controllers_redis(helm):
         assert {"name": volume, "secret": {"secretName": "trimtab-redis"}} in pod["volumes"]
 
 
+def picker_of(chart):
+    (picker,) = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["initContainers"]
+    return picker
+
+
+@pytest.mark.parametrize(
+    ("values", "served"),
+    [
+        pytest.param({"gateway": {"enabled": True}}, ["--namespace=ops"], id="the release's namespace"),
+        pytest.param(
+            {"gateway": {"enabled": True}, "namespaces": ["vision"], "components": ["gateway"]},
+            ["--namespace=ops", "--namespace=vision"],
+            id="all managed namespaces",
+        ),
+        pytest.param(
+            {"gateway": {"enabled": True, "namespaces": ["a", "b"]}}, ["--namespace=a", "--namespace=b"], id="listed"
+        ),
+        pytest.param({"gateway": {"enabled": True, "policies": ["a/x", "b/y"]}}, ["a/x", "b/y"], id="policies"),
+        pytest.param({"components": ["gateway"]}, ["models/model-service"], id="only the component"),
+        pytest.param({"components": ["gateway"], "gateway": None}, ["models/model-service"], id="reused values"),
+    ],
+)
+def test_gateway_values_choose_what_the_gateway_serves(helm, values, served):
+    chart = objects(helm("template", "trimtab", CHART, "--namespace=ops", **values))
+    assert picker_of(chart)["args"] == ["gateway", *served, *PICKER_FLAGS]
+
+
+def test_gateway_values_set_replicas_and_append_flags(helm):
+    gateway = {"enabled": True, "replicas": 3, "extraArgs": ["--wait-requests=200"]}
+    chart = objects(helm("template", "trimtab", CHART, gateway=gateway))
+    assert chart["Deployment", None, "trimtab-gateway"]["spec"]["replicas"] == 3
+    assert picker_of(chart)["args"][2:] == [*PICKER_FLAGS, "--wait-requests=200"]
+
+
+def test_a_patch_still_replaces_the_pickers_arguments(helm):
+    picker = {"name": "picker", "args": ["gateway", "models/llm", "--listen=0.0.0.0:9002"]}
+    patch = in_pod({"initContainers": [picker]}) | {"metadata": {"name": "trimtab-gateway"}}
+    chart = objects(helm("template", "trimtab", CHART, components=["gateway"], patches=[patch]))
+    assert picker_of(chart)["args"] == picker["args"]
+
+
+def test_the_documented_kustomize_patch_gives_the_same_gateway_as_the_chart(helm, kustomize):
+    page = (ROOT / "docs" / "install.md").read_text()
+    patches = yaml.safe_load(re.search(r"```yaml\n(  - \{target:.*?)```", page, re.DOTALL)[1])
+    gateway = {"enabled": True, "namespaces": ["models"]}
+    chart = objects(helm("template", "trimtab", CHART, policies=POLICIES, gateway=gateway))
+    assert chart == objects(kustomize(components=["../components/gateway"], patches=patches))
+
+
+def test_the_pod_monitor_scrapes_the_pickers_metrics_port(helm):
+    chart = objects(helm("template", "trimtab", CHART, components=["monitoring"], gateway={"enabled": True}))
+    monitor = chart["PodMonitor", None, "trimtab-gateway"]["spec"]
+    labels = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["metadata"]["labels"]
+    assert monitor["selector"]["matchLabels"].items() <= labels.items()
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    ports = {port["name"]: port["containerPort"] for port in picker_of(chart)["ports"]}
+    assert f"--metrics-listen=0.0.0.0:{ports[endpoint['port']]}" in picker_of(chart)["args"]
+
+
 def test_other_namespaces_get_a_role_bound_to_the_controllers_service_account(helm, namespace):
     chart = objects(helm("template", "trimtab", CHART, namespaces=["models"]))
     role = yaml.safe_load((ROOT / "manifests" / "managed-namespace" / "role.yaml").read_text().partition("---")[0])
@@ -142,8 +203,19 @@ def test_other_namespaces_get_a_role_bound_to_the_controllers_service_account(he
         ({"env": {"REDIS_URL": "redis://redis"}}, "REDIS_URL"),
         ({"components": ["grafana"]}, "there is no manifests/components/grafana"),
         ({"patches": [{"kind": "Deployment", "metadata": {"name": "trim"}}]}, "there is no Deployment trim to patch"),
+        ({"gateway": {"namespace": "models"}}, "namespace"),
+        ({"gateway": {"enabled": True, "policies": ["llm"]}}, "policies"),
+        ({"gateway": {"enabled": True, "policies": ["a/llm"], "namespaces": ["b"]}}, "not both"),
     ],
-    ids=["unknown value", "unknown setting", "unknown component", "patch for no object"],
+    ids=[
+        "unknown value",
+        "unknown setting",
+        "unknown component",
+        "patch for no object",
+        "unknown gateway value",
+        "policy without a namespace",
+        "policies and namespaces",
+    ],
 )
 def test_a_value_without_effect_is_an_error(helm, values, message):
     assert message in helm("template", "trimtab", CHART, fails=True, **values)

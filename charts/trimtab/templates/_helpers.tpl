@@ -22,3 +22,20 @@
     {{- end }}
   {{- end }}
 {{- end }}
+
+{{- /* Applies the `gateway` values to the gateway's Deployment. Takes the Deployment, those values, and the namespaces to serve by default. */}}
+{{- define "configureGateway" }}
+  {{- $deployment := index . 0 }}
+  {{- $values := index . 1 }}
+  {{- $namespaces := $values.namespaces | default list }}
+  {{- $served := $values.policies | default list }}
+  {{- if and $namespaces $served }}{{ fail "set gateway.namespaces or gateway.policies, not both" }}{{ end }}
+  {{- if and $values.enabled (not $namespaces) (not $served) }}{{ $namespaces = index . 2 }}{{ end }}
+  {{- range uniq $namespaces }}{{ $served = append $served (printf "--namespace=%s" .) }}{{ end }}
+  {{- $picker := first $deployment.spec.template.spec.initContainers }}
+  {{- $args := $picker.args }}
+  {{- /* The component's arguments are the command, one policy, and flags. */}}
+  {{- if $served }}{{ $args = concat (slice $args 0 1) $served (slice $args 2) }}{{ end }}
+  {{- $_ := set $picker "args" (concat $args ($values.extraArgs | default list)) }}
+  {{- with $values.replicas }}{{ $_ := set $deployment.spec "replicas" . }}{{ end }}
+{{- end }}

@@ -3,8 +3,11 @@
 {{- $patches := list }}
 {{- $optional := list }}{{/* patches for what need not be there */}}
 {{- $image := .Values.image }}
+{{- $gateway := .Values.gateway | default dict }}{{/* absent when a release without it is upgraded with --reuse-values */}}
+{{- $components := .Values.components }}
+{{- if $gateway.enabled }}{{ $components = append $components "gateway" | uniq }}{{ end }}
 
-{{- range $folder := prepend .Values.components "../base" }}
+{{- range $folder := prepend $components "../base" }}
   {{- $folder = printf "manifests/components/%s" $folder | clean }}
   {{- $kustomization := printf "%s/kustomization.yaml" $folder | $.Files.Get | required (printf "there is no %s" $folder) | fromYaml }}
   {{- range $kustomization.images }}{{ $image = $image | default (printf "%s:%s" .newName .newTag) }}{{ end }}
@@ -46,6 +49,12 @@
 {{- with .Values.env.TRIMTAB_REDIS_URL }}
   {{- $pod := dict "spec" (dict "initContainers" (list (dict "name" "picker" "env" (list (dict "name" "TRIMTAB_REDIS_URL" "value" .))))) }}
   {{- $optional = append $optional (dict "kind" "Deployment" "metadata" (dict "name" "trimtab-gateway") "spec" (dict "template" $pod)) }}
+{{- end }}
+
+{{- range $object := $objects }}
+  {{- if and (eq $object.kind "Deployment") (eq $object.metadata.name "trimtab-gateway") }}
+    {{- include "configureGateway" (list $object $gateway (prepend $.Values.namespaces $.Release.Namespace)) }}
+  {{- end }}
 {{- end }}
 
 {{- range $patch := concat $optional $patches .Values.patches }}

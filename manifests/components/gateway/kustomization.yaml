@@ -1,4 +1,4 @@
-# A load balancer for one policy's servers, at http://trimtab-gateway (docs/gateway.md). Set the policy name and Redis URL in deployment.yaml, and add
+# A load balancer at http://trimtab-gateway (docs/gateway.md). Set the Redis URL and what it serves (a namespace, or policies) in deployment.yaml, and add
 # `components: [../../components/gateway]` to an overlay.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

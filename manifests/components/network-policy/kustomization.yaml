@@ -1,4 +1,4 @@
-# Restricts the controller's ingress and egress. Add to an overlay: `components: [../../components/network-policy]`.
+# Restricts the controller's ingress and egress, but not the gateway's. Add to an overlay: `components: [../../components/network-policy]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
