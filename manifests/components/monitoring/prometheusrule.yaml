@@ -99,3 +99,32 @@ spec:
           annotations:
             runbook_url: docs/alerts.md#trimtabjournallosesrecords
             summary: The journal on {{ $labels.pod }} cannot be written.
+        - alert: TrimtabGatewayRefusing
+          # Each request is either refused or gets a pick. Their labels differ, so `or` keeps the series of both.
+          expr: >-
+            sum by (namespace, policy) (rate(trimtab_gateway_refused_total[5m]))
+            / sum by (namespace, policy) (rate(trimtab_gateway_refused_total[5m]) or rate(trimtab_gateway_picks_total[5m]))
+            > 0.05
+          for: 10m
+          labels: { severity: critical }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabgatewayrefusing
+            summary: "{{ $labels.policy }}: the gateway refuses {{ $value | humanizePercentage }} of the requests."
+        - alert: TrimtabGatewayLongWaits
+          # A wait is long if it makes the request miss its SLO, so one threshold fits every service.
+          expr: >-
+            sum by (namespace, policy) (rate(trimtab_gateway_late_total[5m]))
+            / sum by (namespace, policy) (rate(trimtab_gateway_wait_seconds_count[5m]))
+            > 0.05
+          for: 10m
+          labels: { severity: warning }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabgatewaylongwaits
+            summary: "{{ $labels.policy }}: {{ $value | humanizePercentage }} of the admitted requests miss the SLO because they waited at the gateway."
+        - alert: TrimtabAdmissionNotShared
+          expr: min by (namespace, pod) (trimtab_gateway_admission_shared) == 0
+          for: 5m
+          labels: { severity: warning }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabadmissionnotshared
+            summary: The gateway {{ $labels.pod }} cannot use Redis for admission control, so the fleet-wide limit is only approximate.

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import yaml
+from support.gateway_series import GATEWAY_SERIES
 
 from trimtab_controller.model.reason import AS_WANTED, WAITING
 from trimtab_controller.report.metrics import Metrics
@@ -18,6 +19,11 @@ POLICY = f'{POD},policy="models/m"'
 
 def held(reason):
     return "trimtab_held{" + POLICY + f',actuator="hpa",reason="{reason}"}}'
+
+
+def gateway(metric, **labels):
+    labels = {"namespace": "ops", "pod": "g-0", "policy": "models/m", **labels}
+    return f"trimtab_gateway_{metric}{{" + ",".join(f'{name}="{value}"' for name, value in labels.items()) + "}"
 
 
 # By alert: the series that make it fire, those that keep it silent, when it fires, and its labels beside severity.
@@ -104,6 +110,43 @@ CASES = {
         "10m",
         {"namespace": "ops", "pod": "t-0", "result": "lost"},
     ),
+    "TrimtabGatewayRefusing": (
+        {
+            gateway("refused_total", reason="timeout"): "0+4x60",
+            gateway("refused_total", pod="g-1", reason="queue_full"): "0+4x60",
+            gateway("picks_total", method="load"): "0+92x60",
+            gateway("picks_total", policy="models/busy", method="load"): "0+9000x60",
+        },
+        {
+            gateway("refused_total", reason="timeout"): "0+4x60",
+            gateway("picks_total", method="load"): "0+96x60",
+            gateway("refused_total", policy="models/burst", reason="cold_start"): "0x8 500x50",
+            gateway("refused_total", policy="models/idle", reason="timeout"): "0x60",
+        },
+        "12m",
+        {"namespace": "ops", "policy": "models/m"},
+    ),
+    "TrimtabGatewayLongWaits": (
+        {gateway("late_total"): "0+10x60", gateway("wait_seconds_count"): "0+100x60"},
+        {
+            gateway("late_total"): "0+4x60",
+            gateway("wait_seconds_count"): "0+100x60",
+            gateway("late_total", policy="models/woken"): "0x8 50x50",
+            gateway("wait_seconds_count", policy="models/woken"): "0x8 50x50",
+        },
+        "12m",
+        {"namespace": "ops", "policy": "models/m"},
+    ),
+    "TrimtabAdmissionNotShared": (
+        {
+            gateway("admission_shared"): "0x60",
+            gateway("admission_shared", policy="models/other"): "0x60",
+            gateway("admission_shared", pod="g-1"): "1x60",
+        },
+        {gateway("admission_shared"): "0x3 1x60"},
+        "6m",
+        {"namespace": "ops", "pod": "g-0"},
+    ),
 }
 
 
@@ -147,7 +190,8 @@ def test_every_alert_fires_when_it_should_and_is_silent_when_not(promtool, tmp_p
 
 def test_every_metric_in_an_alert_is_exported():
     exported = {f"{m.name}_total" if m.type == "counter" else m.name for m in Metrics().registry.collect()} | {
-        "trimtab_build_info"
+        "trimtab_build_info",
+        *GATEWAY_SERIES,
     }
     for rule in RULES.values():
         assert set(re.findall(r"trimtab_\w+", rule["expr"])) <= exported

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from support.gateway_series import GATEWAY_SERIES
 
 from trimtab_controller.report.metrics import Metrics
 
@@ -15,20 +16,11 @@ QUERIES = [(target["expr"], target.get("legendFormat", "")) for panel in PANELS 
 TARGETS = {"namespace", "pod"}
 """Labels that Prometheus puts on each series of a pod."""
 SUFFIXES = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count"), "gauge": ("",)}
-GATEWAY_LABELS = {
-    "trimtab_gateway_picks_total": {"method"},
-    "trimtab_gateway_prompt_bytes_total": set(),
-    "trimtab_gateway_expected_cached_bytes_total": set(),
-    "trimtab_gateway_failures_total": {"class"},
-    "trimtab_gateway_pick_seconds_bucket": {"le"},
-    "trimtab_gateway_index_blocks": set(),
-}
-"""The picker's series, with their labels besides `policy`."""
 
 
 def exported():
     """Labels by name of the series."""
-    gateway = {name: TARGETS | {"policy"} | labels for name, labels in GATEWAY_LABELS.items()}
+    gateway = {name: TARGETS | labels for name, labels in GATEWAY_SERIES.items()}
     return gateway | {
         family.name + suffix: TARGETS | set(collector._labelnames) | ({"le"} if suffix == "_bucket" else set())
         for collector in Metrics().registry._collector_to_names
@@ -66,6 +58,52 @@ def test_promtool_can_read_each_query(promtool, tmp_path):
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
     done = promtool("check", "rules", "rules.yaml")
     assert done.returncode == 0, done.stderr
+
+
+def test_admission_panels_add_up_the_gateways_of_one_policy(promtool, tmp_path):
+    increase_per_minute = {
+        'refused_total{policy="m",reason="timeout",pod="POD"}': 120,
+        'refused_total{policy="other",reason="timeout",pod="POD"}': 6000,
+        'late_total{policy="m",pod="POD"}': 60,
+        'wait_seconds_count{policy="m",pod="POD"}': 360,
+        'wait_seconds_bucket{policy="m",le="1",pod="POD"}': 180,
+        'wait_seconds_bucket{policy="m",le="2",pod="POD"}': 360,
+        'wait_seconds_bucket{policy="m",le="+Inf",pod="POD"}': 360,
+        'unrouted_total{reason="unknown_model",pod="POD"}': 30,
+    }
+    values = {name: f"0+{step}x10" for name, step in increase_per_minute.items()}
+    values['waiting_requests{policy="m",pod="POD"}'] = "7+0x10"
+    series = [
+        {"series": f"trimtab_gateway_{name.replace('POD', pod)}", "values": samples}
+        for name, samples in values.items()
+        for pod in ("g-0", "g-1")
+    ]
+    expected = {
+        ("Queue length", "A"): ("{}", 14),
+        ("Waiting time", "A"): ("{}", 1),
+        ("Refusals by reason", "A"): ('{reason="timeout"}', 4),
+        ("SLO violations at the gateway", "A"): ("{}", 0.25),
+        ("SLO violations at the gateway", "B"): ("{}", 0.125),
+        ("Unrouted requests", "A"): ('{reason="unknown_model"}', 1),
+    }
+    queries = {(panel["title"], target["refId"]): target["expr"] for panel in PANELS for target in panel["targets"]}
+    checks = [
+        {
+            "expr": queries[target].replace("$__rate_interval", "4m").replace("$policy", "m"),
+            "eval_time": "10m",
+            "exp_samples": [{"labels": labels, "value": value}],
+        }
+        for target, (labels, value) in expected.items()
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"tests": [test]}))
+    done = promtool("test", "rules", "test.yaml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_panel_ids_are_unique():
+    ids = [panel["id"] for panel in DASHBOARD["panels"]]
+    assert len(set(ids)) == len(ids)
 
 
 def test_no_two_panels_overlap():
