@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import requests
+import yaml
 from acceptance_world import ROOT, TIMEOUTS
 from support.daemon import Daemon, environment, trimtab
 from support.eventually import PATIENCE_SECONDS, eventually
@@ -155,6 +156,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     assert f"{namespace}/embed  fastapi   2          ScaledObject embed, 1 to 4" in table
     assert plan in table
     assert install in table
+    assert f"The gateway at http://trimtab-gateway.{namespace} " in table
     assert f"remove minReplicas from the manifest of HPA {namespace}/llm." in table
     assert f"minReplicaCount of ScaledObject {namespace}/embed," in table
     assert person.types(plan).count("none -> 0.5") == 2 * len(SERVERS)
@@ -209,9 +211,7 @@ def test_rbac_is_granted_in_every_namespace_with_services(cluster, namespace, tm
     shutil.copytree(ROOT / "policies", tmp_path / "policies")
     urls = {"TRIMTAB_REDIS_URL": "redis://redis.cache:6379/0"}
     services = Counter({namespace: 2, "default" if home == "default" else other: 1})
-    files = render_installation(["llm.yaml"], "../manifests", services, urls, image)
-    page = (ROOT / "docs" / "gateway.md").read_text()
-    files["kustomization.yaml"] += re.search(r"`(components: .*?)` to `fleet/kustomization.yaml`", page)[1]
+    files = render_installation(["llm.yaml"], "../manifests", services, urls, image, gateway_namespaces=[*services])
     for name, text in {**files, "llm.yaml": "kind: LoadPolicy\n"}.items():
         path = tmp_path / "fleet" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -228,7 +228,35 @@ def test_rbac_is_granted_in_every_namespace_with_services(cluster, namespace, tm
     (container,) = items["Deployment", home]["spec"]["template"]["spec"]["containers"]
     (picker,) = gateway["spec"]["template"]["spec"]["initContainers"]
     assert container["image"] == picker["image"] == (image if image.endswith(":1") else f"{image}:latest")
-    assert {"name": "TRIMTAB_REDIS_URL", "value": urls["TRIMTAB_REDIS_URL"]} in container["env"]
+    for program in (container, picker):
+        assert {"name": "TRIMTAB_REDIS_URL", "value": urls["TRIMTAB_REDIS_URL"]} in program["env"]
+    assert gateway["metadata"]["namespace"] == home
+    assert {f"--namespace={home}", f"--namespace={other}"} < set(picker["args"])
+
+
+@pytest.mark.parametrize(
+    ("components", "with_password"),
+    [
+        pytest.param("", {"trimtab": False}, id="no gateway"),
+        pytest.param(
+            "components: [../manifests/components/gateway, ../manifests/components/redis-password]",
+            {"trimtab": True, "trimtab-gateway": True},
+            id="password",
+        ),
+    ],
+)
+def test_the_generated_components_line_can_be_edited_as_its_comment_says(cluster, tmp_path, components, with_password):
+    for part in ("manifests", "policies"):
+        shutil.copytree(ROOT / part, tmp_path / part)
+    urls = {"TRIMTAB_REDIS_URL": "redis://controller@redis:6379/0"}
+    files = render_installation([], "../manifests", Counter(["models"]), urls, "", gateway_namespaces=["models"])
+    (tmp_path / "fleet").mkdir()
+    edited = re.sub(r"^components: .*", components, files["kustomization.yaml"], flags=re.MULTILINE)
+    (tmp_path / "fleet" / "kustomization.yaml").write_text(edited)
+    rendered = yaml.safe_load_all(cluster.kubectl("kustomize", str(tmp_path / "fleet")))
+    deployments = {o["metadata"]["name"]: json.dumps(o) for o in rendered if o["kind"] == "Deployment"}
+    assert {name: "TRIMTAB_REDIS_PASSWORD_FILE" in text for name, text in deployments.items()} == with_password
+    assert all(urls["TRIMTAB_REDIS_URL"] in text for text in deployments.values())
 
 
 def test_in_cluster_prometheus_is_reachable_as_documented(cluster, namespace):

@@ -8,6 +8,7 @@ import shlex
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from urllib.parse import urlsplit
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.commands.init import discovery, scaled_object, templates
+from trimtab_controller.commands.init import discovery, gateway, scaled_object, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.table import table
@@ -61,6 +62,7 @@ def init(
     objects = scaled_object.render_files(fleet, url, problems) if with_scaled_objects else {}
     rows = [_summary_row(service) for service in fleet]
     installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
+    gateway_url = None if cluster.ports or installed else gateway.LOCAL_URL
     if fleet and cluster.ports and MANIFESTS.is_dir() and not installed:
         namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
             ["default"]
@@ -75,9 +77,12 @@ def init(
             "TRIMTAB_REDIS_URL": _in_cluster_url("Redis", settings.redis_url, redis, problems),
         }
         policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
+        manifests = os.path.relpath(MANIFESTS, folder)
+        served = [service.namespace for service in fleet]
         files |= templates.render_installation(
-            policies, os.path.relpath(MANIFESTS, folder), namespace_counts, urls, image
+            policies, manifests, namespace_counts, urls, image, gateway_namespaces=served
         )
+        gateway_url = gateway.in_cluster_url(templates.home_namespace(namespace_counts))
     elif fleet and cluster.ports and not installed:
         problems.append(f"no {templates.KUSTOMIZATION} was written: run this in the root of a clone of Trimtab")
     files |= objects
@@ -91,14 +96,16 @@ def init(
         problems.append(
             f"to install the new ones too, add them to `files` in {folder / templates.KUSTOMIZATION}: "
             f"{', '.join(new)}. "
-            "A new namespace also needs RBAC permissions: docs/install.md"
+            "A new namespace also needs RBAC permissions, and a --namespace flag for the gateway: docs/install.md"
         )
     _write_files(folder, new)
     problems += _check_folder(folder, fleet, kept)
     advice = templates.manifest_advice(fleet)
+    routes = gateway.list_routes(fleet)
     if as_json:
         document = {"services": rows, "files": [str(folder / name) for name in new], "problems": problems}
-        print_safe(json.dumps({**document, "advice": advice}, indent=2, ensure_ascii=False))
+        routing = {"url": gateway_url, "routes": [asdict(route) for route in routes]}
+        print_safe(json.dumps({**document, "advice": advice, "gateway": routing}, indent=2, ensure_ascii=False))
     elif rows:
         print_safe(table([name.replace("_", " ").upper() for name in rows[0]], [[*row.values()] for row in rows]))
     for problem in problems:
@@ -109,6 +116,10 @@ def init(
             "To see what Trimtab would do:"
         )
         _print_next_steps(folder, given, advice, can_install=templates.KUSTOMIZATION in files)
+        if gateway_url == gateway.LOCAL_URL:
+            commands = "\n  ".join(gateway.local_commands(fleet, given))
+            print_safe(f"To start a gateway on this machine, once `trimtab run` is running:\n  {commands}")
+        print_safe(f"\n{gateway.format_routes(routes, gateway_url)}")
     return 0 if fleet else 1
 
 

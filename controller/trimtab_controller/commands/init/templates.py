@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from trimtab_controller.commands.init.discovery import DiscoveredService
+from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_flags
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
@@ -17,6 +18,8 @@ from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 KUSTOMIZATION = "kustomization.yaml"
 SLO_STEPS_SECONDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
 """The round values from which a generated latency target is chosen."""
+PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")
+"""The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
 _YAML_KEYWORDS = frozenset({"null", "true", "false", "yes", "no", "on", "off", "y", "n"})
 """Words that are not text in YAML 1.1, which kubectl and kustomize read."""
@@ -53,6 +56,7 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
         targets = {"latency": _suggest_slo_seconds(p95_seconds)}
         why = f"95 % took up to {p95_seconds:.2g} s in the last hour"
     slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in targets.items())
+    admission_needs = "" if target.preset.llm else "; needs `concurrency`"
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
@@ -69,7 +73,20 @@ spec:
     window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
   slo: {{{slo}}}  # {why}: set your own target
   routing: {{}}  # endpoint weights for clients, in Redis
+{_render_models_hint(service)}\
+  # admission: {{}}  # queue requests at the gateway while the servers are full{admission_needs}
 {_render_scaling(service, cluster_known=cluster_known)}"""
+
+
+def _render_models_hint(service: DiscoveredService) -> str:
+    """Render a YAML comment that offers an LLM service's model names as `routing.models`; empty if none is known.
+
+    It is only a hint, because a fixed list would hide adapters that are loaded later.
+    """
+    if not (service.target.preset.llm and service.target.models):
+        return ""
+    names = ", ".join(map(quote, sorted(service.target.models)))
+    return f"  # The gateway asks the servers for their models. To list them instead: routing: {{models: [{names}]}}\n"
 
 
 def _suggest_slo_seconds(seconds: float) -> float:
@@ -124,16 +141,29 @@ def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
     return advice
 
 
+def home_namespace(namespaces: Counter[str]) -> str:
+    """Choose where to install Trimtab: in `default` if that has services, else in the namespace with the most."""
+    # kustomize treats objects without a namespace as in `default`, so separate RBAC for it would be a duplicate.
+    return min(namespaces, key=lambda name: (name != "default", -namespaces[name]))
+
+
 def render_installation(
-    policies: Sequence[str], manifests: str, namespaces: Counter[str], urls: Mapping[str, str], image: str
+    policies: Sequence[str],
+    manifests: str,
+    namespaces: Counter[str],
+    urls: Mapping[str, str],
+    image: str,
+    *,
+    gateway_namespaces: Sequence[str] = (),
 ) -> dict[str, str]:
     """Render the kustomize files that install Trimtab with these policies; return their contents by path.
 
-    Trimtab goes into `default` if that has services, else into the namespace with the most, and gets RBAC for the
-    others.
+    Args:
+        namespaces: the number of services in each namespace. The controller gets RBAC for all of them.
+        gateway_namespaces: the namespaces whose policies the gateway serves; empty to install no gateway.
     """
-    # kustomize treats objects without a namespace as in `default`, so separate RBAC for it would be a duplicate.
-    home, *others = sorted(namespaces, key=lambda name: (name != "default", -namespaces[name]))
+    home = home_namespace(namespaces)
+    others = [name for name, _ in namespaces.most_common() if name != home]
     env = "\n".join(f'                  - {{ name: {name}, value: "{url}" }}' for name, url in urls.items())
     name, _, tag = image.rpartition(":")
     name, tag = (image, "latest") if not name or "/" in tag else (name, tag)  # a registry may have a port
@@ -170,6 +200,8 @@ transformers:
 {env}
 """
     }
+    if gateway_namespaces:
+        files[KUSTOMIZATION] += _render_gateway(manifests, home, gateway_namespaces, urls["TRIMTAB_REDIS_URL"])
     for namespace in others:
         files[f"{namespace}/{KUSTOMIZATION}"] = f"""\
 # Trimtab's RBAC permissions in namespace {namespace}.
@@ -182,3 +214,28 @@ patches:
     patch: '[{{"op": "replace", "path": "/subjects/0/namespace", "value": "{home}"}}]'
 """
     return files
+
+
+def _render_gateway(manifests: str, home: str, namespaces: Sequence[str], redis_url: str) -> str:
+    """Render the gateway's entry in a kustomization's `patches`, followed by its `components`."""
+    args = ", ".join(map(scalar, ["gateway", *namespace_flags(namespaces), *PICKER_FLAGS]))
+    # A patch with a `target` may match nothing, so the component can be removed on its own.
+    return f"""\
+  - target: {{ kind: Deployment, name: trimtab-gateway }}
+    patch: |
+      apiVersion: apps/v1
+      kind: Deployment
+      metadata:
+        name: trimtab-gateway
+      spec:
+        template:
+          spec:
+            initContainers:
+              - name: picker
+                args: [{args}]
+                env:
+                  - {{ name: TRIMTAB_REDIS_URL, value: {quote(redis_url)} }}
+# One gateway for all services, at {in_cluster_url(home)}. It needs Kubernetes 1.30; to install only the controller,
+# delete the next line. If Redis needs a password, add components/redis-password after it, which sets it for both.
+components: [{scalar(f"{manifests}/components/gateway")}]
+"""

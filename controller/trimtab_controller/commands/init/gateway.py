@@ -1,0 +1,83 @@
+"""Describe the gateway for the services that `trimtab init` found: where it listens, and how to address each one."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from trimtab_controller.commands.init.discovery import DiscoveredService
+from trimtab_controller.commands.table import table
+from trimtab_controller.settings import flag_name
+
+LOCAL_URL = "http://localhost:10000"
+"""Where Envoy listens with the shipped configuration."""
+ENVOY_COMMAND = "envoy --disable-hot-restart -c manifests/components/gateway/envoy.yaml"
+SERVICE_HEADER = "x-trimtab-service"
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The ways in which a request can select one service."""
+
+    service: str
+    models: tuple[str, ...] | None
+    """The model names in its metrics, which may be incomplete; None if it is not an LLM server."""
+    header: str
+    path_prefix: str | None
+    """None if a service in another namespace has the same name."""
+
+
+def in_cluster_url(namespace: str) -> str:
+    """Return the URL of the gateway that is installed in a namespace."""
+    return f"http://trimtab-gateway.{namespace}"
+
+
+def namespace_flags(namespaces: Iterable[str]) -> list[str]:
+    """Return the `trimtab gateway` flags that serve all policies of these namespaces."""
+    return [f"--namespace={namespace}" for namespace in sorted(set(namespaces))]
+
+
+def list_routes(fleet: Sequence[DiscoveredService]) -> list[Route]:
+    """Return the route of each service. A name that several namespaces use is qualified with its namespace."""
+    name_counts = Counter(service.name for service in fleet)
+    routes = []
+    for service in fleet:
+        policy = f"{service.namespace}/{service.name}"
+        is_unique = name_counts[service.name] == 1
+        route = Route(
+            service=policy,
+            models=tuple(sorted(service.target.models)) if service.target.preset.llm else None,
+            header=f"{SERVICE_HEADER}: {service.name if is_unique else policy}",
+            path_prefix=f"/services/{service.name}" if is_unique else None,
+        )
+        routes.append(route)
+    return routes
+
+
+def format_routes(routes: Sequence[Route], url: str | None) -> str:
+    """Format the routes as a sentence and a table. `url` is None if the gateway's address is unknown."""
+    gateway = f"The gateway at {url}" if url else "A gateway for these namespaces"
+    rows = [[route.service, _format_models(route.models), route.header, route.path_prefix] for route in routes]
+    return (
+        f"{gateway} serves each service once its policy is in `mode: enforce`. A request selects one by:\n"
+        f"{table(['SERVICE', 'MODEL', 'OR HEADER', 'OR PATH PREFIX'], rows)}"
+    )
+
+
+def _format_models(models: tuple[str, ...] | None) -> str | None:
+    """Format a route's model names as a table cell."""
+    if models is None:
+        return None
+    return ", ".join(models) or "see /v1/models"
+
+
+def local_commands(fleet: Sequence[DiscoveredService], given: Mapping[str, Any]) -> list[str]:
+    """Return the commands that start a gateway outside Kubernetes, with the Redis settings among the `given` flags."""
+    redis_flags = [
+        f"{flag_name(name)}={value}" for name, value in given.items() if name.startswith("redis_") and value is not None
+    ]
+    picker = ["trimtab", "gateway", *namespace_flags(service.namespace for service in fleet), *redis_flags]
+    return [f"{shlex.join(picker)} &", f"{ENVOY_COMMAND} &"]

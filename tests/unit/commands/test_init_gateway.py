@@ -1,0 +1,98 @@
+"""`init` sets up one gateway for all services, and says how a request selects each of them."""
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from trimtab_controller.commands.init import command, templates
+from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
+from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort
+from trimtab_controller.policy.presets import load_preset
+from trimtab_controller.settings import Settings
+
+MANIFESTS = Path(__file__).parents[3] / "manifests"
+CLUSTER = ClusterInventory(ports=[ServicePort(namespace="models", service="redis", port=6379)])
+
+
+def service(namespace, name, preset="vllm", models=()):
+    labels = {"namespace": namespace, "service": name, "pod": "p"}
+    server = ModelServer(load_preset(preset), labels, 15.0, frozenset(models))
+    return DiscoveredService(namespace, name, server, 1, "pod", "http://{pod_ip}:8000", 1.0, None, ())
+
+
+FLEET = [
+    service("models", "coder"),
+    service("models", "llm", models=["Qwen/Qwen3-8B"]),
+    service("vision", "rank", "mlserver", models=["resnet"]),
+]
+
+
+@pytest.fixture
+def run_init(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "manifests").mkdir()
+
+    def run(fleet=FLEET, cluster=CLUSTER, *, as_json=False, **given):
+        monkeypatch.setattr(command, "discover_fleet", lambda *_arguments: (cluster, fleet, []))
+        command.init(Settings(), Path("fleet"), given, only=(), image="", overwrite=False, as_json=as_json)
+        return capsys.readouterr().out
+
+    return run
+
+
+def picker_of(deployment):
+    return yaml.safe_load(deployment)["spec"]["template"]["spec"]["initContainers"][0]
+
+
+def test_the_gateway_serves_all_namespaces_with_the_controllers_redis_and_the_components_flags(run_init):
+    run_init()
+    kustomization = yaml.safe_load(Path("fleet/kustomization.yaml").read_text())
+    assert kustomization["components"] == ["../manifests/components/gateway"]
+    picker = picker_of(kustomization["patches"][1]["patch"])
+    shipped = picker_of((MANIFESTS / "components/gateway/deployment.yaml").read_text())
+    assert picker["args"] == ["gateway", "--namespace=models", "--namespace=vision", *shipped["args"][2:]]
+    assert picker["env"] == [{"name": "TRIMTAB_REDIS_URL", "value": "redis://redis.models:6379/0"}]
+
+
+def test_init_prints_the_url_and_how_to_select_each_service(run_init):
+    sentence, _, *rows = run_init().splitlines()[-5:]
+    assert "http://trimtab-gateway.models " in sentence
+    assert "`mode: enforce`" in sentence
+    assert [" ".join(row.split()) for row in rows] == [
+        "models/coder see /v1/models x-trimtab-service: coder /services/coder",
+        "models/llm Qwen/Qwen3-8B x-trimtab-service: llm /services/llm",
+        "vision/rank - x-trimtab-service: rank /services/rank",
+    ]
+
+
+def test_a_name_in_two_namespaces_is_qualified(run_init):
+    routing = json.loads(run_init([service("a", "llm"), service("b", "llm")], as_json=True))["gateway"]
+    assert routing["url"] == "http://trimtab-gateway.a"
+    assert [(route["header"], route["path_prefix"]) for route in routing["routes"]] == [
+        ("x-trimtab-service: a/llm", None),
+        ("x-trimtab-service: b/llm", None),
+    ]
+
+
+def test_without_kubernetes_init_prints_the_gateway_command_with_only_the_redis_flags(run_init):
+    output = run_init(cluster=ClusterInventory(), kubernetes="off", redis_password_file="secret", redis_ca_file=None)
+    assert "  trimtab gateway --namespace=models --namespace=vision --redis-password-file=secret &\n" in output
+    assert "The gateway at http://localhost:10000 " in output
+
+
+def test_an_existing_kustomization_is_kept_and_no_url_is_promised(run_init):
+    Path("fleet").mkdir()
+    Path("fleet/kustomization.yaml").write_text("resources: []\n")
+    assert json.loads(run_init(as_json=True))["gateway"]["url"] is None
+    assert Path("fleet/kustomization.yaml").read_text() == "resources: []\n"
+
+
+def test_model_names_and_admission_are_only_suggested_in_comments():
+    text = templates.render_policy(service("models", "llm", models=["a\nmode: enforce", "b"]))
+    spec = yaml.safe_load(text)["spec"]
+    assert spec["routing"] == {}
+    assert "admission" not in spec
+    (hint,) = (line.partition("instead: ")[2] for line in text.splitlines() if "instead: " in line)
+    assert yaml.safe_load(hint) == {"routing": {"models": ["a\nmode: enforce", "b"]}}
