@@ -221,7 +221,7 @@ def test_a_value_without_effect_is_an_error(helm, values, message):
     assert message in helm("template", "trimtab", CHART, fails=True, **values)
 
 
-def test_the_quick_start_installs_a_gateway_for_its_policy(helm, tmp_path):
+def test_the_quick_start_installs_a_gateway_for_its_namespace(helm, namespace, tmp_path):
     page = (ROOT / "docs" / "quickstart-vllm.md").read_text()
     (values,) = (yaml.safe_load(block) for block in re.findall(r"```yaml\n(image:.*?)```", page, re.DOTALL))
     (tmp_path / "charts").symlink_to(ROOT / "charts")
@@ -232,7 +232,7 @@ def test_the_quick_start_installs_a_gateway_for_its_policy(helm, tmp_path):
     assert chart["ConfigMap", None, "trimtab-policies"]["data"] == {"llm.yaml": POLICIES["vllm"]}
     (daemon,) = chart["Deployment", None, "trimtab"]["spec"]["template"]["spec"]["containers"]
     (picker,) = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["initContainers"]
-    assert picker["args"] == ["gateway", "models/llm", "--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003"]
+    assert picker["args"] == ["gateway", f"--namespace={namespace}", *PICKER_FLAGS]
     assert picker["image"] == daemon["image"] == values["image"]
     assert {"name": "TRIMTAB_REDIS_URL", "value": "redis://redis.models:6379/0"} in picker["env"]
 
