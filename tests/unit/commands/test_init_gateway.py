@@ -9,6 +9,8 @@ import yaml
 from trimtab_controller.commands.init import command, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService, ModelServer
 from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import load_strict
 from trimtab_controller.policy.presets import load_preset
 from trimtab_controller.settings import Settings
 
@@ -96,3 +98,12 @@ def test_model_names_and_admission_are_only_suggested_in_comments():
     assert "admission" not in spec
     (hint,) = (line.partition("instead: ")[2] for line in text.splitlines() if "instead: " in line)
     assert yaml.safe_load(hint) == {"routing": {"models": ["a\nmode: enforce", "b"]}}
+
+
+@pytest.mark.parametrize(("preset", "limit"), [("vllm", ""), ("fastapi", "  concurrency: {perInstance: 8}\n")])
+def test_the_policy_is_valid_with_admission_enabled_as_its_comment_says(preset, limit):
+    text = templates.render_policy(service("models", "llm", preset))
+    assert ("needs concurrency" in text) == bool(limit)
+    enabled = text.replace("# admission: {}", "admission: {}") + limit
+    assert "admission" in yaml.safe_load(enabled)["spec"]
+    assert len(load_strict([PolicyFile("llm.yaml", enabled.encode())])) == 1

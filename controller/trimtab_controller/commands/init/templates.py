@@ -56,7 +56,7 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
         targets = {"latency": _suggest_slo_seconds(p95_seconds)}
         why = f"95 % took up to {p95_seconds:.2g} s in the last hour"
     slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in targets.items())
-    admission_needs = "" if target.preset.llm else "; needs `concurrency`"
+    admission_needs = "" if target.preset.llm else "; needs concurrency: {perInstance: N}"
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
 apiVersion: trimtab/v1
