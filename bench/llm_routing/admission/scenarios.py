@@ -49,7 +49,7 @@ SCENARIOS = {
             _shortened("agents", 360.0),
             capacity=94,
             trace_capacity=71,
-            peer_limits=(24, 32, 42, 56, 72),
+            peer_limits=(32, 56, 72, 88),
             is_closed_loop=True,
         ),
         Scenario(_shortened("chats", 300.0), capacity=2.59, trace_capacity=1.61, peer_limits=(24, 32, 42, 56, 72)),
@@ -59,7 +59,7 @@ SCENARIOS = {
             capacity=17.3,
             speedup=4.0,
             peer_speedup=2.0,
-            peer_limits=(320, 400, 480, 560),
+            peer_limits=(220, 270, 320, 400),
         ),
         Scenario(_shortened(HOT_PREFIX, 90.0), capacity=18.9, speedup=4.0),
         Scenario(

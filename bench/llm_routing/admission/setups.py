@@ -17,6 +17,8 @@ DEFAULT_SPEC: Mapping[str, Any] = {"admission": {}}
 QUEUE_FLAGS = ("--queue-size=1000", "--queue-timeout-secs=1")
 SHED_FLAGS = ("--worker-overload-shed", "--worker-overload-waiting-requests=1", "--load-monitor-interval=1")
 """smg's alternative to a limit: refuse requests while every server reports a queue."""
+NO_KEEP_ALIVE_FLAG = "--sse-keepalive-secs=0"
+"""The client would take a keep-alive comment from smg for the first token."""
 SLOWEST_REFILL_FLAG = "--rate-limit-tokens-per-second=1"
 """vllm-router's limit is a token bucket, which by default also gains as many slots per second as the limit."""
 
@@ -48,7 +50,7 @@ class Setup:
     def start(self, site: Site) -> list[Instance]:
         """Start the router's instances."""
         if self.router == SMG:
-            return start_smgs(site, self.gateways, flags=self.flags)
+            return start_smgs(site, self.gateways, flags=(NO_KEEP_ALIVE_FLAG, *self.flags))
         if self.router == VLLM_ROUTER:
             return start_vllm_routers(site, self.gateways, flags=self.flags)
         return start_trimtab(site, self.gateways, flags=self.flags, spec=json.loads(self.spec_json))
