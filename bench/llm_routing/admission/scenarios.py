@@ -64,7 +64,7 @@ SCENARIOS = {
         Scenario(_shortened(HOT_PREFIX, 90.0), capacity=18.9, speedup=4.0),
         Scenario(
             Workload("short", generate_short, load=200.0, seconds=12.0),
-            capacity=240,
+            capacity=245,
             speedup=0.6,
             engine_type=PrefillBatchingServer,
         ),
