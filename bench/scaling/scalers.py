@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from math import ceil, inf
 from pathlib import Path
@@ -25,6 +26,7 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, PodMetric, Read, Utilization
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
 from trimtab_controller.model.snapshot import (
+    AdmissionCounters,
     HpaSpec,
     HpaView,
     Known,
@@ -46,6 +48,8 @@ CPU_WINDOW_SECONDS = 30.0
 """The window of the metrics API's CPU usage."""
 REQUESTED_CORES = 8.0
 """The CPU request of an LLM server's pod."""
+SpecEdit = Callable[[dict[str, Any]], None]
+"""Changes a policy's `spec` in place."""
 
 
 def pod_cpu_metrics(observation: Observation, profile: ServerProfile) -> dict[str, PodMetric]:
@@ -105,7 +109,7 @@ class Trimtab:
 
     scaler = HPA
 
-    def __init__(self, profile: ServerProfile, scrape_seconds: float = 15.0) -> None:
+    def __init__(self, profile: ServerProfile, scrape_seconds: float = 15.0, edit_spec: SpecEdit | None = None) -> None:
         document = yaml.safe_load((POLICIES / f"{'fastapi' if profile.cpu_cores else 'vllm'}.yaml").read_text())
         if not profile.cpu_cores and profile.ttft_slo_seconds == inf:
             document["spec"] |= {
@@ -119,10 +123,15 @@ class Trimtab:
             "Deployment", "m", MIN_REPLICAS, MAX_REPLICAS, (ResourceTarget("cpu", scaling["cpu"]["target"]),)
         )
         self.customize_policy(scaling)
+        if edit_spec is not None:
+            edit_spec(document["spec"])
+            self._hpa = replace(self._hpa, min_replicas=scaling["minReplicas"])
         self._policy = adapt_to_scrape_interval(LoadPolicy.model_validate(document), scrape_seconds)
         self._profile = profile
         self._state = PolicyState()
         self.queue: Reading[QueueView] = NotAsked()
+        self.admission: Reading[AdmissionCounters | None] = NotAsked()
+        self.desired_replicas: int | None = None
         self.reasons: list[str] = []
         """The reason for each change of minReplicas."""
 
@@ -163,8 +172,10 @@ class Trimtab:
             hpa=Known(view),
             scale=Known(ScaleView(replicas, replicas)),
             queue=self.queue,
+            admission=self.admission,
         )
         plan, self._state = decide(self._policy, service, self._state)
+        self.desired_replicas = plan.desired_replicas
         self.reasons += [
             f"{observation.at:.0f} s: {change}" for change in plan.changes if change.field == "minReplicas"
         ]
@@ -179,8 +190,10 @@ class TrimtabOverKeda(Trimtab):
 
     scaler = SCALED_OBJECT
 
-    def __init__(self, profile: ServerProfile, scrape_seconds: float, target: int) -> None:
-        super().__init__(profile, scrape_seconds)
+    def __init__(
+        self, profile: ServerProfile, scrape_seconds: float, target: int, edit_spec: SpecEdit | None = None
+    ) -> None:
+        super().__init__(profile, scrape_seconds, edit_spec)
         self._hpa = replace(self._hpa, targets=(ResourceTarget(REQUESTS, target),))
 
     @staticmethod

@@ -200,6 +200,7 @@ def simulate_scaling(
     down: OutageSchedule | None = None,
     rollout_at: float = inf,
     controller: Controller | None = None,
+    service: Service | None = None,
 ) -> Outcome:
     """Run a trace against a service that the scaler controls through an HPA, and return its cost and SLO violations.
 
@@ -209,8 +210,9 @@ def simulate_scaling(
         down: when Prometheus is unavailable.
         rollout_at: when a rollout of all replicas begins.
         controller: settings of the HPA controller, if not the defaults.
+        service: a service without replicas yet, if not a plain one.
     """
-    service = Service(profile, scrape_seconds, seed)
+    service = service or Service(profile, scrape_seconds, seed)
     outcome = Outcome()
     history = History()
     service.down = down or service.down

@@ -110,6 +110,11 @@ def _signals_section(record: Row, style: Style) -> str:
         else ["  no instance"]
     )
     lines += [f"  {line}" for line in _reading_lines(inputs)]
+    if admission := record.get("admission"):
+        lines.append(f"  gateway: {admission['summary']}")
+        lines += [f"  SLO violated: {admission['slo_violation']}"] if admission["slo_violation"] else []
+    elif reason := (inputs.get("admission") or {}).get("unknown"):
+        lines.append(f"  gateway: not known: {reason}")
     return "\n".join(lines)
 
 

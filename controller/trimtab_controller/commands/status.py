@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from redis import Redis
@@ -14,12 +14,16 @@ from trimtab.contract import InvalidDocument, Keys, Ranking, parse_ranking
 from trimtab_controller.app import App, build
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import redis_errors
+from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.slo import unmeasurable_objectives
+from trimtab_controller.decide.view import build_view
 from trimtab_controller.errors import DependencyError
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, known
-from trimtab_controller.model.tick_record import encode_reading
+from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, Snapshot, known
+from trimtab_controller.model.state import PolicyState
+from trimtab_controller.model.tick_record import admission_status, encode_reading
+from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.logs import configure
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import describe_holder
@@ -80,8 +84,21 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
         state["scale"] = encode_reading(service.scale)
         state["queue"] = encode_reading(service.queue)
+        if policy.spec.admission is not None:
+            state["admission"] = _admission_status(policy, snapshot, app.clock.time())
         states.append(state)
     return states, list(dict.fromkeys(problems))
+
+
+def _admission_status(policy: LoadPolicy, snapshot: Snapshot, now: float) -> dict[str, Any] | None:
+    """Return the gateways' figures as JSON. Their rates continue from the readings in the leader's stored state."""
+    service = snapshot.services[policy.key]
+    if known(service.admission) is None:
+        return encode_reading(service.admission)
+    # The leader may have had a tick during the read, and this machine's clock may be behind.
+    stored = decode_state(snapshot.states.get(policy.key, ""), policy.key, now + policy.spec.interval) or PolicyState()
+    service = replace(service, at=max(service.at, stored.at or 0.0))
+    return admission_status(build_view(policy, service, stored).level)
 
 
 def _read_ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
@@ -132,9 +149,21 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     lines.append(
         f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_format_queue(state['queue'], now)}"
     )
+    if state.get("admission"):
+        lines += _admission_lines(state["admission"])
     if state["hpa"] is not None:
         lines.append(f"  hpa      {_format_hpa(state['hpa'])}")
     return lines
+
+
+def _admission_lines(admission: dict[str, Any]) -> list[str]:
+    """Render the gateways' waiting requests and refusals, and the SLO violation if they amount to one."""
+    if "unknown" in admission:
+        return [f"  gateway  not known: {admission['unknown']}"]
+    if "absent" in admission:
+        return ["  gateway  no request has passed admission control yet"]
+    violation = [f"  slo      violated: {admission['slo_violation']}"] if admission["slo_violation"] else []
+    return [f"  gateway  {admission['summary']}", *violation]
 
 
 def _format_queue(queue: dict[str, Any] | None, now: float) -> str:

@@ -66,5 +66,5 @@ class TickBudget:
 def _troubled_policies(tick: TickReport) -> Iterable[str]:
     """Yield the keys of the policies that are overloaded or violate their SLO."""
     for plan in tick.plans:
-        if plan.overload or (plan.level and (plan.level.slow or plan.level.failing)):
+        if plan.overload or (plan.level and (plan.level.slow or plan.level.failing or plan.level.shedding)):
             yield plan.policy

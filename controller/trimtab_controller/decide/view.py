@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
 from trimtab_controller.decide.outliers import find_faults
 from trimtab_controller.decide.slo import measure_service_level
@@ -32,6 +33,7 @@ class ServiceView:
         level: the fleet's latency and errors against the SLO.
         published: Trimtab's values in Redis. Like `hpa`, `scale` and `queue`, None if absent or unreadable.
         watched: whether the previous tick was recent. After a gap, a calm period starts again.
+        admission: the gateways' figures; None without `admission`, or if they are unreadable.
     """
 
     policy: LoadPolicy
@@ -48,6 +50,7 @@ class ServiceView:
     scale: ScaleView | None
     queue: QueueView | None
     watched: bool
+    admission: AdmissionView | None = None
 
     @property
     def now(self) -> float:
@@ -65,6 +68,11 @@ class ServiceView:
         return self.service.ready_pods == 0 and not self.serving
 
     @property
+    def waiting_at_gateways(self) -> int:
+        """Return how many requests wait for admission; 0 if that is unknown."""
+        return 0 if self.admission is None else self.admission.level.waiting
+
+    @property
     def trusted(self) -> bool:
         """Return whether Prometheus has answered completely."""
         return self.service.metrics_problem is None
@@ -75,13 +83,15 @@ class ServiceView:
         if not others:
             return self
         serving = tuple(m for m in self.serving if m.name not in others)
+        slo = self.policy.spec.slo
+        level = measure_service_level(slo, self.service, serving, self.suspects)
         return replace(
             self,
             fleet=tuple(m for m in self.fleet if m.name not in others),
             serving=serving,
             ready=None if self.ready is None else len(serving),
             ejected=self.ejected - others,
-            level=measure_service_level(self.policy.spec.slo, self.service, serving, self.suspects),
+            level=add_to_service_level(level, slo, self.service, self.admission),
         )
 
 
@@ -102,6 +112,8 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
     faults = find_faults(spec, fleet, service.at, slowdowns) if trusted else {}
     failing = sum(fault is InstanceFault.FAILING for fault in faults.values())
     suspects = ejected if 2 * failing > len(serving) else ejected | faults.keys()
+    admission = measure_admission(spec, service, serving, memory)
+    level = measure_service_level(spec.slo, service, serving, suspects)
     return ServiceView(
         policy,
         service,
@@ -111,12 +123,13 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
         ejected,
         faults,
         suspects,
-        measure_service_level(spec.slo, service, serving, suspects),
+        add_to_service_level(level, spec.slo, service, admission),
         published,
         known(service.hpa),
         known(service.scale),
         known(service.queue),
         memory.at is None or service.at - memory.at <= GAP_INTERVALS * spec.interval,
+        admission,
     )
 
 

@@ -51,6 +51,20 @@ class Column(StrEnum):
     """Mean of the instances, as a ratio of the limit (else of the request)."""
     CPU_USED = "cpuUsed"
     """CPU usage of all instances relative to their pods' requests, which is what an HPA acts on."""
+    OFFERED = "offered"
+    """Requests per second that arrived at gateways with admission control, without marked retries."""
+    ADMITTED = "admitted"
+    """Requests per second that those gateways sent to a server."""
+    REFUSED = "refused"
+    """Requests per second that they refused, or that were abandoned while waiting."""
+    LATE = "late"
+    """Admitted requests per second that missed the SLO only because of their wait."""
+    HELD = "held"
+    """Requests that waited at the gateways."""
+
+
+GATEWAY_COLUMNS = frozenset({Column.OFFERED, Column.ADMITTED, Column.REFUSED, Column.LATE, Column.HELD})
+"""The columns from the gateways' metrics, which only a policy with `admission` has."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -174,6 +174,30 @@ class Hold:
 
 
 @dataclass(frozen=True, slots=True)
+class AdmissionLevel:
+    """The requests at the gateways now, and the SLO violations there during the last minute; None if unknown.
+
+    Args:
+        late_rps: the admitted requests per second that missed the SLO only because of their wait.
+        violation_ratio: the share of the requests that were refused or late.
+    """
+
+    waiting: int
+    in_flight: int
+    refused_rps: float | None = None
+    late_rps: float | None = None
+    violation_ratio: float | None = None
+
+    def __str__(self) -> str:
+        """Summarize the figures in one line."""
+        gauges = f"{self.waiting} waiting, {self.in_flight} in flight"
+        if self.violation_ratio is None:
+            return f"{gauges}; refusals are not known yet"
+        rates = f"{self.refused_rps:.3g}/s refused, {self.late_rps:.3g}/s late"
+        return f"{gauges}; {rates} ({self.violation_ratio:.1%} of the requests)"
+
+
+@dataclass(frozen=True, slots=True)
 class ServiceLevel:
     """The fleet's latency and errors against the SLO.
 
@@ -183,6 +207,8 @@ class ServiceLevel:
         slow: set if the latency violates the SLO.
         failing: set if the error ratio violates the SLO.
         missing: descriptions of missing data, which forbids lowering anything.
+        admission: the gateways' figures, for a policy with `admission`.
+        shedding: set if the gateways refuse or delay more requests than the SLO allows.
     """
 
     latency: float | None
@@ -190,6 +216,8 @@ class ServiceLevel:
     slow: Reason | None
     failing: Reason | None
     missing: tuple[str, ...]
+    admission: AdmissionLevel | None = None
+    shedding: Reason | None = None
 
 
 class Measured(Protocol):

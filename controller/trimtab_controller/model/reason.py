@@ -17,6 +17,8 @@ class Code(Enum):
     TokensExceeded = "p{quantile:g} is {ratio:.3g} x the SLO ({slo})"
     ErrorsExceeded = "errors {errors:.2%} are over the SLO {slo:.2%}"
     RequestsWaiting = "{waiting} requests wait while {in_flight} are in flight"
+    AdmissionViolations = "{share:.1%} of the requests were refused or late at the gateway, over the SLO {allowed:.1%}"
+    OfferedLoad = "the load is {factor:.3g} x what {replicas} replicas serve: {needed} needed"
     Busy = "{in_flight:.3g} of {limit} are in flight"
     Utilisation = "utilisation is {utilisation:.0%}"
     UnderTraffic = "the servers report no utilisation"
@@ -28,6 +30,7 @@ class Code(Enum):
     )
     RecentDemand = "{replicas} were needed within the last {minutes:.0f} minutes"
     HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
+    ColdStartRequests = "{replicas} replicas can take all requests of the cold start at once"
     WorkDue = "{requests} deferred requests are due within {hours:.2g} h: {replicas} replicas meet the deadline"
     WarmUp = "warm-up {seconds:.0f} s"
     Calm = "low load for {seconds:.0f} s"

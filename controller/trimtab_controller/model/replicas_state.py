@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
+from trimtab_controller.model.snapshot import AdmissionCounters
 from trimtab_controller.model.stored_name import stored_as
 
 
@@ -29,6 +30,35 @@ class ArrivalsState:
     rate_history: Annotated[tuple[tuple[float, float], ...], stored_as("minutes")] = ()
     rates_valid_at: Annotated[float, stored_as("full_at")] = 0.0
     due_starts: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionTotals:
+    """The gateways' counts up to time `at`, continued across counter resets, and the replicas that served then."""
+
+    at: float
+    arrived: int = 0
+    admitted: int = 0
+    refused: int = 0
+    late: int = 0
+    replicas: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionState:
+    """The recent readings of the gateways' admission counters.
+
+    Args:
+        counters: the last reading.
+        totals: one for each reading of the last minute, oldest first.
+        warm_at: when the last cold start ends, including the admission of its backlog.
+        has_backlog: whether more requests waited than were in flight at the last reading.
+    """
+
+    counters: AdmissionCounters
+    totals: tuple[AdmissionTotals, ...]
+    warm_at: float = 0.0
+    has_backlog: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +207,7 @@ class ReplicasState:
         asleep: set from the tick that scales the workload to zero until it runs again.
         own_min: minReplicas when it last had Trimtab's own value; None before the adoption. Likewise `own_max`.
         hit_rate: None unless the servers have reported a prefix cache hit rate.
+        admission: None unless the policy has `admission`.
     """
 
     sampled: bool = False
@@ -202,6 +233,7 @@ class ReplicasState:
     own_min: int | None = None
     own_max: int | None = None
     hit_rate: HitRateState | None = None
+    admission: AdmissionState | None = None
 
 
 def seeded_from_history(past: ReplicasState, now: ReplicasState) -> ReplicasState:

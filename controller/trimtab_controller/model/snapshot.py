@@ -336,6 +336,22 @@ class Callers:
 
 
 @dataclass(frozen=True, slots=True)
+class AdmissionCounters:
+    """All gateways' admission totals since the Unix time `since`, and the requests that they have now.
+
+    `Keys.admission_counters` describes the fields.
+    """
+
+    since: float
+    arrived: int = 0
+    admitted: int = 0
+    refused: int = 0
+    late: int = 0
+    waiting: int = 0
+    in_flight: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class ServiceSnapshot:
     """Everything observed about one policy's service in one tick.
 
@@ -347,6 +363,7 @@ class ServiceSnapshot:
         others: instances of other workloads behind the same Service, such as a canary.
         ready_pods: the service's ready pods according to Kubernetes, if known.
         client_errors: by endpoint, the error ratio that gateways and clients report; only for those that clearly fail.
+        admission: the gateways' counters, for a policy with `admission`; `Known(None)` before their first request.
     """
 
     policy: str
@@ -363,6 +380,7 @@ class ServiceSnapshot:
     ready_pods: int | None = None
     callers: Reading[Callers] = field(default_factory=NotAsked)
     client_errors: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
+    admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from trimtab_controller.model.codec import encode_snapshot
-from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint
+from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint, ServiceLevel
 from trimtab_controller.model.reason import AS_WANTED, WAITING, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
 from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
@@ -40,6 +40,7 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
     rows = () if plan.publish is None else plan.publish.endpoints or ()
     shown = _rows_to_record(plan, rows)
     named = {row.instance for row in shown}
+    admission = admission_status(plan.level)
     instances_shown = service.instances
     if len(instances_shown) > MAX_RECORDED_INSTANCES:
         instances_shown = tuple(i for i in instances_shown if not shown or i.name in named)[:MAX_RECORDED_INSTANCES]
@@ -58,7 +59,16 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
         "left_out": max(len(rows) - len(shown), len(service.instances) - len(instances_shown)),
         "panic": plan.publish is not None and plan.publish.panic,
         "proposals": _proposal_rows(plan, service),
+        **({} if admission is None else {"admission": admission}),
     }
+
+
+def admission_status(level: ServiceLevel | None) -> dict[str, Any] | None:
+    """Return the gateways' figures as JSON, with a summary and any SLO violation; None if there are none."""
+    if level is None or level.admission is None:
+        return None
+    violation = "" if level.shedding is None else str(level.shedding)
+    return {**asdict(level.admission), "summary": str(level.admission), "slo_violation": violation}
 
 
 def _encode_inputs(service: ServiceSnapshot) -> dict[str, Any]:
@@ -145,16 +155,24 @@ def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
             rate.append(one)
             if errors is not None:
                 failed.append(one * errors)
+    admission = None if plan.level is None else plan.level.admission
+    in_flight = None if queue is None else queue.in_flight
+    waiting = None if queue is None else queue.depth
+    if admission is not None:
+        in_flight = (in_flight or 0) + admission.in_flight
+        waiting = (waiting or 0) + admission.waiting
     return {
         "limit": limit if plan.publish is None or plan.publish.limit is None else plan.publish.limit,
-        "in_flight": None if queue is None else queue.in_flight,
-        "waiting": None if queue is None else queue.depth,
+        "in_flight": in_flight,
+        "waiting": waiting,
         "replicas": None if scale is None else scale.status_replicas,
         "desired_replicas": None if hpa is None else hpa.desired_replicas,
         "min_replicas": None if hpa is None else hpa.spec.min_replicas,
         "max_replicas": None if hpa is None else hpa.spec.max_replicas,
         "rate": sum(rate) if rate else None,
         "errors": sum(failed) if failed else None,
+        "refused": None if admission is None else admission.refused_rps,
+        "late": None if admission is None else admission.late_rps,
         "cache_hit_rate": mean_cache_hit_rate(service.instances),
     }
 
@@ -203,6 +221,8 @@ def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
 def slo_status(tick: PolicyTick) -> tuple[str, str]:
     """Return the service's SLO status (`asleep`, `unknown`, `over`, `idle` or `kept`) and an explanation."""
     scale, level, publish = known(tick.service.scale), tick.plan.level, tick.plan.publish
+    if level is not None and level.shedding is not None:  # also during a cold start, and without server metrics
+        return "over", "; ".join(str(reason) for reason in (level.shedding, level.slow, level.failing) if reason)
     if scale is not None and scale.spec_replicas == scale.status_replicas == 0:
         why = (str(hold.reason) for hold in tick.plan.holds if hold.reason.code is Code.Asleep)
         return "asleep", next(why, "no replica runs")

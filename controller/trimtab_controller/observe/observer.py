@@ -104,7 +104,7 @@ class Observer:
         uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
         if kube is not None and uses_kubernetes:
             self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline))
-        self._redis_call.start(lambda: read_redis(self._redis, policies, self.own))
+        self._redis_call.start(lambda: read_redis(self._redis, policies, self.own, now=at))
         published, redis_problems = _result_or_fallback(
             self._redis_call, deadline, partial(_unknown_views, policies, unknown_redis)
         )
@@ -205,6 +205,7 @@ class Observer:
             published=published.published,
             queue=published.queue,
             callers=published.callers,
+            admission=published.admission,
             client_errors=published.client_errors,
             scraped_every=metrics.scrape_seconds,
             others=frozenset(instance.name for instance in instances if instance.pod in canaries),

@@ -11,7 +11,7 @@ from math import inf, isnan, nan
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.errors import NotFound, Rejected, TimedOut
-from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
+from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.pod_cgroups import CONTAINERS, POD_CGROUP, find_unlabelled
 from trimtab_controller.observe.prometheus import PrometheusServer
@@ -54,7 +54,7 @@ MIN_HISTORY_SECONDS = 300.0
 """The shortest history that yields per-minute values even at one scrape per minute."""
 REQUIRED_COLUMNS = frozenset({Column.RATE, Column.SERVING, Column.RUNNING})
 """Columns without which there is no usable history."""
-REFINING_COLUMNS = frozenset({Column.LAST_ROUND})
+REFINING_COLUMNS = frozenset({Column.LAST_ROUND, *GATEWAY_COLUMNS})
 """Columns that only make others more exact. Saved days that lack them are still used."""
 MAX_GAP_MINUTES = 10
 """The longest scrape gap that is filled in from counters. Longer gaps would average away too much."""
@@ -72,6 +72,12 @@ SERVER_COLUMNS = COUNTER_COLUMNS | {Column.WAITING, Column.IN_FLIGHT}
 HOUR = 60 * MINUTE
 TOKEN_LATENCY_SIGNALS = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
 TOKEN_COUNTERS = {Column.PROMPT: "prompt_tokens_total", Column.ANSWER: "generation_tokens_total"}
+GATEWAY_COUNTERS = {
+    Column.OFFERED: "trimtab_gateway_arrivals_total",
+    Column.ADMITTED: "trimtab_gateway_wait_seconds_count",
+    Column.REFUSED: "trimtab_gateway_refused_total",
+    Column.LATE: "trimtab_gateway_late_total",
+}
 LLM_MARKER_METRIC = "e2e_request_latency_seconds_count"
 """Servers that export it, as vLLM and SGLang do, count `TOKEN_COUNTERS` under the same prefix."""
 
@@ -398,7 +404,18 @@ class _HistoryQueryBuilder:
             | self._signal_queries(instance_filter, full_window_filter)
             | self._token_rate_queries()
             | self._workload_queries(instance_filter)
+            | self._gateway_queries()
         )
+
+    def _gateway_queries(self) -> dict[Column, str]:
+        """Build the queries for the gateways' admission control, counting a gateway that is scraped twice once."""
+        if self.policy.spec.admission is None:
+            return {}
+        where = matchers([{"policy": self.policy.key}])
+        window = duration(self.policy.spec.signals.window)
+        series = {column: f"rate({name}{{{where}}}[{window}])" for column, name in GATEWAY_COUNTERS.items()}
+        series[Column.HELD] = f"trimtab_gateway_waiting_requests{{{where}}}"
+        return {column: f"sum(max by (instance, reason) ({query}))" for column, query in series.items()}
 
     def _policy_with_scaling(self) -> LoadPolicy:
         """Return the policy with a default `scaling` section if it has none, so that demand signals are queried too."""

@@ -19,8 +19,19 @@ from trimtab_controller.clients.state_codec import MAX_BYTES
 from trimtab_controller.errors import DependencyError, Rejected, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import MAX_SAMPLE_VALUE
-from trimtab_controller.model.snapshot import Callers, DueWork, Known, NotAsked, Published, QueueView, Reading, Unknown
+from trimtab_controller.model.snapshot import (
+    AdmissionCounters,
+    Callers,
+    DueWork,
+    Known,
+    NotAsked,
+    Published,
+    QueueView,
+    Reading,
+    Unknown,
+)
 from trimtab_controller.model.state import read_only
+from trimtab_controller.observe import admission
 from trimtab_controller.observe.client_failures import SAMPLED_CLIENTS, error_ratios
 from trimtab_controller.policy.schema import LoadPolicy
 
@@ -40,17 +51,19 @@ class RedisView:
     state: str = ""
     """The stored state document, not yet validated; empty if there is none."""
     client_errors: Mapping[str, float] = field(default_factory=dict)
+    admission: Reading[AdmissionCounters | None] = field(default_factory=NotAsked)
 
 
 def unknown_redis(policy: LoadPolicy, reason: str) -> RedisView:
     """Build a view in which everything that the policy needs from Redis is unknown for the given reason."""
     unknown = Unknown(reason)
     queue = unknown if policy.spec.concurrency is not None else NotAsked()
-    return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked())
+    counters = unknown if policy.spec.admission is not None else NotAsked()
+    return RedisView(unknown, queue, unknown if policy.spec.sleeps else NotAsked(), admission=counters)
 
 
 def read_redis(
-    client: redis.Redis, policies: Sequence[LoadPolicy], own: Collection[str] = ()
+    client: redis.Redis, policies: Sequence[LoadPolicy], own: Collection[str] = (), *, now: float = 0.0
 ) -> tuple[dict[str, RedisView], list[Problem]]:
     """Read all policies' data in one pipeline; return the views by policy key, and the problems.
 
@@ -58,6 +71,7 @@ def read_redis(
 
     Args:
         own: policies whose stored state is skipped, because this replica wrote it.
+        now: the Unix time against which the gateways' gauges are fresh or stale.
     """
     # No transaction: policies live in different hash slots, and a cluster client refuses to join those.
     pipeline = client.pipeline(transaction=False)
@@ -81,14 +95,16 @@ def read_redis(
         sizes = [next(replies) for _ in range(0 if policy.spec.concurrency is None else 5)]
         caller_replies = [next(replies) for _ in range(2 if policy.spec.sleeps else 0)]
         rows = None if policy.spec.routing is None else next(replies)
+        counters = None if policy.spec.admission is None else next(replies)
         try:
             view = _parse_published(policy.key, ranking, limit, fence, problems=problems)
             waiting = _parse_queue(policy, *sizes[:4], problems=problems) if sizes else NotAsked()
             with_deferred_jobs += [policy] if sizes and sizes[4] is True else []
             callers = _parse_callers(*caller_replies) if caller_replies else NotAsked()
             client_errors = _client_errors(policy.key, rows, problems)
+            admitted = NotAsked() if counters is None else _parse_admission(policy.key, counters, now, problems)
             views[policy.key] = RedisView(
-                view, waiting, callers, state if isinstance(state, str) else "", client_errors
+                view, waiting, callers, state if isinstance(state, str) else "", client_errors, admitted
             )
         except Exception as error:  # noqa: BLE001 - only this policy loses data
             reason = Problem(SYSTEM, as_dependency_error(SYSTEM, error).message, policy=policy.key)
@@ -121,6 +137,21 @@ def _add_reads(pipeline: Any, policy: LoadPolicy, *, with_state: bool) -> None:
         pipeline.hget(keys.inflight, "total")
     if policy.spec.routing is not None:
         pipeline.hrandfield(keys.inflight, SAMPLED_CLIENTS, withvalues=True)
+    if policy.spec.admission is not None:
+        pipeline.hmget(keys.admission_counters, admission.FIELDS)
+
+
+def _parse_admission(policy: str, reply: Any, now: float, problems: list[Problem]) -> Reading[AdmissionCounters | None]:
+    """Parse the gateways' admission counters; record a problem and return `Unknown` if they cannot be used."""
+    if isinstance(reply, Exception):
+        return _report_error_reply(policy, "admission counters", reply, problems)
+    try:
+        return Known(admission.parse_admission_counters(reply, now))
+    except ValueError as error:
+        key = Keys(policy).admission_counters
+        problem = Problem(SYSTEM, f"{key}: {error}; delete the key, and the gateways count anew", policy=policy)
+    problems.append(problem)
+    return Unknown(problem)
 
 
 def _client_errors(policy: str, rows: Any, problems: list[Problem]) -> Mapping[str, float]:

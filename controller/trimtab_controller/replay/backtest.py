@@ -12,6 +12,7 @@ from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.policy.base import Slo
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
+from trimtab_controller.replay.admission import admission_caveats
 from trimtab_controller.replay.baselines import best_fixed_target, simulate_last_week
 from trimtab_controller.replay.capacity_fit import Capacity, breach_probabilities, fit_capacity
 from trimtab_controller.replay.hpa_scaler import HpaScaler
@@ -108,6 +109,7 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
     notes = [
         *_history_caveats(history),
         *_slo_caveats(policy.spec.slo, past, history),
+        *(() if policy.spec.admission is None else admission_caveats(past, policy.spec.slo)),
         *_assumption_caveats(policy, history, autoscaler),
     ]
     capacity = fit_capacity(history)

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any
 
+from trimtab_controller.decide.admission import NO_COUNTERS, counter_increase
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.codec import decode_snapshot
 from trimtab_controller.model.plan import Plan
@@ -52,6 +54,21 @@ def replay(policy: LoadPolicy, records: Iterable[Record]) -> Iterator[ReplayedDe
             continue
         plan, memory = decide(policy, snapshot_of(record), memory)
         yield ReplayedDecision(record, plan)
+
+
+def admission_totals(records: Iterable[Record]) -> dict[str, int] | None:
+    """Sum the gateways' counts from the first to the last record that has them; None if fewer than two have."""
+    snapshots = (snapshot_of(record) for record in records if record.get("inputs", {}).get("admission"))
+    readings = [(one.at, one.admission.value or NO_COUNTERS) for one in snapshots if isinstance(one.admission, Known)]
+    increases = [counter_increase(before, after, since, at) for (since, before), (at, after) in pairwise(readings)]
+    if not increases:
+        return None
+    return {
+        "requests": sum(increase.admitted + increase.refused for increase in increases),
+        "refused": sum(increase.refused for increase in increases),
+        "late": sum(increase.late for increase in increases),
+        "most_waiting": max(counters.waiting for _, counters in readings),
+    }
 
 
 def has_inputs(record: Record) -> bool:

@@ -12,6 +12,7 @@ from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
+from trimtab_controller.replay.admission import overload_slo_ratios, unseen_rps
 
 OUTPUT_TOKEN_WEIGHT = 3.3
 """The cost of an output token in input tokens. It gives short and long prompts nearly the same capacity."""
@@ -89,6 +90,9 @@ def build_timeline(past: MetricHistory, slo: Slo) -> Timeline:
         for failures, total in zip(past.column(Column.FAILED), rate, strict=True)
     ]
     load, per_request = _arrival_rates(past, failed)
+    load = [
+        max(served + unseen, 0.0) if unseen else served for served, unseen in zip(load, unseen_rps(past), strict=True)
+    ]
     seen = tuple(not isnan(r) and not isnan(running_count) for r, running_count in zip(rate, running, strict=True))
     over, told = (
         tuple(value if known else nan for value, known in zip(_slo_ratios(past, slo, pace), seen, strict=True))
@@ -160,9 +164,11 @@ def _slo_ratios(past: MetricHistory, slo: Slo, pace: Column) -> list[float]:
     ]
     filled = [_forward_fill(list(column)) for column, _ in targets]
     inside = past.column(Column.IN_FLIGHT)
+    at_gateways = overload_slo_ratios(past, slo)
     worst_ratios = []
     for minute, rate in enumerate(past.column(Column.RATE)):
         ratios = [ratio for column, seconds in targets if not isnan(ratio := column[minute] / seconds)]
+        ratios += [at_gateways[minute]] if at_gateways[minute] else []
         # A zero rate with requests in flight means hung servers, not idle ones.
         idle = rate == 0.0 and not inside[minute] >= MIN_REQUESTS_FOR_EVIDENCE
         worst = max(ratios, default=0.0 if idle else nan)

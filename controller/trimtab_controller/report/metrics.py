@@ -244,6 +244,18 @@ def _queue_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     return {("waiting",): queue.depth, ("running",): queue.in_flight, **due}
 
 
+def _admission_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return the requests at all gateways by state: waiting and running."""
+    admission = None if tick.plan.level is None else tick.plan.level.admission
+    return {} if admission is None else {("waiting",): admission.waiting, ("running",): admission.in_flight}
+
+
+def _admission_violations(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return the share of the last minute's requests that gateways refused or made late; empty if it is unknown."""
+    admission = None if tick.plan.level is None else tick.plan.level.admission
+    return {} if admission is None else {(): admission.violation_ratio}
+
+
 def _endpoint_weights(_: PolicyHistory, tick: PolicyTick) -> Values:
     """Return the endpoint weights that a tick published, by instance; empty if it was not applied."""
     rows = (tick.applied and tick.plan.publish and tick.plan.publish.endpoints) or ()
@@ -305,6 +317,9 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
     ("trimtab_endpoint_cache_hit_ratio", "Share of an instance's prompt tokens that were found in its prefix cache.",
         "instance", _instance_cache_hit_rates),
     ("trimtab_queue_requests", "Requests in the queue.", "state", _queue_counts),
+    ("trimtab_admission_requests", "Requests at all gateways with admission control.", "state", _admission_counts),
+    ("trimtab_admission_violation_ratio", "Share of the last minute's requests that gateways refused or made late.",
+        "", _admission_violations),
     ("trimtab_endpoints", "Endpoints of the ranking by state.", "state", _endpoint_state_counts),
 )
 """Each per-policy metric's name, help text, extra label names, and the function that computes its values."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 from math import isnan
 
 from trimtab_controller.decide.decide import decide
-from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
+from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.admission import overload_slo_ratios
 from trimtab_controller.replay.timeline import build_timeline
 
 ARRIVAL_HISTORY_MINUTES = 60
@@ -35,6 +36,7 @@ SEED_COLUMNS = frozenset(
         Column.SERVING,
         Column.WAITING,
         Column.FAILED,
+        *GATEWAY_COLUMNS,
         *SUMMED_SIGNALS.values(),
         *AVERAGED_SIGNALS.values(),
     }
@@ -50,12 +52,17 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     sums = [(signal, past.column(column)) for signal, column in SUMMED_SIGNALS.items()]
     means = [(signal, past.column(column)) for signal, column in AVERAGED_SIGNALS.items()]
     means.append((Signal.ERRORS, history.failed))
+    slo = policy.spec.slo
+    targets = slo.tokens or {Signal.LATENCY_QUANTILE: slo.latency}
+    at_gateways = overload_slo_ratios(past, slo)
     memory = PolicyState()
     for minute, ready in enumerate(history.ready):
         if not ready or not history.seen[minute]:
             continue
         values_by_signal = {signal: values[minute] / ready for signal, values in sums}
         values_by_signal |= {signal: values[minute] for signal, values in means}
+        if at_gateways[minute]:  # the servers were full, although admission control kept their latency low
+            values_by_signal |= {signal: at_gateways[minute] * seconds for signal, seconds in targets.items()}
         signals = {signal: Fresh(value, 0.0) for signal, value in values_by_signal.items() if not isnan(value)}
         # The history has only fleet totals, so one average replica represents them all.
         instance = Instance("replica", "replica", signals, True, "replica")

@@ -318,3 +318,19 @@ def test_replay_errors_are_one_clear_line(tmp_path, monkeypatch, name, wanted, w
     (tmp_path / "mine" / "llm.yaml").write_text(POLICY)
     with pytest.raises(ConfigError, match=words):
         run_backtests(Settings(kubernetes="off"), (name,), ReplayOptions(policy_folder="mine", **wanted))
+
+
+def test_replay_reads_refusals_from_the_metrics_of_all_gateways(backfilled_prometheus, began, replay, tmp_path):
+    lines = list(past(began))[:-1]
+    counters = (("arrivals_total", "", 3), ("wait_seconds_count", "", 2), ("refused_total", ',reason="timeout"', 1))
+    for name, more, rps in counters:
+        lines.append(f"# TYPE trimtab_gateway_{name} unknown")
+        for gateway in "xy":
+            series = f'trimtab_gateway_{name}{{policy="models/llm",instance="{gateway}"{more}}}'
+            lines += [f"{series} {rps * second} {began + second}" for second in range(0, HOURS * 3600, EVERY)]
+    url = backfilled_prometheus("\n".join([*lines, "# EOF\n"]))
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
+    (tmp_path / "mine" / "llm.yaml").write_text(POLICY + "  routing: {}\n  admission: {}\n")
+    service = json.loads(replay(settings=settings))["services"][0]
+    assert service["runs"]["ran"]["minutes_over_slo"] == pytest.approx(60 * HOURS, abs=5)
+    assert max(filter(None, service["series"]["per_second"])) == pytest.approx(load(0) + 2, rel=0.03)

@@ -7,13 +7,22 @@ import shutil
 import subprocess
 import urllib.error
 import urllib.request
+from dataclasses import replace
 
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Fresh, Signal
-from trimtab_controller.model.snapshot import Instance, Known, Published, ScaleView, ServiceSnapshot, Snapshot
+from trimtab_controller.model.snapshot import (
+    AdmissionCounters,
+    Instance,
+    Known,
+    Published,
+    ScaleView,
+    ServiceSnapshot,
+    Snapshot,
+)
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.policy.schema import LoadPolicy
@@ -42,7 +51,7 @@ def policy(name="web", **spec):
     )
 
 
-def played(history, rules, latencies, ticks=8, hit_rates=None):
+def played(history, rules, latencies, ticks=8, hit_rates=None, refused_rps=None):
     """So many real ticks of a fleet in which each instance answers as fast as given."""
     memory, weights = PolicyState(), {}
     for number in range(ticks):
@@ -56,6 +65,10 @@ def played(history, rules, latencies, ticks=8, hit_rates=None):
             for name, seen in signals.items()
         )
         service = ServiceSnapshot(rules.key, at, instances, published=Known(Published(number, 1, None, weights)))
+        if refused_rps is not None:
+            admitted, refused = 300 * number, round(refused_rps * INTERVAL) * number
+            counters = AdmissionCounters(START, admitted + refused, admitted, refused, waiting=7, in_flight=10)
+            service = replace(service, admission=Known(counters))
         plan, memory = decide(rules, service, memory)
         weights = {row.instance: row.weight for row in plan.publish.endpoints}
         history.add(TickReport(at, Snapshot(at, {rules.key: service}), (plan,), acted=frozenset({rules.key})))
@@ -144,6 +157,18 @@ def test_dashboard_of_an_llm_shows_cache_hit_rates_and_calls_no_long_answer_slow
     assert re.findall(r'data-head="cache hits">(.*?)<', page) == ["90 %", "50 %", "\N{EN DASH}"]
     assert re.search(r"Prefix cache hit rate</h2><span[^>]*>70 %", page)
     assert "has a latency of" not in page
+
+
+def test_dashboard_shows_refusals_at_the_gateway_as_slo_violations(history, url, tmp_path):
+    rules = policy(signals={"preset": "vllm"}, admission={})
+    history.keep([rules])
+    played(history, rules, {"web-a": 0.1, "web-b": 0.1}, refused_rps=5)
+    page, said = shown(f"{url}/#/{KEY}", tmp_path)
+    assert said == []
+    assert "SLO violated" in page
+    assert "20.0% of the requests were refused or late at the gateway" in page
+    assert re.search(r"In flight and waiting</h2><span[^>]*>10, 7 waiting", page)
+    assert re.search(r"SLO violations at the gateway, per second</h2><span[^>]*>5 refused, 0 late", page)
 
 
 def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen):

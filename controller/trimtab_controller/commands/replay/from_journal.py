@@ -15,7 +15,7 @@ from trimtab_controller.commands.time_args import parse_time
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.journal.read import records_after
 from trimtab_controller.policy.store import PolicyStore
-from trimtab_controller.replay.journal_replay import ReplayedDecision, has_inputs, replay
+from trimtab_controller.replay.journal_replay import ReplayedDecision, admission_totals, has_inputs, replay
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe
 
@@ -66,10 +66,12 @@ Comparisons = list[tuple[ReplayedDecision, dict[str, tuple[Any, Any]]]]
 
 def _to_json(key: str, records: list[dict[str, Any]], comparisons: Comparisons) -> dict[str, Any]:
     """Build the JSON report of the replayed decisions whose values differ from the recorded ones."""
+    admission = admission_totals(step.record for step, _ in comparisons)
     return {
         "policy": key,
         "records": len(records),
         "replayed": len(comparisons),
+        **({} if admission is None else {"admission": admission}),
         "differ": [
             {
                 "at": step.record["at"],
@@ -100,6 +102,11 @@ def _to_text(key: str, records: list[dict[str, Any]], comparisons: Comparisons) 
     counts = Counter(name.partition(" ")[0] for _, differences in differ for name in differences)
     summary = ", ".join(f"{name} {count} times" for name, count in sorted(counts.items()))
     lines.append(f"  other numbers in {len(differ)} of them" + (f": {summary}" if summary else ""))
+    if admission := admission_totals(step.record for step, _ in comparisons):
+        lines.append(
+            f"  SLO violations at the gateway: {admission['refused']:,} of {admission['requests']:,} requests refused, "
+            f"{admission['late']:,} late; up to {admission['most_waiting']:,} waited"
+        )
     incomplete_count = sum(not has_inputs(record) for record in records)
     if incomplete_count:
         lines.append(f"  {incomplete_count} records have incomplete inputs and were skipped")

@@ -74,7 +74,7 @@ def _propose_limit(
     settled = state.limit != limit or state.since is None or view.now - state.since >= view.policy.spec.signals.window
     if after == limit and settled:
         missing = "; ".join(view.level.missing)
-        period = Period(_in_flight(view), view.level.latency, limit_inputs(view).no_growth, missing)
+        period = Period(_in_flight(view, limit), view.level.latency, limit_inputs(view).no_growth, missing)
         after, why, state = next_limit(rules, view.policy.spec.slo, state, limit, ready=ready, period=period)
         held = why if missing else held
     since = state.since if after == limit else view.now
@@ -104,9 +104,9 @@ def _propose_while_stopped(
 def report_stopped_queue(view: ServiceView, plan: Plan) -> Plan:
     """Mark the plan as overloaded, without a retry time, while requests are queued and no server is ready."""
     stands = plan.publish is not None and plan.publish.limit == 0 and not plan.publish.asleep and plan.overload is None
-    if not stands or view.queue is None or view.queue.depth <= 0:
+    if not stands or view.queue is None or view.queue.depth + view.waiting_at_gateways <= 0:
         return plan
-    waits = Code.RequestsWaiting(waiting=view.queue.depth, in_flight=view.queue.in_flight)
+    waits = Code.RequestsWaiting(waiting=view.queue.depth + view.waiting_at_gateways, in_flight=view.queue.in_flight)
     end = Overload(waits.and_(Code.NoneReady()), None)
     return replace(plan, overload=end, publish=plan.publish and replace(plan.publish, overload=end))
 
@@ -129,9 +129,12 @@ def is_set_each_second(view: ServiceView) -> bool:
 
 
 def may_be_set_each_second(policy: LoadPolicy) -> bool:
-    """Return whether the policy qualifies for the per-second limiter: adaptive, enforced, own queue, no token SLO."""
+    """Return whether the policy qualifies for the per-second limiter: adaptive, enforced, own queue, no token SLO.
+
+    It must not have `admission` either, because the queue's counters say nothing about the gateways' requests.
+    """
     rules = policy.spec.concurrency
-    if rules is None or policy.spec.slo.tokens:
+    if rules is None or policy.spec.slo.tokens or policy.spec.admission is not None:
         return False
     return rules.adaptive and rules.output is None and policy.spec.mode is Mode.ENFORCE
 
@@ -147,8 +150,12 @@ def _default_limit(view: ServiceView, rules: Concurrency, ready: int) -> int | N
     return base_limit(rules, max(ready, min(most, MAX_OVERCOMMIT_FACTOR * ready)))
 
 
-def _in_flight(view: ServiceView) -> float | None:
-    """Return the requests in flight: the queue's exact count, or else the servers' sum if all report one."""
+def _in_flight(view: ServiceView, limit: int) -> float | None:
+    """Return the requests in flight: the queue's and the gateways' count, or else the servers' sum if all have one."""
+    if view.admission is not None and view.queue is not None:
+        # The gauge is one sample, whereas a request that had to wait proves that the limit was reached.
+        was_reached = view.admission.level.waiting or view.admission.warm.violations
+        return float(limit if was_reached else max(view.queue.in_flight, 0) + view.admission.level.in_flight)
     if view.queue is not None:
         return float(max(view.queue.in_flight, 0))
     counts = [m.facts.in_flight for m in view.serving]

@@ -1,7 +1,7 @@
 """Measure the rate at which requests arrive at a service.
 
 Arrivals are the completed requests plus the growth of the requests in flight. Unlike the completion rate, that stays
-correct while the servers are saturated or clear a backlog.
+correct while the servers are saturated or clear a backlog. The requests that gateways hold or refuse are added.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     now = view.now
     window_seconds = view.policy.spec.signals.window
     before = exclude_due_jobs(view, before or ArrivalsState(now, rates_valid_at=now + window_seconds))
+    if view.admission is not None:
+        before = replace(before, total=before.total + view.admission.unseen)
     if not view.trusted:
         return before
     total, counters = _add_instances(view, before)
@@ -40,7 +42,8 @@ def count_arrivals(view: ServiceView, before: ArrivalsState | None) -> ArrivalsS
     if not totals or (now < rates_valid_at and not has_counters):
         # Without a history, assume that requests have been arriving at the current completion rate.
         completed_rps = fsum(member.facts.rate or 0.0 for member in view.serving)
-        totals = ((now - RATE_WINDOW_SECONDS, total - RATE_WINDOW_SECONDS * completed_rps),)
+        unseen_rps = 0.0 if view.admission is None else max(view.admission.recent.unseen_rps, 0.0)
+        totals = ((now - RATE_WINDOW_SECONDS, total - RATE_WINDOW_SECONDS * (completed_rps + unseen_rps)),)
     totals = (*_last_two_windows(totals, now), (now, total))
     state = replace(before, at=now, counters=counters, total=total, totals=totals, rates_valid_at=rates_valid_at)
     return _record_rate(state)

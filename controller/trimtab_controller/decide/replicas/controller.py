@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab_controller.decide.replicas import hit_rate, hpa_plan, preconditions, warmup
+from trimtab_controller.decide.replicas import admission_load, hit_rate, hpa_plan, preconditions, warmup
 from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
@@ -40,7 +40,7 @@ SUSTAINED_INTERVAL_SHARE = 0.5
 
 def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, ReplicasState]:
     """Add the HPA's bounds and targets, the desired replicas and any overload to the plan; return it and the state."""
-    view = view.without_canaries()
+    view = admission_load.with_callers_latency(view.without_canaries())
     rules = effective_scaling(view)
     pressure = scale_up_pressure(view)
     state = update_state(view, rules, state, pressure)
@@ -60,15 +60,15 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     scale_in_floor = hit_rate.scale_in_floor(view, state.hit_rate)
     state = replace(state, recent_demand=demand.state)
     scheduled = schedule_floor(rules, view.now, view.policy.spec.interval, warm_up_seconds)
+    overload_floor = admission_load.overload_floor(view)
+    required = highest_floor((scheduled, overload_floor))
     unhelpful = why_replicas_would_not_help(view, pressure)
-    under_pressure = sustained_pressure is not None and unhelpful is None
+    under_pressure = sustained_pressure is not None and unhelpful is None and overload_floor is None
     plan = replace(
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
         hpa_seen=preconditions.hpa_fingerprint_to_store(view),
-        desired_replicas=desired_replicas(
-            view, rules, demand, scheduled, scale_in_floor, under_pressure=under_pressure
-        ),
+        desired_replicas=desired_replicas(view, rules, demand, required, scale_in_floor, under_pressure=under_pressure),
     )
     plan = with_hold(plan, deadline_miss_reason(demand.due_jobs_floor, rules.max.ceiling))
     plan = with_hold(plan, preconditions.schedule_override(rules, view.hpa))
@@ -93,9 +93,9 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
         pressure=sustained_pressure,
         unhelpful=unhelpful,
         pending=warmup.pending_replicas(view, warm_up_seconds, state.pods_missing_since),
-        floor=highest_floor((scheduled, demand.floor if follows_demand else demand.due_jobs_floor)),
+        floor=highest_floor((required, demand.floor if follows_demand else demand.due_jobs_floor)),
         stabilized_replicas=demand.state.stabilized_replicas if follows_demand else 0,
-        floor_covers_demand=follows_demand and demand.is_complete,
+        floor_covers_demand=(follows_demand and demand.is_complete) or overload_floor is not None,
         missing=demand.missing,
         stabilization_reason=demand.stabilization_reason if follows_demand else None,
         calm_seconds=0.0 if state.calm_since is None else view.now - state.calm_since,

@@ -12,6 +12,7 @@ from math import ceil, fsum, inf
 
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas import due_jobs
+from trimtab_controller.decide.replicas.admission_load import cold_start_ceiling
 from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.forecast import forecast_rps
@@ -29,6 +30,8 @@ SCALE_DOWN_TOLERANCE = 0.1
 """The stabilized count falls only by at least this share, as in an HPA, so that noise does not move it."""
 ROUNDING_MARGIN = 1.0 - 1e-9
 """Keeps 13.000000000000002 replicas from being rounded up to 14."""
+SERIAL_REPLICAS_PER_REQUEST = 2.0
+"""Servers that are admitted one request at a time may be planned down to half utilisation."""
 MAX_REPLICAS = 1_000_000
 """Keeps the result finite. The policy's ceiling is far lower."""
 
@@ -81,7 +84,7 @@ def estimate_demand(
     current_rps = arrival_rps(arrivals)
     in_flight, response_seconds = _in_flight_and_response_time(view)
     queued = max(view.queue.depth if view.queue else 0, 0)
-    waiting = queued + _waiting_in_servers(view, in_flight)
+    waiting = queued + view.waiting_at_gateways + _waiting_in_servers(view, in_flight)
     drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
     queue_rps = queued / drain_seconds
     predicted_rps = forecast_rps(arrivals, warm_up_seconds, waiting / drain_seconds)
@@ -99,14 +102,17 @@ def estimate_demand(
     busy_replicas = expected_rps / rps_per_replica if rps_per_replica else 0.0
     due_floor = due_jobs.due_jobs_floor(view, busy_replicas, warm_up_seconds)
     due_replicas = 0 if due_floor is None else due_floor.replicas
-    needed = max(_replicas_for(expected_rps, rps_per_replica, response_seconds), due_replicas)
-    needed_at_peak = max(_replicas_for(peak_rps, rps_per_replica, response_seconds), due_replicas)
+    occupied_seconds = response_seconds * _occupancy_factor(view)
+    for_forecast = _replicas_for(expected_rps, rps_per_replica, occupied_seconds)
+    ceiling = cold_start_ceiling(view) or MAX_REPLICAS
+    needed = max(min(for_forecast, ceiling), due_replicas)
+    needed_at_peak = max(min(_replicas_for(peak_rps, rps_per_replica, occupied_seconds), ceiling), due_replicas)
     stabilized = _stabilize(before.stabilized_replicas, needed_at_peak, may_fall=not missing)
 
     reason = Code.Demand(
         rate=current_rps, expected=expected_rps, waiting=waiting, serves=rps_per_replica or 0.0, needed=needed
     )
-    reason = reason.and_(capacity_reason)
+    reason = reason.and_(capacity_reason, Code.ColdStartRequests(replicas=ceiling) if for_forecast > ceiling else None)
     reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))
     stabilization_reason = None
     if _is_clearly_fewer(needed, than=stabilized):
@@ -115,7 +121,7 @@ def estimate_demand(
         floor=Floor(needed, reason),
         missing=missing,
         state=RecentDemandState(recent_rates, stabilized),
-        min_replicas_for_load=_replicas_for(current_rps, rps_per_replica, response_seconds),
+        min_replicas_for_load=_replicas_for(current_rps, rps_per_replica, occupied_seconds),
         stabilization_reason=stabilization_reason,
         in_flight_target=_in_flight_target(view, rps_per_replica, response_seconds),
         due_jobs_floor=due_floor,
@@ -128,6 +134,17 @@ def _replicas_for(rps: float, rps_per_replica: float | None, response_seconds: f
         return 0
     concurrent_requests = rps * response_seconds
     return ceil(min(rps / rps_per_replica * ROUNDING_MARGIN, concurrent_requests, MAX_REPLICAS))
+
+
+def _occupancy_factor(view: ServiceView) -> float:
+    """Return how many replicas one concurrent request justifies.
+
+    Where gateways admit one request per server, requests queue outside the servers. One replica for each request in
+    flight would then mean full utilisation.
+    """
+    spec = view.policy.spec
+    is_serial = spec.admission is not None and spec.concurrency is not None and spec.concurrency.perInstance == 1
+    return SERIAL_REPLICAS_PER_REQUEST if is_serial else 1.0
 
 
 def _stabilize(stabilized: int, needed_at_peak: int, *, may_fall: bool) -> int:
@@ -186,8 +203,9 @@ def _missing_data(view: ServiceView, arrivals: ArrivalsState) -> str:
     has_completions = any(member.facts.rate for member in view.serving)
     if not has_completions and any(member.facts.in_flight for member in view.serving):
         return "how long requests take: none has finished lately"  # the answers are very long, or the servers hang
-    if isinstance(view.service.queue, Unknown):
-        return f"queue: {view.service.queue.reason}"
+    for name, reading in (("queue", view.service.queue), ("admission counters", view.service.admission)):
+        if isinstance(reading, Unknown):
+            return f"{name}: {reading.reason}"
     return ""
 
 

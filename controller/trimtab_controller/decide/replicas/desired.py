@@ -13,7 +13,7 @@ def desired_replicas(
     view: ServiceView,
     rules: Scaling,
     demand: DemandEstimate,
-    scheduled: Floor | None,
+    required: Floor | None,
     scale_in_floor: Floor | None,
     *,
     under_pressure: bool,
@@ -24,17 +24,18 @@ def desired_replicas(
     current replica count or above.
 
     Args:
+        required: the replicas that a schedule or an overload at the gateways asks for.
         scale_in_floor: the replicas that stay for now because of their prefix caches.
         under_pressure: whether the SLO is being missed in a way that more replicas would fix.
     """
-    scheduled_replicas = 0 if scheduled is None else scheduled.replicas
-    needed = max(scheduled_replicas, 0 if demand.floor is None else demand.floor.replicas)
+    required_replicas = 0 if required is None else required.replicas
+    needed = max(required_replicas, 0 if demand.floor is None else demand.floor.replicas)
     if demand.is_complete:
         return _clamp(max(needed, 0 if scale_in_floor is None else scale_in_floor.replicas), view, rules)
     if view.scale is None:
         return None
     if view.scale.spec_replicas == 0:
-        return _desired_at_zero(view, rules, scheduled_replicas)
+        return _desired_at_zero(view, rules, required_replicas)
     if under_pressure and view.ready is not None:
         # Counted from the ready replicas, so that the next step waits until this one has arrived.
         needed = max(needed, view.ready + rules.steps.of(view.ready))
@@ -42,8 +43,8 @@ def desired_replicas(
 
 
 def _desired_at_zero(view: ServiceView, rules: Scaling, scheduled_replicas: int) -> int | None:
-    """Return the value for a workload without replicas, where only the queue can show demand."""
-    queued = view.queue is not None and view.queue.depth > 0
+    """Return the value for a workload without replicas, where only waiting requests can show demand."""
+    queued = (view.queue is not None and view.queue.depth > 0) or view.waiting_at_gateways > 0
     needed = max(int(queued), scheduled_replicas)
     is_woken_by_keda = rules.scaler != HPA  # under an HPA, zero is a person's decision
     if needed or (is_woken_by_keda and _policy_minimum(view)):

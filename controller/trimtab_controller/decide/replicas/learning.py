@@ -25,11 +25,19 @@ def update_state(
     view: ServiceView, rules: Scaling | None, state: ReplicasState, pressure: Reason | None
 ) -> ReplicasState:
     """Return the scaling state with this tick's observations added. Without scaling rules, only the timers run."""
-    state = _update_timers(view, state, pressure)
+    state = _remember_admission(view, _update_timers(view, state, pressure))
     if rules is None:
         return state
     state = _update_models(view, rules, state, pressure)
     return _track_hpa(view, state)
+
+
+def _remember_admission(view: ServiceView, state: ReplicasState) -> ReplicasState:
+    """Store the gateways' latest counters. The previous ones stay while Redis does not answer."""
+    if view.admission is not None:
+        return replace(state, admission=view.admission.state)
+    is_obsolete = state.admission is not None and view.policy.spec.admission is None
+    return replace(state, admission=None) if is_obsolete else state
 
 
 def _update_timers(view: ServiceView, state: ReplicasState, pressure: Reason | None) -> ReplicasState:

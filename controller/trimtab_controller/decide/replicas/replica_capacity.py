@@ -16,6 +16,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from trimtab_controller.decide.outliers import SLOW_MEDIAN_FACTOR
+from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.decide.stats import add_regression_point, fit_rising_line, sliding_window_max
 from trimtab_controller.decide.view import ServiceView
@@ -111,9 +112,10 @@ def learn_capacity(
         updated = _back_off(updated, BACKOFF_FACTOR * load.throughput)
     elif has_headroom and _batching_still_pays(updated, load) and _has_recovered(updated, _peak_window_seconds(view)):
         updated = _probe_upwards(updated, slo_share, _probe_weight(elapsed_seconds))
+    elif overload_reason(view) is not None:
+        updated = _back_off_for_admission(updated, view)
     elif slo_share > 1.0 and replicas_would_help and not is_load_rising:
-        ceiling = max(BACKOFF_FACTOR * _peak_throughput(updated), MIN_CEILING_SHARE * updated.typical_throughput)
-        updated = _back_off(updated, ceiling)
+        updated = _back_off_from_peak(updated)
     if is_busy and _requests_begin_to_queue(view):
         updated = _back_off_for_queueing(updated)
     return updated
@@ -212,6 +214,21 @@ def _back_off(state: CapacityState, throughput: float) -> CapacityState:
         safe_throughput=min(state.safe_throughput or inf, throughput),
         throughput_ceiling=min(state.throughput_ceiling or inf, throughput),
     )
+
+
+def _back_off_from_peak(state: CapacityState, current_throughput: float = 0.0) -> CapacityState:
+    """Back off from the highest recent throughput, but not far below the typical one."""
+    peak = max(_peak_throughput(state), current_throughput)
+    return _back_off(state, max(BACKOFF_FACTOR * peak, MIN_CEILING_SHARE * state.typical_throughput))
+
+
+def _back_off_for_admission(state: CapacityState, view: ServiceView) -> CapacityState:
+    """Back off from the throughput that gateways admit to a full fleet, once they have done so for an interval.
+
+    The servers' own rates still average over the time before the overload, and would understate the capacity.
+    """
+    saturated_rps = None if view.admission is None else view.admission.saturated_rps
+    return state if saturated_rps is None else _back_off_from_peak(state, saturated_rps * state.tokens_per_request)
 
 
 def _back_off_for_queueing(state: CapacityState) -> CapacityState:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import fsum
 
+from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code, Reason
@@ -22,12 +23,15 @@ MAX_RETRY_AFTER_SECONDS = 600.0
 def scale_up_pressure(view: ServiceView) -> Reason | None:
     """Return why the service needs more replicas right now, or None if it does not.
 
-    A queue longer than the requests in flight is pressure, because the concurrency limit hides it from the HPA. An SLO
-    violation is pressure only while the fleet is saturated: slow and idle indicates a fault. Errors alone never are.
+    A queue longer than the requests in flight is pressure, because the concurrency limit hides it from the HPA, and so
+    is an overload at the gateways. An SLO violation is pressure only while the fleet is saturated: slow and idle
+    indicates a fault. Errors alone never are.
     """
     queue, slow = view.queue, view.level.slow
     if queue is not None and queue.depth > max(queue.in_flight, 0):
         return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
+    if overload := overload_reason(view):
+        return overload
     busy = None if slow is None else _saturation_evidence(view)
     return None if slow is None or busy is None else slow.and_(busy)
 
@@ -37,7 +41,7 @@ def why_replicas_would_not_help(view: ServiceView, pressure: Reason | None) -> R
 
     Returns None if they might, if there is no violation, or if data is missing.
     """
-    if view.level.slow is None or view.level.missing:
+    if view.level.slow is None or view.level.missing or overload_reason(view):
         return None
     # New pods report no CPU usage for two minutes, and are skipped.
     loads, slo_seconds = (
@@ -85,6 +89,8 @@ def _saturation_evidence(view: ServiceView) -> Reason | None:
     queue, limit = view.queue, None if view.published is None else view.published.limit
     if queue is not None and queue.depth > 0:
         return Code.RequestsWaiting(waiting=queue.depth, in_flight=queue.in_flight)
+    if view.admission is not None and view.waiting_at_gateways:
+        return Code.RequestsWaiting(waiting=view.waiting_at_gateways, in_flight=view.admission.level.in_flight)
     reported_in_flight = fsum(m.facts.in_flight or 0.0 for m in view.serving)
     in_flight = reported_in_flight if queue is None else max(reported_in_flight, queue.in_flight)
     if limit is not None and in_flight >= BUSY_LIMIT_SHARE * limit:
@@ -100,6 +106,7 @@ def _retry_after_seconds(view: ServiceView) -> float | None:
     """Return how long the queued requests will take at the current completion rate, or None if that is unknown."""
     rates = [m.facts.rate for m in view.serving]
     finished = fsum(rate for rate in rates if rate is not None)
-    if view.queue is None or None in rates or finished <= 0.0:
+    if (view.queue is None and view.admission is None) or None in rates or finished <= 0.0:
         return None
-    return min(view.queue.depth / finished, MAX_RETRY_AFTER_SECONDS)
+    waiting = view.waiting_at_gateways + (0 if view.queue is None else view.queue.depth)
+    return min(waiting / finished, MAX_RETRY_AFTER_SECONDS)

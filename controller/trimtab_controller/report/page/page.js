@@ -73,8 +73,10 @@ function notesOf(service) {
 const tone = (word) => (["ejected", "instance", "slow", "overloaded", "no data"].includes(word) ? "bad" : "wait");
 const ratio = (part, whole) => (known(whole) ? `${count(part)} of ${count(whole)}` : count(part));
 function traffic(service) {
-  if (!known(service.rate)) return "–";
-  return [`${count(service.rate)}/s`, service.errors >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.errors)} errors/s`) : null];
+  if (!known(service.rate) && !service.refused) return "–";
+  return [known(service.rate) ? `${count(service.rate)}/s` : "–", service.errors >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.errors)} errors/s`) : null,
+    service.refused >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.refused)} refused/s`) : null,
+    service.late >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.late)} late/s`) : null];
 }
 
 function shares(rows, service) {
@@ -184,10 +186,12 @@ function charts(service) {
   if (weights.length) found.push(chart({ title: service.written ? "Share of new requests" : "Share of new requests, if enforced", now: `${rows.length} instances`, at, lines: weights, show: percent }));
   if (past.replicas.some(known)) found.push(chart({ title: "Replicas and bounds", now: `${bounds(service)}${past.replicas.includes(null) ? "; gaps: Kubernetes did not answer" : ""}`, at, band: [past.min_replicas, past.max_replicas], show: count,
     lines: [{ name: "replicas", values: past.replicas, kind: "main", label: "running" }, { name: "desired by the HPA", values: past.desired_replicas, kind: "second" }] }));
-  if (past.limit.some(known)) found.push(chart({ title: "In flight and limit", now: `${ratio(service.in_flight, service.limit)}, ${count(service.waiting)} waiting`, at, show: count,
+  if (past.limit.some(known) || past.refused.some(known)) found.push(chart({ title: past.limit.some(known) ? "In flight and limit" : "In flight and waiting", now: `${ratio(service.in_flight, service.limit)}, ${count(service.waiting)} waiting`, at, show: count,
     lines: [...(past.waiting.some((value) => value > 0) ? [{ name: "waiting", values: past.waiting, kind: "waiting", label: "waiting" }] : []), { name: "limit", values: past.limit, kind: "second", label: "limit" }, { name: "in flight", values: past.in_flight, kind: "main", label: "in flight" }] }));
   if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: traffic(service), at, show: count,
     lines: [{ name: "requests", values: past.rate, kind: "main", label: "requests" }, ...(past.errors.some((value) => value > 0) ? [{ name: "errors", values: past.errors, kind: "odd", label: "errors" }] : [])] }));
+  if ([...past.refused, ...past.late].some((value) => value > 0)) found.push(chart({ title: "SLO violations at the gateway, per second", now: `${count(service.refused)} refused, ${count(service.late)} late`, at, show: count,
+    lines: [{ name: "refused", values: past.refused, kind: "odd", label: "refused" }, { name: "late because of their wait", values: past.late, kind: "waiting", label: "late" }] }));
   if (past.cache_hit_rate.some(known)) found.push(chart({ title: "Prefix cache hit rate", now: percent(service.cache_hit_rate), at, show: percent,
     lines: [{ name: "prompt tokens found in a cache", values: past.cache_hit_rate, kind: "main", label: "service" }] }));
   return h("div", { class: "charts" }, found);

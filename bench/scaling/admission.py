@@ -1,0 +1,167 @@
+"""`python -m bench.scaling.admission`: compare how soon a fleet scales up with and without admission control.
+
+A fleet runs in a closed loop at a light load, which then steps to a multiple of its capacity. Both runs get the same
+requests and the same policy. The result is the time until enough replicas for the new load have been requested.
+
+BENCH_SEEDS (3) is the number of arrival sequences, and BENCH_SETUPS (all) selects setups by name.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from functools import partial
+from math import ceil, inf
+from typing import Any, NamedTuple
+
+from bench.report import Report
+from bench.scaling.gateway import AdmittingService
+from bench.scaling.profiles import PROFILES
+from bench.scaling.scalers import Trimtab, TrimtabOverKeda
+from bench.scaling.service import SYNC_SECONDS, Observation, Service, simulate_scaling
+from bench.scaling.traces import Trace
+from lab.sim.profile import ServerProfile
+from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
+from trimtab_controller.model.snapshot import Known
+
+REPLICAS = 4
+BASE_LOAD = 0.6
+"""The load before the step, as a share of the capacity of `REPLICAS`."""
+STEP_AT = 600.0
+SECONDS_AFTER_STEP = 300.0
+LOAD_FACTORS = (1.2, 1.5, 2.0, 3.0)
+"""The loads after the step, as multiples of the capacity of `REPLICAS`."""
+
+
+class DesiredReplicas(TrimtabOverKeda):
+    """KEDA scaling on `trimtab_desired_replicas` alone, without Trimtab's bounds."""
+
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        _, high, *_ = super().__call__(observation)
+        return REPLICAS, high, AverageValue(1000), 1000 * (self.desired_replicas or len(observation.pods))
+
+
+@dataclass(frozen=True)
+class Setup:
+    """One way to scale a fleet.
+
+    Args:
+        per_instance: the concurrency limit per replica; None for an LLM's admission rule.
+        follows_demand: whether the policy keeps `demand`.
+        has_default_steps: whether it has the default `steps`, instead of the shipped policy's faster ones.
+    """
+
+    fleet: str
+    scaler: Any
+    per_instance: int | None = None
+    follows_demand: bool = True
+    has_default_steps: bool = False
+
+
+STEERED_KEDA = partial(TrimtabOverKeda, target=24)
+SETUPS = {
+    "llm-demand": Setup("cache", Trimtab),
+    "llm-desired-replicas": Setup("cache", partial(DesiredReplicas, target=24)),
+    "llm-keda-running": Setup("cache", STEERED_KEDA, follows_demand=False),
+    "llm-keda-running-default-steps": Setup("cache", STEERED_KEDA, follows_demand=False, has_default_steps=True),
+    "web-demand": Setup("web", Trimtab, per_instance=2),
+    "web-cpu-hpa": Setup("web", Trimtab, per_instance=2, follows_demand=False),
+    "web-cpu-hpa-default-steps": Setup("web", Trimtab, per_instance=2, follows_demand=False, has_default_steps=True),
+}
+
+
+class StepResponse(NamedTuple):
+    """How a fleet reacted to the step. Times are seconds after it, and infinite if that never happened."""
+
+    first_seconds: float
+    enough_seconds: float
+    most_replicas: int
+    violation_ratio: float
+
+
+def run_step(
+    name: str,
+    load_factor: float,
+    seed: int,
+    *,
+    admission: bool,
+    reports: bool = True,
+    seconds: float = SECONDS_AFTER_STEP,
+) -> StepResponse:
+    """Simulate one setup through a load step.
+
+    Args:
+        reports: whether the controller sees the gateway's counters.
+        seconds: how long the run continues after the step.
+    """
+    setup = SETUPS[name]
+    profile = PROFILES[setup.fleet]
+    capacity_rps = REPLICAS * replica_capacity_rps(profile)
+    times = [0.0, STEP_AT, STEP_AT + 1.0, STEP_AT + seconds]
+    trace = Trace("step", times, [BASE_LOAD, BASE_LOAD, load_factor, load_factor], capacity_rps)
+
+    def edit_spec(spec: dict[str, Any]) -> None:
+        spec["scaling"]["minReplicas"] = REPLICAS
+        if not setup.follows_demand:
+            spec["scaling"]["demand"] = None
+        if setup.has_default_steps:
+            del spec["scaling"]["steps"]
+        if setup.per_instance is not None:
+            spec["concurrency"]["perInstance"] = setup.per_instance
+        if admission:
+            spec["admission"] = {}
+
+    trimtab = setup.scaler(profile, SYNC_SECONDS, edit_spec=edit_spec)
+    gateway = AdmittingService(profile, SYNC_SECONDS, seed, setup.per_instance)
+
+    def scaler(observation: Observation) -> tuple[int, int, Metric, Read]:
+        if admission and reports:
+            trimtab.admission = Known(gateway.counters())
+        low, high, metric, read = trimtab(observation)
+        # Both runs meet the step with the same fleet.
+        return (REPLICAS, REPLICAS, metric, read) if observation.at <= STEP_AT else (low, high, metric, read)
+
+    service = gateway if admission else Service(profile, SYNC_SECONDS, seed)
+    outcome = simulate_scaling(trace, profile, scaler, initial_replicas=REPLICAS, seed=seed, service=service)
+    replicas = outcome.replicas[round(STEP_AT / SYNC_SECONDS) :]
+    first, enough = (_seconds_until(replicas, count) for count in (REPLICAS + 1, ceil(REPLICAS * load_factor)))
+    return StepResponse(first, enough, max(replicas), outcome.violation_ratio)
+
+
+def replica_capacity_rps(profile: ServerProfile) -> float:
+    """Return an LLM server's throughput at its SLO, or a web server's at full CPU usage."""
+    return 1.0 / (profile.output_tokens * profile.step_seconds[1]) if profile.cpu_cores else profile.knee.rps
+
+
+def _seconds_until(replicas: list[int], count: int) -> float:
+    """Return when this many replicas were first requested, given the count before each sync."""
+    return next((SYNC_SECONDS * sync for sync, running in enumerate(replicas) if running >= count), inf)
+
+
+def main() -> int:
+    """Run every setup, load factor and seed with and without admission control, and return the exit code."""
+    report = Report("scale-up with and without admission control")
+    seeds = range(1, int(os.environ.get("BENCH_SEEDS", "3")) + 1)
+    delays = []
+    for name in os.environ.get("BENCH_SETUPS", ",".join(SETUPS)).split(","):
+        for load_factor in LOAD_FACTORS:
+            for seed in seeds:
+                without, admitted = (run_step(name, load_factor, seed, admission=on) for on in (False, True))
+                delays.append(admitted.enough_seconds - without.enough_seconds)
+                report.row(
+                    setup=name,
+                    load=load_factor,
+                    seed=seed,
+                    first_s=f"{without.first_seconds:g} -> {admitted.first_seconds:g}",
+                    enough_s=f"{without.enough_seconds:g} -> {admitted.enough_seconds:g}",
+                    most_replicas=f"{without.most_replicas} -> {admitted.most_replicas}",
+                    over_slo_percent=f"{100 * without.violation_ratio:.0f} -> {100 * admitted.violation_ratio:.0f}",
+                )
+    later = sum(not delay <= 0.0 for delay in delays)
+    report.check(f"cases of {len(delays)} in which admission control delays the scale-up", later, "0", not later)
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,50 @@
+"""The load and the SLO violations that admission control kept from the servers, from the gateways' history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import isnan
+
+from trimtab_controller.decide.replicas.admission_load import MAX_LOAD_FACTOR, MIN_OVERLOAD_LATENCY_SHARE
+from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
+from trimtab_controller.policy.base import Slo
+
+
+def unseen_rps(past: MetricHistory) -> list[float]:
+    """Return each minute's rate of requests that reached a gateway but no server; 0 where that is unknown."""
+    pairs = zip(past.column(Column.OFFERED), _or_zero(past, Column.ADMITTED), strict=True)
+    return [0.0 if isnan(offered) else offered - admitted for offered, admitted in pairs]
+
+
+def overload_slo_ratios(past: MetricHistory, slo: Slo) -> list[float]:
+    """Return a latency-to-SLO ratio above 1 for each minute with too many refused or late requests, else 0."""
+    ratios = []
+    columns = (_or_zero(past, column) for column in (Column.ADMITTED, Column.REFUSED, Column.LATE))
+    for admitted, refused, late in zip(*columns, strict=True):
+        requests = admitted + refused
+        if refused + late > (1.0 - slo.quantile) * requests > 0.0:
+            load_factor = requests / max(admitted, requests / MAX_LOAD_FACTOR)
+            ratios.append(max(load_factor, MIN_OVERLOAD_LATENCY_SHARE))
+        else:
+            ratios.append(0.0)
+    return ratios
+
+
+def admission_caveats(past: MetricHistory, slo: Slo) -> Iterator[str]:
+    """Yield a note on the refused and late requests, or on the lack of the gateways' metrics."""
+    if not past.known(Column.OFFERED):
+        yield "this history has no metrics of the gateway: any requests that it refused are missing from the load"
+        return
+    refused, late = (round(MINUTE * sum(_or_zero(past, column))) for column in (Column.REFUSED, Column.LATE))
+    if refused or late:
+        most_waiting = max(_or_zero(past, Column.HELD))
+        minutes = sum(ratio > 1.0 for ratio in overload_slo_ratios(past, slo))
+        yield (
+            f"the gateway refused {refused:,} requests, {late:,} were late, and up to {most_waiting:,.0f} waited: "
+            f"they count as load, and violated the SLO in {minutes:,} minutes"
+        )
+
+
+def _or_zero(past: MetricHistory, column: Column) -> list[float]:
+    """Return a column with 0 for missing values, because a counter may have no series until its first increase."""
+    return [0.0 if isnan(value) else value for value in past.column(column)]

@@ -1,0 +1,22 @@
+"""In a closed loop with the HPA model, admission control does not delay a scale-up."""
+
+from math import inf
+
+import pytest
+
+from bench.scaling.admission import run_step
+
+SECONDS = 90.0
+
+
+@pytest.mark.parametrize(("load_factor", "seed"), [(1.2, 1), (1.5, 2), (3.0, 3)])
+@pytest.mark.parametrize("setup", ["llm-demand", "llm-desired-replicas", "llm-keda-running", "web-cpu-hpa"])
+def test_the_fleet_scales_up_no_later_than_without_admission_control(setup, load_factor, seed):
+    without, admitted = (run_step(setup, load_factor, seed, admission=on, seconds=SECONDS) for on in (False, True))
+    assert admitted.first_seconds <= without.first_seconds
+    assert admitted.enough_seconds <= without.enough_seconds
+    assert admitted.enough_seconds < inf
+
+
+def test_without_the_gateways_counters_admission_control_hides_the_overload():
+    assert run_step("llm-demand", 3.0, 3, admission=True, reports=False, seconds=SECONDS).enough_seconds == inf
