@@ -55,6 +55,8 @@ class Site:
     folder: Path
     stack: ExitStack
     speedup: float = 1.0
+    interval_seconds: float = 15.0
+    """The simulated time between two scrapes, and between two ticks of the controller."""
 
     def duration(self, simulated_seconds: float) -> str:
         """Convert simulated time to a real duration, as Prometheus and policies write it."""
@@ -100,7 +102,9 @@ def start_trimtab(
         Target(url.removeprefix("http://"), {"pod": f"server-{number}", **labels})
         for number, url in enumerate(site.servers)
     ]
-    prometheus = PrometheusServer.start(site.folder / "prometheus", targets=targets, scrape_interval=site.duration(15))
+    prometheus = PrometheusServer.start(
+        site.folder / "prometheus", targets=targets, scrape_interval=site.duration(site.interval_seconds)
+    )
     site.stack.enter_context(prometheus)
     redis = site.stack.enter_context(RedisServer.start(site.folder / "redis"))
     policies = site.folder / "policies"
@@ -133,7 +137,7 @@ def _scaled_policy(site: Site) -> dict[str, Any]:
     spec = policy["spec"]
     spec["instances"]["endpoint"] = "http://{instance}"
     spec["slo"] = {"ttft": site.duration(PROFILE.ttft_slo_seconds), "itl": site.duration(PROFILE.itl_slo_seconds)}
-    spec["interval"] = site.duration(15)
+    spec["interval"] = site.duration(site.interval_seconds)
     spec["signals"]["window"] = site.duration(120)
     spec["routing"]["ejectAfter"] = site.duration(60)
     return policy

@@ -62,6 +62,8 @@ SETTLE_SECONDS = 2.0
 """Real time for a router to discover all servers, before each run."""
 CACHE_DISCOVERY_SECONDS = 30.0
 """Simulated time for a scrape and a controller tick, after which gateways know a changed cache size."""
+MAX_REAL_INTERVAL_SECONDS = 3.0
+"""Caps the scrape and tick interval, because on a slow clock the first ranking would take a minute."""
 BARRIER_TIMEOUT_SECONDS = 300.0
 
 
@@ -95,6 +97,7 @@ async def play_trials(setup: Setup, batch: Batch, folder: Path, barrier: Barrier
     results = []
     with ExitStack() as stack:
         site = Site(await fleet.listen(), folder, stack, batch.speedup)
+        site = replace(site, interval_seconds=min(site.interval_seconds, MAX_REAL_INTERVAL_SECONDS * batch.speedup))
         gateways = [instance.url for instance in await asyncio.to_thread(setup.start, site)]
         for scenario, load, run in batch.trials:
             if run.workload.kv_cache_tokens != cache_tokens:

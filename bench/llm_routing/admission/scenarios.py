@@ -57,11 +57,11 @@ SCENARIOS = {
         Scenario(
             _shortened("system-prompts", 150.0),
             capacity=17.3,
-            speedup=4.0,
+            speedup=3.0,
             peer_speedup=2.0,
             peer_limits=(220, 270, 320, 400),
         ),
-        Scenario(_shortened(HOT_PREFIX, 90.0), capacity=18.9, speedup=4.0),
+        Scenario(_shortened(HOT_PREFIX, 90.0), capacity=18.9, speedup=3.0),
         Scenario(
             Workload("short", generate_short, load=200.0, seconds=12.0),
             capacity=245,
