@@ -143,12 +143,14 @@ def main() -> int:
     """Run every setup, load factor and seed with and without admission control, and return the exit code."""
     report = Report("scale-up with and without admission control")
     seeds = range(1, int(os.environ.get("BENCH_SEEDS", "3")) + 1)
-    delays = []
+    first_delays = []
+    enough_delays = []
     for name in os.environ.get("BENCH_SETUPS", ",".join(SETUPS)).split(","):
         for load_factor in LOAD_FACTORS:
             for seed in seeds:
                 without, admitted = (run_step(name, load_factor, seed, admission=on) for on in (False, True))
-                delays.append(admitted.enough_seconds - without.enough_seconds)
+                first_delays.append(admitted.first_seconds - without.first_seconds)
+                enough_delays.append(admitted.enough_seconds - without.enough_seconds)
                 report.row(
                     setup=name,
                     load=load_factor,
@@ -158,8 +160,9 @@ def main() -> int:
                     most_replicas=f"{without.most_replicas} -> {admitted.most_replicas}",
                     over_slo_percent=f"{100 * without.violation_ratio:.0f} -> {100 * admitted.violation_ratio:.0f}",
                 )
-    later = sum(not delay <= 0.0 for delay in delays)
-    report.check(f"cases of {len(delays)} in which admission control delays the scale-up", later, "0", not later)
+    for what, delays in (("the first new replica", first_delays), ("enough replicas", enough_delays)):
+        later = sum(not delay <= 0.0 for delay in delays)  # NaN, where neither run got there, counts as later
+        report.check(f"cases of {len(delays)} in which admission control delays {what}", later, "0", not later)
     return report.finish()
 
 

@@ -1,4 +1,7 @@
-"""In a closed loop with the HPA model, admission control does not delay a scale-up."""
+"""In a closed loop with the HPA model, admission control does not delay a scale-up.
+
+These are a sample of the cases of `bench/scaling/admission.py`. docs/scaling.md reports all, including four exceptions.
+"""
 
 from math import inf
 
