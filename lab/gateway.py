@@ -72,7 +72,10 @@ def start_plain_envoy(folder: Path, *, port: int, servers: Path, **options: Any)
             manager = chain["filters"][0]["typed_config"]
             manager["http_filters"] = [{"name": "router", "typed_config": {"@type": ROUTER}}]
             del manager["access_log"]
-        del parts["listeners"][1], parts["clusters"][2]  # for services that sleep
+        del parts["listeners"][1], parts["clusters"][2:]  # for cold starts and gRPC
+        for chain in parts["listeners"][0]["filter_chains"]:
+            host = chain["filters"][0]["typed_config"]["route_config"]["virtual_hosts"][0]
+            host["routes"] = host["routes"][-1:]
         cluster = parts["clusters"][0]
         cluster["eds_cluster_config"]["eds_config"] = {
             "resource_api_version": "V3",

@@ -11,8 +11,8 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.envoy import eds, ext_proc, health
+from trimtab_gateway.envoy import eds, ext_proc, first_token, health
+from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.frames import (
     DEFAULT_WINDOW_BYTES,
@@ -26,11 +26,12 @@ from trimtab_gateway.grpc.frames import (
     Setting,
     frame,
 )
-from trimtab_gateway.grpc.stream import GrpcStream, WatchRegistry
-from trimtab_gateway.scheduling.scheduler import Scheduler
-from trimtab_gateway.server import services
+from trimtab_gateway.grpc.stream import GrpcStream
+from trimtab_gateway.server import grpc_methods
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.service import Service, Shared
 
-PATHS = (ext_proc.PATH, eds.PATH, health.CHECK, health.WATCH, b"/nothing")
+PATHS = (ext_proc.PATH, eds.PATH, first_token.PATH, health.CHECK, health.WATCH, b"/nothing")
 
 
 @lru_cache
@@ -69,15 +70,23 @@ class StreamResponse:
 
 
 class Peer:
-    """A client connection to an endpoint picker with two backends. Also serves as the connection's transport."""
+    """A client connection to an endpoint picker with two backends. Also serves as the connection's transport.
 
-    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
+    If `shared` routes by model, the picker starts without services.
+    """
+
+    def __init__(self, clock: Clock = SYSTEM_CLOCK, shared: Shared | None = None) -> None:
         self.balancer = AsyncBalancer("models/fuzz", fallback=["http://10.0.0.1:8000", "http://10.0.0.2:8000"])
         self.balancer._selector.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
-        self.followers = WatchRegistry()
-        self.waiting = HoldQueue(self.balancer, self.followers, clock=clock)
-        self.picker = ext_proc.Picker(Scheduler(self.balancer, clock), self.waiting)
-        factories = services(self.picker, self.followers)
+        shared = shared or Shared(clock=clock)
+        self.followers = shared.watches
+        self.directory = Directory(shared)
+        self.service = Service(self.balancer, None, shared)
+        if not shared.routes_by_model:
+            self.directory.add(self.service)
+        self.waiting = self.service.hold_queue
+        self.picker = Picker(self.directory)
+        factories = grpc_methods(self.picker)
         self.peers = GrpcServer({path: partial(self._count, factory) for path, factory in factories.items()})
         self.calls = 0
         self.answers: dict[int, StreamResponse] = {}
@@ -128,7 +137,9 @@ class Peer:
             "in flight": self.balancer.status().in_flight,
             "bytes": self.peers.buffered_bytes,
             "followers": set(self.followers),
-            "waiting": len(self.waiting),
+            "waiting": sum(len(service.hold_queue) for service in self.directory) + len(self.picker.model_search),
+            "permits": sum(len(service.hold_queue.ledger) for service in self.directory),
+            "first tokens": self.picker.awaiting_first_token,
             "connections": self.peers.connections,
         }
         return {name: value for name, value in resources.items() if value}

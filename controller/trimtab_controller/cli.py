@@ -15,7 +15,7 @@ from pathlib import Path
 
 from trimtab import __version__
 from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
-from trimtab_controller.settings import Settings, env_var_name, flag_name, read_secret
+from trimtab_controller.settings import Settings, env_var_name, flag_name
 from trimtab_controller.terminal import print_safe
 
 EXIT_OK = 0
@@ -192,46 +192,13 @@ def _uninstall(arguments: argparse.Namespace) -> int:
 
 
 def _gateway(arguments: argparse.Namespace) -> int:
-    """Handle `trimtab gateway`: serve Envoy's endpoint picker for one policy until stopped."""
+    """Handle `trimtab gateway`: serve Envoy's endpoint picker until stopped."""
     try:
-        import uvloop
+        from trimtab_controller.commands import gateway
 
-        from trimtab_gateway.grpc.tls import certificate
-        from trimtab_gateway.server import ListenError, serve
-
-        tls_certificate = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
+        gateway.run(arguments)
     except ImportError as error:
         raise ConfigError(f"{error.name} is missing; in a clone of Trimtab, type: pip install '.[gateway]'") from error
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
-    from trimtab import AsyncBalancer
-    from trimtab_controller.clients.redis import connect_asyncio
-    from trimtab_controller.report.logs import configure
-
-    settings = Settings.load(vars(arguments))
-    configure(settings.log_format, settings.log_level)
-    prefix_key = read_secret(arguments.prefix_key_file, "prefix_key_file") if arguments.prefix_key_file else ""
-    if arguments.prefix_key_file and not prefix_key:
-        raise ConfigError(f"--prefix-key-file {arguments.prefix_key_file}: it is empty")
-    try:
-        redis = connect_asyncio(settings, arguments.policy)
-        balancer = AsyncBalancer(arguments.policy, redis, fallback=arguments.fallback, prefix_key=prefix_key)
-        uvloop.run(
-            serve(
-                balancer,
-                settings.listen,
-                tls_certificate,
-                arguments.wait_seconds,
-                arguments.wait_requests,
-                metrics_listen=arguments.metrics_listen,
-                names_server=arguments.server_header,
-            )
-        )
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
-    except ListenError as error:
-        flag = "--listen" if error.address == settings.listen else "--metrics-listen"
-        raise TrimtabError(f"{flag} {error.address}: {error}") from error
     return EXIT_OK
 
 
@@ -331,8 +298,17 @@ def _build_parser() -> argparse.ArgumentParser:
 
 def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add the `gateway` subcommand and its options."""
-    gateway = commands.add_parser("gateway", help="run Envoy's endpoint picker, to load balance a policy's servers")
-    gateway.add_argument("policy", metavar="POLICY", help="namespace/name")
+    gateway = commands.add_parser("gateway", help="run Envoy's endpoint picker, to load balance the policies' servers")
+    gateway.add_argument(
+        "policy", metavar="POLICY", nargs="*", help="namespace/name; with several, requests are routed by model"
+    )
+    gateway.add_argument(
+        "-n",
+        "--namespace",
+        action="append",
+        default=[],
+        help="serve all policies of this namespace, and route by model; may be repeated",
+    )
     gateway.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
     gateway.add_argument(
         "--fallback",
@@ -341,20 +317,19 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         default=[],
         help="a server to use until the first weights are read; may be repeated",
     )
-    waits = "while a service starts from zero replicas,"
     gateway.add_argument(
         "--wait-seconds",
         metavar="SECONDS",
         type=_parse_wait_seconds,
         default=600,
-        help=f"{waits} hold a request at most this long; default: 600",
+        help="while a service starts from zero replicas, hold a request at most this long; default: 600",
     )
     gateway.add_argument(
         "--wait-requests",
         metavar="NUMBER",
         type=int,
         default=1000,
-        help=f"{waits} hold at most this many requests; default: 1000",
+        help="hold at most this many requests for each service; default: 1000",
     )
     gateway.add_argument(
         "--metrics-listen",
@@ -370,6 +345,9 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         metavar="FILE",
         default="",
         help="a secret for hashing prompts that never enters Redis; all gateways of a policy need the same one",
+    )
+    gateway.add_argument(
+        "--models-key-file", metavar="FILE", default="", help="the API key that the servers need for GET /v1/models"
     )
     gateway.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
     gateway.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")

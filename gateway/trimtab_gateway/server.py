@@ -6,26 +6,27 @@ import asyncio
 import logging
 import signal
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 
-from trimtab import AsyncBalancer
-from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.balancer.base import selector_of
-from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
-from trimtab_gateway.envoy import access_log, eds, ext_proc, health
+from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health
+from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
-from trimtab_gateway.grpc.stream import GrpcStream, WatchRegistry
+from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.grpc.tls import Certificate
-from trimtab_gateway.scheduling.address import envoy_address
-from trimtab_gateway.scheduling.metrics import serve_metrics
-from trimtab_gateway.scheduling.scheduler import Scheduler
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.services.supervisor import Sources, Supervisor
 from trimtab_gateway.shutdown import drain
+from trimtab_gateway.tasks import wait_for_event
 
 POLL_SECONDS = 0.2
-"""Interval for pushing updates and polling the hold queue. A shorter one reacts sooner and costs idle CPU."""
-POLLS_PER_SECOND = 5
+"""Interval for checking the deadlines of cold starts. New servers and acknowledgements are handled at once."""
+STARTUP_SECONDS = 1.0
+"""How long the gateway waits for the servers to be known before it listens."""
+
+log = logging.getLogger("gateway")
 
 
 class ListenError(Exception):
@@ -36,34 +37,31 @@ class ListenError(Exception):
         self.address = address
 
 
-def services(picker: ext_proc.Picker, watches: WatchRegistry) -> dict[bytes, Callable[[], GrpcStream]]:
+def grpc_methods(picker: Picker) -> dict[bytes, Callable[[], GrpcStream]]:
     """Map each gRPC method path that the gateway serves to a factory for its stream handler."""
-    balancer = picker.scheduler.balancer
+    directory = picker.directory
     return {
         ext_proc.PATH: partial(ext_proc.ExtProcStream, picker),
-        access_log.PATH: partial(access_log.AccessLogStream, watches, picker.scheduler),
-        eds.PATH: partial(eds.EdsStream, watches, balancer, picker.hold_queue),
-        health.CHECK: partial(health.HealthCheckStream, balancer),
-        health.WATCH: partial(health.HealthWatchStream, watches, balancer),
+        first_token.PATH: partial(first_token.FirstTokenStream, picker),
+        access_log.PATH: partial(access_log.AccessLogStream, directory),
+        eds.PATH: partial(eds.EdsStream, picker, eds.ServerList(directory)),
+        health.CHECK: partial(health.HealthCheckStream, directory),
+        health.WATCH: partial(health.HealthWatchStream, directory),
     }
 
 
 async def serve(
-    balancer: AsyncBalancer,
+    sources: Sources,
+    shared: Shared,
     listen: str,
     certificate: Certificate | None = None,
-    wait_seconds: float = WAIT_SECONDS,
-    wait_requests: int = WAIT_REQUESTS,
     *,
     metrics_listen: str | None = None,
     names_server: bool = False,
-    clock: Clock = SYSTEM_CLOCK,
 ) -> None:
     """Serve Envoy's gRPC services on `listen` (HOST:PORT) until SIGTERM or SIGINT, with TLS if there is a certificate.
 
-    The first signal drains the responses in progress, and a second one stops at once. During a cold start, up to
-    `wait_requests` requests are held for `wait_seconds` each, measured on `clock`. Connection timeouts use the event
-    loop's clock.
+    The first signal drains the responses in progress, and a second one stops at once.
 
     Args:
         metrics_listen: HOST:PORT for Prometheus metrics, if any.
@@ -73,54 +71,68 @@ async def serve(
         ListenError: an address cannot be bound.
     """
     stop = asyncio.Event()
+    news = asyncio.Event()
+    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    watches = WatchRegistry()
-    hold_queue = HoldQueue(balancer, watches, wait_seconds, wait_requests, clock=clock)
-    scheduler = Scheduler(balancer, clock)
-    server = GrpcServer(services(ext_proc.Picker(scheduler, hold_queue, names_server), watches))
-    async with balancer, AsyncExitStack() as stack:
+        loop.add_signal_handler(number, _set_all, stop, news)
+    directory = Directory(shared)
+    directory.on_change = news.set
+    picker = Picker(directory, names_server=names_server)
+    server = GrpcServer(grpc_methods(picker))
+    async with AsyncExitStack() as stack:
+        supervisor = await stack.enter_async_context(Supervisor(sources, directory))
+        listen_at = loop.time() + STARTUP_SECONDS
+        while not directory.is_ready and loop.time() < listen_at:
+            await wait_for_event(news, listen_at - loop.time())
         if metrics_listen:
-            host, _, port = metrics_listen.rpartition(":")
-            try:
-                stack.enter_context(serve_metrics(scheduler.metrics, host.strip("[]"), int(port)))
-            except OSError as error:
-                raise ListenError(metrics_listen, error) from error
+            _start_metrics(stack, directory, metrics_listen)
         try:
             listener = Listener(listen, server.create_connection, certificate)
         except OSError as error:
             raise ListenError(listen, error) from error
         async with listener:
-            last_line = ""
-            polls = 0
+            logged: dict[str, str] = {}
+            next_second = loop.time()
             while not stop.is_set():
-                watches.push_updates()
-                hold_queue.poll()
-                if polls % POLLS_PER_SECOND == 0:
-                    last_line = _log_status_change(balancer, last_line)
+                picker.poll()
+                if loop.time() + POLL_SECONDS / 2 >= next_second:
+                    next_second = max(next_second, loop.time() - POLL_SECONDS) + 1.0
+                    supervisor.check_tasks()
+                    logged = _log_changes(picker, logged)
                     server.check_timeouts()
-                polls += 1
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_SECONDS):
-                        await stop.wait()
+                await wait_for_event(news, POLL_SECONDS)
             stop.clear()  # a second signal interrupts the drain
-        watches.close_all()
-        await drain(server, hold_queue, interrupt=stop)
+        shared.watches.close_all()
+        await drain(server, picker, interrupt=stop)
 
 
-def _log_status_change(balancer: AsyncBalancer, last_line: str) -> str:
-    """Summarize the balancer's status in one line, log it if it differs from `last_line`, and return it."""
-    status = balancer.status()
-    problems = [status.fault] if status.fault else []
-    problems += [
-        f"{name} is left out: it is not http://IP:PORT" for name in status.endpoints if not envoy_address(name)
-    ]
-    routing = (
-        "the service sleeps, and requests wait" if status.asleep else f"requests go to {len(status.serving)} servers"
-    )
-    if selector_of(balancer).prefixes.enabled and not status.asleep:
-        routing += " by prompt prefix"
-    line = "; ".join([f"ranking {status.state}, {routing}", *problems])
-    if line != last_line:
-        logging.getLogger("gateway").log(logging.WARNING if problems else logging.INFO, "%s: %s", balancer.policy, line)
-    return line
+def _set_all(*events: asyncio.Event) -> None:
+    """Set each of these events."""
+    for event in events:
+        event.set()
+
+
+def _start_metrics(stack: AsyncExitStack, directory: Directory, address: str) -> None:
+    """Serve the metrics at HOST:PORT until the stack closes. Raise `ListenError` if that is not possible."""
+    from trimtab_gateway.metrics import serve_metrics  # noqa: PLC0415 - a picker without metrics saves the memory
+
+    host, _, port = address.rpartition(":")
+    try:
+        stack.enter_context(serve_metrics(directory, host.strip("[]"), int(port)))
+    except OSError as error:
+        raise ListenError(address, error) from error
+
+
+def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:
+    """Log each service's status line if it differs from the one in `logged`, and return the current lines."""
+    lines = {}
+    for service in picker.directory:
+        summary, problems = service.describe()
+        lines[service.policy] = line = "; ".join([summary, *problems])
+        if line != logged.get(service.policy):
+            log.log(logging.WARNING if problems else logging.INFO, "%s: %s", service.policy, line)
+        if picker.has_outdated_envoy and service.hold_queue.rules is not None:
+            picker.warn_about_proxy("Envoy reports no priorities or first tokens, so admission uses only the limit")
+    if picker.has_outdated_envoy and picker.directory.shared.routes_by_model:
+        picker.warn_about_proxy("Envoy may send a request to a server of another model when it retries")
+    return lines

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import Connection, GrpcServer
 
 POLL_SECONDS = 0.05
@@ -24,7 +24,7 @@ DRAIN_SECONDS = 3600.0
 log = logging.getLogger("gateway")
 
 
-async def drain(server: GrpcServer, hold_queue: HoldQueue, interrupt: asyncio.Event) -> None:
+async def drain(server: GrpcServer, picker: Picker, interrupt: asyncio.Event) -> None:
     """Send GOAWAY, and return when all connections are closed. Setting `interrupt` closes them at once."""
     loop = asyncio.get_running_loop()
     started_at = loop.time()
@@ -35,9 +35,9 @@ async def drain(server: GrpcServer, hold_queue: HoldQueue, interrupt: asyncio.Ev
         now = loop.time()
         if now - started_at >= DRAIN_SECONDS:
             break
-        hold_queue.poll()
+        picker.poll()
         if now - started_at >= COLD_START_SECONDS:
-            hold_queue.refuse_all()
+            picker.refuse_all()
         for connection in list(server.connections):
             connection.start_draining()
             if connection.needs_draining():

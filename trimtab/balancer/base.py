@@ -18,7 +18,7 @@ from trimtab.balancer.selector import Selector
 from trimtab.balancer.session import Session
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import ServerWaiters
-from trimtab.contract import Keys
+from trimtab.contract import Keys, Ranking
 from trimtab.errors import NoEndpoints
 
 log = logging.getLogger("trimtab.balancer")
@@ -262,6 +262,11 @@ def has_alternative(balancer: BalancerBase) -> bool:
 def selector_of(balancer: BalancerBase) -> Selector:
     """Return the balancer's selector, for the gateway and the integrations."""
     return balancer._selector  # noqa: SLF001 - the same module
+
+
+def ranking_of(balancer: BalancerBase) -> Ranking | None:
+    """Return the last ranking that the balancer has read, for the gateway."""
+    return balancer._ranking_cache.ranking  # noqa: SLF001 - the same module
 
 
 def awaits_response_record(balancer: BalancerBase, prompt: Prompt | None) -> bool:

@@ -98,6 +98,8 @@ class PrefixRouter:
         salt: the random part of the hash key, which all clients of a policy agree on through Redis.
         key: the key of all hashes.
         unsent: this client's records that other clients have not been told yet.
+        memory_share: the part of `MAX_INDEX_BLOCKS` and `MAX_STORED_RESPONSES` that this router may use, in a process
+            that serves several policies. It applies from the next ranking.
     """
 
     def __init__(self, random: Callable[[], float], secret: bytes = b"") -> None:
@@ -106,6 +108,7 @@ class PrefixRouter:
         self._indexes: dict[str, PrefixIndex] = {}
         self._responses: OrderedDict[str, str] = OrderedDict()
         self.enabled = False
+        self.memory_share = 1.0
         self.unsent: deque[Record] = deque(maxlen=MAX_UNSENT_RECORDS)
         self.salt = ""
         self.key = b""
@@ -132,7 +135,7 @@ class PrefixRouter:
             if index is None or started_at > index.valid_since:
                 index = PrefixIndex(started_at)
             index.capacity_bytes = BYTES_PER_TOKEN * (row.cache_tokens or typical_tokens)
-            index.max_blocks = MAX_INDEX_BLOCKS // len(rows)
+            index.max_blocks = int(self.memory_share * MAX_INDEX_BLOCKS) // len(rows)
             index.evict()
             indexes[row.endpoint] = index
         self._indexes = indexes
@@ -225,7 +228,7 @@ class PrefixRouter:
             return
         if record.response:
             self._responses[record.response] = sys.intern(record.endpoint)
-            if len(self._responses) > MAX_STORED_RESPONSES:
+            while len(self._responses) > self.memory_share * MAX_STORED_RESPONSES:
                 self._responses.popitem(last=False)
         elif not record.is_cached:
             index.discard(record.hashes)

@@ -85,7 +85,7 @@ def read_prompt(source: PromptSource, key: bytes) -> Prompt | None:
     if isinstance(source, Prompt):
         return source
     try:
-        request = _as_request(source)
+        request = as_request(source)
         return None if request is None else _hash_request(request, key)
     except (ValueError, TypeError, OverflowError, RecursionError):
         return None
@@ -96,8 +96,13 @@ def hash_response_id(response_id: str, key: bytes) -> str:
     return b64encode(sha256(key + b"response " + _encode(response_id)).digest()[:12]).decode()
 
 
-def _as_request(source: object) -> Mapping[str, Any] | None:
-    """Convert any accepted form of a prompt to a request object, or return None if it is over a limit or not one."""
+def as_request(source: object) -> Mapping[str, Any] | None:
+    """Convert any accepted form of a prompt to a request object, or return None if it is over a limit or not one.
+
+    Raises:
+        ValueError: a body is not valid JSON.
+        RecursionError: it is nested too deeply.
+    """
     if isinstance(source, bytes | bytearray):
         if len(source) > MAX_BODY_BYTES or _has_too_many_containers(source):
             return None

@@ -114,6 +114,8 @@ class Selector:
         """Called a few times a second with the time, while endpoints are being picked."""
         self.on_prompt: Callable[[], None] | None = None
         """Called after each pick by prompt."""
+        self.on_install: Callable[[], None] | None = None
+        """Called after the endpoints or their weights were replaced."""
 
     def install(self, weights: Iterable[tuple[str, float]], utilisation: float | None = None) -> None:
         """Replace the endpoint table with (endpoint, weight) pairs, best first, keeping each endpoint's statistics."""
@@ -135,6 +137,8 @@ class Selector:
             self._refresh_at = 0.0
             self._too_fast = ()
             self._peer_load.recompute(self._table, now)
+        if self.on_install is not None:
+            self.on_install()
         if members:
             self.waiting.arrived()
 
@@ -217,16 +221,36 @@ class Selector:
     ) -> Ticket:
         """Choose an endpoint by its prefix cache and work in flight, and charge it the request's work."""
         with self._lock:
-            pinned = self.prefixes.pinned_server(self._table, prompt, exclude)
-            candidates = pinned or self.prefixes.candidates(self._table, prompt, exclude, self._too_fast)
-            endpoint = self.prefixes.choose(candidates, prompt, key, now)
-            placement = self.prefixes.place(endpoint, prompt, is_pinned=bool(pinned))
+            endpoint, is_pinned = self._choose_for_prompt(prompt, exclude, key, now)
+            placement = self.prefixes.place(endpoint, prompt, is_pinned=is_pinned)
             ticket = self._open_ticket(endpoint, cost, now)
             ticket.placement = placement
             endpoint.work += placement.work
         if self.on_prompt is not None:
             self.on_prompt()
         return ticket
+
+    def _choose_for_prompt(
+        self, prompt: Prompt, exclude: Collection[str], key: str | None, now: float
+    ) -> tuple[Endpoint, bool]:
+        """Return the best endpoint for a prompt, and whether it is the only one that can answer."""
+        pinned = self.prefixes.pinned_server(self._table, prompt, exclude)
+        candidates = pinned or self.prefixes.candidates(self._table, prompt, exclude, self._too_fast)
+        return self.prefixes.choose(candidates, prompt, key, now), bool(pinned)
+
+    def preview(self, exclude: Collection[str], key: str | None, prompt: Prompt | None) -> tuple[str, int]:
+        """Return the endpoint that a request would get now and its prompt's cached bytes there, without counting it.
+
+        Raises:
+            NoEndpoints: no endpoint is known, or all are excluded.
+        """
+        now = self.clock()
+        with self._lock:
+            if prompt is not None:
+                endpoint, _ = self._choose_for_prompt(prompt, exclude, key, now)
+                return endpoint.name, self.prefixes.cached_bytes(endpoint, prompt)
+            by_affinity = self._choose_by_affinity(key, exclude, 1, now) if key else None
+            return (by_affinity or self.choose(now, exclude)).name, 0
 
     def record_response(self, endpoint: str, response_id: str) -> None:
         """Remember which endpoint has stored a response, and tell the other clients."""

@@ -232,7 +232,8 @@ if sweep or #returned > 0 then
   end
 end
 
-local free = limit - leased - extra - others - others_extra
+local gateway_slots = tonumber(call('GET', shared .. 'gateway_slots')) or 0 -- reserved by admission control
+local free = limit - leased - extra - others - others_extra - gateway_slots
 local beyond = looked and 0 or math.max(free - (reserved - leased - extra), 0)
 free = free - beyond
 local function more() -- free slots, including those beyond the current reservation
@@ -290,7 +291,8 @@ while n > 0 and not blocked and not closed and #results < 3000 and (free > 0 or 
       _, lost, cost, priority, deadline, enqueued, digest, head = match(record, RECORD)
       can_wait = priority == '0' and head ~= '0'
       if cost ~= '1' then
-        charged = math.min(tonumber(cost), limit)
+        -- Gateways may keep half of the limit in use, so a higher charge would wait for ever.
+        charged = math.min(tonumber(cost), gateway_slots > 0 and math.max(math.floor(limit / 2), 1) or limit)
       end
     end
     local alone = lost ~= '0' and tonumber(lost) >= REPEATED_LOSS
@@ -466,7 +468,7 @@ if changed or tick and used + reserved > 0 then
   end
 end
 
-local room = limit - used - others - others_extra
+local room = limit - used - others - others_extra - gateway_slots
 if empty and #reply == 2 then
   call('UNLINK', own .. 'wake') -- the backlog is empty, so remove any stale wake-up
 elseif not blocked and room > 0 and call('LLEN', own .. 'wake') == 0

@@ -11,6 +11,7 @@ import ssl
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,6 @@ from redis.retry import Retry
 
 from trimtab._redis_topology import RedisTopology, slot_of
 from trimtab._redis_topology import describe_error as plain_words
-from trimtab.contract import Keys
 from trimtab.queue.transport import pack_command
 from trimtab_controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, Unreachable
 from trimtab_controller.settings import Settings, read_secret
@@ -88,9 +88,9 @@ def connect(settings: Settings, *, text: bool = True) -> redis.Redis:
     return Client(topology, pool)
 
 
-def connect_asyncio(settings: Settings, policy: str) -> redis.asyncio.Redis:
-    """Create an asyncio Redis client for the shard that holds a policy's keys. Bad settings raise `ConfigError`."""
-    return _topology(settings).asyncio_client(Keys(policy).ranking, client_name="trimtab-gateway")
+def asyncio_connector(settings: Settings) -> Callable[[str], redis.asyncio.Redis]:
+    """Return a function that creates an asyncio client for the shard of a key. Bad settings raise `ConfigError`."""
+    return partial(_topology(settings).asyncio_client, client_name="trimtab-gateway")
 
 
 def _topology(settings: Settings, *, text: bool = True, **extra_options: Any) -> RedisTopology:

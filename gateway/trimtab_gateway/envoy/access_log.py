@@ -9,15 +9,14 @@ from __future__ import annotations
 from trimtab_gateway.envoy.ext_proc import SERVED
 from trimtab_gateway.envoy.protos import (
     HttpAccessLogEntry,
-    Metadata,
     StreamAccessLogsMessage,
-    namespace_of,
+    metadata_string,
     parse_message,
 )
 from trimtab_gateway.envoy.replies import REQUEST_ID
-from trimtab_gateway.grpc.stream import WatchRegistry, WatchStream
+from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.scheduling.metrics import Failure
-from trimtab_gateway.scheduling.scheduler import Scheduler
+from trimtab_gateway.services.directory import Directory
 
 PATH = b"/envoy.service.accesslog.v3.AccessLogService/StreamAccessLogs"
 TRUNCATED_STATUS = 502
@@ -27,9 +26,9 @@ TRUNCATED_STATUS = 502
 class AccessLogStream(WatchStream):
     """One Envoy worker's access log."""
 
-    def __init__(self, watches: WatchRegistry, scheduler: Scheduler) -> None:
-        super().__init__(watches)
-        self._scheduler = scheduler
+    def __init__(self, directory: Directory) -> None:
+        super().__init__(directory.shared.watches)
+        self._directory = directory
 
     def on_request(self, message: bytes) -> None:
         """Report each logged response to the scheduler."""
@@ -40,12 +39,13 @@ class AccessLogStream(WatchStream):
         """Report one response's failure, hang-up or id."""
         metadata = entry.common_properties.metadata
         flags = entry.common_properties.response_flags
-        error_event = _metadata_string(metadata, "trimtab", "error_event")
-        response_id = _metadata_string(metadata, "trimtab", "response_id")
-        assignment = self._scheduler.assignments.get(_metadata_string(metadata, "envoy.lb", REQUEST_ID))
+        error_event = metadata_string(metadata, "trimtab", "error_event")
+        response_id = metadata_string(metadata, "trimtab", "response_id")
+        assignment = self._directory.shared.assignments.get(metadata_string(metadata, "envoy.lb", REQUEST_ID))
         if assignment is None:
-            server = _metadata_string(metadata, "envoy.lb", SERVED)
-            self._scheduler.record_late_report(server, failed=error_event == "500", response_id=response_id)
+            server = metadata_string(metadata, "envoy.lb", SERVED)
+            for service in self._directory if response_id or error_event == "500" else ():
+                service.scheduler.record_late_report(server, failed=error_event == "500", response_id=response_id)
             return
         if response_id:
             assignment.on_response_id(response_id)
@@ -58,9 +58,3 @@ class AccessLogStream(WatchStream):
 
     def push_updates(self) -> None:
         """Do nothing, because the access log service sends no responses."""
-
-
-def _metadata_string(metadata: Metadata, namespace: str, key: str) -> str:
-    """Return a string from a namespace of Envoy's dynamic metadata, or "" if it is absent."""
-    value = namespace_of(metadata, namespace).get(key)
-    return "" if value is None else str(value.string_value)

@@ -1,13 +1,16 @@
-"""Envoy's endpoint discovery service (EDS), which publishes the balancer's endpoints to the proxy."""
+"""Envoy's endpoint discovery service (EDS), which publishes the servers of all services to the proxy."""
 
 from __future__ import annotations
 
-from trimtab import AsyncBalancer
-from trimtab.balancer import State
-from trimtab_gateway.admission.hold_queue import HoldQueue
+import json
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+
+from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse, parse_message
-from trimtab_gateway.grpc.stream import WatchRegistry, WatchStream
-from trimtab_gateway.scheduling.address import envoy_address
+from trimtab_gateway.envoy.replies import POOL
+from trimtab_gateway.grpc.stream import WatchStream
+from trimtab_gateway.services.directory import ANY_POOL, Directory
 
 PATH = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 
@@ -16,55 +19,84 @@ WAKING = "waking"
 UNREACHABLE_ADDRESS = "127.0.0.1:1"
 """An address that refuses connections, so that Envoy keeps retrying until a real server exists."""
 SCALED_TO_ZERO_VERSION = f"servers: {WAKING}"
+CONFIG_VERSION = "trimtab-config"
+"""Key in Envoy's node metadata. The configurations of earlier releases lack it."""
+
+
+class ServerList:
+    """The servers that proxies should know, with a version that is the same in every picker."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._built_from = -1
+        self._version = ""
+        self.pools: Mapping[str, Sequence[str]] = {}
+
+    def version(self) -> str | None:
+        """Bring `pools` up to date and return their version, or None until the servers are known."""
+        directory = self._directory
+        directory.refresh()
+        if not directory.is_ready:
+            return None
+        if self._built_from != directory.version:
+            self._built_from = directory.version
+            only = directory.only()
+            if only is not None and only.balancer.asleep:
+                self.pools = {WAKING: [ANY_POOL]}
+                self._version = SCALED_TO_ZERO_VERSION
+            else:
+                self.pools = directory.pools()
+                self._version = f"servers: {sha256(json.dumps(self.pools).encode()).hexdigest()[:16]}"
+        return self._version
 
 
 class EdsStream(WatchStream):
     """One EDS subscription. Envoy acknowledges each endpoint list by requesting the next one with its nonce."""
 
-    def __init__(self, watches: WatchRegistry, balancer: AsyncBalancer, hold_queue: HoldQueue) -> None:
-        super().__init__(watches)
-        self._balancer = balancer
-        self._hold_queue = hold_queue
+    def __init__(self, picker: Picker, servers: ServerList) -> None:
+        super().__init__(picker.directory.shared.watches)
+        self._picker = picker
+        self._servers = servers
         self._request: DiscoveryRequest | None = None
 
     def on_request(self, message: bytes) -> None:
-        """Store Envoy's discovery request. Every cluster that it names gets this policy's endpoints."""
-        self._request = parse_message(DiscoveryRequest, message)
-        if not self._request.response_nonce and self._request.version_info == SCALED_TO_ZERO_VERSION:
-            self._hold_queue.adopt_proxy_held_requests()  # a previous picker sent this version
+        """Store Envoy's discovery request. Every cluster that it names gets all servers."""
+        self._request = request = parse_message(DiscoveryRequest, message)
+        directory = self._picker.directory
+        if request.HasField("node"):
+            self._picker.has_outdated_envoy = all(field.key != CONFIG_VERSION for field in request.node.metadata.fields)
+        only = directory.only()
+        if only is not None and not request.response_nonce and request.version_info == SCALED_TO_ZERO_VERSION:
+            only.hold_queue.cold_start.adopt_proxy_held_requests()  # a previous picker sent this version
+        directory.on_change()  # held requests may have been waiting for this acknowledgement
 
     def push_updates(self) -> None:
         """Send the endpoint list if Envoy has a request pending and its own list is out of date."""
         request = self._request
-        version = self._version()
+        version = self._servers.version()
         if request is None or version is None or version == request.response_nonce:
             return
         response = DiscoveryResponse(version_info=version, nonce=version, type_url=request.type_url)
         for cluster in request.resource_names:
-            response.resources.add(type_url=request.type_url, value=_load_assignment(cluster, version.split()[1:]))
+            response.resources.add(type_url=request.type_url, value=_load_assignment(cluster, self._servers.pools))
         self._request = None
         self.send(response.SerializeToString())
 
     def is_acknowledged(self) -> bool:
         """Return whether Envoy has acknowledged the current endpoint list."""
-        return self._request is not None and self._request.response_nonce == self._version()
-
-    def _version(self) -> str | None:
-        """Return the endpoint list as text, which doubles as its EDS version, or None before any ranking is known."""
-        status = self._balancer.status()
-        if status.state is State.NONE:
-            return None
-        if status.asleep:
-            return SCALED_TO_ZERO_VERSION
-        return " ".join(["servers:", *sorted(filter(None, map(envoy_address, status.serving)))])
+        return self._request is not None and self._request.response_nonce == self._servers.version()
 
 
-def _load_assignment(cluster: str, addresses: list[str]) -> bytes:
-    """Serialize a ClusterLoadAssignment that lists these addresses for an Envoy cluster."""
+def _load_assignment(cluster: str, pools_by_address: Mapping[str, Sequence[str]]) -> bytes:
+    """Serialize a ClusterLoadAssignment that lists these addresses, each with its pools, for an Envoy cluster."""
     assignment = ClusterLoadAssignment(cluster_name=cluster)
     group = assignment.endpoints.add()
-    for address in addresses:
-        target = group.lb_endpoints.add().endpoint.address
+    for address, pools in pools_by_address.items():
+        entry = group.lb_endpoints.add()
+        pool_list = entry.metadata.filter_metadata.add(key="envoy.lb").value.fields.add(key=POOL).value.list_value
+        for pool in pools:
+            pool_list.values.add(string_value=pool)
+        target = entry.endpoint.address
         if address == WAKING != cluster:
             target.envoy_internal_address.server_listener_name = WAKING
             continue

@@ -547,6 +547,7 @@ class DiscoveryRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     VERSION_INFO_FIELD_NUMBER: builtins.int
+    NODE_FIELD_NUMBER: builtins.int
     RESOURCE_NAMES_FIELD_NUMBER: builtins.int
     TYPE_URL_FIELD_NUMBER: builtins.int
     RESPONSE_NONCE_FIELD_NUMBER: builtins.int
@@ -554,18 +555,39 @@ class DiscoveryRequest(google.protobuf.message.Message):
     type_url: builtins.str
     response_nonce: builtins.str
     @property
+    def node(self) -> global___Node: ...
+    @property
     def resource_names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
         version_info: builtins.str = ...,
+        node: global___Node | None = ...,
         resource_names: collections.abc.Iterable[builtins.str] | None = ...,
         type_url: builtins.str = ...,
         response_nonce: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["resource_names", b"resource_names", "response_nonce", b"response_nonce", "type_url", b"type_url", "version_info", b"version_info"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["node", b"node"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["node", b"node", "resource_names", b"resource_names", "response_nonce", b"response_nonce", "type_url", b"type_url", "version_info", b"version_info"]) -> None: ...
 
 global___DiscoveryRequest = DiscoveryRequest
+
+@typing.final
+class Node(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    METADATA_FIELD_NUMBER: builtins.int
+    @property
+    def metadata(self) -> global___Struct: ...
+    def __init__(
+        self,
+        *,
+        metadata: global___Struct | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["metadata", b"metadata"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["metadata", b"metadata"]) -> None: ...
+
+global___Node = Node
 
 @typing.final
 class DiscoveryResponse(google.protobuf.message.Message):
@@ -650,15 +672,19 @@ class LbEndpoint(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ENDPOINT_FIELD_NUMBER: builtins.int
+    METADATA_FIELD_NUMBER: builtins.int
     @property
     def endpoint(self) -> global___Endpoint: ...
+    @property
+    def metadata(self) -> global___Metadata: ...
     def __init__(
         self,
         *,
         endpoint: global___Endpoint | None = ...,
+        metadata: global___Metadata | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "metadata", b"metadata"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "metadata", b"metadata"]) -> None: ...
 
 global___LbEndpoint = LbEndpoint
 
@@ -845,6 +871,23 @@ class HttpResponseProperties(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["response_body_bytes", b"response_body_bytes"]) -> None: ...
 
 global___HttpResponseProperties = HttpResponseProperties
+
+@typing.final
+class FirstToken(google.protobuf.message.Message):
+    """Sent by the Lua filter of the bundled Envoy, when a response's first token passes."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    request_id: builtins.str
+    def __init__(
+        self,
+        *,
+        request_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_id", b"request_id"]) -> None: ...
+
+global___FirstToken = FirstToken
 
 @typing.final
 class HealthCheckRequest(google.protobuf.message.Message):

@@ -10,6 +10,8 @@ from trimtab_gateway.envoy.messages_pb2 import (
     ClusterLoadAssignment,
     DiscoveryRequest,
     DiscoveryResponse,
+    FirstToken,
+    HeaderMap,
     HeadersResponse,
     HealthCheckRequest,
     HealthCheckResponse,
@@ -30,6 +32,7 @@ __all__ = [
     "ClusterLoadAssignment",
     "DiscoveryRequest",
     "DiscoveryResponse",
+    "FirstToken",
     "HeadersResponse",
     "HealthCheckRequest",
     "HealthCheckResponse",
@@ -43,6 +46,8 @@ __all__ = [
     "ProtocolConfiguration",
     "StreamAccessLogsMessage",
     "Value",
+    "header_map",
+    "metadata_string",
     "namespace_of",
     "parse_message",
 ]
@@ -56,6 +61,18 @@ def namespace_of(metadata: Metadata, namespace: str) -> dict[str, Value]:
         if entry.key == namespace:
             return {field.key: field.value for field in entry.value.fields}
     return {}
+
+
+def metadata_string(metadata: Metadata, namespace: str, key: str) -> str:
+    """Return a string from a namespace of a request's dynamic metadata, or "" if it is absent."""
+    value = namespace_of(metadata, namespace).get(key)
+    return "" if value is None else str(value.string_value)
+
+
+def header_map(headers: HeaderMap) -> dict[str, str]:
+    """Return the first value of each HTTP header or trailer, by its lower-case name."""
+    pairs = reversed(headers.headers)
+    return {header.key.lower(): header.raw_value.decode("latin-1") or header.value for header in pairs}
 
 
 def parse_message(message_class: type[MessageT], data: bytes) -> MessageT:

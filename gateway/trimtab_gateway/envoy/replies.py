@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from functools import lru_cache
-from typing import Literal
+from typing import Any, Literal, NamedTuple
 
 from trimtab_gateway.envoy.protos import HeadersResponse, HttpStatus, ImmediateResponse, ProcessingResponse
 
 DESTINATION = "x-gateway-destination-endpoint"
 SERVER_HEADER = "x-trimtab-server"
 REQUEST_ID = "trimtab-request"
-"""Metadata by which Envoy's access log names the request."""
+"""Metadata by which Envoy's access log and its first-token report name the request."""
 MAY_RETRY = "trimtab-may-retry"
 """Metadata that lets Envoy retry a 429 or 503 once. The picker keeps the retry budget."""
+POOL = "trimtab-pool"
+"""Metadata of requests and endpoints, which keeps Envoy's own choices to the servers that can answer."""
 REPORT = "report"
 """Metadata that asks Envoy to log a client that hangs up (`hang-up`), and also the response's id (`response-id`)."""
+FIRST_TOKEN = "first_token"  # noqa: S105 - not a secret
+"""Metadata that asks Envoy to report the first chunk of the response that contains this text."""
 BUFFERED_PARTIAL = 3
 """The body mode in which the proxy sends the body in one message. Unlike BUFFERED, it never answers 413."""
 ECHO_CHUNK_BYTES = 1 << 16
@@ -33,14 +38,41 @@ _ID_PLACEHOLDER = b"?" * 16
 """As long as a request id, so that replacing it keeps the serialized message valid."""
 
 
+class Route(NamedTuple):
+    """Where a request goes. Each field may be empty.
+
+    Attributes:
+        destination: the server's IP:PORT.
+        pool: the group of servers within which Envoy may choose another.
+        target: the path and query that replace the client's.
+    """
+
+    destination: str = ""
+    pool: str = ""
+    target: str = ""
+
+
 def retry_later(seconds: int) -> bytes:
     """Reject the request with 503 and a Retry-After of `seconds`."""
-    response = ProcessingResponse()
-    response.immediate_response.status.code = 503
-    response.immediate_response.body = b"the model is starting; try again in %d s\n" % seconds
-    header = response.immediate_response.headers.set_headers.add().header
-    header.key = "retry-after"
-    header.raw_value = b"%d" % seconds
+    body = b"the model is starting; try again in %d s\n" % seconds
+    return _immediate_response(503, body, {"retry-after": str(seconds)})
+
+
+def json_response(status: int, document: Any, retry_after_seconds: int | None = None) -> bytes:
+    """Answer the request with a JSON document."""
+    headers = {"content-type": "application/json"}
+    if retry_after_seconds is not None:
+        headers["retry-after"] = str(retry_after_seconds)
+    return _immediate_response(status, json.dumps(document).encode(), headers)
+
+
+def _immediate_response(status: int, body: bytes, headers: dict[str, str]) -> bytes:
+    """Answer the request without a server."""
+    response = ProcessingResponse(immediate_response=ImmediateResponse(status=HttpStatus(code=status), body=body))
+    for name, value in headers.items():
+        header = response.immediate_response.headers.set_headers.add().header
+        header.key = name
+        header.raw_value = value.encode()
     return response.SerializeToString()
 
 
@@ -51,27 +83,34 @@ def extend_timeout(seconds: int) -> bytes:
     return response.SerializeToString()
 
 
-def route(phase: Phase, destination: str, request_id: str, *, may_retry: bool, report: Report) -> bytes:
-    """Route the request to `destination`, in answer to its headers or its body."""
-    return _route_template(phase, destination, may_retry, report).replace(_ID_PLACEHOLDER, request_id.encode())
+def route(phase: Phase, to: Route, request_id: str, *, may_retry: bool, report: Report, marker: str) -> bytes:
+    """Route the request, in answer to its headers or its body. For `marker`, see `FIRST_TOKEN`."""
+    template = _route_template(phase, to.destination, to.pool, may_retry=may_retry, report=report, marker=marker)
+    # The id comes before the pool, whose name could contain the placeholder.
+    return template.replace(_ID_PLACEHOLDER, request_id.encode(), 1) + _new_target(to.target)
 
 
 @lru_cache(maxsize=4096)
-def _route_template(phase: Phase, destination: str, may_retry: bool, report: Report) -> bytes:
+def _route_template(
+    phase: Phase, destination: str, pool: str, *, may_retry: bool, report: Report, marker: str
+) -> bytes:
     """Serialize a routing response with a placeholder for the request id, so that it can be cached."""
-    metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if may_retry else "no"}
+    metadata = {REQUEST_ID: _ID_PLACEHOLDER.decode(), MAY_RETRY: "yes" if may_retry else "no", POOL: pool}
     response = _with_destination(phase, destination, metadata)
     if report:
-        # Not in envoy.lb: Envoy's Lua filter crashes on reading a namespace with an unset value, as "" would be.
-        namespace = response.dynamic_metadata.fields.add(key="trimtab").value.struct_value
-        namespace.fields.add(key=REPORT).value.string_value = report
+        _add_metadata(response, "trimtab", {REPORT: report, FIRST_TOKEN: marker})
     return response.SerializeToString()
 
 
+def request_body(fallback: Route) -> bytes:
+    """Ask the proxy for the request's body, and name the route to use if the picker never gets or answers it."""
+    return _request_body_template(fallback.destination, fallback.pool) + _new_target(fallback.target)
+
+
 @lru_cache(maxsize=4096)
-def request_body(fallback_destination: str) -> bytes:
-    """Ask the proxy for the request's body, and name the server to use if the picker never gets or answers it."""
-    response = _with_destination("request_headers", fallback_destination, {})
+def _request_body_template(destination: str, pool: str) -> bytes:
+    """Serialize a request for the body."""
+    response = _with_destination("request_headers", destination, {POOL: pool})
     mode = response.mode_override
     mode.request_body_mode = BUFFERED_PARTIAL
     mode.response_header_mode = _SEND
@@ -79,16 +118,35 @@ def request_body(fallback_destination: str) -> bytes:
     return response.SerializeToString()
 
 
-def _with_destination(phase: Phase, destination: str, metadata: dict[str, str]) -> ProcessingResponse:
-    """Build a response that names the destination both in a header and in dynamic metadata."""
+def _new_target(target: str) -> bytes:
+    """Serialize a change of the path. Appended to a serialized answer to the headers, it merges into that."""
+    if not target:
+        return b""
     response = ProcessingResponse()
-    header = getattr(response, phase).response.header_mutation.set_headers.add().header
-    header.key = DESTINATION
-    header.raw_value = destination.encode()
-    namespace = response.dynamic_metadata.fields.add(key="envoy.lb").value.struct_value
-    for key, value in {DESTINATION: destination, **metadata}.items():
-        namespace.fields.add(key=key).value.string_value = value
+    header = response.request_headers.response.header_mutation.set_headers.add().header
+    header.key = ":path"
+    header.raw_value = target.encode("latin-1")
+    return response.SerializeToString()
+
+
+def _with_destination(phase: Phase, destination: str, metadata: dict[str, str]) -> ProcessingResponse:
+    """Build a response that names the destination, if there is one, both in a header and in dynamic metadata."""
+    response = ProcessingResponse()
+    getattr(response, phase).SetInParent()
+    if destination:
+        header = getattr(response, phase).response.header_mutation.set_headers.add().header
+        header.key = DESTINATION
+        header.raw_value = destination.encode()
+        _add_metadata(response, "envoy.lb", {DESTINATION: destination, **metadata})
     return response
+
+
+def _add_metadata(response: ProcessingResponse, namespace: str, values: dict[str, str]) -> None:
+    """Add a namespace of dynamic metadata. Empty values are left out, because Envoy's Lua filter crashes on them."""
+    fields = response.dynamic_metadata.fields.add(key=namespace).value.struct_value.fields
+    for key, value in values.items():
+        if value:
+            fields.add(key=key).value.string_value = value
 
 
 def echo_request_body(body: bytes, *, is_complete: bool) -> list[bytes]:

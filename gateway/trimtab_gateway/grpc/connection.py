@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import cast
 
 from trimtab_gateway.grpc.budget import ReceiveBudget
@@ -218,7 +219,7 @@ class Connection(ConnectionWriter):
         stream.consumed_bytes += size
         if stream.trailers is None:
             if (
-                not (stream.receive_buffer or stream.paused)
+                not (stream.receive_buffer or stream.paused or stream.bytes_to_skip)
                 and len(payload) >= MESSAGE_PREFIX.size
                 and MESSAGE_PREFIX.unpack_from(payload) == (0, len(payload) - 5)
             ):
@@ -234,12 +235,18 @@ class Connection(ConnectionWriter):
         """Append `payload` to a stream's receive buffer, and deliver each complete gRPC message unless it is paused."""
         stream.receive_buffer += payload
         self._server.buffered_bytes += len(payload)
-        while len(stream.receive_buffer) >= MESSAGE_PREFIX.size and stream.trailers is None and not stream.paused:
+        while stream.receive_buffer and stream.trailers is None and not stream.paused:
+            if stream.bytes_to_skip:
+                self._skip_buffered(stream)
+                continue
+            if len(stream.receive_buffer) < MESSAGE_PREFIX.size:
+                break
             compressed, size = MESSAGE_PREFIX.unpack_from(stream.receive_buffer)
             end = MESSAGE_PREFIX.size + size
             if compressed:
                 stream.finish(UNIMPLEMENTED, "compressed messages are not supported")
             elif stream.max_message_bytes is not None and size > stream.max_message_bytes:
+                stream.bytes_to_skip = end
                 self._run_handler(stream, stream.on_oversized_message)
             elif size > MAX_BUFFERED_BYTES:
                 stream.finish(RESOURCE_EXHAUSTED, f"a message is larger than {MAX_BUFFERED_BYTES >> 20} MiB")
@@ -252,6 +259,14 @@ class Connection(ConnectionWriter):
             else:
                 break
         self._shed_if_over_limit(stream)
+
+    def _skip_buffered(self, stream: GrpcStream) -> None:
+        """Show the stream the buffered part of an oversized message, and discard it."""
+        data = bytes(stream.receive_buffer[: stream.bytes_to_skip])
+        del stream.receive_buffer[: len(data)]
+        self._server.buffered_bytes -= len(data)
+        stream.bytes_to_skip -= len(data)
+        self._run_handler(stream, partial(stream.on_skipped_bytes, data, is_last=not stream.bytes_to_skip))
 
     def resume(self, stream: GrpcStream, action: Callable[[], None]) -> None:
         """Unpause a stream, run `action`, and deliver the messages that were buffered during the pause."""

@@ -53,6 +53,7 @@ class GrpcStream:
         self.receive_buffer = bytearray()  # incomplete or undelivered messages
         self.send_buffer = bytearray()  # blocked by flow control
         self.trailers: bytes | None = None  # set once the response is finished
+        self.bytes_to_skip = 0  # the rest of an oversized message
         self.paused = False  # incoming messages are buffered until `resume`
         self.was_paused = False
         self.has_large_window = False  # the receive window has grown beyond its initial size
@@ -62,8 +63,11 @@ class GrpcStream:
         raise NotImplementedError
 
     def on_oversized_message(self) -> None:
-        """End the call, because the client is sending a message over `max_message_bytes`."""
+        """End the call, because a message exceeds `max_message_bytes`. If an override does not, it is skipped."""
         self.finish(RESOURCE_EXHAUSTED, "a message is too large")
+
+    def on_skipped_bytes(self, data: bytes, *, is_last: bool) -> None:
+        """Look at a part of an oversized message, which is not buffered. The default does nothing."""
 
     def on_half_close(self) -> None:
         """Finish the call with OK, now that the client has stopped sending."""

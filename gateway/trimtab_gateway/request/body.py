@@ -5,14 +5,19 @@ from __future__ import annotations
 from trimtab.balancer.prompt import MAX_BODY_BYTES
 
 MAX_COLLECTED_BYTES = 32 << 20
-"""Total size of all incomplete bodies. Requests that do not fit are routed by load."""
+"""Total size of all bodies that are not routed yet. Requests that do not fit are routed by load."""
 
 
 class BodyBudget:
-    """The memory that all incomplete bodies share."""
+    """The memory that all collected bodies share."""
 
     def __init__(self) -> None:
         self.used_bytes = 0
+
+    @property
+    def is_half_used(self) -> bool:
+        """Whether no more bodies may wait in a hold queue. The other half is for those that are arriving."""
+        return self.used_bytes > MAX_COLLECTED_BYTES // 2
 
 
 class BodyCollector:
@@ -28,9 +33,11 @@ class BodyCollector:
         self._budget.used_bytes += len(chunk)
         return len(self._body) <= MAX_BODY_BYTES and self._budget.used_bytes <= MAX_COLLECTED_BYTES
 
-    def take(self) -> bytes:
-        """Return what has been collected, and free its share of the budget."""
-        body = bytes(self._body)
-        self._budget.used_bytes -= len(body)
+    def body(self) -> bytes:
+        """Return what has been collected."""
+        return bytes(self._body)
+
+    def clear(self) -> None:
+        """Discard what has been collected, and free its share of the budget."""
+        self._budget.used_bytes -= len(self._body)
         self._body.clear()
-        return body

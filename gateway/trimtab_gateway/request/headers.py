@@ -5,27 +5,56 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from urllib.parse import parse_qs
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
 from trimtab.integrations.responses_api import creates_response, response_id_in_path
 from trimtab.integrations.target import SESSION_HEADER
 
+SERVICE_HEADER = "x-trimtab-service"
+PRIORITY_HEADER = "x-trimtab-priority"
+RETRY_COUNT_HEADER = "x-stainless-retry-count"
+"""The SDKs of OpenAI and Anthropic number their retries in this header."""
+PRIORITY_NAMES = {"high": 1, "normal": 0, "low": -1, "": 0}
+
 _CONTENT_LENGTH = re.compile(r"[0-9]{1,18}")
+_INTEGER = re.compile(r"[+-]?[0-9]{1,9}")
 
 
 @dataclass(slots=True)
 class Request:
-    """An HTTP request before its body has arrived.
+    """An HTTP request, and what has been learned from its body so far.
 
     Attributes:
         headers: by lower-case name, including `:method` and `:path` if the proxy forwards them.
         has_body: whether a body follows.
         subset: the IP:PORT addresses to which the proxy restricts the request; None if any server will do.
+        model: the model that the request names; empty if there is none, or it is not known yet.
+        is_streaming: whether the body asks for the response as an event stream.
+        body_bytes: the body's size, once it has been read.
     """
 
     headers: Mapping[str, str]
     has_body: bool
     subset: frozenset[str] | None = None
+    model: str = ""
+    is_streaming: bool = False
+    body_bytes: int = 0
+
+    @property
+    def method(self) -> str:
+        """The HTTP method."""
+        return self.headers.get(":method", "")
+
+    @property
+    def target(self) -> str:
+        """The path and the query."""
+        return self.headers.get(":path", "")
+
+    @property
+    def path(self) -> str:
+        """The path, without the query and a trailing slash."""
+        return self.target.partition("?")[0].rstrip("/")
 
     @property
     def session(self) -> str | None:
@@ -33,24 +62,63 @@ class Request:
         return self.headers.get(SESSION_HEADER)
 
     @property
+    def service_name(self) -> str:
+        """The policy that the client asks for by header, as `name` or `namespace/name`; empty if it does not."""
+        return self.headers.get(SERVICE_HEADER, "").strip().lower()
+
+    @property
+    def model_in_query(self) -> str:
+        """The `model` parameter of the query, which WebSocket APIs use; empty if there is none."""
+        query = self.target.partition("?")[2]
+        return parse_qs(query).get("model", [""])[0] if query else ""
+
+    @property
+    def priority(self) -> int | None:
+        """The priority for admission control, where higher goes first; None if the header is invalid."""
+        text = self.headers.get(PRIORITY_HEADER, "").strip().lower()
+        return int(text) if _INTEGER.fullmatch(text) else PRIORITY_NAMES.get(text)
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the client says that it has sent this request before."""
+        return self.headers.get(RETRY_COUNT_HEADER, "0") != "0"
+
+    @property
     def calls_generation_api(self) -> bool:
         """Whether the body holds a prompt."""
-        return self.has_body and carries_prompt(self.headers.get(":method", ""), self.headers.get(":path", ""))
+        return self.has_body and carries_prompt(self.method, self.target)
+
+    @property
+    def first_token_marker(self) -> str:
+        """The text by which the first token is recognized in the response's event stream."""
+        # These APIs send events about the response before the server has processed the prompt.
+        return "delta" if self.path.endswith(("/responses", "/messages")) else "data:"
 
     @property
     def is_body_readable(self) -> bool:
         """Whether the body is uncompressed, and not announced to be over the size limit."""
-        if self.headers.get("content-encoding", "").strip().lower() not in ("", "identity"):
+        if self._is_compressed:
             return False
         length = self.headers.get("content-length")
         return length is None or (bool(_CONTENT_LENGTH.fullmatch(length)) and int(length) <= MAX_BODY_BYTES)
 
     @property
+    def may_name_model(self) -> bool:
+        """Whether there is a body in which a model could be found. That of a gRPC call may never end."""
+        is_grpc = self.headers.get("content-type", "").startswith("application/grpc")
+        return self.has_body and self.method not in ("GET", "CONNECT") and not (is_grpc or self._is_compressed)
+
+    @property
+    def _is_compressed(self) -> bool:
+        """Whether the body has a content encoding."""
+        return self.headers.get("content-encoding", "").strip().lower() not in ("", "identity")
+
+    @property
     def creates_response(self) -> bool:
         """Whether the server may store the response, for later requests to refer to."""
-        return creates_response(self.headers.get(":method", ""), self.headers.get(":path", ""))
+        return creates_response(self.method, self.target)
 
     @property
     def response_id(self) -> str | None:
         """The id of the stored response that the path names, as in `GET /v1/responses/ID`."""
-        return response_id_in_path(self.headers.get(":path", ""))
+        return response_id_in_path(self.target)

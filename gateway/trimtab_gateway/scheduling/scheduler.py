@@ -1,22 +1,24 @@
-"""Choose a server for a request: filter by the proxy's subset, then let the balancer score and pick."""
+"""Choose a server for a request: filter by its model and the proxy's subset, then let the balancer score and pick."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from http import HTTPStatus
 from itertools import count
 from secrets import randbits
+from typing import Any
 
 from trimtab import AsyncBalancer, NoEndpoints
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer import State, Ticket
 from trimtab.balancer.base import awaits_response_record, has_alternative, retry_budget, selector_of
-from trimtab.balancer.prompt import Prompt
+from trimtab.balancer.prompt import Prompt, hash_response_id
 from trimtab.balancer.retries import REFUSAL_STATUSES
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.scheduling.address import envoy_address
+from trimtab_gateway.scheduling.address import AddressBook
 from trimtab_gateway.scheduling.metrics import Failure, PickerMetrics
+from trimtab_gateway.scheduling.models import ModelCatalog
 
 ABORTED_STATUS = 499
 """Status recorded for a response that ends early for an unknown reason. Like any 4xx, it only blames outliers."""
@@ -30,13 +32,18 @@ class Scheduler:
     """Assigns requests to the servers of one policy.
 
     Attributes:
-        assignments: the requests in flight, by the id under which the proxy's access log reports them.
+        assignments: the requests in flight, by the id under which the proxy reports them. All schedulers of a process
+            share it.
     """
 
-    def __init__(self, balancer: AsyncBalancer, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(
+        self, balancer: AsyncBalancer, assignments: dict[str, Assignment], clock: Clock = SYSTEM_CLOCK
+    ) -> None:
         self.balancer = balancer
-        self.metrics = PickerMetrics(balancer)
-        self.assignments: dict[str, Assignment] = {}
+        self.addresses = AddressBook()
+        self.models = ModelCatalog()
+        self.metrics = PickerMetrics()
+        self.assignments = assignments
         self._selector = selector_of(balancer)
         self._clock = clock
         self._ids = count(randbits(63))  # from a random start, as the proxy may still report a previous picker's ids
@@ -51,39 +58,67 @@ class Scheduler:
         """Whether requests are routed by their prompts."""
         return self._selector.prefixes.enabled
 
-    def read_prompt(self, request: Request, body: bytes | None) -> tuple[Prompt | None, float]:
-        """Return what the request's body or path says about its prompt, and the seconds that this took."""
+    def read_prompt(self, request: Request, document: Mapping[str, Any] | None) -> Prompt | None:
+        """Return what the request's parsed body or its path says about its prompt."""
         if not self.is_prefix_aware:
-            return None, 0.0
-        started_at = self._clock.monotonic()
+            return None
         prompt = None
-        if body is not None:
-            prompt = self._selector.read_prompt(body)
+        if document is not None and request.calls_generation_api:
+            prompt = self._selector.read_prompt(document)
         elif response_id := request.response_id:
             prompt = self._selector.read_prompt({"previous_response_id": response_id})
         if prompt is None and request.calls_generation_api:
             self.metrics.unread_prompts += 1
-        return prompt, self._clock.monotonic() - started_at
+        return prompt
 
     def should_wait_for(self, prompt: Prompt | None) -> bool:
         """Return whether another gateway may be about to report the stored response that a prompt refers to."""
         return awaits_response_record(self.balancer, prompt)
 
+    def stores_response(self, response_id: str) -> bool:
+        """Return whether one of the servers is known to have stored this response."""
+        prefixes = self._selector.prefixes
+        return prefixes.server_of_response(hash_response_id(response_id, prefixes.key)) is not None
+
     def suggest(self, request: Request) -> str | None:
         """Return a lightly loaded server's address without counting a request on it, or None if there is none."""
         with suppress(NoEndpoints):
-            return envoy_address(self._selector.choose(self._selector.clock(), self._filtered_out(request)).name)
+            endpoint, _ = self._selector.preview(self._filtered_out(request), None, None)
+            return self.addresses.address(endpoint)
         return None
 
-    def assign(self, request: Request, prompt: Prompt | None, parse_seconds: float = 0.0) -> Assignment | None:
+    def preview(self, request: Request, prompt: Prompt | None, avoid: Collection[str] = ()) -> tuple[str, int] | None:
+        """Return the endpoint that a request would get now and its uncached bytes there, or None if there is none.
+
+        Args:
+            avoid: endpoints to use only if no other can answer.
+        """
+        required = self._filtered_out(request)
+        is_pinned = prompt is not None and bool(prompt.previous_response)
+        for excluded in ({*required, *avoid}, required) if avoid and not is_pinned else (required,):
+            with suppress(NoEndpoints):
+                endpoint, cached_bytes = self._selector.preview(excluded, request.session, prompt)
+                size_bytes = request.body_bytes if prompt is None else prompt.size_bytes
+                return endpoint, size_bytes - cached_bytes
+        return None
+
+    def assign(
+        self, request: Request, prompt: Prompt | None, parse_seconds: float = 0.0, endpoint: str = ""
+    ) -> Assignment | None:
         """Pick a server, and count the request as in flight on it. Return None if no server qualifies.
+
+        Args:
+            endpoint: the server to use, unless it has left in the meantime.
 
         Raises:
             NoRanking: no ranking is known yet.
         """
         started_at = self._clock.monotonic()
+        excluded = self._filtered_out(request)
+        if self.addresses.address(endpoint):
+            excluded = set(self._selector.names()) - {endpoint}
         try:
-            ticket = self.balancer.pick(exclude=self._filtered_out(request), key=request.session, prompt=prompt)
+            ticket = self.balancer.pick(exclude=excluded, key=request.session, prompt=prompt)
         except NoEndpoints as error:
             if self.balancer.status().state is State.NONE:
                 self.balancer.ask_for_servers()
@@ -95,12 +130,12 @@ class Scheduler:
 
     def endpoints_except(self, addresses: Collection[str]) -> set[str]:
         """Return the balancer's endpoints whose IP:PORT is not in `addresses`."""
-        return {name for name in self._selector.names() if envoy_address(name) not in addresses}
+        return {name for name in self._selector.names() if self.addresses.address(name) not in addresses}
 
     def record_late_report(self, address: str, *, failed: bool, response_id: str) -> None:
         """Apply what the proxy reports about a request that is no longer in flight, to the server at `address`."""
         for endpoint in self._selector.names():
-            if address and envoy_address(endpoint) == address:
+            if address and self.addresses.address(endpoint) == address:
                 if failed:
                     self.metrics.failures[Failure.ERROR_EVENT] += 1
                     self.balancer.record(endpoint, 0.0, ok=False)
@@ -109,7 +144,12 @@ class Scheduler:
 
     def _filtered_out(self, request: Request) -> Collection[str]:
         """Return the endpoints that a request may not go to."""
-        return () if request.subset is None else self.endpoints_except(request.subset)
+        excluded = set(self.addresses.unusable)
+        if request.model:
+            excluded |= self.models.endpoints_without(request.model)
+        if request.subset is not None:
+            excluded |= self.endpoints_except(request.subset)
+        return excluded
 
 
 class Assignment:
@@ -127,7 +167,7 @@ class Assignment:
         self._scheduler = scheduler
         self._ticket = ticket
         self._prompt = prompt
-        self.address = envoy_address(ticket.endpoint)
+        self.address = scheduler.addresses.address(ticket.endpoint)
         self.status = 0
         budget = retry_budget(scheduler.balancer)
         budget.deposit()
@@ -149,7 +189,7 @@ class Assignment:
             if self.may_retry:
                 retry_budget(scheduler.balancer).withdraw()
         if status >= HTTPStatus.BAD_REQUEST:
-            scheduler.metrics.failures[_failure_of(status)] += 1
+            scheduler.metrics.failures[failure_of(status)] += 1
         if served_by in ("", self.address):
             return
         # The chosen server refused or was unreachable, or the proxy does not know it yet.
@@ -185,7 +225,7 @@ class Assignment:
             self._ticket.release(None)
 
 
-def _failure_of(status: int) -> Failure:
+def failure_of(status: int) -> Failure:
     """Classify an HTTP error status."""
     if status in REFUSAL_STATUSES:
         return Failure.REFUSED

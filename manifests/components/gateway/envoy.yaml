@@ -1,6 +1,6 @@
 # Envoy configuration for `trimtab gateway`, which picks the server for each request and supplies the endpoint list. If the picker is down, Envoy uses
-# least-request over the last list.
-node: { id: gateway, cluster: trimtab }
+# least-request over the last list, within the pool of servers that have the request's service or model.
+node: { id: gateway, cluster: trimtab, metadata: { trimtab-config: "2" } } # tells the picker that this file has pools and first-token reports
 admin:
   address: { socket_address: { address: 0.0.0.0, port_value: 9901 } }
   allow_paths: [{ exact: /ready }, { prefix: /stats }, { prefix: /clusters }] # read-only admin paths
@@ -43,6 +43,17 @@ static_resources:
                       response_headers_to_remove: [x-trimtab-attempt]
                       request_body_buffer_limit: 67108864 # the largest body that can be retried on another server
                       routes:
+                        - match: { prefix: /, headers: [{ name: content-type, string_match: { safe_regex: { regex: 'application/grpc([+;].*)?' } } }] }
+                          route:
+                            cluster: grpc_servers
+                            timeout: 0s
+                            retry_policy:
+                              retry_on: connect-failure,refused-stream
+                              num_retries: 3
+                              retry_host_predicate: &other_hosts
+                                - name: envoy.retry_host_predicates.previous_hosts
+                                  typed_config: { "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate }
+                              host_selection_retry_max_attempts: 5
                         - match: { prefix: / }
                           route:
                             cluster: servers
@@ -53,9 +64,7 @@ static_resources:
                                 - { name: x-trimtab-attempt, string_match: { exact: 429 1 yes } }
                                 - { name: x-trimtab-attempt, string_match: { exact: 503 1 yes } }
                               num_retries: 3
-                              retry_host_predicate:
-                                - name: envoy.retry_host_predicates.previous_hosts
-                                  typed_config: { "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate }
+                              retry_host_predicate: *other_hosts
                               host_selection_retry_max_attempts: 5
                 http_filters: &filters
                   - name: envoy.filters.http.ext_proc
@@ -64,9 +73,9 @@ static_resources:
                       grpc_service: { envoy_grpc: { cluster_name: picker } }
                       failure_mode_allow: true
                       message_timeout: 0.2s
-                      max_message_timeout: 3600s # the picker extends the timeout during a cold start
+                      max_message_timeout: 3600s # the picker extends the timeout while it holds a request
                       processing_mode: { request_header_mode: SEND, response_header_mode: SEND, response_trailer_mode: SEND }
-                      allow_mode_override: true # the picker asks for the bodies that hold a prompt, and for no others
+                      allow_mode_override: true # the picker asks for the bodies that hold a prompt or name the model, and for no others
                       forward_rules: # forward only the headers that the picker needs, so it never sees client credentials
                         allowed_headers:
                           patterns:
@@ -76,18 +85,23 @@ static_resources:
                             - exact: content-encoding
                             - exact: content-length
                             - exact: content-type
+                            - exact: grpc-status
                             - exact: x-envoy-attempt-count
                             - exact: x-session-id
+                            - exact: x-stainless-retry-count
+                            - exact: x-trimtab-priority # remove this line to ignore priorities
+                            - exact: x-trimtab-service
                       metadata_options:
                         forwarding_namespaces: { untyped: [envoy.lb] }
                         receiving_namespaces: { untyped: [envoy.lb, trimtab] }
-                  - name: envoy.filters.http.lua # finds error events and the ids of stored responses, by the rules of streams.py and responses_api.py in trimtab/integrations/
+                  - name: envoy.filters.http.lua # finds first tokens, error events and the ids of stored responses; the rules for the last two are in trimtab/integrations/
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
                       default_source_code:
                         inline_string: |
                           local LONGEST_EVENT_BYTES = 16384
                           local MAX_SCANNED_BYTES = 65536
+                          local MAX_FALLBACK_BODY_BYTES = 4194304
                           local ERROR_EVENTS = {
                             '\nevent: ?error\r?\ndata:[^\n]*\n',
                             '\nevent: ?response%.failed\r?\ndata:[^\n]*\n',
@@ -125,15 +139,47 @@ static_resources:
                             end
                           end
 
+                          -- Without an answer from the picker, keep the request to the servers of its service or model.
+                          function envoy_on_request(request)
+                            local metadata = request:streamInfo():dynamicMetadata()
+                            if metadata:get('envoy.lb') then return end
+                            local headers = request:headers()
+                            local service = headers:get('x-trimtab-service')
+                            if service then return metadata:set('envoy.lb', 'trimtab-pool', 'service:' .. service:lower()) end
+                            local length = tonumber(headers:get('content-length') or '0') or 0
+                            if length == 0 or length > MAX_FALLBACK_BODY_BYTES or not headers:get(':path'):find('^/v1/') then return end
+                            local body = request:body()
+                            local model
+                            for name in (body and body:getBytes(0, body:length()) or ''):gmatch('"model"%s*:%s*"([%g ]-)"') do
+                              if model and model ~= name then return end -- a nested field has the same name
+                              model = name
+                            end
+                            if model then request:streamInfo():dynamicMetadata():set('envoy.lb', 'trimtab-pool', 'model:' .. model) end
+                          end
+
+                          local function report_first_token(response)
+                            local id = response:streamInfo():dynamicMetadata():get('envoy.lb')['trimtab-request']
+                            local headers = {
+                              [':method'] = 'POST', [':path'] = '/trimtab.gateway.Responses/FirstToken', [':authority'] = 'picker', ['content-type'] = 'application/grpc',
+                            }
+                            local message = string.char(0, 0, 0, 0, #id + 2, 10, #id) .. id -- gRPC's prefix, and field 1 of FirstToken
+                            response:httpCall('picker', headers, message, 1000, true)
+                          end
+
                           function envoy_on_response(response)
                             local content_type = response:headers():get('content-type') or ''
                             local has_events = content_type:lower():find('text/event-stream', 1, true)
                             local picked = response:streamInfo():dynamicMetadata():get('trimtab')
                             local scan_for_id = picked and picked.report == 'response-id' and id_scanner(response)
-                            if not (has_events or scan_for_id) then return end
+                            local token_marker = picked and response:headers():get(':status') == '200' and picked.first_token
+                            if not (has_events or scan_for_id or token_marker) then return end
                             local unfinished = '\n'
                             for chunk in response:bodyChunks() do
                               local bytes = chunk:getBytes(0, chunk:length())
+                              if token_marker and (not has_events or bytes:find(token_marker, 1, true)) then
+                                token_marker = nil
+                                report_first_token(response)
+                              end
                               if scan_for_id and not scan_for_id(bytes) then scan_for_id = nil end
                               if not (has_events or scan_for_id) then return end
                               local text = has_events and unfinished .. bytes or ''
@@ -233,9 +279,9 @@ static_resources:
         eds_config: &discovery
           resource_api_version: V3
           initial_fetch_timeout: 0s # stay unready until the endpoint list arrives
-          api_config_source: { api_type: GRPC, transport_api_version: V3, grpc_services: [{ envoy_grpc: { cluster_name: picker } }] }
+          api_config_source: &picker_api { api_type: GRPC, transport_api_version: V3, grpc_services: [{ envoy_grpc: { cluster_name: picker } }] }
       connect_timeout: 1s
-      upstream_connection_options: { tcp_keepalive: { keepalive_time: 10, keepalive_interval: 5, keepalive_probes: 3 } } # detects nodes that disappear without closing connections
+      upstream_connection_options: &keepalive { tcp_keepalive: { keepalive_time: 10, keepalive_interval: 5, keepalive_probes: 3 } } # detects nodes that disappear without closing connections
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
@@ -243,7 +289,7 @@ static_resources:
           explicit_http_config: { http_protocol_options: {} }
       circuit_breakers: &unlimited
         thresholds: [{ max_connections: 1000000, max_pending_requests: 1000000, max_requests: 1000000, max_retries: 1000000 }]
-      load_balancing_policy:
+      load_balancing_policy: &picked_or_least_request
         policies:
           - typed_extension_config:
               name: envoy.load_balancing_policies.override_host
@@ -254,13 +300,24 @@ static_resources:
                 fallback_policy:
                   policies:
                     - typed_extension_config:
-                        name: envoy.load_balancing_policies.least_request
-                        typed_config: { "@type": type.googleapis.com/envoy.extensions.load_balancing_policies.least_request.v3.LeastRequest }
+                        name: envoy.load_balancing_policies.subset
+                        typed_config:
+                          "@type": type.googleapis.com/envoy.extensions.load_balancing_policies.subset.v3.Subset
+                          subset_selectors: [{ keys: [trimtab-pool] }]
+                          list_as_any: true
+                          allow_redundant_keys: true
+                          fallback_policy: DEFAULT_SUBSET
+                          default_subset: { trimtab-pool: "*" } # all servers of a gateway for one policy; none of a gateway for several
+                          subset_lb_policy:
+                            policies:
+                              - typed_extension_config:
+                                  name: envoy.load_balancing_policies.least_request
+                                  typed_config: { "@type": type.googleapis.com/envoy.extensions.load_balancing_policies.least_request.v3.LeastRequest }
     - name: picker
       type: STATIC
       connect_timeout: 1s
       circuit_breakers: *unlimited
-      typed_extension_protocol_options:
+      typed_extension_protocol_options: &http2
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config: { http2_protocol_options: {} }
@@ -272,3 +329,11 @@ static_resources:
       eds_cluster_config: { eds_config: *discovery }
       connect_timeout: 1s
       circuit_breakers: *unlimited
+    - name: grpc_servers # the same servers, over HTTP/2
+      type: EDS
+      eds_cluster_config: { eds_config: { resource_api_version: V3, initial_fetch_timeout: 0.1s, api_config_source: *picker_api } }
+      connect_timeout: 1s
+      upstream_connection_options: *keepalive
+      typed_extension_protocol_options: *http2
+      circuit_breakers: *unlimited
+      load_balancing_policy: *picked_or_least_request

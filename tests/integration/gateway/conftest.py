@@ -28,7 +28,7 @@ class Stage:
         self._stop_servers()
         self.models = [ModelServer(name) for name in ("one", "two")]
         gone = [f"http://127.0.0.1:{free_port()}" for _ in range(2)]
-        self.urls = [model.url for model in self.models] + [*gone, "http://server.example:8000"]
+        self.urls = [model.url for model in self.models] + [*gone, "https://127.0.0.1:8443"]
         self.publish(0.5, 0.5)
 
     def publish(self, *weights, **more):

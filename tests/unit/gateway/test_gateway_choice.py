@@ -11,7 +11,8 @@ from grpc_health.v1 import health_pb2
 from lab.clock import VirtualClock
 from lab.http2 import Peer, grpc_message
 from trimtab_gateway.envoy import messages_pb2
-from trimtab_gateway.envoy.ext_proc import FULL_DUPLEX_STREAMED, PATH, SERVED
+from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
+from trimtab_gateway.envoy.ext_proc import PATH, SERVED
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc.frames import Flag, FrameKind, frame
@@ -86,7 +87,7 @@ def test_protobuf_fields_match_envoys_definitions():
                 assert field.type in (real.type, field.TYPE_INT32 if real.type == field.TYPE_ENUM else None)
             elif field.message_type.name not in checked:
                 left.append((field.message_type, real.message_type))
-    assert checked == set(declared)
+    assert checked == set(declared) - {"FirstToken"}  # which is our own
 
 
 def test_eds_response_parses_with_envoys_definitions():

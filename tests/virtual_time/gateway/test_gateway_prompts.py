@@ -12,7 +12,7 @@ from lab.clock import VirtualClock, VirtualEventLoop
 from lab.http2 import Peer, grpc_message
 from trimtab.balancer.base import RESPONSE_RECORD_WAIT_SECONDS, selector_of
 from trimtab.contract import Endpoint, ranking_document
-from trimtab_gateway.envoy import ext_proc
+from trimtab_gateway.envoy import body_modes, body_reader, ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
 from trimtab_gateway.grpc.frames import FrameKind, frame
@@ -20,7 +20,10 @@ from trimtab_gateway.request import body as request_body
 
 SERVERS = ("http://10.0.0.1:8000", "http://10.0.0.2:8000")
 BUNDLED = {}
-STREAMING = {"request_body_mode": ext_proc.FULL_DUPLEX_STREAMED, "response_body_mode": ext_proc.FULL_DUPLEX_STREAMED}
+STREAMING = {
+    "request_body_mode": body_modes.FULL_DUPLEX_STREAMED,
+    "response_body_mode": body_modes.FULL_DUPLEX_STREAMED,
+}
 BODY = json.dumps({"prompt": "x" * 2000}).encode()
 MARGIN_SECONDS = 0.02
 
@@ -77,7 +80,7 @@ def run(scenario, **flags):
         proxy.disconnect()
         await asyncio.get_running_loop().advance(1.0)
         assert not proxy.leaked_resources()
-        assert not proxy.picker.scheduler.assignments
+        assert not proxy.directory.shared.assignments
         assert not selector_of(proxy.balancer).work_in_flight()
 
     with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock, auto_advance=False)) as runner:
@@ -107,8 +110,8 @@ def test_the_picker_asks_only_for_prompts(flags, path, asks):
 @pytest.mark.parametrize(
     ("modes", "seconds"),
     [
-        pytest.param(STREAMING, ext_proc.UPLOAD_SECONDS, id="a slow upload"),
-        pytest.param(None, ext_proc.UNANNOUNCED_BODY_SECONDS, id="a proxy that states no mode"),
+        pytest.param(STREAMING, body_reader.UPLOAD_SECONDS, id="a slow upload"),
+        pytest.param(None, body_reader.UNANNOUNCED_BODY_SECONDS, id="a proxy that states no mode"),
     ],
 )
 def test_a_body_that_does_not_arrive_in_time_is_routed_by_load_and_stays_intact(modes, seconds):

@@ -17,12 +17,15 @@ from lab.clock import VirtualEventLoop
 from lab.http2 import encode_request_headers, grpc_message
 from trimtab import AsyncBalancer
 from trimtab.contract import ranking_document
-from trimtab_gateway.envoy.ext_proc import FULL_DUPLEX_STREAMED, PATH
+from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
+from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc import listener
 from trimtab_gateway.grpc.frames import FRAME_HEADER, PREFACE, Flag, FrameKind, frame
 from trimtab_gateway.grpc.tls import Certificate
 from trimtab_gateway.server import serve
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.services.supervisor import Sources
 
 POLICY = "models/llm"
 STREAMED_BODIES = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
@@ -93,7 +96,7 @@ class Gateway:
         """The gateway's end of each connection, by the client's address."""
         self.task = None
 
-    def start(self, fallback=(), **options):
+    def start(self, fallback=(), certificate=None, **options):
         balancer = AsyncBalancer(POLICY, fallback=fallback)
         balancer._selector.clock = self._clock.monotonic
         now = self._clock.time()
@@ -102,7 +105,9 @@ class Gateway:
         )
         if not fallback:
             assert balancer._ranking_cache.offer(ranking, now)
-        self.task = self._runner.get_loop().create_task(serve(balancer, "127.0.0.1:0", clock=self._clock, **options))
+        sources = Sources([POLICY], [], connect=lambda _: None, create_balancer=lambda *_: balancer)
+        shared = Shared(clock=self._clock, **options)
+        self.task = self._runner.get_loop().create_task(serve(sources, shared, "127.0.0.1:0", certificate))
 
     def run(self, coroutine):
         return self._runner.run(coroutine)

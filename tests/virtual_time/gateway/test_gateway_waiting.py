@@ -45,8 +45,7 @@ class Service(Peer):
         assert self.balancer._ranking_cache.offer(document, self._clock.time())
 
     def look(self):
-        self.followers.push_updates()
-        self.waiting.poll()
+        self.picker.poll()
 
     def look_after(self, seconds):
         self._clock.advance(seconds)
@@ -180,7 +179,7 @@ def test_retry_after_counts_down_from_the_first_held_request(clock, elapsed_seco
     service.start_call(1, PATH, HEADERS, ends=False)
     service.look_after(elapsed_seconds)
     service.start_call(3, PATH, HEADERS, ends=False)
-    assert service.waiting.retry_after() == retry_after
+    assert service.waiting.cold_start.retry_after(clock.monotonic()) == retry_after
 
 
 def test_disconnected_client_leaves_the_hold_queue(clock):

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from trimtab_controller.clients.redis import connect, connect_asyncio, redis_errors
+from trimtab_controller.clients.redis import asyncio_connector, connect, redis_errors
 from trimtab_controller.errors import TimedOut
 from trimtab_controller.settings import Settings
 
@@ -46,5 +46,5 @@ def test_waiting_for_a_free_connection_is_limited_to_the_configured_timeout(sett
 
 
 def test_the_gateways_redis_client_has_the_configured_timeouts(settings):
-    options = connect_asyncio(settings, "models/llm").connection_pool.connection_kwargs
+    options = asyncio_connector(settings)("any key").connection_pool.connection_kwargs
     assert (options["socket_connect_timeout"], options["socket_timeout"]) == (TIMEOUT_SECONDS, TIMEOUT_SECONDS)

@@ -1,0 +1,100 @@
+"""`trimtab gateway`: check the arguments, and run the endpoint picker until it is stopped."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterable
+from typing import Any
+
+import uvloop
+
+from trimtab import AsyncBalancer
+from trimtab_controller.clients.redis import asyncio_connector
+from trimtab_controller.errors import ConfigError, TrimtabError
+from trimtab_controller.report.logs import configure
+from trimtab_controller.settings import Settings, read_secret
+from trimtab_gateway.grpc.tls import certificate
+from trimtab_gateway.server import ListenError, serve
+from trimtab_gateway.services.model_client import ModelClient
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.services.supervisor import Sources
+
+_NAMESPACE = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
+
+
+def run(arguments: argparse.Namespace) -> None:
+    """Serve the policies and namespaces that the arguments name.
+
+    Raises:
+        ConfigError: an argument is invalid.
+        TrimtabError: an address cannot be bound.
+    """
+    policies = _split_names(arguments.policy)
+    namespaces = _split_names(arguments.namespace)
+    _check_names(policies, namespaces)
+    routes_by_model = bool(namespaces) or len(policies) > 1
+    if routes_by_model and arguments.fallback:
+        raise ConfigError(
+            "--fallback needs exactly one POLICY and no --namespace, as its servers belong to one service"
+        )
+    try:
+        tls_certificate = certificate(arguments.tls, arguments.tls_cert, arguments.tls_key)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    settings = Settings.load(vars(arguments))
+    configure(settings.log_format, settings.log_level)
+    prefix_key = _read_key(arguments.prefix_key_file, "prefix_key_file")
+    model_client = ModelClient(_read_api_key(arguments.models_key_file))
+
+    def create_balancer(policy: str, redis: Any) -> AsyncBalancer:
+        """Create the balancer for one policy."""
+        return AsyncBalancer(policy, redis, fallback=arguments.fallback, prefix_key=prefix_key)
+
+    sources = Sources(policies, namespaces, asyncio_connector(settings), create_balancer)
+    shared = Shared(
+        routes_by_model, arguments.wait_seconds, arguments.wait_requests, model_client, settings.redis_timeout_seconds
+    )
+    options = {"metrics_listen": arguments.metrics_listen, "names_server": arguments.server_header}
+    try:
+        uvloop.run(serve(sources, shared, settings.listen, tls_certificate, **options))
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    except ListenError as error:
+        flag = "--listen" if error.address == settings.listen else "--metrics-listen"
+        raise TrimtabError(f"{flag} {error.address}: {error}") from error
+
+
+def _split_names(values: Iterable[str]) -> list[str]:
+    """Return the distinct names in arguments that may each list several, separated by commas or spaces."""
+    return list(dict.fromkeys(name for value in values for name in value.replace(",", " ").split()))
+
+
+def _check_names(policies: list[str], namespaces: list[str]) -> None:
+    """Raise `ConfigError` unless there is something to serve, and all names are well-formed."""
+    if not policies and not namespaces:
+        raise ConfigError(
+            "name a policy, as in `trimtab gateway models/llm`, or all of a namespace: --namespace models"
+        )
+    for policy in policies:
+        if policy.count("/") != 1 or not all(policy.split("/")):
+            raise ConfigError(f"policy is {policy!r}; it must be 'namespace/name', as in the policy's metadata")
+    for namespace in namespaces:
+        if not _NAMESPACE.fullmatch(namespace):
+            raise ConfigError(f"--namespace {namespace!r}: expected lower-case letters, digits and hyphens")
+
+
+def _read_key(path: str, setting: str) -> str:
+    """Return the secret in a file, or "" if no file is given. Raise `ConfigError` if it is empty or unreadable."""
+    key = read_secret(path, setting) if path else ""
+    if path and not key:
+        raise ConfigError(f"--{setting.replace('_', '-')} {path}: it is empty")
+    return key
+
+
+def _read_api_key(path: str) -> str:
+    """Return the servers' API key. Raise `ConfigError` if it cannot be sent in a header."""
+    key = _read_key(path, "models_key_file")
+    if not (key.isascii() and key.isprintable()):
+        raise ConfigError(f"--models-key-file {path}: expected one line of ASCII text")
+    return key

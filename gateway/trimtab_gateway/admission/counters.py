@@ -1,0 +1,33 @@
+"""The admission counters of one service, for Prometheus and for the controller."""
+
+from __future__ import annotations
+
+from collections import Counter
+from enum import StrEnum
+
+from trimtab_gateway.scheduling.metrics import Histogram
+
+WAIT_SECONDS_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0)
+
+
+class Refusal(StrEnum):
+    """The reasons why a request leaves the hold queue without a server."""
+
+    TIMEOUT = "timeout"
+    QUEUE_FULL = "queue_full"
+    COLD_START = "cold_start"
+    ABANDONED = "abandoned"
+
+
+class AdmissionCounters:
+    """What has happened to a service's requests at this gateway."""
+
+    def __init__(self) -> None:
+        self.arrived = self.late = 0
+        self.refused = Counter(dict.fromkeys(Refusal, 0))
+        self.wait_seconds = Histogram(WAIT_SECONDS_BUCKETS)
+
+    def totals(self) -> dict[str, int]:
+        """Return the totals under their names in `Keys.admission_counters`."""
+        admitted = sum(self.wait_seconds.counts)
+        return {"arrived": self.arrived, "admitted": admitted, "refused": self.refused.total(), "late": self.late}

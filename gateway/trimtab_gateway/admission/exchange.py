@@ -1,0 +1,200 @@
+"""The task that gets permits for a service's waiting requests from Redis, where all gateways share them.
+
+A round runs whenever a request arrives or a permit is freed, here or at another gateway. While Redis fails, rounds are
+decided locally, and a background probe finds out when it is back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from importlib.resources import files
+from math import inf
+from typing import Any
+from uuid import uuid4
+
+from trimtab import AsyncBalancer
+from trimtab._clock import Clock
+from trimtab._redis_topology import describe_error
+from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
+from trimtab.balancer.base import ranking_of, selector_of
+from trimtab.contract import Keys
+from trimtab_gateway.admission.hold_queue import HoldQueue
+from trimtab_gateway.admission.permits import Claim
+from trimtab_gateway.tasks import is_cancelled, wait_for_event
+
+SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
+TIMEOUT_SHARE = 0.5
+"""The part of Redis' timeout for which requests wait before the gateway decides alone. Less mistakes more stalls for
+outages.
+"""
+RECHECK_SECONDS = 0.05
+"""Interval of rounds while requests wait. It covers what sends no event: queue workers, a new limit, a dead gateway."""
+RENEW_SECONDS = 1.0
+"""Interval at which held permits are renewed, and at which a failed Redis is probed."""
+
+log = logging.getLogger("gateway")
+
+
+class PermitExchange:
+    """Runs the rounds of one hold queue.
+
+    Args:
+        redis: an asyncio client for the policy's keys; None to always decide locally.
+
+    Attributes:
+        error: why Redis cannot be used for admission; empty if it can.
+    """
+
+    def __init__(
+        self, queue: HoldQueue, balancer: AsyncBalancer, redis: Any, redis_timeout_seconds: float, clock: Clock
+    ) -> None:
+        self._call_seconds = TIMEOUT_SHARE * redis_timeout_seconds
+        self._queue = queue
+        self._balancer = balancer
+        self._redis = redis
+        self._clock = clock
+        self._keys = Keys(balancer.policy)
+        self._script = None if redis is None else redis.register_script(SCRIPT)
+        self._id = uuid4().hex
+        self._wake = asyncio.Event()
+        self._has_failed = asyncio.Event()
+        self._has_waited = asyncio.Event()
+        self._has_freed_permit = self._has_row = False
+        self._reported = queue.counters.totals()
+        self.error = ""
+        queue.on_change = self._on_change
+
+    async def run(self) -> None:
+        """Run rounds until cancelled, then withdraw this gateway's permits."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                if self._redis is not None:
+                    tasks.create_task(self._listen())
+                    tasks.create_task(self._probe_after_failures())
+                await self._run_rounds()
+        finally:
+            if self._has_row and not self.error:
+                self._has_freed_permit = True
+                await self._call([], is_leaving=True)
+
+    def _on_change(self, frees_room: bool) -> None:
+        """Schedule a round."""
+        self._has_freed_permit = self._has_freed_permit or frees_room
+        self._wake.set()
+
+    async def _run_rounds(self) -> None:
+        """Wait for the next event or deadline, and run a round, until cancelled."""
+        queue = self._queue
+        while not is_cancelled():
+            await wait_for_event(self._wake, self._seconds_until_round())
+            started_at = self._clock.monotonic()
+            bids = queue.claims()
+            claims = [claim for _, claim in bids]
+            granted = None if self.error else await self._call(claims)
+            if granted is None:
+                granted = queue.ledger.grant_locally(claims, self._last_limit(), self._clock.monotonic())
+            queue.settle(bids, granted, started_at)
+            if any(granted) and queue.next_deadline() < inf:
+                self._wake.set()  # the others may now prefer another server, or have not had their turn
+            if queue.is_backed_up:
+                self._has_waited.set()
+            await asyncio.sleep(0)  # local rounds never block, and must not starve other services
+
+    def _seconds_until_round(self) -> float | None:
+        """Return how long to wait for an event at most; None if nothing is waiting or held."""
+        deadline = self._queue.next_deadline()
+        if deadline < inf:
+            return min(RECHECK_SECONDS, max(deadline - self._clock.monotonic(), 0.0))
+        is_in_use = len(self._queue) or len(self._queue.ledger) or selector_of(self._balancer).held
+        return RENEW_SECONDS if is_in_use and self._queue.rules is not None else None
+
+    async def _call(self, claims: Sequence[Claim], *, is_leaving: bool = False) -> list[bool] | None:
+        """Report to Redis, and return which claims it grants; None if it cannot be used."""
+        if self._script is None:
+            return None
+        rules = self._queue.rules
+        queue_prefix = "" if rules is None or rules.queue is None else self._keys.queue(rules.queue).prefix
+        row = "" if is_leaving else self._row(claims)
+        arguments = [self._id, row, int(self._has_freed_permit), self._last_limit() or 0, queue_prefix]
+        self._has_freed_permit = False
+        ledger = self._queue.ledger
+        try:
+            async with asyncio.timeout(self._call_seconds):
+                flags, own_slots, stalled = await self._script(keys=[self._keys.admission], args=arguments)
+        except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
+            ledger.stalled_elsewhere = frozenset()
+            self._on_failure(error)
+            return None
+        if self.error:
+            log.info("%s: admission control is shared through Redis again", self._keys.policy)
+        self.error = ""
+        self._has_row = True
+        ledger.own_slots = None if own_slots < 0 else own_slots
+        ledger.stalled_elsewhere = frozenset(stalled)
+        return [flag == "1" for flag in flags]
+
+    def _row(self, claims: Sequence[Claim]) -> str:
+        """Serialize this gateway's state for the script.
+
+        Counts are sent once, even if the call fails: saved up, they would reach the controller as a surge.
+        """
+        now = self._clock.monotonic()
+        queue = self._queue
+        totals = queue.counters.totals()
+        counts = {name: total - self._reported[name] for name, total in totals.items() if total > self._reported[name]}
+        self._reported = totals
+        row = {
+            "held": queue.ledger.held(now),
+            "claims": [(claim.resource, claim.weight, round(1000 * (claim.rank - now))) for claim in claims],
+            "stalled": sorted(queue.ledger.stalled(now)),
+            "waiting": len(queue),
+            "in_flight": round(selector_of(self._balancer).held),
+            "counts": counts,
+        }
+        return json.dumps(row, separators=(",", ":"))
+
+    def _last_limit(self) -> int | None:
+        """Return the concurrency limit of the last ranking."""
+        ranking = ranking_of(self._balancer)
+        return None if ranking is None else ranking.limit
+
+    def _on_failure(self, error: Exception) -> None:
+        """Switch to local decisions, and say so once."""
+        cause = (
+            f"no reply within {self._call_seconds:g} s" if isinstance(error, TimeoutError) else describe_error(error)
+        )
+        if not self.error:
+            log.warning(
+                "%s: admission control cannot use Redis, so this gateway keeps to its own share of the limit: %s; "
+                "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl",
+                self._keys.policy,
+                cause,
+            )
+        self.error = cause or type(error).__name__
+        self._has_failed.set()
+
+    async def _probe_after_failures(self) -> None:
+        """After a failure, report to Redis without claims until it answers, so that no request waits for it."""
+        while not is_cancelled():
+            await self._has_failed.wait()
+            await asyncio.sleep(RENEW_SECONDS)
+            self._has_failed.clear()
+            await self._call([])
+
+    async def _listen(self) -> None:
+        """Run a round whenever another gateway frees a permit. The subscription starts with the first wait."""
+        await self._has_waited.wait()
+        channels = [self._keys.admission_changed]
+        while not is_cancelled():
+            # Without announcements, the periodic rounds still find free permits, and they report Redis' failures.
+            with suppress(Exception):
+                async with aclosing(AsyncSubscription(self._redis, channels, log, self._clock.monotonic)) as channel:
+                    while not is_cancelled():
+                        message = await channel.receive(PROBE_AFTER_SECONDS)
+                        if message is not None and message["data"] != self._id and self._queue.is_backed_up:
+                            self._wake.set()
+            await asyncio.sleep(0 if is_cancelled() else RENEW_SECONDS)

@@ -1,0 +1,129 @@
+"""How long a request may wait for admission, and where it stands in the queue. This module is pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from math import exp
+
+from trimtab.contract import Admission
+
+WAIT_SHARE = 0.75
+"""The part of its slack within the SLO that a request may wait. The rest absorbs errors in its expected time."""
+DEFAULT_SLO_SECONDS = 10.0
+"""Stands in for the SLO if the policy has no target that applies to a request."""
+MEMORY_SECONDS = 30.0
+"""The time constant of all estimates. A shorter one follows the load sooner and is noisier."""
+OVERLOAD_RATIO = 0.1
+"""The service is overloaded while this share of the requests that could have met the SLO do not."""
+PROMPT_OVERHEAD_BYTES = 2048
+"""The fixed part of the time to first token, expressed as prompt text."""
+
+
+class Need(Enum):
+    """What a request waits for."""
+
+    NOTHING = "nothing"
+    PREFILL = "a server without requests that await their first token"
+    SLOT = "a slot of the concurrency limit"
+
+
+@dataclass(frozen=True, slots=True)
+class WaitPlan:
+    """How one request waits.
+
+    Attributes:
+        max_wait_seconds: after this long it is refused.
+        handicap_seconds: it is ranked as if it had arrived this much later.
+        exceeds_slo: whether it is expected to miss the SLO even without waiting.
+    """
+
+    max_wait_seconds: float
+    handicap_seconds: float = 0.0
+    exceeds_slo: bool = False
+
+
+class _DecayingRatio:
+    """The ratio of two sums in which older terms fade."""
+
+    def __init__(self) -> None:
+        self._numerator = self._denominator = self._updated_at = 0.0
+
+    def add(self, numerator: float, denominator: float, now: float) -> None:
+        """Add a term to each sum."""
+        self._numerator, self._denominator = self.sums(now)
+        self._numerator += numerator
+        self._denominator += denominator
+        self._updated_at = now
+
+    def sums(self, now: float) -> tuple[float, float]:
+        """Return both sums as of `now`."""
+        decay = exp(min(self._updated_at - now, 0.0) / MEMORY_SECONDS)
+        return self._numerator * decay, self._denominator * decay
+
+    @property
+    def value(self) -> float:
+        """The ratio, or 0 before the first term."""
+        return self._numerator / self._denominator if self._denominator else 0.0
+
+
+class WaitPlanner:
+    """Learns how long the servers take, and derives each request's deadline and rank from that and the SLO."""
+
+    def __init__(self) -> None:
+        self._prefill_seconds_per_byte = _DecayingRatio()
+        self._response_seconds = _DecayingRatio()
+        self._misses = _DecayingRatio()
+
+    def expected_seconds(self, need: Need, uncached_bytes: int) -> float:
+        """Return the expected time from admission to the first token, or to the end of the response for a slot."""
+        if need is Need.PREFILL:
+            return self._prefill_seconds_per_byte.value * (uncached_bytes + PROMPT_OVERHEAD_BYTES)
+        return self._response_seconds.value
+
+    def plan(self, rules: Admission, need: Need, uncached_bytes: int, priority: int) -> WaitPlan:
+        """Plan the wait of a request that has just arrived."""
+        slo_seconds = slo_for(rules, need)
+        # A non-streaming request to an LLM may have only a first-token target, which its duration says nothing about.
+        expected_seconds = self.expected_seconds(need, uncached_bytes) if slo_seconds or need is Need.PREFILL else 0.0
+        longest_seconds = longest_wait_seconds(rules, need)
+        # The head start is bounded, so every request eventually outranks all new ones.
+        head_start_seconds = longest_seconds / 2 * priority / (abs(priority) + 1)
+        size_seconds = min(expected_seconds, longest_seconds / 2) if need is Need.PREFILL else 0.0
+        handicap_seconds = size_seconds - head_start_seconds
+        if rules.max_wait_seconds is not None:
+            return WaitPlan(longest_seconds, handicap_seconds)
+        remaining_seconds = longest_seconds - WAIT_SHARE * expected_seconds
+        if remaining_seconds > 0.0:
+            return WaitPlan(remaining_seconds, handicap_seconds)
+        return WaitPlan(longest_seconds, handicap_seconds, exceeds_slo=need is Need.PREFILL and bool(slo_seconds))
+
+    def record_first_token(self, seconds: float, uncached_bytes: int, now: float) -> None:
+        """Learn from the time between a request's admission and its first token."""
+        self._prefill_seconds_per_byte.add(seconds, uncached_bytes + PROMPT_OVERHEAD_BYTES, now)
+
+    def record_response(self, seconds: float, now: float) -> None:
+        """Learn from the time for which a successful request has held its slot."""
+        self._response_seconds.add(seconds, 1.0, now)
+
+    def record_outcome(self, *, missed_slo: bool, now: float) -> None:
+        """Count a request that could have met the first-token SLO."""
+        self._misses.add(missed_slo, 1.0, now)
+
+    def is_overloaded(self, now: float) -> bool:
+        """Return whether too many recent requests have missed the first-token SLO. One alone never counts."""
+        missed, total = self._misses.sums(now)
+        return missed > OVERLOAD_RATIO * total + 1.0
+
+
+def slo_for(rules: Admission, need: Need) -> float | None:
+    """Return the target for the time until a request gives up its permit, or None if the policy has none."""
+    return rules.first_token_seconds if need is Need.PREFILL else rules.response_seconds
+
+
+def longest_wait_seconds(rules: Admission, need: Need) -> float:
+    """Return how long a request may wait if the server takes no time."""
+    if rules.max_wait_seconds is not None:
+        return rules.max_wait_seconds
+    any_target_seconds = rules.first_token_seconds or rules.response_seconds or DEFAULT_SLO_SECONDS
+    return WAIT_SHARE * (slo_for(rules, need) or any_target_seconds)

@@ -1,0 +1,23 @@
+"""How a proxy sends bodies to the picker."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+STREAMED = 1
+"""The body mode in which the proxy routes a request without waiting for the answer to its body."""
+FULL_DUPLEX_STREAMED = 4
+"""The body mode in which the processor must echo each chunk."""
+
+
+@dataclass(frozen=True, slots=True)
+class BodyModes:
+    """The proxy's body modes. If it does not announce them, those of the Inference Extension are assumed."""
+
+    request: int = FULL_DUPLEX_STREAMED
+    response: int = FULL_DUPLEX_STREAMED
+    are_announced: bool = False
+
+    def must_echo(self, body: str) -> bool:
+        """Return whether the chunks of `request_body` or `response_body` must be returned to the proxy."""
+        return (self.request if body == "request_body" else self.response) == FULL_DUPLEX_STREAMED

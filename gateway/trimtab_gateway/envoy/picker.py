@@ -1,0 +1,56 @@
+"""The state that all ext_proc streams of a process share."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from weakref import WeakSet
+
+from trimtab_gateway.request.body import BodyBudget
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.model_search import ModelSearch
+
+log = logging.getLogger("gateway")
+
+
+class Picker:
+    """The services, and what has been learned about the proxies.
+
+    Attributes:
+        names_server: whether responses get a header that names their server.
+        awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
+        reporting_servers: the connections whose proxy has been seen to report which server answered.
+        withholding_bodies: the connections whose proxy has ignored a request for a body.
+        has_outdated_envoy: whether the bundled Envoy runs with the configuration of an earlier release.
+    """
+
+    def __init__(self, directory: Directory, *, names_server: bool = False) -> None:
+        self.directory = directory
+        self.model_search = ModelSearch(directory)
+        self.names_server = names_server
+        self.body_budget = BodyBudget()
+        self.awaiting_first_token: dict[str, Callable[[], None]] = {}
+        self.reporting_servers: WeakSet[object] = WeakSet()
+        self.withholding_bodies: WeakSet[object] = WeakSet()
+        self.has_outdated_envoy = False
+        self._warnings: set[str] = set()
+
+    def poll(self) -> None:
+        """Send the proxies any new servers, and continue the requests that were waiting for them."""
+        self.directory.refresh()
+        self.directory.shared.watches.push_updates()
+        for service in self.directory:
+            service.hold_queue.poll()
+        self.model_search.poll()
+
+    def refuse_all(self) -> None:
+        """Answer every waiting request with an error."""
+        for service in self.directory:
+            service.hold_queue.refuse_all()
+        self.model_search.refuse_all()
+
+    def warn_about_proxy(self, problem: str) -> None:
+        """Warn once about a problem with the proxy's configuration."""
+        if problem not in self._warnings:
+            self._warnings.add(problem)
+            log.warning("%s; update the proxy's configuration from manifests/components/gateway/envoy.yaml", problem)

@@ -1,0 +1,59 @@
+"""Parsing of a complete request body, for the fields that routing needs. This module is pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from itertools import chain
+from typing import Any
+
+from trimtab.balancer.prompt import as_request
+from trimtab_gateway.request.headers import Request
+
+MAX_CANDIDATES = 8
+"""Fields named `model` that a scan keeps. Besides the request's own, there may be some in its metadata or tools."""
+_LONGEST_FIELD_BYTES = 2048
+_JSON_MODEL = re.compile(rb'"model"\s{0,100}:\s{0,100}"((?:[^"\\]|\\/){1,1000})"')
+_FORM_MODEL = re.compile(rb'name="?model"?\r\n(?:[^\r\n]{1,200}\r\n){0,4}\r\n([^\r\n]{1,1000})\r\n')
+
+
+def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[str, Any] | None:
+    """Set the request's model, streaming flag and size from its body, and return the body as a JSON object.
+
+    Any other body, such as a form, is left to the scanner, and the result is None.
+    """
+    request.body_bytes = len(body)
+    try:
+        document = as_request(body)
+    except (ValueError, RecursionError):
+        document = None
+    if document is None:
+        scanner.scan(body)
+        return None
+    model = document.get("model")
+    request.model = model if isinstance(model, str) else request.model
+    request.is_streaming = document.get("stream") is True
+    return document
+
+
+class ModelScanner:
+    """Finds the model in a form, or in JSON that is too large or too malformed to parse.
+
+    Attributes:
+        candidates: the values of the first fields named `model`, at any depth.
+    """
+
+    def __init__(self) -> None:
+        self._tail = b""
+        self.candidates: list[str] = []
+
+    def scan(self, chunk: bytes) -> None:
+        """Search the next chunk of the body."""
+        text = self._tail + chunk
+        self._tail = text[-_LONGEST_FIELD_BYTES:]
+        for field in chain(_JSON_MODEL.finditer(text), _FORM_MODEL.finditer(text)):
+            if len(self.candidates) >= MAX_CANDIDATES:
+                return
+            name = field[1].replace(b"\\/", b"/").decode(errors="replace")
+            if name not in self.candidates:
+                self.candidates.append(name)

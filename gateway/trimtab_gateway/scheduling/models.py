@@ -1,0 +1,111 @@
+"""Which of a service's servers have which models. This module is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+ModelCard = Mapping[str, Any]
+"""One entry of `GET /v1/models`."""
+
+MAX_MODELS = 10_000
+"""Models that are read from one list. This bounds the memory that a faulty server can take."""
+MAX_NAME_CHARACTERS = 1000
+_CARD_FIELDS = {"owned_by": str, "parent": str, "max_model_len": int}
+"""Fields that are passed on to clients. vLLM's `created` changes on every call, and its `root` reveals a file path."""
+
+
+def parse_cards(entries: object) -> dict[str, ModelCard]:
+    """Return the valid entries of a list of models by name, reduced to the fields that clients use."""
+    cards: dict[str, ModelCard] = {}
+    for entry in entries[:MAX_MODELS] if isinstance(entries, list) else ():
+        if isinstance(entry, dict) and _is_short_text(entry.get("id")):
+            fields = {name: entry[name] for name, kind in _CARD_FIELDS.items() if type(entry.get(name)) is kind}
+            valid = {name: value for name, value in fields.items() if isinstance(value, int) or _is_short_text(value)}
+            cards[entry["id"]] = {"id": entry["id"], **valid}
+    return cards
+
+
+def _is_short_text(value: object) -> bool:
+    """Return whether a value can serve as a name."""
+    return isinstance(value, str) and 0 < len(value) <= MAX_NAME_CHARACTERS and value.isprintable()
+
+
+class ModelCatalog:
+    """The models of one service, by server.
+
+    Attributes:
+        is_enabled: whether the servers are asked for their models. If not, any server may get any model.
+        remembered: the models that the servers last had, which stand in while there is no server.
+    """
+
+    def __init__(self) -> None:
+        self.is_enabled = False
+        self.remembered: dict[str, ModelCard] = {}
+        self._endpoints: tuple[str, ...] = ()
+        self._declared: tuple[str, ...] | None = None
+        self._lists: dict[str, Mapping[str, ModelCard] | None] = {}  # None: asked, but it gave no list
+        self._has_had_reply = False
+
+    def set_endpoints(self, endpoints: Sequence[str], declared: tuple[str, ...] | None) -> None:
+        """Replace the servers, and the names that the policy lists in place of the discovered ones."""
+        self._endpoints = tuple(endpoints)
+        self._declared = declared
+        self._lists = {endpoint: self._lists[endpoint] for endpoint in endpoints if endpoint in self._lists}
+        self._remember()
+
+    def record(self, endpoint: str, cards: Mapping[str, ModelCard] | None) -> None:
+        """Store a server's list. None stands for a failed attempt, after which any earlier list stays in force."""
+        if endpoint in self._endpoints:
+            self._has_had_reply = True
+            self._lists[endpoint] = self._lists.get(endpoint) if cards is None else cards
+            self._remember()
+
+    def _remember(self) -> None:
+        """Update `remembered` from the servers' lists, if there are any."""
+        lists = [cards for cards in self._lists.values() if cards is not None]
+        if lists:
+            self.remembered = {name: card for cards in lists for name, card in cards.items()}
+
+    def cards(self) -> Mapping[str, ModelCard]:
+        """Return the models that clients may ask this service for, by name."""
+        if self._declared is None:
+            return self.remembered
+        return {name: self.remembered.get(name, {"id": name}) for name in self._declared}
+
+    def is_blank(self) -> bool:
+        """Return whether nothing is known about the models, because no server has ever been asked."""
+        return self._declared is None and not self.remembered and not self._has_had_reply
+
+    def unasked(self) -> list[str]:
+        """Return the servers whose first reply is still outstanding."""
+        return [endpoint for endpoint in self._endpoints if endpoint not in self._lists] if self.is_enabled else []
+
+    def endpoints_without(self, model: str) -> set[str]:
+        """Return the servers that a request for this model must avoid.
+
+        A model that no server lists may go to any of them, because servers can accept names that they do not list. A
+        server that gives no list is assumed to have the models that all the others have.
+        """
+        having = set()
+        is_partial = False
+        for endpoint, cards in self._lists.items():
+            if cards is not None and model in cards:
+                having.add(endpoint)
+            elif cards is not None:
+                is_partial = True
+        if not having:
+            return set()
+        return set(self._endpoints).difference(having if is_partial else self._lists)
+
+    def is_partial(self, model: str) -> bool:
+        """Return whether some servers list a model and others do not, as is common with adapters."""
+        return len({model in cards for cards in self._lists.values() if cards is not None}) > 1
+
+    def names_by_endpoint(self, names: Iterable[str]) -> dict[str, list[str]]:
+        """Return, for each server, those of these models that it may get requests for."""
+        found: dict[str, list[str]] = {endpoint: [] for endpoint in self._endpoints}
+        for name in names:
+            for endpoint in found.keys() - self.endpoints_without(name):
+                found[endpoint].append(name)
+        return found

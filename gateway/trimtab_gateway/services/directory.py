@@ -1,0 +1,203 @@
+"""All services of a gateway, by name and by model. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from trimtab.balancer.base import selector_of
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.scheduling.models import ModelCard
+from trimtab_gateway.services.service import Service, Shared
+
+PATH_PREFIX = "/services/"
+ANY_POOL = "*"
+"""The pool of a gateway with one service. Envoy falls back to it if a request has no other."""
+
+
+class Unrouted(StrEnum):
+    """The reasons why a request belongs to no service."""
+
+    UNKNOWN_MODEL = "unknown_model"
+    UNKNOWN_SERVICE = "unknown_service"
+    NO_MODEL = "no_model"
+
+
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    """What one service contributes to the directory.
+
+    Attributes:
+        pools: for each server's IP:PORT, the groups within which Envoy may choose it by itself.
+    """
+
+    cards: dict[str, ModelCard]
+    pools: dict[str, tuple[str, ...]]
+    has_ranking: bool
+    asleep: bool
+
+
+class Directory:
+    """Finds the service for a request.
+
+    Attributes:
+        version: grows whenever the servers or the models have changed.
+        is_complete: whether it is known which services there are. It starts false if they are read from Redis.
+        on_change: called when a service has news, and `refresh` should be called soon.
+    """
+
+    def __init__(self, shared: Shared) -> None:
+        self.shared = shared
+        self.version = 0
+        self.is_complete = True
+        self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
+        self.on_change: Callable[[], None] = lambda: None
+        self._services: dict[str, Service] = {}
+        self._listings: dict[Service, _Listing] = {}
+        self._changed: set[Service] = set()
+        self._by_model: dict[str, list[Service]] = {}
+        self._has_been_ready = False
+
+    def __iter__(self) -> Iterator[Service]:
+        return iter(list(self._services.values()))
+
+    def add(self, service: Service) -> None:
+        """Start routing requests to a service."""
+
+        def mark_changed() -> None:
+            """Have the service's listing rebuilt."""
+            self._changed.add(service)
+            self.on_change()
+
+        self._services[service.policy] = service
+        service.on_change = mark_changed
+        if self._has_been_ready:
+            service.hold_queue.cold_start.await_proxies()
+        mark_changed()
+
+    def remove(self, service: Service) -> None:
+        """Stop routing requests to a service, and refuse those that wait for it."""
+        del self._services[service.policy]
+        service.on_change = lambda: None
+        service.hold_queue.refuse_all()
+        self._changed.discard(service)
+        self._listings.pop(service, None)
+        self._rebuild()
+        self.on_change()
+
+    def refresh(self) -> None:
+        """Take in the services' changes. This is cheap if there are none."""
+        has_news = False
+        while self._changed:
+            service = self._changed.pop()
+            listing = self._list(service)
+            has_news = has_news or listing != self._listings.get(service)
+            self._listings[service] = listing
+        if has_news:
+            self._rebuild()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether enough is known to route. Until then, the proxy keeps the servers that it has."""
+        if not self._has_been_ready and self.is_complete:
+            services = self._services.values()
+            has_servers = not services or any(service.has_ranking for service in services)
+            self._has_been_ready = has_servers and all(service.is_discovered for service in services)
+        return self._has_been_ready
+
+    def only(self) -> Service | None:
+        """Return the service that gets every request, or None if the gateway routes by model."""
+        return None if self.shared.routes_by_model else next(iter(self._services.values()))
+
+    def by_name(self, name: str) -> Service | None:
+        """Return the service for `namespace/name`, or for a name that only one namespace has."""
+        if "/" in name:
+            return self._services.get(name)
+        matches = [service for policy, service in self._services.items() if policy.partition("/")[2] == name]
+        return matches[0] if len(matches) == 1 else None
+
+    def by_path(self, target: str) -> tuple[Service, str] | None:
+        """Return the service that a path under `PATH_PREFIX` names, and the path and query without that prefix."""
+        path, separator, query = target.removeprefix(PATH_PREFIX).partition("?")
+        segments = path.split("/")
+        for length in (2, 1):
+            if service := self.by_name("/".join(segments[:length]).lower()):
+                return service, "/" + "/".join(segments[length:]) + separator + query
+        return None
+
+    def by_model(self, model: str) -> Service | None:
+        """Return the service for a model. Of several, take the one with the fewest requests per server."""
+        self.refresh()
+        services = self._by_model.get(model)
+        if not services:
+            return None
+        return services[0] if len(services) == 1 else min(services, key=_load_per_server)
+
+    def by_stored_response(self, response_id: str) -> Service | None:
+        """Return the service on one of whose servers a response is stored."""
+        return next((service for service in self if service.scheduler.stores_response(response_id)), None)
+
+    def cards(self) -> list[dict[str, Any]]:
+        """Return the entries of `GET /v1/models`, sorted by name."""
+        self.refresh()
+        return [
+            {"object": "model", "created": 0, "owned_by": "trimtab", **self._listings[services[0]].cards[name]}
+            for name, services in sorted(self._by_model.items())
+        ]
+
+    def pools(self) -> dict[str, list[str]]:
+        """Return every server's IP:PORT, with the groups within which Envoy may choose it by itself."""
+        self.refresh()
+        merged: dict[str, set[str]] = {}
+        for listing in self._listings.values():
+            for address, pools in listing.pools.items():
+                merged.setdefault(address, set()).update(pools)
+        return {address: sorted(merged[address]) for address in sorted(merged)}
+
+    def pool_for(self, service: Service, request: Request) -> str:
+        """Return the group of servers to which Envoy must keep a request, if it retries or the picker fails."""
+        if request.model and service.scheduler.models.is_partial(request.model):
+            return f"model:{request.model}"
+        return f"service:{service.policy}" if self.shared.routes_by_model else ANY_POOL
+
+    def _list(self, service: Service) -> _Listing:
+        """Build a service's listing."""
+        scheduler = service.scheduler
+        cards = dict(scheduler.models.cards())
+        serving = set(selector_of(service.balancer).serving())
+        names = scheduler.models.names_by_endpoint(cards)
+        served = {name for endpoint in serving for name in names.get(endpoint, ())}
+        whole = [ANY_POOL]
+        if self.shared.routes_by_model:
+            whole = [f"service:{service.policy}", f"service:{service.policy.partition('/')[2]}"]
+        pools = {}
+        for endpoint, own_names in names.items():
+            # An ejected server stays a last resort for a model that no other server has.
+            is_serving = endpoint in serving
+            own_pools = [f"model:{name}" for name in own_names if is_serving or name not in served]
+            own_pools += whole if is_serving else ()
+            if own_pools and (address := scheduler.addresses.address(endpoint)):
+                pools[address] = tuple(sorted(own_pools))
+        return _Listing(cards, pools, service.has_ranking, service.balancer.asleep)
+
+    def _rebuild(self) -> None:
+        """Index the services by model, and divide the memory for prefix indexes by their numbers of servers."""
+        self.version += 1
+        self._by_model = {}
+        for service, listing in self._listings.items():
+            for name in listing.cards:
+                self._by_model.setdefault(name, []).append(service)
+        sizes = {s: max(len(listing.pools), 1) for s, listing in self._listings.items() if s.scheduler.is_prefix_aware}
+        total = sum(sizes.values())
+        for service, size in sizes.items():
+            selector_of(service.balancer).prefixes.memory_share = size / total
+
+
+def _load_per_server(service: Service) -> tuple[bool, float]:
+    """Return a sort key that puts services without servers last, and the others by this gateway's requests on them."""
+    selector = selector_of(service.balancer)
+    server_count = selector.serving_count()
+    return not server_count, (selector.held + len(service.hold_queue) + 1) / max(server_count, 1)

@@ -1,0 +1,77 @@
+"""Asks a model server for its list of models."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http import HTTPStatus
+from http.client import BadStatusLine, HTTPConnection, HTTPException, RemoteDisconnected
+
+from trimtab_gateway.scheduling.models import ModelCard, parse_cards
+
+TIMEOUT_SECONDS = 2.0
+"""Time for a server to answer. Requests for an unknown model, and the end of a cold start, wait this long at most."""
+MAX_RESPONSE_BYTES = 8 << 20
+THREADS = 16
+"""Servers that are asked at once, over all services."""
+
+
+class NoModelList(Exception):
+    """The server does not implement `GET /v1/models`."""
+
+
+class ModelListError(Exception):
+    """The list could not be read this time. The message says why."""
+
+
+class ModelClient:
+    """Calls `GET /v1/models`, without proxies or redirects.
+
+    Args:
+        api_key: sent as a bearer token, unless it is empty.
+    """
+
+    def __init__(self, api_key: str = "") -> None:
+        self._headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
+        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="models")
+
+    async def fetch(self, address: str) -> dict[str, ModelCard]:
+        """Return the models of the server at this IP:PORT.
+
+        Raises:
+            NoModelList: the server has no such list.
+            ModelListError: it did not answer, or answered with an error.
+        """
+        try:
+            async with asyncio.timeout(2 * TIMEOUT_SECONDS):  # the socket's timeout does not cover a slow trickle
+                return await asyncio.get_running_loop().run_in_executor(self._threads, self._fetch, address)
+        except TimeoutError:
+            raise ModelListError(f"no answer within {TIMEOUT_SECONDS:g} s") from None
+        except (RemoteDisconnected, OSError) as error:
+            raise ModelListError(error.strerror or str(error)) from error
+        except BadStatusLine as error:  # such as a gRPC server
+            raise NoModelList from error
+        except HTTPException as error:
+            raise ModelListError(f"invalid HTTP response ({type(error).__name__})") from error
+
+    def _fetch(self, address: str) -> dict[str, ModelCard]:
+        """Make the call, in a worker thread."""
+        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
+            connection.request("GET", "/v1/models", headers=self._headers)
+            response = connection.getresponse()
+            body = response.read(MAX_RESPONSE_BYTES)
+        status = response.status
+        if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            raise ModelListError(f"status {status}; pass the servers' API key with --models-key-file")
+        is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
+        if is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
+            raise ModelListError(f"status {status}")
+        try:
+            document = json.loads(body) if status == HTTPStatus.OK else None
+        except (ValueError, RecursionError):
+            document = None
+        if not isinstance(document, dict) or not isinstance(document.get("data"), list):
+            raise NoModelList
+        return parse_cards(document["data"])

@@ -1,0 +1,90 @@
+"""Requests for a model that no service is known to have. They wait while the servers are asked again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Protocol
+
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.discovery import MIN_REFRESH_SECONDS
+from trimtab_gateway.services.model_client import TIMEOUT_SECONDS
+from trimtab_gateway.services.service import Service
+
+SEARCH_SECONDS = MIN_REFRESH_SECONDS + TIMEOUT_SECONDS
+"""How long a request waits for running servers to list their models."""
+
+
+class Searcher(Protocol):
+    """A request whose model is being searched for."""
+
+    def on_search_done(self, service: Service | None) -> None:
+        """Continue with the service that has the model, or answer that there is none."""
+
+    def on_search_aborted(self) -> None:
+        """Tell the client to try again."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Search:
+    """The model that a request names, and the monotonic time of its arrival."""
+
+    model: str
+    started_at: float
+
+
+class ModelSearch:
+    """Finds an adapter that was loaded a moment ago, or a model of an LLM service that was never seen running."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._shared = directory.shared
+        self._searches: dict[Searcher, _Search] = {}
+
+    def __len__(self) -> int:
+        return len(self._searches)
+
+    def start(self, searcher: Searcher, model: str) -> bool:
+        """Ask all servers for their models again. Return False if too many requests are waiting for that."""
+        if len(self._searches) >= self._shared.wait_requests:
+            return False
+        self._searches[searcher] = _Search(model, self._shared.clock.monotonic())
+        for service in self._directory:
+            service.discovery.refresh()
+        self._directory.on_change()
+        return True
+
+    def cancel(self, searcher: Searcher) -> None:
+        """Forget a request whose client has hung up."""
+        self._searches.pop(searcher, None)
+
+    def refuse_all(self) -> None:
+        """End all searches without a result."""
+        for searcher in list(self._searches):
+            self._searches.pop(searcher, None)
+            searcher.on_search_aborted()
+
+    def poll(self) -> None:
+        """End the searches that have found their model, or have nowhere left to look."""
+        if not self._searches:
+            return
+        now = self._shared.clock.monotonic()
+        services = list(self._directory)
+        unseen = [service for service in services if _must_be_started(service)]
+        for service in unseen:
+            if service.balancer.asleep:
+                service.balancer.ask_for_servers()
+        refreshed_at = min((service.discovery.refreshed_at for service in services), default=now)
+        for searcher, search in list(self._searches.items()):
+            found = self._directory.by_model(search.model)
+            elapsed_seconds = now - search.started_at
+            is_refreshing = refreshed_at < search.started_at and elapsed_seconds < SEARCH_SECONDS
+            is_starting = bool(unseen) and elapsed_seconds < self._shared.wait_seconds
+            if found is not None or not (is_refreshing or is_starting):
+                self._searches.pop(searcher, None)
+                searcher.on_search_done(found)
+
+
+def _must_be_started(service: Service) -> bool:
+    """Return whether an LLM service's models can only be learned by scaling it up from zero."""
+    scheduler = service.scheduler
+    return scheduler.is_llm and scheduler.models.is_blank() and service.hold_queue.cold_start.is_active
