@@ -87,14 +87,10 @@ def test_no_request_fails_when_a_listed_server_is_down(stage, weights, body):
     assert {len(seen[3]) for model in stage.models for seen in model.seen} == {len(body)}
 
 
-def test_no_request_fails_when_an_endpoint_has_no_ip_address(stage):
+def test_no_request_fails_when_an_endpoint_needs_tls(stage):
     stage.publish(0.1, 0.1, 0.0, 0.0, 0.8)
     assert [answer_of(stage).status_code for _ in range(12)] == [200] * 12
-    eventually(
-        lambda: (
-            "http://server.example:8000 is left out: it is not http://IP:PORT" in stage.gateway.picker.log.read_text()
-        )
-    )
+    eventually(lambda: "https://127.0.0.1:8443 is left out: the gateway needs" in stage.gateway.picker.log.read_text())
 
 
 def test_thousands_of_requests_with_clients_that_hang_up_leave_no_count(stage):
