@@ -277,7 +277,7 @@ def _takes_as_much(now: str, before: str) -> bool:
 
 
 def _type_takes_as_much(now: str, before: str) -> bool:
-    """Whether what was good still is: an argument may get a place beside its name or be repeated, and a range may grow."""
+    """Return whether old uses still work: an argument may become positional or repeatable, and a range may grow."""
     if (before, now) == ("takes 1", "takes *"):
         return True
     if before.startswith("by name"):

@@ -8,7 +8,7 @@ from math import exp
 
 from trimtab.contract import Admission
 
-WAIT_SHARE = 0.75
+WAIT_SHARE = 0.6
 """The part of its slack within the SLO that a request may wait. The rest absorbs errors in its expected time."""
 DEFAULT_SLO_SECONDS = 10.0
 """Stands in for the SLO if the policy has no target that applies to a request."""

@@ -1,13 +1,16 @@
-"""The three Redis ACL users in docs/security.md allow what controller, workers and clients need, and no more."""
+"""The Redis ACL users in docs/security.md allow what controller, workers, clients and gateways need, and no more."""
 
 import contextlib
 import re
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from integration.gateway.model_fleet import Fleet, post
 from redis import Redis
 from redis.exceptions import NoPermissionError, ResponseError
 from support import teams
@@ -18,7 +21,7 @@ from support.virtual_controller import Log
 
 from trimtab import Balancer, RequestQueue
 from trimtab.balancer.base import selector_of
-from trimtab.contract import Endpoint, Keys, parse_ranking, ranking_document
+from trimtab.contract import Admission, Endpoint, Keys, parse_ranking, ranking_document
 from trimtab_controller.app import build
 from trimtab_controller.settings import Settings
 
@@ -272,3 +275,27 @@ def test_acl_users_may_share_the_prefix_index(redis, as_user, user):
         one.pick(prompt="x" * 2048).release()
         eventually(lambda: selector_of(two).prefixes.block_count() == 2)
     assert {entry["object"] for entry in admin.acl_log()} <= {KEYS.ranking}
+
+
+def test_the_gateway_user_may_discover_models_and_admit_requests_but_not_write_the_ranking(redis, as_user, tmp_path):
+    admin = as_user("admin")
+    with Fleet(tmp_path / "fleet") as fleet:
+        fleet.redis = admin
+        fleet.redis_server = SimpleNamespace(url=url(redis, "gateway"))
+        admission = Admission(max_wait_seconds=PATIENCE_SECONDS, queue="model_requests")
+        fleet.publish("model-service", [fleet.server("a", ["m"])], limit=2, admission=admission, prefix_aware=True)
+        with RequestQueue(POLICY, url(redis, "worker")) as queue:
+            queue.enqueue_many([b"running", b"waiting"])
+            queue.take()
+        gateway = fleet.gateway()
+        fleet.gate.clear()
+        with ThreadPoolExecutor(2) as pool:
+            replies = [pool.submit(post, gateway, prompt="x" * 2048, model="m") for _ in range(2)]
+            eventually(lambda: admin.pubsub_numsub(KEYS.admission_changed)[0][1] == 1)
+            fleet.gate.set()
+            assert all(reply.result().ok for reply in replies)
+        eventually(lambda: admin.get(QUEUE.gateway_slots) == "0" and admin.exists(KEYS.models))
+    assert {entry["object"] for entry in admin.acl_log()} <= {KEYS.ranking}
+    for key in (KEYS.ranking, KEYS.limit):
+        with pytest.raises(NoPermissionError):
+            as_user("gateway").set(key, "1")

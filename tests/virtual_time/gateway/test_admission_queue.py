@@ -1,0 +1,313 @@
+"""The hold queue's deadlines, order and overload handling, in virtual time and without Redis."""
+
+import asyncio
+import json
+from collections import Counter
+
+import pytest
+from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingResponse
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lab.clock import VirtualClock, VirtualEventLoop
+from lab.http2 import Peer, grpc_message
+from trimtab.contract import Admission, Endpoint, ranking_document
+from trimtab_gateway.admission.permits import PREFILL_PERMIT_SECONDS
+from trimtab_gateway.envoy import ext_proc
+from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
+from trimtab_gateway.envoy.protos import ProcessingRequest
+from trimtab_gateway.envoy.replies import DESTINATION
+from trimtab_gateway.grpc.frames import FrameKind, frame
+
+INSTANT = 2**-10
+STREAMING = {"request_body_mode": FULL_DUPLEX_STREAMED, "response_body_mode": FULL_DUPLEX_STREAMED}
+WEB = {"limit": 1, "admission": Admission(response_seconds=4.0, queue="jobs")}
+LLM = {"llm": True, "prefix_aware": True, "admission": Admission(first_token_seconds=4.0)}
+
+
+def header_list(pairs):
+    return {"headers": {"headers": [{"key": key, "raw_value": value.encode()} for key, value in pairs.items()]}}
+
+
+class Proxy(Peer):
+    """A proxy that streams bodies through the picker. Requests are named by their stream ids."""
+
+    def __init__(self, clock):
+        super().__init__(clock)
+        self._clock = clock
+        self._seq = 0
+        self._last_stream = -1
+        self.grant_window(1 << 30)
+        self.set_stream_window(1 << 30)
+
+    def publish(self, servers=1, limit=None, **fields):
+        self._seq += 1
+        rows = [Endpoint(f"http://10.0.0.{n}:80", "", n, 1 / servers, "serving") for n in range(1, servers + 1)]
+        timing = {"seq": self._seq, "published_at": self._clock.time(), "valid_for": 3600}
+        text = ranking_document(
+            policy=self.balancer.policy, endpoints=rows, limit=limit, panic=False, **timing, **fields
+        )
+        assert self.balancer._ranking_cache.offer(text, self._clock.time())
+        self.picker.poll()
+
+    async def advance(self, seconds=INSTANT):
+        await asyncio.get_running_loop().advance(seconds)
+
+    async def request(self, characters=10_000, priority="", path="/v1/completions", method="POST", stream=True):
+        self._last_stream += 2
+        number = self._last_stream
+        headers = header_list({":method": method, ":path": path, "x-trimtab-priority": priority})
+        body = json.dumps({"prompt": f"{number} ".ljust(characters, "x"), "stream": stream}).encode()
+        messages = [
+            ProcessingRequest(request_headers=headers, protocol_config=STREAMING),
+            ProcessingRequest(request_body={"body": body, "end_of_stream": True}),
+        ]
+        self.start_call(number, ext_proc.PATH, *(message.SerializeToString() for message in messages), ends=False)
+        await self.advance()
+        return number
+
+    async def respond(self, number, *chunks):
+        headers = header_list({":status": "200", "content-type": "text/event-stream"})
+        messages = [ProcessingRequest(response_body={"body": chunk}) for chunk in chunks]
+        for message in messages or [ProcessingRequest(response_headers=headers)]:
+            self.send_bytes(frame(FrameKind.DATA, 0, number, grpc_message(message.SerializeToString())))
+        await self.advance()
+
+    async def first_token(self, number):
+        await self.respond(number)
+        await self.respond(number, b"data: {}\n\n")
+
+    async def close_stream(self, number):
+        self.send_bytes(frame(FrameKind.RST_STREAM, 0, number, bytes(4)))
+        await self.advance()
+
+    def decisions(self, number):
+        """Return each answer that decides a request: a server's address, or a status and its Retry-After."""
+        data, found = self.answers[number].body if number in self.answers else b"", []
+        while data:
+            end = 5 + int.from_bytes(data[1:5], "big")
+            reply, data = ProcessingResponse.FromString(data[5:end]), data[end:]
+            if reply.HasField("request_headers"):
+                found.append(reply.dynamic_metadata["envoy.lb"][DESTINATION])
+            elif reply.HasField("immediate_response"):
+                headers = {
+                    each.header.key: each.header.raw_value for each in reply.immediate_response.headers.set_headers
+                }
+                found.append((reply.immediate_response.status.code, int(headers.get("retry-after", 0))))
+        return found
+
+    def state(self, *numbers):
+        """Return "sent", "waits" or a status for each request."""
+        decided = [self.decisions(number) for number in numbers]
+        return ["waits" if not each else "sent" if isinstance(each[0], str) else each[0][0] for each in decided]
+
+
+def run(scenario, **ranking):
+    """Run `scenario(proxy)` on a virtual event loop, and check that closing the connection frees everything."""
+    clock = VirtualClock()
+
+    async def main():
+        proxy = Proxy(clock)
+        proxy.publish(**ranking)
+        exchange = asyncio.create_task(proxy.service.exchange.run())
+        await scenario(proxy)
+        proxy.disconnect()
+        await proxy.advance(1.0)
+        assert not exchange.done()
+        exchange.cancel()
+        assert not proxy.leaked_resources()
+
+    with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock, auto_advance=False)) as runner:
+        runner.run(main())
+
+
+@pytest.mark.parametrize(
+    ("admission", "service_seconds", "wait_seconds"),
+    [
+        pytest.param(Admission(response_seconds=4.0, queue="q"), 0.0, 2.4, id="three fifths of the SLO"),
+        pytest.param(Admission(response_seconds=4.0, queue="q"), 2.0, 1.2, id="minus the service time"),
+        pytest.param(Admission(response_seconds=4.0, queue="q"), 8.0, 2.4, id="an SLO that no request meets"),
+        pytest.param(Admission(response_seconds=4.0, max_wait_seconds=20.0, queue="q"), 2.0, 20.0, id="maxWait"),
+        pytest.param(Admission(first_token_seconds=2.0, queue="q"), 8.0, 1.2, id="only a TTFT target"),
+        pytest.param(Admission(queue="q"), 2.0, 6.0, id="no target"),
+    ],
+)
+def test_a_request_is_refused_when_it_can_no_longer_meet_the_slo(admission, service_seconds, wait_seconds):
+    async def scenario(proxy):
+        earlier = await proxy.request()
+        await proxy.advance(service_seconds)
+        await proxy.respond(earlier)
+        await proxy.close_stream(earlier)
+        running, held = await proxy.request(), await proxy.request()
+        await proxy.advance(wait_seconds - 0.01)
+        assert proxy.state(running, held) == ["sent", "waits"]
+        await proxy.advance(0.02)
+        assert proxy.state(held) == [429]
+
+    run(scenario, limit=1, admission=admission)
+
+
+@pytest.mark.parametrize(("gap_seconds", "first"), [(1.1, "high"), (1.3, "low")])
+def test_a_low_priority_request_outranks_high_ones_that_arrive_much_later(gap_seconds, first):
+    async def scenario(proxy):
+        running = await proxy.request()
+        held = {"low": await proxy.request(priority="low")}
+        await proxy.advance(gap_seconds)
+        held["high"] = await proxy.request(priority="high")
+        await proxy.close_stream(running)
+        assert [name for name, number in held.items() if proxy.state(number) == ["sent"]] == [first]
+
+    run(scenario, **WEB)
+
+
+def test_a_full_queue_refuses_its_lowest_ranked_request():
+    async def scenario(proxy):
+        proxy.waiting._max_requests = 2
+        numbers = [await proxy.request(priority=priority) for priority in ("", "low", "", "high", "low")]
+        assert proxy.state(*numbers) == ["sent", 429, "waits", "waits", 429]
+
+    run(scenario, **WEB)
+
+
+def test_a_request_that_misses_the_slo_only_by_waiting_is_counted_as_late():
+    async def scenario(proxy):
+        for number in [await proxy.request(), await proxy.request()]:
+            await proxy.advance(2.2)
+            await proxy.respond(number)
+            await proxy.close_stream(number)
+        assert proxy.waiting.counters.totals() == {"arrived": 2, "admitted": 2, "refused": 0, "late": 1}
+
+    run(scenario, **WEB)
+
+
+@pytest.mark.parametrize(
+    ("path", "preamble"),
+    [("/v1/completions", b": ping\n\n"), ("/v1/responses", b'data: {"type": "response.created"}\n\n')],
+)
+def test_only_a_token_frees_an_llm_server_for_the_next_request(path, preamble):
+    async def scenario(proxy):
+        first, second = await proxy.request(path=path), await proxy.request(path=path)
+        await proxy.respond(first)
+        await proxy.respond(first, preamble)
+        assert proxy.state(first, second) == ["sent", "waits"]
+        await proxy.respond(first, b'data: {"delta": "a"}\n\n')
+        assert proxy.state(second) == ["sent"]
+
+    run(scenario, **LLM)
+
+
+@pytest.mark.parametrize(
+    ("options", "sent"),
+    [
+        pytest.param({"characters": 100}, 8, id="short prompts share a step"),
+        pytest.param({"characters": 4000}, 2, id="medium prompts"),
+        pytest.param({"stream": False}, 12, id="no limit for non-streaming requests"),
+        pytest.param({"method": "GET", "path": "/health"}, 12, id="not a generation request"),
+    ],
+)
+def test_how_many_requests_an_llm_server_gets_before_any_token(options, sent):
+    async def scenario(proxy):
+        numbers = [await proxy.request(**options) for _ in range(12)]
+        assert proxy.state(*numbers).count("sent") == sent
+
+    run(scenario, **LLM)
+
+
+def test_requests_avoid_a_server_whose_first_token_is_overdue_until_its_permit_expires():
+    async def scenario(proxy):
+        (hung,) = proxy.decisions(await proxy.request())
+        await proxy.advance(2.0)
+
+        async def servers_used():
+            used = set()
+            for _ in range(6):  # their responses go on, so the hung server is the least loaded
+                number = await proxy.request()
+                used.update(proxy.decisions(number) or ["waits"])
+                await proxy.first_token(number)
+            return used
+
+        assert await servers_used() == {"10.0.0.1:80", "10.0.0.2:80"} - {hung}
+        await proxy.advance(PREFILL_PERMIT_SECONDS)
+        assert hung in await servers_used()
+
+    run(scenario, servers=2, **LLM)
+
+
+def test_a_prompt_that_cannot_meet_the_slo_is_served_except_under_overload():
+    async def scenario(proxy):
+        async def is_huge_prompt_sent():
+            number = await proxy.request(characters=100_000)
+            await proxy.advance(3.0)
+            (decision,) = proxy.decisions(number)
+            await proxy.close_stream(number)
+            assert isinstance(decision, str) or decision == (429, 30)
+            return isinstance(decision, str)
+
+        number = await proxy.request()
+        await proxy.advance(1.0)
+        await proxy.first_token(number)
+        assert await is_huge_prompt_sent()
+        numbers = [await proxy.request() for _ in range(5)]
+        await proxy.advance(3.0)
+        assert proxy.state(*numbers) == ["sent", 429, 429, 429, 429]
+        await proxy.close_stream(numbers[0])
+        assert not await is_huge_prompt_sent()
+        await proxy.advance(60.0)
+        assert await is_huge_prompt_sent()
+
+    run(scenario, **LLM)
+
+
+def test_after_a_cold_start_the_held_requests_are_released_within_the_limit_and_keep_their_deadline():
+    async def scenario(proxy):
+        numbers = [await proxy.request() for _ in range(3)]
+        await proxy.advance(100.0)
+        proxy.publish(**WEB)
+        await proxy.advance(10.0)
+        assert proxy.state(*numbers) == ["sent", "waits", "waits"]
+        await proxy.close_stream(numbers[0])
+        assert proxy.state(*numbers) == ["sent", "sent", "waits"]
+
+    run(scenario, servers=0, asleep=True, **WEB)
+
+
+def test_turning_admission_off_releases_the_waiting_requests():
+    async def scenario(proxy):
+        numbers = [await proxy.request() for _ in range(3)]
+        proxy.publish(limit=1)
+        await proxy.advance(0.1)
+        assert proxy.state(*numbers, await proxy.request()) == ["sent"] * 4
+
+    run(scenario, **WEB)
+
+
+STEPS = st.lists(
+    st.tuples(st.sampled_from(["request", "request", "token", "close", "wait", "publish"]), st.integers(0, 7)),
+    max_size=30,
+)
+
+
+@given(STEPS, st.sampled_from([WEB, LLM]))
+def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
+    async def scenario(proxy):
+        open_requests, answered = [], set()
+        for step, value in steps:
+            chosen = open_requests[value % len(open_requests)] if open_requests else None
+            if step == "request":
+                open_requests.append(await proxy.request(characters=10 ** (value % 5), priority=str(value - 3)))
+            elif step == "wait":
+                await proxy.advance(value / 2)
+            elif step == "publish":
+                proxy.publish(servers=value % 3, asleep=value == 0, **ranking)
+            elif step == "close" and chosen:
+                open_requests.remove(chosen)
+                await proxy.close_stream(chosen)
+            elif chosen and chosen not in answered and proxy.state(chosen) == ["sent"]:
+                answered.add(chosen)
+                await proxy.first_token(chosen)
+        proxy.picker.refuse_all()
+        assert set(Counter(len(proxy.decisions(number)) for number in open_requests)) <= {1}
+        totals = proxy.waiting.counters.totals()
+        assert totals["arrived"] == totals["admitted"] + totals["refused"]
+
+    run(scenario, **ranking)
