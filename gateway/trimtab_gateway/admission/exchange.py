@@ -124,9 +124,9 @@ class PermitExchange:
         ledger = self._queue.ledger
         try:
             async with asyncio.timeout(self._call_seconds):
-                flags, own_slots, stalled = await self._script(keys=[self._keys.admission], args=arguments)
+                flags, own_slots, stalled, busy = await self._script(keys=[self._keys.admission], args=arguments)
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
-            ledger.stalled_elsewhere = frozenset()
+            ledger.stalled_elsewhere = ledger.busy_elsewhere = frozenset()
             self._on_failure(error)
             return None
         if self.error:
@@ -135,6 +135,9 @@ class PermitExchange:
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.stalled_elsewhere = frozenset(stalled)
+        if "0" in flags and ledger.busy_elsewhere != frozenset(busy):
+            self._wake.set()  # a denied request may prefer a free server
+        ledger.busy_elsewhere = frozenset(busy)
         return [flag == "1" for flag in flags]
 
     def _row(self, claims: Sequence[Claim]) -> str:

@@ -6,17 +6,18 @@ This module does no I/O. `exchange` submits the waiting requests' claims to Redi
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from heapq import nsmallest
 from math import inf
 from operator import attrgetter
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.balancer.base import ranking_of
+from trimtab.balancer.base import ranking_of, selector_of
 from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
-from trimtab_gateway.admission.permits import SLOTS, Claim, Permit, PermitLedger, prefill_weight
+from trimtab_gateway.admission.permits import PREFILL_BATCH_BYTES, SLOTS, Claim, Permit, PermitLedger, prefill_weight
 from trimtab_gateway.admission.timing import MEMORY_SECONDS, Need, WaitPlanner, longest_wait_seconds, slo_for
 from trimtab_gateway.admission.waiter import HeldRequest, Waiter
 from trimtab_gateway.request.headers import Request
@@ -30,6 +31,10 @@ MAX_WAIT_SECONDS = 3500.0
 """Upper limit of the hold time, because Envoy's message timeout cannot exceed one hour."""
 CLAIMS_PER_ROUND = 32
 """Requests of each kind that bid in one round. More let a request pass those that wait for other servers, at a cost."""
+ROOM_SHARE = 0.5
+"""While at most this share of the servers is prefilling, a request takes a free server instead of waiting."""
+PATIENCE_SHARE = 0.3
+"""The part of the SLO by which a first token may be overdue. The requests behind it need the rest to go elsewhere."""
 
 _BY_RANK = attrgetter("rank")
 
@@ -123,7 +128,9 @@ class HoldQueue:
         waiter.prompt = prompt
         if need is Need.PREFILL and (choice := self._scheduler.preview(waiter.request, prompt)):
             waiter.uncached_bytes = choice[1]
-        plan = self._planner.plan(rules, need, waiter.uncached_bytes, waiter.request.priority or 0)
+        plan = self._planner.plan(
+            rules, need, waiter.uncached_bytes, waiter.request.priority or 0, self._clock.monotonic()
+        )
         waiter.rank = waiter.arrived_at + plan.handicap_seconds
         waiter.deadline = waiter.arrived_at + plan.max_wait_seconds
         if waiter.had_cold_start:
@@ -143,7 +150,7 @@ class HoldQueue:
         self._planner.record_first_token(now - permit.granted_at, waiter.uncached_bytes, now)
         missed_slo = self._count_if_late(waiter, permit, now)
         if not (waiter.exceeds_slo or waiter.had_cold_start):
-            self._planner.record_outcome(missed_slo=missed_slo, now=now)
+            self._record_outcome(missed_slo=missed_slo)
         self._give_up_permit(waiter, permit)
 
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
@@ -203,8 +210,10 @@ class HoldQueue:
         for_prefill = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.PREFILL), key=_BY_RANK)
         bids = [(waiter, Claim(SLOTS, 1.0, waiter.rank)) for waiter in for_slots]
         stalled = self.ledger.stalled(now) | self.ledger.stalled_elsewhere
+        # In a fleet that is mostly busy, filling every gap between prefills would slow down all running responses.
+        busy = set() if is_shedding or self._is_full(now) else self.ledger.busy(now)
         for waiter in for_prefill:
-            choice = self._scheduler.preview(waiter.request, waiter.prompt, avoid=stalled)
+            choice = self._choose_server(waiter, stalled, busy)
             if choice is None:
                 self._release(waiter, "")  # to be answered like any request that has no server
                 continue
@@ -235,6 +244,23 @@ class HoldQueue:
 
     # Helpers
 
+    def _is_full(self, now: float) -> bool:
+        """Return whether most LLM servers have a request without a first token."""
+        return len(self.ledger.busy(now)) > ROOM_SHARE * selector_of(self._scheduler.balancer).serving_count()
+
+    def _record_outcome(self, *, missed_slo: bool) -> None:
+        """Count a request that could have met the SLO. A miss in a fleet with room is no sign of overload."""
+        now = self._clock.monotonic()
+        self._planner.record_outcome(missed_slo=missed_slo and self._is_full(now), now=now)
+
+    def _choose_server(self, waiter: Waiter, stalled: set[str], busy: set[str]) -> tuple[str, int] | None:
+        """Return a request's server and its uncached bytes there, leaving a busy one if that loses little cache."""
+        best = self._scheduler.preview(waiter.request, waiter.prompt, avoid=stalled)
+        if best is None or best[0] not in busy:
+            return best
+        free = self._scheduler.preview(waiter.request, waiter.prompt, avoid=stalled | busy)
+        return free if free is not None and free[1] <= best[1] + PREFILL_BATCH_BYTES else best
+
     def _shed_excess(self) -> None:
         """Refuse the lowest-ranked requests while the queue is over its capacity."""
         # Every request passes through the queue, so until one has been denied, a round's worth does not count.
@@ -261,7 +287,7 @@ class HoldQueue:
         if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:
             self.counters.refused[reason] += 1
         if waiter.need is Need.PREFILL and reason is not Refusal.ABANDONED and not waiter.exceeds_slo:
-            self._planner.record_outcome(missed_slo=True, now=self._clock.monotonic())
+            self._record_outcome(missed_slo=True)
         self._notify(waiter, frees_room=False)
 
     def _give_up_permit(self, waiter: Waiter, permit: Permit) -> None:
@@ -286,18 +312,18 @@ class HoldQueue:
     def _patience_seconds(self, waiter: Waiter) -> float:
         """Return how long a request's first token may take before other requests avoid its server."""
         rules = self.rules or Admission()
-        expected_seconds = self._planner.expected_seconds(waiter.need, waiter.uncached_bytes)
-        # Half of the longest wait, so that the requests behind it still have time to go elsewhere.
-        slo_wait_seconds = longest_wait_seconds(
-            Admission(rules.first_token_seconds, rules.response_seconds), waiter.need
-        )
-        return 2 * expected_seconds + min(slo_wait_seconds, longest_wait_seconds(rules, waiter.need)) / 2
+        slo_seconds = longest_wait_seconds(replace(rules, max_wait_seconds=None), waiter.need)
+        margin_seconds = PATIENCE_SHARE * min(slo_seconds, longest_wait_seconds(rules, waiter.need))
+        return 2 * self._planner.expected_seconds(waiter.need, waiter.uncached_bytes) + margin_seconds
 
     def _retry_after(self, waiter: Waiter, reason: Refusal) -> int:
         """Return the seconds after which a refused request has a better chance."""
         rules = self.rules
+        now = self._clock.monotonic()
         if reason is Refusal.COLD_START or rules is None:
-            return self.cold_start.retry_after(self._clock.monotonic())
-        if waiter.exceeds_slo and self._planner.is_overloaded(self._clock.monotonic()):
+            return self.cold_start.retry_after(now)
+        if waiter.need is Need.PREFILL and not self._planner.is_overloaded(now):
+            return 1  # it was only behind a long prompt
+        if waiter.exceeds_slo:
             return as_retry_after(MEMORY_SECONDS)  # it is not admitted until the overload has faded
         return as_retry_after(longest_wait_seconds(rules, waiter.need))  # by then, all that wait now are gone

@@ -4,7 +4,8 @@
 -- ARGV     gateway id; its row, with "claims": [[resource, weight, rank in ms from now]] in place of "at" and "wants",
 --          and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a permit is free;
 --          the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
--- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; other gateways' stalled servers}
+-- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; the servers that are stalled
+--          at other gateways; and those whose prefill the other gateways fill}
 -- The resource "" is the concurrency limit. Any other is a server's prefill, with a capacity of 1.
 local call, key, gateway, queue = redis.call, KEYS[1], ARGV[1], ARGV[5]
 local PERMIT_MS = 3000 -- a silent gateway's permits are freed after this long
@@ -47,6 +48,12 @@ for i = 1, #rows, 2 do
   end
 end
 local others_are_waiting = #wants > 0
+local busy = {}
+for resource, weight in pairs(held) do
+  if resource ~= SLOTS and weight >= 1 then
+    busy[#busy + 1] = resource
+  end
+end
 
 local own = ARGV[2] ~= '' and cjson.decode(ARGV[2]) or {held = {}, claims = {}, counts = {}, waiting = 0, in_flight = 0}
 add_row(own)
@@ -128,4 +135,4 @@ end
 if ARGV[3] == '1' and others_are_waiting then
   call('PUBLISH', key .. ':changed', gateway)
 end
-return {table.concat(flags), limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1, stalled}
+return {table.concat(flags), limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1, stalled, busy}

@@ -59,6 +59,7 @@ class PermitLedger:
 
     Attributes:
         own_slots: the slots that this gateway may use while it cannot reach Redis; None if that is not known.
+        busy_elsewhere: the servers whose prefill permit other gateways hold.
         stalled_elsewhere: the servers on which other gateways have an overdue request.
     """
 
@@ -66,6 +67,7 @@ class PermitLedger:
         self._prefills: set[Permit] = set()
         self._slots: set[Permit] = set()
         self.own_slots: int | None = None
+        self.busy_elsewhere: frozenset[str] = frozenset()
         self.stalled_elsewhere: frozenset[str] = frozenset()
 
     def __len__(self) -> int:
@@ -89,6 +91,11 @@ class PermitLedger:
         if self._slots:
             totals[SLOTS] = len(self._slots)
         return totals
+
+    def busy(self, now: float) -> set[str]:
+        """Return the servers that are known to take no further request until a first token arrives."""
+        own = {resource for resource, weight in self.held(now).items() if resource != SLOTS and weight >= 1}
+        return own | self.busy_elsewhere
 
     def stalled(self, now: float) -> set[str]:
         """Return the servers on which this gateway has an overdue request."""

@@ -9,7 +9,9 @@ from math import exp
 from trimtab.contract import Admission
 
 WAIT_SHARE = 0.6
-"""The part of its slack within the SLO that a request may wait. The rest absorbs errors in its expected time."""
+"""The part of its slack within the SLO that a request may wait for a full fleet. There, most requests wait that long,
+and the rest of the slack absorbs errors in their expected time.
+"""
 DEFAULT_SLO_SECONDS = 10.0
 """Stands in for the SLO if the policy has no target that applies to a request."""
 MEMORY_SECONDS = 30.0
@@ -81,7 +83,7 @@ class WaitPlanner:
             return self._prefill_seconds_per_byte.value * (uncached_bytes + PROMPT_OVERHEAD_BYTES)
         return self._response_seconds.value
 
-    def plan(self, rules: Admission, need: Need, uncached_bytes: int, priority: int) -> WaitPlan:
+    def plan(self, rules: Admission, need: Need, uncached_bytes: int, priority: int, now: float) -> WaitPlan:
         """Plan the wait of a request that has just arrived."""
         slo_seconds = slo_for(rules, need)
         # A non-streaming request to an LLM may have only a first-token target, which its duration says nothing about.
@@ -93,10 +95,13 @@ class WaitPlanner:
         handicap_seconds = size_seconds - head_start_seconds
         if rules.max_wait_seconds is not None:
             return WaitPlan(longest_seconds, handicap_seconds)
-        remaining_seconds = longest_seconds - WAIT_SHARE * expected_seconds
-        if remaining_seconds > 0.0:
-            return WaitPlan(remaining_seconds, handicap_seconds)
-        return WaitPlan(longest_seconds, handicap_seconds, exceeds_slo=need is Need.PREFILL and bool(slo_seconds))
+        # An LLM request also waits in a fleet that has room, behind one long prompt.
+        share = 1.0 if need is Need.PREFILL and not self.is_overloaded(now) else WAIT_SHARE
+        slack_seconds = longest_seconds - expected_seconds
+        if slack_seconds > 0.0:
+            return WaitPlan(share * slack_seconds, handicap_seconds)
+        exceeds_slo = need is Need.PREFILL and bool(slo_seconds)
+        return WaitPlan(share * longest_seconds, handicap_seconds, exceeds_slo)
 
     def record_first_token(self, seconds: float, uncached_bytes: int, now: float) -> None:
         """Learn from the time between a request's admission and its first token."""
@@ -122,8 +127,7 @@ def slo_for(rules: Admission, need: Need) -> float | None:
 
 
 def longest_wait_seconds(rules: Admission, need: Need) -> float:
-    """Return how long a request may wait if the server takes no time."""
+    """Return the upper bound of a request's wait: `maxWait`, or else the SLO."""
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
-    any_target_seconds = rules.first_token_seconds or rules.response_seconds or DEFAULT_SLO_SECONDS
-    return WAIT_SHARE * (slo_for(rules, need) or any_target_seconds)
+    return slo_for(rules, need) or rules.first_token_seconds or rules.response_seconds or DEFAULT_SLO_SECONDS

@@ -147,7 +147,7 @@ def test_a_request_is_refused_when_it_can_no_longer_meet_the_slo(admission, serv
     run(scenario, limit=1, admission=admission)
 
 
-@pytest.mark.parametrize(("gap_seconds", "first"), [(1.1, "high"), (1.3, "low")])
+@pytest.mark.parametrize(("gap_seconds", "first"), [(1.9, "high"), (2.1, "low")])
 def test_a_low_priority_request_outranks_high_ones_that_arrive_much_later(gap_seconds, first):
     async def scenario(proxy):
         running = await proxy.request()
@@ -233,11 +233,22 @@ def test_requests_avoid_a_server_whose_first_token_is_overdue_until_its_permit_e
     run(scenario, servers=2, **LLM)
 
 
+@pytest.mark.parametrize(("servers", "state"), [(4, "sent"), (3, "waits")], ids=["half are busy", "most are busy"])
+def test_a_request_takes_a_free_server_instead_of_its_best_only_while_the_fleet_has_room(servers, state):
+    async def scenario(proxy):
+        for _ in range(servers - 2):  # these servers are loaded, but not prefilling
+            await proxy.first_token(await proxy.request(characters=200_000))
+        numbers = [await proxy.request() for _ in range(3)]
+        assert proxy.state(*numbers) == ["sent", "sent", state]
+
+    run(scenario, servers=servers, **LLM)
+
+
 def test_a_prompt_that_cannot_meet_the_slo_is_served_except_under_overload():
     async def scenario(proxy):
         async def is_huge_prompt_sent():
             number = await proxy.request(characters=100_000)
-            await proxy.advance(3.0)
+            await proxy.advance(4.0)
             (decision,) = proxy.decisions(number)
             await proxy.close_stream(number)
             assert isinstance(decision, str) or decision == (429, 30)
@@ -248,7 +259,7 @@ def test_a_prompt_that_cannot_meet_the_slo_is_served_except_under_overload():
         await proxy.first_token(number)
         assert await is_huge_prompt_sent()
         numbers = [await proxy.request() for _ in range(5)]
-        await proxy.advance(3.0)
+        await proxy.advance(4.0)
         assert proxy.state(*numbers) == ["sent", 429, 429, 429, 429]
         await proxy.close_stream(numbers[0])
         assert not await is_huge_prompt_sent()
