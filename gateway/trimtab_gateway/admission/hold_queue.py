@@ -17,7 +17,7 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
-from trimtab_gateway.admission.permits import PREFILL_BATCH_BYTES, SLOTS, Claim, Permit, PermitLedger, prefill_weight
+from trimtab_gateway.admission.permits import SLOTS, Claim, Permit, PermitLedger, prefill_weight
 from trimtab_gateway.admission.timing import MEMORY_SECONDS, Need, WaitPlanner, longest_wait_seconds, slo_for
 from trimtab_gateway.admission.waiter import HeldRequest, Waiter
 from trimtab_gateway.request.headers import Request
@@ -33,6 +33,8 @@ CLAIMS_PER_ROUND = 32
 """Requests of each kind that bid in one round. More let a request pass those that wait for other servers, at a cost."""
 ROOM_SHARE = 0.5
 """While at most this share of the servers is prefilling, a request takes a free server instead of waiting."""
+MAX_DETOUR_FACTOR = 1.25
+"""It does so only if its uncached text grows by at most this factor. More would spread prefixes over all caches."""
 PATIENCE_SHARE = 0.3
 """The part of the SLO by which a first token may be overdue. The requests behind it need the rest to go elsewhere."""
 
@@ -128,9 +130,10 @@ class HoldQueue:
         waiter.prompt = prompt
         if need is Need.PREFILL and (choice := self._scheduler.preview(waiter.request, prompt)):
             waiter.uncached_bytes = choice[1]
-        plan = self._planner.plan(
-            rules, need, waiter.uncached_bytes, waiter.request.priority or 0, self._clock.monotonic()
-        )
+        now = self._clock.monotonic()
+        has_room = need is Need.PREFILL and not (self._is_full(now) or self._planner.is_overloaded(now))
+        priority = waiter.request.priority or 0
+        plan = self._planner.plan(rules, need, waiter.uncached_bytes, priority, now, has_room=has_room)
         waiter.rank = waiter.arrived_at + plan.handicap_seconds
         waiter.deadline = waiter.arrived_at + plan.max_wait_seconds
         if waiter.had_cold_start:
@@ -204,7 +207,7 @@ class HoldQueue:
                 self._release(waiter, "")
         now = self._clock.monotonic()
         # Under overload, such a prompt would delay others and evict their caches, only to miss the SLO itself.
-        is_shedding = self._planner.is_overloaded(now)
+        is_shedding = self._planner.is_shedding(now)
         eligible = [waiter for waiter in self._awaiting_permits if not (is_shedding and waiter.exceeds_slo)]
         for_slots = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.SLOT), key=_BY_RANK)
         for_prefill = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.PREFILL), key=_BY_RANK)
@@ -218,7 +221,9 @@ class HoldQueue:
                 self._release(waiter, "")  # to be answered like any request that has no server
                 continue
             endpoint, waiter.uncached_bytes = choice
-            bids.append((waiter, Claim(endpoint, prefill_weight(waiter.uncached_bytes), waiter.rank)))
+            expected_seconds = self._planner.expected_seconds(Need.PREFILL, waiter.uncached_bytes)
+            weight = prefill_weight(waiter.uncached_bytes, expected_seconds / self._first_token_slo_seconds())
+            bids.append((waiter, Claim(endpoint, weight, waiter.rank)))
         return bids
 
     def settle(self, bids: Round, granted: Sequence[bool], started_at: float) -> None:
@@ -249,7 +254,7 @@ class HoldQueue:
         return len(self.ledger.busy(now)) > ROOM_SHARE * selector_of(self._scheduler.balancer).serving_count()
 
     def _record_outcome(self, *, missed_slo: bool) -> None:
-        """Count a request that could have met the SLO. A miss in a fleet with room is no sign of overload."""
+        """Count an LLM request. A miss in a fleet with room is no sign of overload."""
         now = self._clock.monotonic()
         self._planner.record_outcome(missed_slo=missed_slo and self._is_full(now), now=now)
 
@@ -259,7 +264,7 @@ class HoldQueue:
         if best is None or best[0] not in busy:
             return best
         free = self._scheduler.preview(waiter.request, waiter.prompt, avoid=stalled | busy)
-        return free if free is not None and free[1] <= best[1] + PREFILL_BATCH_BYTES else best
+        return free if free is not None and free[1] <= MAX_DETOUR_FACTOR * best[1] else best
 
     def _shed_excess(self) -> None:
         """Refuse the lowest-ranked requests while the queue is over its capacity."""
@@ -286,8 +291,9 @@ class HoldQueue:
         waiter.is_decided = True
         if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:
             self.counters.refused[reason] += 1
-        if waiter.need is Need.PREFILL and reason is not Refusal.ABANDONED and not waiter.exceeds_slo:
-            self._record_outcome(missed_slo=True)
+        if waiter.need is Need.PREFILL and reason is not Refusal.ABANDONED:
+            # A request that is shed counts too, so that shedding many of them soon ends the overload.
+            self._record_outcome(missed_slo=not waiter.exceeds_slo)
         self._notify(waiter, frees_room=False)
 
     def _give_up_permit(self, waiter: Waiter, permit: Permit) -> None:
@@ -309,11 +315,14 @@ class HoldQueue:
         self.counters.late += now - permit.granted_at <= slo_seconds
         return True
 
+    def _first_token_slo_seconds(self) -> float:
+        """Return the target for the first token, or what stands in for it, whatever `maxWait` is."""
+        return longest_wait_seconds(replace(self.rules or Admission(), max_wait_seconds=None), Need.PREFILL)
+
     def _patience_seconds(self, waiter: Waiter) -> float:
         """Return how long a request's first token may take before other requests avoid its server."""
-        rules = self.rules or Admission()
-        slo_seconds = longest_wait_seconds(replace(rules, max_wait_seconds=None), waiter.need)
-        margin_seconds = PATIENCE_SHARE * min(slo_seconds, longest_wait_seconds(rules, waiter.need))
+        longest_seconds = longest_wait_seconds(self.rules or Admission(), waiter.need)
+        margin_seconds = PATIENCE_SHARE * min(self._first_token_slo_seconds(), longest_seconds)
         return 2 * self._planner.expected_seconds(waiter.need, waiter.uncached_bytes) + margin_seconds
 
     def _retry_after(self, waiter: Waiter, reason: Refusal) -> int:

@@ -9,22 +9,29 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import inf
+from math import ceil, inf
 
 SLOTS = ""
 """The name of the concurrency limit as a resource. Servers are named by their endpoints."""
 PREFILL_BATCH_BYTES = 8192
 """Uncached text that takes a whole prefill permit. It is about the 2,048 tokens that vLLM prefills in one step."""
+PREFILL_SLO_SHARE = 0.5
+"""So does a prompt whose first token is expected to take this part of the SLO."""
 MAX_PREFILLS = 8
 """Short prompts that may await their first token on one server. With 1, they could not share an engine step."""
 PREFILL_PERMIT_SECONDS = 60.0
 """A prefill permit ends after this long, so that one request that hangs cannot close a server for good."""
 
 
-def prefill_weight(uncached_bytes: int) -> float:
-    """Return the share of a server's prefill permit that a prompt takes, in steps that add up exactly."""
-    steps = -(-uncached_bytes * MAX_PREFILLS // PREFILL_BATCH_BYTES)
-    return min(max(steps, 1), MAX_PREFILLS) / MAX_PREFILLS
+def prefill_weight(uncached_bytes: int, expected_slo_share: float) -> float:
+    """Return the share of a server's prefill permit that a prompt takes, in steps that add up exactly.
+
+    Args:
+        expected_slo_share: its expected time to first token, relative to the SLO. On a server whose batch is full,
+            even short prompts wait for each other.
+    """
+    share = max(uncached_bytes / PREFILL_BATCH_BYTES, expected_slo_share / PREFILL_SLO_SHARE)
+    return max(ceil(min(share, 1.0) * MAX_PREFILLS), 1) / MAX_PREFILLS
 
 
 @dataclass(frozen=True, slots=True)

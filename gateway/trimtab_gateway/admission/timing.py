@@ -17,7 +17,7 @@ DEFAULT_SLO_SECONDS = 10.0
 MEMORY_SECONDS = 30.0
 """The time constant of all estimates. A shorter one follows the load sooner and is noisier."""
 OVERLOAD_RATIO = 0.1
-"""The service is overloaded while this share of the requests that could have met the SLO do not."""
+"""The service is overloaded while this share of the requests miss an SLO that they could have met."""
 PROMPT_OVERHEAD_BYTES = 2048
 """The fixed part of the time to first token, expressed as prompt text."""
 
@@ -76,6 +76,7 @@ class WaitPlanner:
         self._prefill_seconds_per_byte = _DecayingRatio()
         self._response_seconds = _DecayingRatio()
         self._misses = _DecayingRatio()
+        self._protects_until = 0.0
 
     def expected_seconds(self, need: Need, uncached_bytes: int) -> float:
         """Return the expected time from admission to the first token, or to the end of the response for a slot."""
@@ -83,8 +84,10 @@ class WaitPlanner:
             return self._prefill_seconds_per_byte.value * (uncached_bytes + PROMPT_OVERHEAD_BYTES)
         return self._response_seconds.value
 
-    def plan(self, rules: Admission, need: Need, uncached_bytes: int, priority: int, now: float) -> WaitPlan:
-        """Plan the wait of a request that has just arrived."""
+    def plan(
+        self, rules: Admission, need: Need, uncached_bytes: int, priority: int, now: float, *, has_room: bool
+    ) -> WaitPlan:
+        """Plan the wait of a request that has just arrived, in a fleet that has room or is full."""
         slo_seconds = slo_for(rules, need)
         # A non-streaming request to an LLM may have only a first-token target, which its duration says nothing about.
         expected_seconds = self.expected_seconds(need, uncached_bytes) if slo_seconds or need is Need.PREFILL else 0.0
@@ -95,10 +98,11 @@ class WaitPlanner:
         handicap_seconds = size_seconds - head_start_seconds
         if rules.max_wait_seconds is not None:
             return WaitPlan(longest_seconds, handicap_seconds)
-        # An LLM request also waits in a fleet that has room, behind one long prompt.
-        share = 1.0 if need is Need.PREFILL and not self.is_overloaded(now) else WAIT_SHARE
+        share = 1.0 if has_room else WAIT_SHARE
         slack_seconds = longest_seconds - expected_seconds
         if slack_seconds > 0.0:
+            if need is Need.PREFILL:
+                self._protects_until = now + longest_seconds
             return WaitPlan(share * slack_seconds, handicap_seconds)
         exceeds_slo = need is Need.PREFILL and bool(slo_seconds)
         return WaitPlan(share * longest_seconds, handicap_seconds, exceeds_slo)
@@ -112,8 +116,12 @@ class WaitPlanner:
         self._response_seconds.add(seconds, 1.0, now)
 
     def record_outcome(self, *, missed_slo: bool, now: float) -> None:
-        """Count a request that could have met the first-token SLO."""
+        """Count an LLM request, and whether it missed a first-token SLO that it could have met."""
         self._misses.add(missed_slo, 1.0, now)
+
+    def is_shedding(self, now: float) -> bool:
+        """Return whether to hold back the requests that exceed the SLO, which needs others that gain from it."""
+        return now < self._protects_until and self.is_overloaded(now)
 
     def is_overloaded(self, now: float) -> bool:
         """Return whether too many recent requests have missed the first-token SLO. One alone never counts."""

@@ -78,7 +78,9 @@ class EdsStream(WatchStream):
             return
         response = DiscoveryResponse(version_info=version, nonce=version, type_url=request.type_url)
         for cluster in request.resource_names:
-            response.resources.add(type_url=request.type_url, value=_load_assignment(cluster, self._servers.pools))
+            is_unused = cluster == WAKING and self._picker.directory.shared.routes_by_model
+            assignment = _load_assignment(cluster, {} if is_unused else self._servers.pools)
+            response.resources.add(type_url=request.type_url, value=assignment)
         self._request = None
         self.send(response.SerializeToString())
 

@@ -244,11 +244,14 @@ def test_a_request_takes_a_free_server_instead_of_its_best_only_while_the_fleet_
     run(scenario, servers=servers, **LLM)
 
 
-def test_a_prompt_that_cannot_meet_the_slo_is_served_except_under_overload():
+@pytest.mark.parametrize("has_others", [True, False], ids=["beside shorter prompts", "alone"])
+def test_a_prompt_that_cannot_meet_the_slo_is_refused_only_to_protect_others_from_overload(has_others):
     async def scenario(proxy):
         async def is_huge_prompt_sent():
+            if has_others:
+                await proxy.close_stream(await proxy.request())
             number = await proxy.request(characters=100_000)
-            await proxy.advance(4.0)
+            await proxy.advance(3.0)
             (decision,) = proxy.decisions(number)
             await proxy.close_stream(number)
             assert isinstance(decision, str) or decision == (429, 30)
@@ -262,7 +265,7 @@ def test_a_prompt_that_cannot_meet_the_slo_is_served_except_under_overload():
         await proxy.advance(4.0)
         assert proxy.state(*numbers) == ["sent", 429, 429, 429, 429]
         await proxy.close_stream(numbers[0])
-        assert not await is_huge_prompt_sent()
+        assert await is_huge_prompt_sent() != has_others
         await proxy.advance(60.0)
         assert await is_huge_prompt_sent()
 
