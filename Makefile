@@ -109,8 +109,8 @@ bench-limit-real: env tools
 	@$(BIN)/python -m bench.limit.real
 
 # As in the image.
-bench-tenants bench-many: export MALLOC_ARENA_MAX = 1
-bench-tenants bench-many: export MALLOC_MMAP_THRESHOLD_ = 65536
+bench-tenants bench-many bench-gateway.models: export MALLOC_ARENA_MAX = 1
+bench-tenants bench-many bench-gateway.models: export MALLOC_MMAP_THRESHOLD_ = 65536
 bench-real-%: env tools
 	@$(BIN)/python -m bench.real.$*
 

@@ -19,7 +19,7 @@ from trimtab._subscription import AsyncSubscription
 from trimtab.balancer import heartbeat, prefix_log
 from trimtab.balancer.base import BalancerBase
 from trimtab.balancer.prompt import PromptSource
-from trimtab.balancer.session import CALL_SECONDS, READ_SCRIPT, Session, log, resolve_redis
+from trimtab.balancer.session import CALL_SECONDS, MAX_BLOCK_SECONDS, READ_SCRIPT, Session, log, resolve_redis
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import PendingPick, wait_async
 from trimtab.contract import WANTED_SECONDS
@@ -206,10 +206,12 @@ class _RedisSync:
         self._beating = asyncio.Lock()
         self._early_beat: asyncio.Task[None] | None = None
         self._is_early_beat_pending = False
+        self._is_dozing = False  # the main task waits for longer than it would if there were requests
 
     async def run(self) -> None:
         """Sync with Redis until stopped, retrying with backoff after any error, and then clean up."""
         self._session.selector.on_prompt = self._on_prompt
+        self._session.on_activity = self._on_activity
         try:
             while _should_continue():
                 try:
@@ -255,6 +257,7 @@ class _RedisSync:
                 self._signal_if_ready()
             await self._send_wake_request()
             wait = self._session.wait_seconds(min(beat_at, read_at))
+            self._is_dozing = wait > MAX_BLOCK_SECONDS
             if not listening:
                 await asyncio.sleep(wait)
             elif (message := await subscription.receive(wait)) is not None and self._session.on_message(message):
@@ -270,8 +273,17 @@ class _RedisSync:
 
     def _on_prompt(self) -> None:
         """Tell the other clients about a pick right away, so that they do not send a burst to the same server."""
-        session = self._session
-        if session.heartbeat.clients > 1 and not session.error and not self._is_early_beat_pending:
+        if self._session.heartbeat.clients > 1:
+            self._schedule_early_beat()
+
+    def _on_activity(self) -> None:
+        """Stand in for the main task after an idle period, until its wait ends."""
+        if self._is_dozing:
+            self._schedule_early_beat()
+
+    def _schedule_early_beat(self) -> None:
+        """Have an early beat started from any thread, unless one is pending or Redis is failing."""
+        if not self._session.error and not self._is_early_beat_pending:
             self._is_early_beat_pending = True
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._start_early_beat)
@@ -290,6 +302,7 @@ class _RedisSync:
                 await asyncio.sleep(delay_seconds)
             if self._is_early_beat_pending:
                 await self._beat()
+            await self._send_wake_request()
 
     async def _try_subscribe(self, subscription: AsyncSubscription) -> bool:
         """Subscribe to ranking changes. Return False if Redis denies it, so that the caller polls instead."""
@@ -369,7 +382,7 @@ class _RedisSync:
     async def _shut_down(self) -> None:
         """Delete this client's heartbeat row and close the Redis client if we created it, ignoring errors."""
         if self._session.selector.on_prompt == self._on_prompt:
-            self._session.selector.on_prompt = None
+            self._session.selector.on_prompt = self._session.on_activity = None
         if self._early_beat is not None:
             _compat.cancel(self._early_beat)
             await asyncio.wait([self._early_beat], timeout=CALL_SECONDS)

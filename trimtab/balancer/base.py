@@ -181,7 +181,10 @@ class BalancerBase(PickledByArguments):
         """Return whether there is no endpoint yet, while the background sync is running and could deliver one."""
         if self._needs_start:
             self._ensure_syncing()
-        return self._selector.is_empty() and self._is_syncing()
+        if not (self._selector.is_empty() and self._is_syncing()):
+            return False
+        self._session.report_activity()  # the caller is about to wait, which requests a scale-up
+        return True
 
     def _with_cause(self, error: NoEndpoints) -> NoEndpoints:
         """Return a `NoEndpoints` whose message names the cause. If the service is scaled to zero, request a

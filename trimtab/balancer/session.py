@@ -84,6 +84,8 @@ class Session:
         self._check_liveness = check_liveness
         self._wake_requested = False
         self._next_wake_request_at = 0.0
+        self.on_activity: Callable[[], None] | None = None
+        """Called on picks, a few times a second, and on wake requests. If it is set, an idle client polls less."""
         selector.on_refresh = self._refresh
 
     def on_ranking_reply(self, reply: Any) -> None:
@@ -125,6 +127,8 @@ class Session:
         if self.prefix_log.is_behind and self.is_prefix_exchange_due():
             return 0.0
         longest_seconds = min(self.seconds_until_allowed(), MAX_BLOCK_SECONDS) if self._was_woken else MAX_BLOCK_SECONDS
+        if self.on_activity is not None and not self._wake_requested and self.is_suspended():
+            longest_seconds = IDLE_HEARTBEAT_SECONDS
         return max(0.0, min(longest_seconds, due_at - self.selector.clock()))
 
     def on_message(self, message: Mapping[str, Any]) -> bool:
@@ -211,6 +215,12 @@ class Session:
     def request_wake(self) -> None:
         """Note that a request found no server, so that a scale-up is requested soon."""
         self._wake_requested = True
+        self.report_activity()
+
+    def report_activity(self) -> None:
+        """Tell a background task that may be waiting long that there is something to send."""
+        if self.on_activity is not None:
+            self.on_activity()
 
     def next_wake_request(self) -> str | None:
         """Return the timestamp to write to `Keys.wanted`, or None if nobody waits or it was written recently."""
@@ -245,6 +255,7 @@ class Session:
     def _refresh(self, now: float) -> None:
         """Age the ranking and expire stale peer load. Picks call this, so it works even while a Redis call hangs."""
         self._check_liveness()
+        self.report_activity()
         self.ranking_cache.advance(now)
         if self._has_peer_load and now - self._heard_at > ROW_TTL_SECONDS:
             self._has_peer_load = False

@@ -38,14 +38,14 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         server = self.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        named = re.findall(rb'(?:"model": "|name="model"\r\n\r\n)([^"\r]*)', body)
+        named = re.findall(rb'(?:"model": ?"|name="model"\r\n\r\n)([^"\r]*)', body)
         model = named[-1].decode() if named else None
         with server.fleet.lock:
             server.fleet.arrivals.append((server.name, self.headers.get("X-Tag")))
             server.fleet.wrong += model is not None and server.models is not None and model not in server.models
         if server.status != 200:
             self.reply(server.status, {})
-        elif b'"stream": true' in body:
+        elif re.search(rb'"stream": ?true', body):
             with suppress(OSError):
                 self.stream()
         else:
