@@ -79,7 +79,7 @@ format: env  ## format and fix what can be fixed
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 
-bench: bench-idle bench-many bench-queue bench-balancer bench-fleet bench-gateway bench-limit bench-routing bench-llm-routing bench-admission  ## all benchmarks (bench-scaling needs TRACE=FILE)
+bench: bench-idle bench-many bench-queue bench-balancer bench-fleet bench-gateway bench-limit bench-routing bench-llm-routing bench-admission bench-scaling  ## all benchmarks
 
 bench-queue-chaos: env tools
 	@$(BIN)/python -m bench.queue.chaos

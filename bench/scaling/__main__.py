@@ -1,19 +1,22 @@
-"""`make bench-scaling TRACE=path[,path]`: compare Trimtab's shipped policies with the HPA, KEDA and an oracle.
+"""`make bench-scaling`: compare Trimtab's shipped policies with the best KEDA or CPU target, chosen in hindsight.
 
-Each trace runs on the eight fleets of `profiles.py`. A trace provides only the shape of the load: it is scaled so that
-its mean keeps seven replicas just within the SLO. `synthetic:NAME[:SEED]` generates a trace, where NAME is waves,
-event, steps, noise or hump.
+The SLO comes first: at most 5 % of the requests may miss it. Cost is compared only with targets that also meet it.
+The first hour of a run is not measured. A trace provides only the shape of the load: it is scaled so that its mean
+keeps seven replicas just within the SLO. Isolated surges, which no autoscaler can foresee, are reported separately.
 
-KEDA scales on running requests, with ten targets from a sixth of a replica's in-flight count at the SLO to slightly
-above it. The baseline is chosen in hindsight: the cheapest target with no more SLO violations than Trimtab.
+Without TRACE, each shape of `synthetic.py` runs in several variants, on the fleets of `profiles.py` in turn.
 
-Environment variables:
-    BENCH_HOURS (1): truncates long traces.
+Environment variables, where lists are separated by commas:
+    TRACE: files, or `synthetic:NAME[:VARIANT]`. Each runs on every fleet.
+    BENCH_FLEETS (all): the fleets. With `rotate`, each trace runs only on the next one.
+    BENCH_VARIANTS (11,12): the variants of each shape, without TRACE.
+    BENCH_HOURS (2.5): the length of a run. A shorter file is played backwards and forwards.
     BENCH_SEEDS (1): number of arrival sequences to draw from each trace.
-    BENCH_FLEETS (all): comma-separated fleets to run.
+    BENCH_SCALERS (baseline): what to run besides Trimtab. `baseline` is the search for the best target. `steered`
+        is KEDA with an untuned target, alone and steered by Trimtab. `desired` is KEDA on `trimtab_desired_replicas`.
     BENCH_SCRAPE (15): scrape interval in seconds.
-    BENCH_DURING: an incident. After half an hour, `outage` stops Prometheus for five minutes, and `rollout` replaces
-        all replicas one by one. `prompts` makes prompts 2.5 times as long from minute 15 to 25.
+    BENCH_DURING: an incident after 90 minutes. `outage` stops Prometheus for five minutes, `rollout` replaces all
+        replicas one by one, and `prompts` makes prompts 2.5 times as long for ten minutes.
     BENCH_PAST: hours of history. Measures only the cost of the first hour after a warm start (`bench/replay`).
 """
 
@@ -21,191 +24,145 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass
 from functools import partial
-from math import inf
-from pathlib import Path
+from itertools import cycle, product
 from statistics import median
-from typing import NamedTuple
 
 from bench.replay import warm_start
 from bench.report import Report
 from bench.scaling import synthetic
-from bench.scaling.frontier import cheapest_within
+from bench.scaling.cases import ALLOWED_VIOLATION_RATIO, Case, load_trace
 from bench.scaling.profiles import PROFILES
-from bench.scaling.scalers import Hpa, Keda, Oracle, Trimtab, TrimtabOverKeda
-from bench.scaling.service import Outcome, Scaler, simulate_scaling
-from bench.scaling.traces import Trace, read_trace
-from trimtab_controller.hpa_model.sync import Controller
+from bench.scaling.scalers import DesiredReplicas, Keda, Trimtab, TrimtabOverKeda
+from bench.scaling.service import SYNC_SECONDS, Outcome
+from bench.scaling.traces import Trace
 
-MEAN_LOAD_REPLICAS = 7.0
-"""The mean load of every trace, in replicas that are just within the SLO."""
-TARGET_FRACTIONS = tuple(0.16 * 1.25**n for n in range(10))
-"""KEDA's candidate targets, as fractions of a replica's in-flight count at its knee."""
-TUNED_HPA = Controller(tolerance=0.05)
-"""The baselines' HPA controller: the default behaviour, with a lower tolerance."""
-PROCESSES = 2
-INCIDENT_AT = 1800.0
-"""Start of the outage or rollout, in seconds."""
-OURS = "Trimtab"
-UNTUNED = "KEDA running 16"
-STEERED = "KEDA running 16, steered by Trimtab"
-MAX_MEDIAN_COST_RATIO = 1.05
-MAX_COST_RATIO = 1.15
-MAX_OVERSHOOT = 1.3
-BASELINE_VIOLATION_RATIO = 0.02
-MAX_VIOLATION_RATIO = 0.05
-"""Trimtab must stay within this wherever the best baseline stays within `BASELINE_VIOLATION_RATIO`."""
+SCALERS = ("baseline", "steered", "desired")
+UNTUNED_TARGET = 16
+MIN_SHARE_WITHIN_SLO = 0.9
+MAX_MEDIAN_COST_RATIO = 0.9
+MAX_MINUTES_AFTER_SURGE = 60
 
 
-class CaseResult(NamedTuple):
-    """Trimtab's result for one trace, fleet and seed.
+@dataclass
+class CaseResult:
+    """The outcomes of one case. Those that were not run are None, as is a baseline if no target meets the SLO."""
 
-    `hours` is its replica-hours relative to the best baseline's. That and `baseline_violation_ratio` are None if every
-    baseline violates the SLO more often than Trimtab.
-    """
+    trace: Trace
+    fleet: str
+    trimtab: Outcome
+    baseline_name: str = ""
+    baseline: Outcome | None = None
+    untuned: Outcome | None = None
+    steered: Outcome | None = None
+    desired: Outcome | None = None
 
-    hours: float | None
-    violation_ratio: float
-    baseline_violation_ratio: float | None
-    overshoot: float
+    @property
+    def is_foreseeable(self) -> bool:
+        """Whether the trace's history says anything about its next peak."""
+        return not any(self.trace.name.startswith(f"synthetic-{shape}") for shape in synthetic.UNFORESEEABLE)
 
-
-def scaler_factories(fleet: str, trace: Trace, scrape: float) -> dict[str, Callable[[], Scaler]]:
-    """Return a factory for each scaler to compare, by name."""
-    profile = PROFILES[fleet]
-    factories: dict[str, Callable[[], Scaler]] = {
-        OURS: partial(Trimtab, profile, scrape),
-        "HPA CPU 70 %": partial(Hpa, profile, 70),
-    }
-    if profile.cpu_cores:
-        factories |= {f"HPA CPU {percent} %": partial(Hpa, profile, percent) for percent in range(30, 91, 10)}
-    else:
-        factories |= {
-            f"KEDA running {fraction:.0%}": partial(Keda, "running", fraction * profile.knee.in_flight)
-            for fraction in TARGET_FRACTIONS
-        }
-        factories["KEDA waiting 5"] = partial(Keda, "waiting", 5.0)
-        factories |= {UNTUNED: partial(Keda, "running", 16.0), STEERED: partial(TrimtabOverKeda, profile, scrape, 16)}
-    return factories | {"oracle": partial(Oracle, trace, 0.9 * profile.knee.rps)}
+    @property
+    def cost_ratio(self) -> float | None:
+        """Trimtab's replica-hours relative to the baseline's."""
+        return None if self.baseline is None else self.trimtab.hours / self.baseline.hours
 
 
-def run_scaler(
-    trace: Trace,
-    fleet: str,
-    name: str,
-    seed: int,
-    scrape_seconds: float,
-    *,
-    first: int | None = None,
-    during: str | None = None,
-) -> Outcome:
-    """Simulate one scaler on one fleet. `first` is the initial replica count, by default enough for 70 % load."""
-    profile = PROFILES[fleet]
-    shaped = trace.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps)
-    first = first or max(1, round(shaped(0.0) / profile.knee.rps / 0.7))
-    controller = None if name in {OURS, "oracle"} else TUNED_HPA
-    scaler = scaler_factories(fleet, shaped, scrape_seconds)[name]()
-    during = during or os.environ.get("BENCH_DURING")
-    profile = replace(profile, long_prompt_interval=(900.0, 1500.0)) if during == "prompts" else profile
-    outage = (lambda at: INCIDENT_AT <= at < INCIDENT_AT + 300.0) if during == "outage" else None
-    rollout_at = INCIDENT_AT if during == "rollout" else inf
-    return simulate_scaling(
-        shaped,
-        profile,
-        scaler,
-        initial_replicas=first,
-        seed=seed,
-        scrape_seconds=scrape_seconds,
-        controller=controller,
-        down=outage,
-        rollout_at=rollout_at,
-    )
+def run_case(case: Case, scalers: Collection[str]) -> CaseResult:
+    """Simulate Trimtab and the other selected scalers. Web servers have no KEDA setups."""
+    profile, scrape_seconds = case.profile, case.scrape_seconds
+    result = CaseResult(case.shape, case.fleet, case.run(Trimtab(profile, scrape_seconds)))
+    if "baseline" in scalers and (best := case.best_baseline()):
+        result.baseline_name, result.baseline = best
+    if "steered" in scalers and not profile.cpu_cores:
+        result.untuned = case.run(Keda("running", UNTUNED_TARGET), is_tuned_hpa=True)
+        result.steered = case.run(TrimtabOverKeda(profile, scrape_seconds, UNTUNED_TARGET), is_tuned_hpa=True)
+    if "desired" in scalers and not profile.cpu_cores:
+        result.desired = case.run(DesiredReplicas(profile, scrape_seconds), is_tuned_hpa=True)
+    return result
 
 
-def report_case(report: Report, trace: Trace, fleet: str, seed: int, outcomes: Mapping[str, Outcome]) -> CaseResult:
-    """Add the rows of one case to the report, and compare Trimtab with the best baseline."""
-    ours = outcomes[OURS]
-    tuned = {
-        name: o for name, o in outcomes.items() if name not in {OURS, "oracle", "KEDA waiting 5", UNTUNED, STEERED}
-    }
-    best = cheapest_within(tuned, ours.violation_ratio)
-    shaped = trace.scaled_to_mean(MEAN_LOAD_REPLICAS * PROFILES[fleet].knee.rps)
-    for name in (OURS, best, "HPA CPU 70 %", "KEDA waiting 5", UNTUNED, STEERED, "oracle"):
-        if name is not None and name in outcomes:
-            o = outcomes[name]
-            report.row(
-                scaler=name,
-                trace=trace.name,
-                fleet=fleet,
-                seed=seed,
-                hours=round(o.hours, 1),
-                over_slo_percent=round(100.0 * o.violation_ratio, 1),
-                most_replicas=max(o.replicas),
-                over_need=round(o.overshoot(shaped, PROFILES[fleet]), 2),
-            )
-    overshoot = ours.overshoot(shaped, PROFILES[fleet])
-    if best is None:
-        return CaseResult(None, ours.violation_ratio, None, overshoot)
-    baseline = outcomes[best]
-    return CaseResult(ours.hours / baseline.hours, ours.violation_ratio, baseline.violation_ratio, overshoot)
+def meets_slo(outcome: Outcome) -> bool:
+    """Return whether few enough requests missed the SLO."""
+    return outcome.violation_ratio <= ALLOWED_VIOLATION_RATIO
 
 
-def check_targets(report: Report, cases: Sequence[CaseResult]) -> None:
-    """Check cost, SLO violations and overshoot across all cases."""
-    hours = [case.hours for case in cases if case.hours is not None] or [1.0]
-    label = "replica-hours of Trimtab / of the best target that misses no more"
-    report.check(
-        f"{label}, median", median(hours), f"<= {MAX_MEDIAN_COST_RATIO}", median(hours) <= MAX_MEDIAN_COST_RATIO
-    )
-    report.check(f"{label}, worst", max(hours), f"<= {MAX_COST_RATIO}", max(hours) <= MAX_COST_RATIO)
-    share = max(
-        (
-            c.violation_ratio
-            for c in cases
-            if c.baseline_violation_ratio is not None and c.baseline_violation_ratio <= BASELINE_VIOLATION_RATIO
-        ),
-        default=0.0,
-    )
-    label = f"requests over the SLO where that target keeps {BASELINE_VIOLATION_RATIO}, worst"
-    report.check(label, share, f"<= {MAX_VIOLATION_RATIO}", share <= MAX_VIOLATION_RATIO)
-    over = [case.overshoot for case in cases if case.overshoot > MAX_OVERSHOOT]
-    label = f"replicas / those that are needed, worst ({len(over)} of {len(cases)} cases are over)"
-    report.check(label, max(case.overshoot for case in cases), f"<= {MAX_OVERSHOOT}", not over)
+def minutes_large_after_surge(trace: Trace, outcome: Outcome) -> float:
+    """Return how long after the end of a single surge the fleet was over a quarter larger than before it."""
+    during = [at for at, rate in zip(trace.at, trace.rate, strict=True) if rate > trace.rate[0]]
+    first_sync, last_sync = (int(at / SYNC_SECONDS) for at in (during[0], during[-1]))
+    usual = max(outcome.replicas[first_sync // 2 : first_sync])
+    return sum(replicas > 1.25 * usual for replicas in outcome.replicas[last_sync:]) * SYNC_SECONDS / 60.0
 
 
-def load_trace(name: str, hours: float) -> Trace | None:
-    """Generate or read the named trace, or return None if it does not exist."""
-    if name.startswith(synthetic.PREFIX):
-        return synthetic.make_trace(name) if name.split(":")[1] in synthetic.SHAPES else None
-    return read_trace(Path(name), hours) if Path(name).is_file() else None
+def add_row(report: Report, result: CaseResult) -> None:
+    """Add one case to the report. Each outcome is the share of requests over the SLO, and the replica-hours."""
+    columns = {name: getattr(result, name) for name in ("trimtab", "baseline", "untuned", "steered", "desired")}
+    cells = {name: f"{100 * o.violation_ratio:.1f} %, {o.hours:.1f} h" for name, o in columns.items() if o is not None}
+    if result.cost_ratio is not None:
+        cells |= {"target": result.baseline_name, "cost_ratio": f"{result.cost_ratio:.2f}"}
+    report.row(trace=result.trace.name, fleet=result.fleet, **cells)
+
+
+def add_checks(report: Report, results: Sequence[CaseResult]) -> None:
+    """Check the SLO first and the cost second."""
+    foreseeable = [result for result in results if result.is_foreseeable]
+    for name in ("trimtab", "steered", "desired"):
+        if outcomes := [outcome for result in foreseeable if (outcome := getattr(result, name))]:
+            share = sum(map(meets_slo, outcomes)) / len(outcomes)
+            label = f"{name}: share of {len(outcomes)} cases within the SLO"
+            report.check(label, share, f">= {MIN_SHARE_WITHIN_SLO}", share >= MIN_SHARE_WITHIN_SLO)
+    if pairs := [(r.untuned, r.steered) for r in results if r.untuned and r.steered and meets_slo(r.untuned)]:
+        broken = sum(not meets_slo(steered) for _, steered in pairs)
+        report.check(f"of {len(pairs)} KEDA runs within the SLO, those that steering breaks", broken, "0", not broken)
+    if surges := [result for result in results if result.trace.name.startswith("synthetic-surge")]:
+        minutes = max(minutes_large_after_surge(result.trace, result.trimtab) for result in surges)
+        label = "minutes for which one surge keeps the fleet large, worst"
+        report.check(label, minutes, f"<= {MAX_MINUTES_AFTER_SURGE}", minutes <= MAX_MINUTES_AFTER_SURGE)
+    if ratios := [result.cost_ratio for result in foreseeable if result.cost_ratio is not None]:
+        label = f"replica-hours / those of the cheapest target within the SLO, median of {len(ratios)}"
+        report.check(label, median(ratios), f"<= {MAX_MEDIAN_COST_RATIO}", median(ratios) <= MAX_MEDIAN_COST_RATIO)
+
+
+def read_list(variable: str, default: str, known: Collection[str] | None = None) -> list[str]:
+    """Read a list from an environment variable, and exit if it has an unknown name."""
+    names = [name.strip() for name in os.environ.get(variable, default).split(",") if name.strip()]
+    if unknown := [name for name in names if known is not None and name not in known]:
+        sys.exit(f"{variable}: unknown name {unknown[0]!r}; expected some of {', '.join(known or ())}")
+    return names
+
+
+def read_traces(names: Sequence[str], hours: float) -> list[Trace]:
+    """Generate or read the named traces, and exit if one does not exist."""
+    traces = [load_trace(name, hours) for name in names]
+    if missing := [name for name, trace in zip(names, traces, strict=True) if trace is None]:
+        sys.exit(f"no such file or shape: {', '.join(missing)}; the shapes are {', '.join(synthetic.SHAPES)}")
+    return [trace for trace in traces if trace is not None]
 
 
 def main() -> int:
     """Run every case, print the comparison, and return the exit code."""
-    names = [p for p in (os.environ.get("TRACE") or ",".join(sys.argv[1:])).split(",") if p]
-    traces = {name: load_trace(name, float(os.environ.get("BENCH_HOURS", "1"))) for name in names}
-    missing = [name for name, trace in traces.items() if trace is None]
-    if missing or not names:
-        print(f"no trace: {', '.join(missing) or 'give TRACE=path[,path] or paths as arguments'}", file=sys.stderr)
-        return 2
-    fleets = os.environ.get("BENCH_FLEETS", ",".join(PROFILES)).split(",")
-    seeds, scrape = int(os.environ.get("BENCH_SEEDS", "1")), float(os.environ.get("BENCH_SCRAPE", "15"))
+    names = read_list("TRACE", ",".join(sys.argv[1:]))
+    fleets = read_list("BENCH_FLEETS", ",".join(PROFILES) if names else "rotate", [*PROFILES, "rotate"])
+    variants = read_list("BENCH_VARIANTS", "11,12")
+    names = names or [f"{synthetic.PREFIX}{shape}:{variant}" for variant in variants for shape in synthetic.SHAPES]
+    scrape_seconds = float(os.environ.get("BENCH_SCRAPE", "15"))
     if os.environ.get("BENCH_PAST"):
-        return warm_start.compare([t for t in traces.values() if t], fleets, scrape)
-    report = Report("scaling")
-    cases = [(t, fleet, seed) for t in traces.values() if t for fleet in fleets for seed in range(1, seeds + 1)]
-    compared = []
-    with ProcessPoolExecutor(PROCESSES) as pool:
-        for trace, fleet, seed in cases:
-            futures = {
-                name: pool.submit(run_scaler, trace, fleet, name, seed, scrape)
-                for name in scaler_factories(fleet, trace, scrape)
-            }
-            compared.append(report_case(report, trace, fleet, seed, {name: f.result() for name, f in futures.items()}))
-    check_targets(report, compared)
+        traces = read_traces(names, float(os.environ.get("BENCH_HOURS", "1")))
+        return warm_start.compare(traces, list(PROFILES) if "rotate" in fleets else fleets, scrape_seconds)
+    traces = read_traces(names, float(os.environ.get("BENCH_HOURS", "2.5")))
+    pairs = zip(traces, cycle(PROFILES)) if "rotate" in fleets else product(traces, fleets)
+    seeds = range(1, int(os.environ.get("BENCH_SEEDS", "1")) + 1)
+    cases = [Case(trace, fleet, seed, scrape_seconds) for trace, fleet in pairs for seed in seeds]
+    with ProcessPoolExecutor() as pool:
+        results = list(pool.map(partial(run_case, scalers=read_list("BENCH_SCALERS", "baseline", SCALERS)), cases))
+    report = Report("scaling: requests over the SLO, and replica-hours")
+    for result in sorted(results, key=lambda result: (not result.is_foreseeable, result.trace.name)):
+        add_row(report, result)
+    add_checks(report, results)
     return report.finish()
 
 

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 from bench.report import Report
 from bench.scaling.gateway import AdmittingService
 from bench.scaling.profiles import PROFILES
-from bench.scaling.scalers import Trimtab, TrimtabOverKeda
+from bench.scaling.scalers import DesiredReplicas, Trimtab, TrimtabOverKeda
 from bench.scaling.service import SYNC_SECONDS, Observation, Service, simulate_scaling
 from bench.scaling.traces import Trace
 from lab.sim.profile import ServerProfile
-from trimtab_controller.hpa_model.replica_calculator import AverageValue, Metric, Read
+from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.model.snapshot import Known
 
 REPLICAS = 4
@@ -32,14 +32,6 @@ STEP_AT = 600.0
 SECONDS_AFTER_STEP = 300.0
 LOAD_FACTORS = (1.2, 1.5, 2.0, 3.0)
 """The loads after the step, as multiples of the capacity of `REPLICAS`."""
-
-
-class DesiredReplicas(TrimtabOverKeda):
-    """KEDA scaling on `trimtab_desired_replicas` alone, without Trimtab's bounds."""
-
-    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
-        _, high, *_ = super().__call__(observation)
-        return REPLICAS, high, AverageValue(1000), 1000 * (self.desired_replicas or len(observation.pods))
 
 
 @dataclass(frozen=True)
@@ -62,7 +54,7 @@ class Setup:
 STEERED_KEDA = partial(TrimtabOverKeda, target=24)
 SETUPS = {
     "llm-demand": Setup("cache", Trimtab),
-    "llm-desired-replicas": Setup("cache", partial(DesiredReplicas, target=24)),
+    "llm-desired-replicas": Setup("cache", DesiredReplicas),
     "llm-keda-running": Setup("cache", STEERED_KEDA, follows_demand=False),
     "llm-keda-running-default-steps": Setup("cache", STEERED_KEDA, follows_demand=False, has_default_steps=True),
     "web-demand": Setup("web", Trimtab, per_instance=2),

@@ -24,7 +24,7 @@ import yaml
 
 from bench.report import Report
 from bench.scaling import scalers
-from bench.scaling.__main__ import MAX_COST_RATIO, MEAN_LOAD_REPLICAS, TARGET_FRACTIONS, load_trace
+from bench.scaling.cases import MEAN_LOAD_REPLICAS, load_trace
 from bench.scaling.frontier import cheapest_within
 from bench.scaling.pods import NAMESPACE, SimulatedPods, serve_metrics
 from bench.scaling.profiles import PROFILES
@@ -39,6 +39,9 @@ from lab.redis import RedisServer
 
 WARM_SECONDS = 60.0
 UNTUNED_TARGET = 16
+TARGET_FRACTIONS = tuple(0.25 * 1.25**n for n in range(8))
+"""KEDA's targets, as fractions of a replica's in-flight count at its knee."""
+MAX_COST_RATIO = 1.15
 OURS, STEERED = "trimtab", "keda-steered"
 POLLS_PER_SYNC = 5
 """How often KEDA reconciles and Prometheus' targets are updated in each sync period of the HPA."""
@@ -120,9 +123,7 @@ def main() -> int:
         return 2
     trace = trace.truncated(hours).scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps)
     first = max(1, round(trace(0.0) / profile.knee.rps / 0.7))
-    tuned = {
-        f"keda-{target}": target for target in (round(part * profile.knee.in_flight) for part in TARGET_FRACTIONS[2:])
-    }
+    tuned = {f"keda-{target}": target for target in (round(part * profile.knee.in_flight) for part in TARGET_FRACTIONS)}
     pods, report = (
         SimulatedPods(profile, (OURS, STEERED, *tuned), WARM_SECONDS),
         Report(f"{trace.name} on a real control plane"),

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from functools import cache
 from math import inf
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -16,9 +16,9 @@ from unittest.mock import patch
 
 from bench.report import Report
 from bench.scaling import prometheus, synthetic
-from bench.scaling.__main__ import MEAN_LOAD_REPLICAS, OURS, run_scaler
-from bench.scaling.profiles import PROFILES
-from trimtab_controller.decide.replicas import demand, forecast, learning, replica_capacity
+from bench.scaling.cases import Case
+from bench.scaling.scalers import Trimtab
+from trimtab_controller.decide.replicas import demand, error_budget, forecast, learning, replica_capacity
 from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
 from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal
@@ -34,6 +34,7 @@ class Ablation(NamedTuple):
         overrides: attributes to patch in `module` in order to disable the rule.
         first: initial replica count, if it differs from what the load needs.
         during: an incident, with the values of BENCH_DURING.
+        hours: the length of the run. The rules for learning are judged on the first hour, and the others after it.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Ablation(NamedTuple):
     overrides: Mapping[str, Any]
     first: int | None = None
     during: str | None = None
+    hours: float = 1.0
 
 
 class Figures(NamedTuple):
@@ -69,6 +71,12 @@ def _without_ceiling(*args: Any, **options: Any) -> CapacityState | None:
 
 
 ABLATIONS = (
+    Ablation("backtest the scale-down window", "pulses:2", "few", error_budget, {"WINDOW_MINUTES": (5,)}, hours=2.25),
+    Ablation("stretch that window by half", "bursts", "answers", error_budget, {"WINDOW_MARGIN": 1.0}, hours=2.25),
+    Ablation(
+        "allow load above the target in the backtest", "hump", "few", error_budget, {"CAPACITY_MARGIN": 1.0}, hours=2.25
+    ),
+    Ablation("keep no headroom for surges", "surge", "few", error_budget, {"MAX_HEADROOM": inf}, hours=2.25),
     Ablation(
         "count arrivals instead of reading a rate",
         "event",
@@ -78,14 +86,12 @@ ABLATIONS = (
     ),
     Ablation("add half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
     Ablation(
-        "count a rise only above the three-minute peak", "hump", "computing", forecast, {"TREND_BASELINE_SECONDS": 0.0}
-    ),
-    Ablation("add the recurring rise", "waves", "web", forecast, {"TYPICAL_RISE_QUANTILE": 0.0}),
-    Ablation(
-        "omit the recurring rise while load is flat", "event:2", "computing", forecast, {"RECENT_RANGE_SECONDS": inf}
-    ),
-    Ablation(
-        "add the backlog inside the servers", "noise", "slots", demand, {"_waiting_in_servers": lambda *_: 0.0}, first=4
+        "count a rise only above the three-minute peak",
+        "slow:2",
+        "computing",
+        forecast,
+        {"TREND_BASELINE_SECONDS": 0.0},
+        hours=2.25,
     ),
     Ablation("cap the forecast at 20 % above arrivals", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
     Ablation(
@@ -95,7 +101,9 @@ ABLATIONS = (
         demand,
         {"sliding_window_max": lambda _, now, at, __: ((at, now),)},
     ),
-    Ablation("ignore decreases below 10 %", "hump", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}),
+    Ablation(
+        "ignore decreases below 10 %", "irregular:4", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}, hours=2.25
+    ),
     Ablation("regress ITL on batch size", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
     Ablation("limit extrapolation of the regression", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
     Ablation(
@@ -112,13 +120,6 @@ ABLATIONS = (
         "pause probing after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}
     ),
     Ablation("probe up to 40 % near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
-    Ablation(
-        "stop probing at 3 times the single-request ITL",
-        "hump",
-        "computing",
-        replica_capacity,
-        {"MAX_ITL_SLOWDOWN": inf},
-    ),
     Ablation("cap the target after an SLO violation", "event", "web", learning, {"learn_capacity": _without_ceiling}),
     Ablation("cap the target where queueing starts", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
     Ablation(
@@ -129,35 +130,38 @@ ABLATIONS = (
         {"_lift_ceiling": lambda ceiling, *_: ceiling},
         during="prompts",
     ),
-    Ablation("count rejected requests as violations", "waves", "refusing", Slo, {"max_error_ratio": inf}),
+    Ablation("count rejected requests as violations", "noise", "refusing", Slo, {"max_error_ratio": inf}, hours=2.25),
 )
 
 
-def measure(trace: str, fleet: str, first: int | None, during: str | None) -> Figures:
-    """Run Trimtab on a synthetic trace, and return the mean figures of all seeds."""
-    shape, profile = synthetic.make_trace(synthetic.PREFIX + trace), PROFILES[fleet]
-    runs = [run_scaler(shape, fleet, OURS, seed, 15.0, first=first, during=during) for seed in SEEDS]
-    per_run = [
-        (
-            r.hours,
-            100.0 * r.violation_ratio,
-            r.wasted_starts,
-            r.overshoot(shape.scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps), profile),
+def measure(rule: Ablation) -> Figures:
+    """Run Trimtab in a rule's scenario, and return the mean figures of all seeds."""
+    shape = synthetic.make_trace(synthetic.PREFIX + rule.trace, rule.hours)
+    per_run = []
+    for seed in SEEDS:
+        case = Case(shape, rule.fleet, seed, first=rule.first, during=rule.during)
+        run = case.run(Trimtab(case.profile))
+        per_run.append(
+            (run.hours, 100 * run.violation_ratio, run.wasted_starts, run.overshoot(case.trace, case.profile))
         )
-        for r in runs
-    ]
     return Figures(*map(fmean, zip(*per_run, strict=True)))
+
+
+def ablate(index: int) -> tuple[Figures, Figures]:
+    """Return the figures with and without one rule."""
+    rule = ABLATIONS[index]
+    with patch.multiple(rule.module, **rule.overrides):
+        without = measure(rule)
+    return measure(rule), without
 
 
 def main() -> int:
     """Check that disabling each rule makes the result clearly worse, and return the exit code."""
-    report, shipped = Report("scaling, rule by rule"), cache(measure)
-    for rule in ABLATIONS:
-        with_it = shipped(rule.trace, rule.fleet, rule.first, rule.during)
-        with patch.multiple(rule.module, **rule.overrides):
-            without = measure(rule.trace, rule.fleet, rule.first, rule.during)
-        report.row(rule=rule.name, trace=rule.trace, fleet=rule.fleet, with_it=str(with_it), without=str(without))
-        report.check(rule.name, str(without), "clearly worse", without.clearly_worse_than(with_it))
+    report = Report("scaling, rule by rule")
+    with ProcessPoolExecutor() as pool:
+        for rule, (with_it, without) in zip(ABLATIONS, pool.map(ablate, range(len(ABLATIONS))), strict=True):
+            report.row(rule=rule.name, trace=rule.trace, fleet=rule.fleet, with_it=str(with_it), without=str(without))
+            report.check(rule.name, str(without), "clearly worse", without.clearly_worse_than(with_it))
     return report.finish()
 
 

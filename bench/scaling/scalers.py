@@ -206,3 +206,15 @@ class TrimtabOverKeda(Trimtab):
     def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
         low, high, *_ = super().__call__(observation)
         return low, high, *Keda("running", self._hpa.targets[0].percent)(observation)[2:]
+
+
+class DesiredReplicas(TrimtabOverKeda):
+    """KEDA scaling on `trimtab_desired_replicas` alone, without Trimtab's bounds."""
+
+    def __init__(self, profile: ServerProfile, scrape_seconds: float, edit_spec: SpecEdit | None = None) -> None:
+        super().__init__(profile, scrape_seconds, round(profile.knee.in_flight), edit_spec)
+
+    def __call__(self, observation: Observation) -> tuple[int, int, Metric, Read]:
+        super().__call__(observation)
+        desired = self.desired_replicas or len(observation.pods)
+        return MIN_REPLICAS, MAX_REPLICAS, AverageValue(1000), 1000 * desired

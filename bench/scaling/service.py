@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from math import ceil, exp, inf
@@ -62,7 +62,10 @@ class Observation:
 
 @dataclass
 class Outcome:
-    """The result of a run. `hours` is replica-hours including cold starts, and `replicas` has one count per sync."""
+    """The result of a run. `hours` is replica-hours including cold starts, and `replicas` has one count per sync.
+
+    `hours`, `requests` and `slo_violations` cover only the measured part of the run.
+    """
 
     hours: float = 0.0
     requests: int = 0
@@ -176,6 +179,10 @@ class Service:
             server.advance_to(at)
         return sum(server.slo_violations + server.overdue for server in servers)
 
+    def finished_violations(self) -> int:
+        """Count the SLO violations that are known without advancing any server."""
+        return sum(pod.server.slo_violations for pod in (*self.pods, *self.terminated))
+
     def scrape(self, until: float) -> None:
         """Take all scrapes that are due, except during an outage of Prometheus."""
         for pod in self.ready:
@@ -201,6 +208,9 @@ def simulate_scaling(
     rollout_at: float = inf,
     controller: Controller | None = None,
     service: Service | None = None,
+    measure_from: float = 0.0,
+    requests: Iterable[Request] | None = None,
+    max_violations: float = inf,
 ) -> Outcome:
     """Run a trace against a service that the scaler controls through an HPA, and return its cost and SLO violations.
 
@@ -211,6 +221,9 @@ def simulate_scaling(
         rollout_at: when a rollout of all replicas begins.
         controller: settings of the HPA controller, if not the defaults.
         service: a service without replicas yet, if not a plain one.
+        measure_from: the time before which neither cost nor violations count.
+        requests: the arrivals, if they have been generated already.
+        max_violations: the run is abandoned once it has more violations than this.
     """
     service = service or Service(profile, scrape_seconds, seed)
     outcome = Outcome()
@@ -218,10 +231,20 @@ def simulate_scaling(
     service.down = down or service.down
     service.resize(initial_replicas, -2.0 * COLD_START_SECONDS, warm_seconds)
     service.update_ready(0.0)
-    arrivals = generate_requests(trace, profile, seed)
+    arrivals = generate_requests(trace, profile, seed) if requests is None else iter(requests)
+    earlier_violations = 0
     request: Request | None = next(arrivals, None)
     at = 0.0
     while at < trace.seconds:
+        if at <= measure_from < at + SYNC_SECONDS and at:
+            outcome = Outcome(replicas=outcome.replicas)
+            earlier_violations = service.slo_violations(at)
+        elif (
+            at > measure_from
+            and max_violations < inf
+            and service.finished_violations() - earlier_violations > max_violations
+        ):
+            break
         outcome.hours += len(service.pods) * SYNC_SECONDS / 3600.0
         # Steps of one second interleave scrapes and requests closely enough.
         for _ in range(int(SYNC_SECONDS)):
@@ -247,7 +270,7 @@ def simulate_scaling(
             service.resize(result.desired, at, warm_seconds)
         if at >= rollout_at:
             service.step_rollout(rollout_at, at, warm_seconds)
-    outcome.slo_violations = service.slo_violations(at)
+    outcome.slo_violations = service.slo_violations(at) - earlier_violations
     return outcome
 
 

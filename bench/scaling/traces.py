@@ -30,6 +30,15 @@ class Trace:
         end = bisect_right(self.at, hours * 3600.0)
         return replace(self, at=self.at[:end], rate=self.rate[:end])
 
+    def extended(self, hours: float) -> Trace:
+        """Return the trace lengthened to this duration, by playing it alternately backwards and forwards."""
+        at, rate = list(self.at), list(self.rate)
+        while 0.0 < at[-1] < hours * 3600.0:
+            end = at[-1]
+            at += [2.0 * end - time for time in reversed(at[:-1])]
+            rate += reversed(rate[:-1])
+        return replace(self, at=at, rate=rate).truncated(hours)
+
     @property
     def seconds(self) -> float:
         """The duration of the trace."""

@@ -41,6 +41,7 @@ class AdmissionView:
         unseen: the requests since the last tick that no server has seen; negative while a backlog drains.
         recent: the counts of the report window.
         warm: the counts of the overload window, without a cold start.
+        latest: the counts since the previous reading, without a cold start.
         is_cold: whether a cold start still affects the arrival rate.
         is_backlogged: whether more requests have waited than were in flight, in this tick and the one before.
         saturated_rps: the requests/s that one replica was admitted in the last interval, if the fleet was full
@@ -52,6 +53,7 @@ class AdmissionView:
     unseen: float
     recent: AdmissionWindow
     warm: AdmissionWindow
+    latest: AdmissionWindow
     is_cold: bool
     is_backlogged: bool
     saturated_rps: float | None
@@ -128,6 +130,7 @@ def measure_admission(
         unseen=unseen,
         recent=recent,
         warm=_window(_last_seconds(warm_totals, OVERLOAD_WINDOW_SECONDS)),
+        latest=_window(warm_totals[-2:]),
         is_cold=totals[0].at < warm_at,
         is_backlogged=is_backlogged,
         saturated_rps=_saturated_rps(warm_totals, is_backlogged=is_backlogged),

@@ -32,6 +32,16 @@ class Code(Enum):
     HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
     ColdStartRequests = "{replicas} replicas can take all requests of the cold start at once"
     WorkDue = "{requests} deferred requests are due within {hours:.2g} h: {replicas} replicas meet the deadline"
+    RecurringPeaks = (
+        "keeping {replicas} replicas: peaks of {peak:.3g}/s recur within {minutes:.0f} min, "
+        "and a replica takes {seconds:.0f} s to start"
+    )
+    FastRises = (
+        "keeping {replicas} replicas for a peak of {peak:.3g}/s: "
+        "the load often rises within the {seconds:.0f} s that a replica takes to start"
+    )
+    Headroom = "{share:.0%} headroom"
+    Backtest = "without them, {share:.0%} of the recent requests would have found too few replicas"
     WarmUp = "warm-up {seconds:.0f} s"
     Calm = "low load for {seconds:.0f} s"
     NextStart = "the workload is at 0; without this change it would start again with {replicas} replicas"

@@ -18,7 +18,7 @@ class ArrivalsState:
         counters: each instance's arrivals counter; -1 while it has no data.
         total: the arrivals of all instances.
         totals: (time, total) over the last two minutes, oldest first.
-        rate_history: (time, requests/s) once a minute for the last hour, oldest first.
+        rate_history: (time, requests/s) once a minute for the last three hours, oldest first.
         rates_valid_at: when rates cover their whole window again after a gap.
         due_starts: the deferred jobs that had been started, which do not count as arrivals.
     """
@@ -145,11 +145,31 @@ class SleepRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class Reserve:
+    """The capacity that is kept for load that returns, as chosen by a backtest of the arrival rates.
+
+    Args:
+        at: the time of the last rate that the backtest included.
+        window_seconds: how long a peak keeps its replicas.
+        headroom: the factor by which the capacity exceeds that peak.
+        missed_share: the share of the requests that would have found too few replicas without this reserve.
+        burst_factor: the headroom that an autoscaler with a five-minute window needs, surges included.
+    """
+
+    at: float = 0.0
+    window_seconds: float = 300.0
+    headroom: float = 1.0
+    missed_share: float = 0.0
+    burst_factor: float = 1.0
+
+
+@dataclass(frozen=True, slots=True)
 class RecentDemandState:
-    """The sliding-window maximum of the arrival rate, and the replicas that are kept for it."""
+    """The five-minute maximum of the arrival rate, the reserve, and the replicas that are kept for both."""
 
     recent: tuple[tuple[float, float], ...] = ()
     stabilized_replicas: Annotated[int, stored_as("kept")] = 0
+    reserve: Reserve = Reserve()
 
 
 @dataclass(frozen=True, slots=True)

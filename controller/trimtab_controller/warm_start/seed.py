@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import isnan
 
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.arrival_rate import HISTORY_SECONDS
 from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
 from trimtab_controller.model.replicas_state import ArrivalsState, ReplicasState
 from trimtab_controller.model.sample import Fresh, Signal
@@ -14,8 +15,6 @@ from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.admission import overload_slo_ratios
 from trimtab_controller.replay.timeline import build_timeline
 
-ARRIVAL_HISTORY_MINUTES = 60
-"""How much of the recent arrival rate is seeded."""
 SUMMED_SIGNALS = {
     Signal.RATE: Column.RATE,
     Signal.IN_FLIGHT: Column.IN_FLIGHT,
@@ -44,7 +43,7 @@ SEED_COLUMNS = frozenset(
 
 
 def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
-    """Learn a replica's capacity and the last hour's arrival rates from history; None if no capacity can be learned."""
+    """Learn a replica's capacity and the recent arrival rates from history; None if no capacity can be learned."""
     past = past.trimmed()
     history = build_timeline(past, policy.spec.slo)
     scaling_only = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
@@ -71,7 +70,7 @@ def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     learned = memory.replicas
     if learned.capacity is None or memory.at is None:
         return None
-    first = max(0, len(history) - ARRIVAL_HISTORY_MINUTES)
+    first = max(0, len(history) - round(HISTORY_SECONDS / MINUTE))
     rate_history = tuple(
         (float(history.begins + MINUTE * minute), load)
         for minute, load in enumerate(history.load[first:], first)

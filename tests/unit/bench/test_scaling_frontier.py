@@ -71,6 +71,11 @@ def test_each_trace_shape_covers_an_hour(shape):
     assert min(trace.rate) > 0.0
 
 
+def test_a_short_trace_is_extended_backwards_and_forwards():
+    trace = Trace("ramp", [0.0, 900.0, 1800.0], [1.0, 2.0, 4.0]).extended(1.25)
+    assert (trace.seconds, trace.rate) == (4500.0, [1.0, 2.0, 4.0, 2.0, 1.0, 2.0])
+
+
 def test_trace_is_truncated_to_the_requested_hours(tmp_path):
     path = tmp_path / "trace"
     path.write_text("t_s,req_per_s\n" + "".join(f"{600 * n},100\n" for n in range(500)))

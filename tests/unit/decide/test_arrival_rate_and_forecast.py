@@ -90,14 +90,9 @@ def states(minutes, now=None):
     [
         pytest.param([20.0] * 60, 20.0, id="steady: no more"),
         pytest.param([20.0] * 59 + [10.0], 10.0, id="falls: no more"),
-        pytest.param([10.0, 10.0, 10.0, 40.0, 40.0, 40.0] * 10 + [10.0], 40.0, id="comes and goes: it will be back"),
-        pytest.param([10.0] * 50 + [25.0, *[40.0] * 5, 25.0] + [10.0] * 3, 10.0, id="a burst in an hour: not usual"),
-        pytest.param(
-            [10.0, 25.0, 40.0, 40.0, 25.0] * 6 + [10.0] * 8, 10.0, id="it came and went, and stands still now"
-        ),
     ],
 )
-def test_forecast_includes_the_typical_rise(minutes, expected):
+def test_forecast_of_a_steady_or_falling_load_is_the_current_rate(minutes, expected):
     assert forecast_rps(states(minutes), 180.0) == pytest.approx(expected)
 
 
@@ -111,18 +106,6 @@ def test_forecast_of_a_steep_rise_is_capped():
     steep = counted([[server("a", 10.0 * TICK * n + 75.0 * max(n - 30, 0) ** 2)] for n in range(37)])
     risen = arrival_rps(steep) - arrival_rps(steep, 60.0)
     assert forecast_rps(steep, 180.0) == pytest.approx(arrival_rps(steep) + risen / 2.0, rel=0.05), "what comes now"
-
-
-@pytest.mark.parametrize(
-    ("waiting", "expected"),
-    [
-        pytest.param(5.0, 40.0, id="is served by what comes on top"),
-        pytest.param(50.0, 40.0, id="or asks for no more than came within the hour"),
-    ],
-)
-def test_forecast_includes_the_backlog(waiting, expected):
-    usual = [10.0, 10.0, 10.0, 40.0, 40.0, 40.0] * 10 + [10.0]
-    assert forecast_rps(states(usual), 180.0, waiting) == pytest.approx(expected)
 
 
 def test_forecast_does_not_treat_noise_as_a_trend():

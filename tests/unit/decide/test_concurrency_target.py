@@ -1,10 +1,13 @@
 """The concurrency target moves in steps towards the learned per-replica value, within the policy's range."""
 
+from dataclasses import replace
+
 import pytest
 from decide_world import hpa, instance, policy, remember, scale, snapshot
 
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.reason import Code
+from trimtab_controller.model.replicas_state import RecentDemandState, Reserve
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ManagedFieldsEntry, ResourceTarget
 from trimtab_controller.model.state import PolicyState
@@ -20,12 +23,15 @@ LONG_AGO, AT = 1.0, 10_000.0
 SLOW = {"latency": 0.9, "cpu": 0.9}
 
 
-def planned(stands, between, *, inside=10.0, rate=10.0, moved=LONG_AGO, level=None, **found):
+def planned(stands, between, *, inside=10.0, rate=10.0, moved=LONG_AGO, level=None, reserve=None, demand=None, **found):
     """Build two replicas with the given requests in flight, and by default the same rate; 25 % more is optimal."""
     asked = {**RULES, **({"requests": {"between": between}} if between else {})}
     signals = {Signal.IN_FLIGHT: inside, Signal.UTILISATION: 0.56}
     targets = (ResourceTarget("requests", stands),) if stands else ()
     memory = remember(at=AT - 15, sampled=True, requests_target=stands or None, requests_moved_at=moved)
+    if reserve is not None:
+        asked["demand"] = demand
+        memory = replace(memory, replicas=replace(memory.replicas, recent_demand=RecentDemandState(reserve=reserve)))
     view = hpa(2, 8, targets=targets, **found)
     signals[Signal.UTILISATION] *= 1.0 if rate == 10.0 else 1.9  # full: a third less would be right
     servers = [instance(name, rate=rate, extra=signals, **(level or {})) for name in "ab"]
@@ -47,12 +53,20 @@ def why(plan):
         pytest.param(10, [4, 64], {}, 12, set(), id="up by a fifth at the most"),
         pytest.param(20, [4, 64], {"inside": 20.0, "rate": 20.0}, 16, set(), id="down likewise"),
         pytest.param(20, [4, 64], {}, None, set(), id="not down on what half as many show"),
+        pytest.param(10, [4, 64], {"reserve": Reserve(burst_factor=1.25)}, None, set(), id="not up into the headroom"),
+        pytest.param(10, [4, 64], {"reserve": Reserve(burst_factor=2.0)}, 8, set(), id="down for more headroom"),
+        pytest.param(
+            10,
+            [4, 64],
+            {"reserve": Reserve(burst_factor=2.0), "demand": {}},
+            None,
+            set(),
+            id="unless minReplicas has it",
+        ),
         pytest.param(12, [4, 64], {}, None, set(), id="near enough"),
         pytest.param(10, [4, 11], {}, 11, set(), id="no farther than the range"),
         pytest.param(80, [4, 64], {}, 64, set(), id="into the range"),
-        pytest.param(
-            10, [4, 64], {"moved": AT - 299}, None, {Code.Cooldown}, id="fewer replicas after the longer wait"
-        ),
+        pytest.param(10, [4, 64], {"moved": AT - 3599}, None, {Code.Cooldown}, id="up only once an hour"),
         pytest.param(
             20,
             [4, 64],
@@ -106,7 +120,7 @@ def test_concurrency_target_converges_within_the_slo_from_any_start(start):
         slo={"latency": "8s"}, scaling={**RULES, "maxReplicas": 100, "requests": {"between": [4, 200]}, "warmUp": "60s"}
     )
     target, memory, found = start, PolicyState(), []
-    for at in range(10_000, 40_000, 60):
+    for at in range(10_000, 70_000, 60):
         seconds = 0.02 * (1 + target / 40)
         rate = target / (200 * seconds)
         signals = {Signal.IN_FLIGHT: float(target), Signal.TOKENS: 200 * rate, Signal.ITL_MEAN: seconds}

@@ -8,6 +8,7 @@ Each tick runs these steps, in `controller.decide`:
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the throughput that one replica sustains within the SLO
    (`replica_capacity`), and how long a pod takes to start (`warmup`).
 2. Compute a floor. `demand` divides the forecast arrival rate (`forecast`) by the capacity of one replica.
+   `error_budget` keeps replicas for load that returns faster than they start.
    `schedule` and `due_jobs` give floors of their own, and the highest one counts.
 3. Check that the HPA may be changed at all (`preconditions`).
 4. Propose bounds (`bounds`). minReplicas rises to the floor, or by one step under SLO pressure (`saturation`) when

@@ -7,7 +7,7 @@ HPA scales. Left to those metrics, a full fleet would look healthy, and its capa
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil, fsum
+from math import ceil, fsum, sqrt
 
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.decide.replicas.floor import Floor
@@ -24,6 +24,8 @@ NEAR_SLO_LATENCY_SHARE = 0.95
 """The latency of such a fleet as a share of the SLO: no violation, but too high for any rule to try more load."""
 MIN_OVERLOAD_LATENCY_SHARE = 1.05
 """The lowest latency of an overloaded fleet as a share of the SLO."""
+SURGE_DEVIATIONS = 4.0
+"""How many standard deviations one interval's arrivals must exceed the mean by. Fewer start replicas for noise."""
 DEFAULT_SLOTS = 8
 """The requests that one LLM server takes at once after a cold start, if the policy has no `concurrency`."""
 
@@ -67,6 +69,19 @@ def overload_floor(view: ServiceView) -> Floor | None:
     return Floor(needed, overload.and_(Code.OfferedLoad(factor=factor, replicas=replicas, needed=needed)))
 
 
+def surge_rps(view: ServiceView, mean_rps: float) -> float:
+    """Return the gateways' latest arrival rate if it is clearly above the mean, and otherwise 0.
+
+    Their counters are current, whereas the mean lags by a scrape and half a minute.
+    """
+    if view.admission is None:
+        return 0.0
+    latest = view.admission.latest
+    expected = mean_rps * latest.seconds
+    is_surge = latest.arrived > expected + SURGE_DEVIATIONS * sqrt(max(expected, 1.0))
+    return latest.per_second(latest.arrived) if is_surge else 0.0
+
+
 def cold_start_ceiling(view: ServiceView) -> int | None:
     """Return the replicas that could take all requests of a cold start at once; None outside a cold start.
 
@@ -92,4 +107,5 @@ def _load_factor(view: ServiceView) -> float:
     served_rps = max(window.per_second(window.admitted), fsum(member.facts.served for member in view.serving))
     if served_rps <= 0.0:
         return MAX_LOAD_FACTOR
-    return min(max(1.0 + window.unseen_rps / served_rps, 1.0), MAX_LOAD_FACTOR)
+    unseen_rps = max(window.unseen_rps, view.admission.latest.unseen_rps)  # the window may predate the overload
+    return min(max(1.0 + unseen_rps / served_rps, 1.0), MAX_LOAD_FACTOR)

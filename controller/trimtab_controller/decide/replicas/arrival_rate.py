@@ -17,8 +17,8 @@ from trimtab_controller.model.sample import Signal, fresh_value
 
 RATE_WINDOW_SECONDS = 60.0
 """The arrival rate is a mean over this time, which covers at least one scrape of every replica."""
-HISTORY_SECONDS = 3600.0
-"""How long per-minute arrival rates are kept for the forecast."""
+HISTORY_SECONDS = 3 * 3600.0
+"""How long per-minute arrival rates are kept. Longer learns rarer patterns, but keeps reserves for past ones."""
 NO_DATA = -1.0
 """The stored counter of an instance without data. When it reports again, its growth is not counted as one burst."""
 

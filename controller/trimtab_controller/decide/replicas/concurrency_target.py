@@ -1,6 +1,7 @@
 """Tune the target of an HPA metric or KEDA trigger on running requests, within `requests.between`.
 
-By Little's law, the right target is one replica's capacity in requests/s times the mean response time.
+By Little's law, the right target is one replica's capacity in requests/s times the mean response time. The
+autoscaler reacts only after the load has risen, so the target also leaves the headroom that the load's history needs.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ MAX_STEP_SHARE = 0.2
 """The largest change of the target in one move. Larger converges sooner, but overshoots on a wrong estimate."""
 DEAD_BAND_SHARE = 0.05
 """A smaller difference between the estimate and the target is ignored as noise."""
+RAISE_SECONDS = 3600.0
+"""The time between two raises. Each removes replicas, so the load must first have shown its peaks at this target."""
 NEAR_TARGET_SHARE = 0.9
 """The target is lowered only while replicas have at least this share of it in flight."""
 
@@ -51,25 +54,35 @@ def propose_requests_target(
     if not low <= current <= high:
         move = TargetMove(FIELD, current, min(max(current, low), high), Code.OutOfRange(floor=low, ceiling=high))
     else:
-        after = min(max(_step_towards(view, current, in_flight_target), low), high)
-        move = TargetMove(
-            FIELD, current, after, None if in_flight_target is None else Code.Inside(requests=in_flight_target)
-        )
+        goal = _with_headroom(rules, state, current, in_flight_target)
+        after = min(max(_step_towards(view, current, goal), low), high)
+        move = TargetMove(FIELD, current, after, None if goal is None else Code.Inside(requests=goal))
     if move.after == current:
         return move
     holder = None if hpa.scaler.shares else blocking_owner(hpa, ("metrics",))
     if holder is not None:
         message = describe_holder(holder, hpa, hpa.name, view.policy.metadata.namespace)
         return move.keep(Code.Refused(message=message))
-    cooldown_seconds = (
-        rules.steps.lowerEvery
-        if move.fewer
-        else max(rules.steps.every, warm_up_seconds + view.policy.spec.signals.window)
-    )
-    seconds_left = cooldown_seconds - (
-        view.now - (view.now if state.requests_moved_at is None else state.requests_moved_at)
-    )
+    if not move.fewer:
+        cooldown_seconds = max(rules.steps.every, warm_up_seconds + view.policy.spec.signals.window)
+    elif current < low:
+        cooldown_seconds = rules.steps.lowerEvery
+    else:
+        cooldown_seconds = max(rules.steps.lowerEvery, RAISE_SECONDS)
+    moved_at = view.now if state.requests_moved_at is None else state.requests_moved_at
+    seconds_left = moved_at + cooldown_seconds - view.now
     return move.keep(Code.Cooldown(seconds=seconds_left)) if seconds_left > 0.0 else move
+
+
+def _with_headroom(rules: Scaling, state: ReplicasState, current: int, in_flight_target: float | None) -> float | None:
+    """Return the target that leaves room for the rises that have been seen; None if a replica's capacity is unknown."""
+    if in_flight_target is None:
+        return None
+    with_headroom = in_flight_target / state.recent_demand.reserve.burst_factor
+    if rules.demand is None:
+        return with_headroom
+    # minReplicas already holds the reserve, so headroom is a reason not to raise the target, but none to lower it.
+    return min(max(with_headroom, current), in_flight_target)
 
 
 def _step_towards(view: ServiceView, current: int, in_flight_target: float | None) -> int:

@@ -2,7 +2,8 @@
 
     replicas = forecast arrival rate / requests per second that one replica sustains within the SLO
 
-The peak of the last five minutes is remembered, as in an HPA's stabilization window, and limits scaling down.
+The peak of the last five minutes limits scaling down, as in an HPA's stabilization window. Where the load's history
+shows that this would miss the SLO, `error_budget` keeps more.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from math import ceil, fsum, inf
 
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas import due_jobs
-from trimtab_controller.decide.replicas.admission_load import cold_start_ceiling
+from trimtab_controller.decide.replicas.admission_load import cold_start_ceiling, surge_rps
 from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
+from trimtab_controller.decide.replicas.error_budget import reserve_reason, reserved_peak_rps, update_reserve
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.forecast import forecast_rps
 from trimtab_controller.decide.slo import list_instances
@@ -21,7 +23,6 @@ from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState
-from trimtab_controller.model.sample import Signal, fresh_value
 from trimtab_controller.model.snapshot import Unknown
 
 STABILIZATION_SECONDS = 300.0
@@ -82,20 +83,21 @@ def estimate_demand(
     """
     missing = _missing_data(view, arrivals)
     current_rps = arrival_rps(arrivals)
-    in_flight, response_seconds = _in_flight_and_response_time(view)
+    response_seconds = _response_seconds(view)
     queued = max(view.queue.depth if view.queue else 0, 0)
-    waiting = queued + view.waiting_at_gateways + _waiting_in_servers(view, in_flight)
+    waiting = queued + view.waiting_at_gateways
     drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
     queue_rps = queued / drain_seconds
-    predicted_rps = forecast_rps(arrivals, warm_up_seconds, waiting / drain_seconds)
-    # The forecast is capped by what servers have seen, and requests in the Redis queue have not reached any.
-    expected_rps = max(predicted_rps, current_rps + queue_rps)
+    predicted_rps = forecast_rps(arrivals, warm_up_seconds)
+    expected_rps = max(predicted_rps, current_rps + queue_rps, surge_rps(view, current_rps))
     recent_rates = sliding_window_max(before.recent, current_rps, view.now, STABILIZATION_SECONDS)
     peak_rps = recent_rates[0][1]
+    reserve = update_reserve(before.reserve, arrivals, warm_up_seconds, view.policy.spec.slo.quantile)
+    reserved_rps = reserved_peak_rps(reserve, arrivals, view.now, peak_rps)
 
     if not rps_per_replica and view.level.latency and not view.level.slow:
         # The running replicas meet the SLO, so assume that their number is right until more is known.
-        rps_per_replica = max(predicted_rps - queue_rps, peak_rps) / len(view.serving)
+        rps_per_replica = max(predicted_rps, peak_rps) / len(view.serving)
     if expected_rps > 0.0 and not rps_per_replica:
         return DemandEstimate(None, missing or "what one replica answers within the SLO", before)
 
@@ -106,7 +108,8 @@ def estimate_demand(
     for_forecast = _replicas_for(expected_rps, rps_per_replica, occupied_seconds)
     ceiling = cold_start_ceiling(view) or MAX_REPLICAS
     needed = max(min(for_forecast, ceiling), due_replicas)
-    needed_at_peak = max(min(_replicas_for(peak_rps, rps_per_replica, occupied_seconds), ceiling), due_replicas)
+    reserved = min(_replicas_for(reserve.headroom * reserved_rps, rps_per_replica, occupied_seconds), ceiling)
+    needed_at_peak = max(reserved, due_replicas)
     stabilized = _stabilize(before.stabilized_replicas, needed_at_peak, may_fall=not missing)
 
     reason = Code.Demand(
@@ -117,10 +120,14 @@ def estimate_demand(
     stabilization_reason = None
     if _is_clearly_fewer(needed, than=stabilized):
         stabilization_reason = Code.RecentDemand(replicas=stabilized, minutes=STABILIZATION_SECONDS / 60.0)
+    floor = Floor(needed, reason)
+    if reserved > needed and (evidence := reserve_reason(reserve, reserved, reserved_rps, warm_up_seconds)):
+        floor = Floor(reserved, evidence)
+        stabilization_reason = Code.RecentDemand(replicas=reserved, minutes=reserve.window_seconds / 60).and_(evidence)
     return DemandEstimate(
-        floor=Floor(needed, reason),
+        floor=floor,
         missing=missing,
-        state=RecentDemandState(recent_rates, stabilized),
+        state=RecentDemandState(recent_rates, stabilized, reserve),
         min_replicas_for_load=_replicas_for(current_rps, rps_per_replica, occupied_seconds),
         stabilization_reason=stabilization_reason,
         in_flight_target=_in_flight_target(view, rps_per_replica, response_seconds),
@@ -159,14 +166,14 @@ def _is_clearly_fewer(replicas: int, *, than: int) -> bool:
     return than - replicas >= max(1.0, SCALE_DOWN_TOLERANCE * than)
 
 
-def _in_flight_and_response_time(view: ServiceView) -> tuple[float, float]:
-    """Return the fleet's requests in flight, and its mean response time in seconds; infinite if that is unknown."""
+def _response_seconds(view: ServiceView) -> float:
+    """Return the fleet's mean response time in seconds; infinite if that is unknown."""
     reporting = [member.facts for member in view.serving if member.facts.rate is not None]
     in_flight = fsum(metrics.in_flight or 0.0 for metrics in reporting)
     served_rps = fsum(metrics.served for metrics in reporting)
     if served_rps and all(metrics.in_flight is not None for metrics in reporting):
-        return in_flight, in_flight / served_rps  # Little's law
-    return in_flight, view.level.latency or inf  # the SLO's quantile is a safe upper bound for the mean
+        return in_flight / served_rps  # Little's law
+    return view.level.latency or inf  # the SLO's quantile is a safe upper bound for the mean
 
 
 def _in_flight_target(view: ServiceView, rps_per_replica: float | None, response_seconds: float) -> float | None:
@@ -175,20 +182,6 @@ def _in_flight_target(view: ServiceView, rps_per_replica: float | None, response
     if not (rps_per_replica and latency and response_seconds < inf):
         return None
     return rps_per_replica * response_seconds * min(1.0, view.policy.spec.slo.latency / latency)
-
-
-def _waiting_in_servers(view: ServiceView, in_flight: float) -> float:
-    """Return how many requests are queued in the servers. Without that metric, infer it from the excess latency."""
-    queue_lengths = [
-        fresh_value(member.seen.signal(Signal.QUEUE))
-        for member in view.serving
-        if member.seen and Signal.QUEUE in member.seen.signals
-    ]
-    if queue_lengths:
-        return fsum(length or 0.0 for length in queue_lengths)
-    latency = view.level.latency or 0.0
-    slo_seconds = view.policy.spec.slo.latency
-    return in_flight * (1.0 - slo_seconds / latency) if latency > slo_seconds else 0.0
 
 
 def _missing_data(view: ServiceView, arrivals: ArrivalsState) -> str:

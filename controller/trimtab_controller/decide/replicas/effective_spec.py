@@ -10,14 +10,22 @@ from typing import Any
 
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget, ReplicaRange
+from trimtab_controller.policy.scaling import UNREACHABLE_CPU_PERCENT, CpuTarget, ReplicaRange, Steps
 from trimtab_controller.policy.schema import Demand, Scaling
+
+ADMISSION_STEPS = Steps.model_validate({"replicas": 4, "percent": 50, "every": "15s"})
+"""The default with admission control. It caps the autoscaler's own metric, so the bounds must rise quickly."""
 
 
 def effective_scaling(view: ServiceView) -> Scaling | None:
     """Return the scaling rules in force for this tick, or None if the policy has no `scaling` section."""
     spec = view.policy.spec
-    return None if spec.scaling is None else resolve_scaling(spec.scaling, view.hpa, spins=spec.spins)
+    if spec.scaling is None:
+        return None
+    rules = resolve_scaling(spec.scaling, view.hpa, spins=spec.spins)
+    if spec.admission is not None and "steps" not in spec.scaling.model_fields_set:
+        return rules.model_copy(update={"steps": ADMISSION_STEPS})
+    return rules
 
 
 def resolve_scaling(rules: Scaling, hpa: HpaView | None, *, spins: bool) -> Scaling:

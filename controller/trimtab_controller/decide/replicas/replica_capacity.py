@@ -25,8 +25,6 @@ from trimtab_controller.model.sample import Signal, fresh_value
 
 ITL_SLOWDOWN_TARGET = 1.5
 """The first estimate lets ITL reach this multiple of an idle server's. Higher saves replicas, but risks the SLO."""
-MAX_ITL_SLOWDOWN = 3.0
-"""Probing stops at this multiple, whatever the SLO allows, because larger batches then add little throughput."""
 MAX_EXTRAPOLATION = 1.25
 """The regression is trusted up to this multiple of the highest throughput that was seen within the SLO."""
 UTILISATION_TARGET = 0.7
@@ -110,7 +108,7 @@ def learn_capacity(
     is_load_rising = not state.recent or load.throughput > state.recent[0][1]
     if is_near_capacity and excess_errors > slo.max_error_ratio:  # the servers refuse requests
         updated = _back_off(updated, BACKOFF_FACTOR * load.throughput)
-    elif has_headroom and _batching_still_pays(updated, load) and _has_recovered(updated, _peak_window_seconds(view)):
+    elif has_headroom and _has_recovered(updated, _peak_window_seconds(view)):
         updated = _probe_upwards(updated, slo_share, _probe_weight(elapsed_seconds))
     elif overload_reason(view) is not None:
         updated = _back_off_for_admission(updated, view)
@@ -194,12 +192,6 @@ def _peak_window_seconds(view: ServiceView) -> float:
 def _peak_throughput(state: CapacityState) -> float:
     """Return the highest throughput per replica within the peak window."""
     return state.recent[0][1]
-
-
-def _batching_still_pays(state: CapacityState, load: _Load) -> bool:
-    """Return whether inter-token latency is low enough that a larger batch would still add throughput."""
-    line = fit_rising_line(state.itl_regression)
-    return line is None or load.itl_seconds <= MAX_ITL_SLOWDOWN * line[0]
 
 
 def _has_recovered(state: CapacityState, seconds: float) -> bool:
