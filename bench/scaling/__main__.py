@@ -9,7 +9,7 @@ Without TRACE, each shape of `synthetic.py` runs in several variants, on the fle
 Environment variables, where lists are separated by commas:
     TRACE: files, or `synthetic:NAME[:VARIANT]`. Each runs on every fleet.
     BENCH_FLEETS (all): the fleets. With `rotate`, each trace runs only on the next one.
-    BENCH_VARIANTS (11,12): the variants of each shape, without TRACE.
+    BENCH_VARIANTS (21,22): the variants of each shape, without TRACE.
     BENCH_HOURS (2.5): the length of a run. A shorter file is played backwards and forwards.
     BENCH_SEEDS (1): number of arrival sequences to draw from each trace.
     BENCH_SCALERS (baseline): what to run besides Trimtab. `baseline` is the search for the best target. `steered`
@@ -147,7 +147,7 @@ def main() -> int:
     """Run every case, print the comparison, and return the exit code."""
     names = read_list("TRACE", ",".join(sys.argv[1:]))
     fleets = read_list("BENCH_FLEETS", ",".join(PROFILES) if names else "rotate", [*PROFILES, "rotate"])
-    variants = read_list("BENCH_VARIANTS", "11,12")
+    variants = read_list("BENCH_VARIANTS", "21,22")
     names = names or [f"{synthetic.PREFIX}{shape}:{variant}" for variant in variants for shape in synthetic.SHAPES]
     scrape_seconds = float(os.environ.get("BENCH_SCRAPE", "15"))
     if os.environ.get("BENCH_PAST"):

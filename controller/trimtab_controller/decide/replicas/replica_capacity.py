@@ -33,8 +33,8 @@ BACKOFF_FACTOR = 0.85
 """After an SLO violation, the ceiling is this share of the throughput at which it happened."""
 QUEUEING_BACKOFF_FACTOR = 0.95
 """The milder backoff when requests only begin to queue."""
-QUEUEING_REPLICA_SHARE = 0.1
-"""Queueing counts once it shows on this share of the replicas."""
+QUEUEING_REPLICA_SHARE = 0.25
+"""Queueing counts once it shows on this share of the replicas. With less, one unlucky replica caps a whole fleet."""
 PROBE_BELOW_SLO_SHARE = 0.9
 """Probing needs a latency below this share of the SLO."""
 PROBE_SECONDS = 300.0
