@@ -121,7 +121,14 @@ ABLATIONS = (
     ),
     Ablation("probe up to 40 % near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
     Ablation("cap the target after an SLO violation", "event", "web", learning, {"learn_capacity": _without_ceiling}),
-    Ablation("cap the target where queueing starts", "noise", "few", replica_capacity, {"QUEUEING_REPLICA_SHARE": inf}),
+    Ablation(
+        "cap the target where queueing starts",
+        "hump:11",
+        "few",
+        replica_capacity,
+        {"QUEUEING_REPLICA_SHARE": inf},
+        hours=2.0,
+    ),
     Ablation(
         "re-probe a cap below the usual load",
         "noise",

@@ -43,7 +43,10 @@ def floors(rates):
         pytest.param(FLEET, {}, 3, id="40/s over 16/s each"),
         pytest.param(FLEET, {"queue": queue(7500)}, 5, id="7,500 waiting are 25/s more for five minutes"),
         pytest.param(
-            fleet(40.0, latency=0.5, extra={Signal.IN_FLIGHT: 3750.0}), {}, 3, id="requests in the servers count as arrivals only"
+            fleet(40.0, latency=0.5, extra={Signal.IN_FLIGHT: 3750.0}),
+            {},
+            3,
+            id="requests in the servers count as arrivals only",
         ),
     ],
 )

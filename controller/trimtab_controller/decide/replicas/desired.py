@@ -31,7 +31,8 @@ def desired_replicas(
     required_replicas = 0 if required is None else required.replicas
     needed = max(required_replicas, 0 if demand.floor is None else demand.floor.replicas)
     if demand.is_complete:
-        return _clamp(max(needed, 0 if scale_in_floor is None else scale_in_floor.replicas), view, rules)
+        kept = max(demand.state.stabilized_replicas, 0 if scale_in_floor is None else scale_in_floor.replicas)
+        return _clamp(max(needed, kept), view, rules)
     if view.scale is None:
         return None
     if view.scale.spec_replicas == 0:
