@@ -1,4 +1,4 @@
-"""`python -m bench.scaling.admission`: compare how soon a fleet scales up with and without admission control.
+"""`make bench-scaling.admission`: compare how soon a fleet scales up with and without admission control.
 
 A fleet runs in a closed loop at a light load, which then steps to a multiple of its capacity. Both runs get the same
 requests and the same policy. The result is the time until enough replicas for the new load have been requested.
