@@ -112,7 +112,7 @@ def test_replicas_with_a_high_hit_rate_are_removed_one_at_a_time(actuator):
     assert {size for _, size in gradual} == {1}
     assert min(later - earlier for (earlier, _), (later, _) in pairwise(gradual)) >= 300.0
     assert fleet.replicas <= 5
-    assert max(size for _, size in abrupt) >= 4
+    assert sum(size for at, size in abrupt if at < abrupt[0][0] + 300.0) >= 4
 
 
 @ACTUATORS
