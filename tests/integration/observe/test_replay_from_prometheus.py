@@ -234,7 +234,7 @@ def test_policy_is_warm_started_from_its_history(url):
     assert log.lines.get(timeout=PATIENCE_SECONDS)[0] == "past read"
     state = recall.take(policy.key)
     assert 0.5 * SERVES < state.capacity.safe_throughput < 1.1 * SERVES
-    assert len(state.arrivals.rate_history) == 60
+    assert len(state.arrivals.rate_history) == 180
     assert recall.take(policy.key) is None
     assert log.lines.empty()
 

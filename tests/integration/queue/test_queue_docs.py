@@ -65,7 +65,7 @@ def test_redis_cli_walkthrough_prints_its_documented_output(own_server):
 
 def test_queue_internals_page_lists_every_key():
     keys = Keys("namespace/name").queue("NAME")
-    table = re.findall(r"^\| `(P:[^`]+)` \| (?:sorted set|set|hash|list) \|", PAGE, flags=re.MULTILINE)
+    table = re.findall(r"^\| `(P:[^`]+)` \| (?:sorted set|set|hash|list|string) \|", PAGE, flags=re.MULTILINE)
     assert {name.replace("P:", f"{keys.prefix}:") for name in table} == set(stored(keys))
 
 

@@ -24,6 +24,8 @@ DEAD_BAND_SHARE = 0.05
 """A smaller difference between the estimate and the target is ignored as noise."""
 RAISE_SECONDS = 3600.0
 """The time between two raises. Each removes replicas, so the load must first have shown its peaks at this target."""
+HASTY_SECONDS = 60.0
+"""A policy with a shorter `steps.lowerEvery` asks for quick results, as in a trial, and keeps that pace."""
 NEAR_TARGET_SHARE = 0.9
 """The target is lowered only while replicas have at least this share of it in flight."""
 
@@ -65,7 +67,7 @@ def propose_requests_target(
         return move.keep(Code.Refused(message=message))
     if not move.fewer:
         cooldown_seconds = max(rules.steps.every, warm_up_seconds + view.policy.spec.signals.window)
-    elif current < low:
+    elif current < low or rules.steps.lowerEvery < HASTY_SECONDS:
         cooldown_seconds = rules.steps.lowerEvery
     else:
         cooldown_seconds = max(rules.steps.lowerEvery, RAISE_SECONDS)
