@@ -67,7 +67,7 @@ class Server:
         at: start time, in seconds.
         speed: divides the step time; 0.5 is half as fast. A change also applies to the running requests.
         on_finish: called with each request that finishes. It must not call back into the server.
-        on_first_token: likewise, with each request whose first prefill ends.
+        on_first_token: called with each request whose first prefill ends. It must not call back either.
 
     Attributes:
         failing: while set, every new request is rejected.

@@ -86,7 +86,7 @@ def test_manually_recreated_hpa_is_respected_while_it_covers_the_need(steered, t
     with steered.daemon() as daemon:
         reports = [daemon.tick() for _ in range(4)]
         assert steered.bounds() == (11, 13)
-        advice = re.search(r"made anew .* To hand it over: kubectl (.*)", holds(reports[-1]))[1]
+        advice = re.search(r"recreated with .* To hand it over: kubectl (.*)", holds(reports[-1]))[1]
         steered.kubectl(*shlex.split(advice))
         daemon.tick_until(lambda _: steered.bounds()[0] < 11)
 

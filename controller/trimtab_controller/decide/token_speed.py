@@ -114,7 +114,7 @@ def _measure_speed(member: Member, slowdown: float | None) -> float | None:
 
 
 def _hangs(member: Member) -> bool:
-    """Return whether a server has requests in flight, but has neither completed one nor generated a token lately."""
+    """Return whether a server has requests in flight, but no recent completions or generated tokens."""
     metrics = member.facts
     if member.seen is None or metrics.rate != 0.0 or (metrics.in_flight or 0.0) < MIN_REQUESTS_FOR_EVIDENCE:
         return False

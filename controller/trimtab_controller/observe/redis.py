@@ -149,7 +149,7 @@ def _parse_admission(policy: str, reply: Any, now: float, problems: list[Problem
         return Known(admission.parse_admission_counters(reply, now))
     except ValueError as error:
         key = Keys(policy).admission_counters
-        problem = Problem(SYSTEM, f"{key}: {error}; delete the key, and the gateways count anew", policy=policy)
+        problem = Problem(SYSTEM, f"{key}: {error}; delete the key to reset the counters", policy=policy)
     problems.append(problem)
     return Unknown(problem)
 

@@ -10,7 +10,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from importlib.resources import files
 from math import inf
 from typing import Any
@@ -192,12 +192,21 @@ class PermitExchange:
         """Run a round whenever another gateway frees a permit. The subscription starts with the first wait."""
         await self._has_waited.wait()
         channels = [self._keys.admission_changed]
+        has_warned = False
         while not is_cancelled():
-            # Without announcements, the periodic rounds still find free permits, and they report Redis' failures.
-            with suppress(Exception):
+            try:
                 async with aclosing(AsyncSubscription(self._redis, channels, log, self._clock.monotonic)) as channel:
                     while not is_cancelled():
                         message = await channel.receive(PROBE_AFTER_SECONDS)
                         if message is not None and message["data"] != self._id and self._queue.is_backed_up:
                             self._wake.set()
+            except Exception as error:  # noqa: BLE001 - the periodic rounds still find free permits
+                if not has_warned:
+                    log.warning(
+                        "cannot subscribe to %s, so waiting requests poll for permits until that succeeds: %s; "
+                        "if Redis has an ACL, see the user `gateway` in manifests/redis/users.acl",
+                        self._keys.admission_changed,
+                        describe_error(error),
+                    )
+                has_warned = True
             await asyncio.sleep(0 if is_cancelled() else RENEW_SECONDS)

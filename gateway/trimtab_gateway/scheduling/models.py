@@ -11,6 +11,7 @@ ModelCard = Mapping[str, Any]
 MAX_MODELS = 10_000
 """Models that are read from one list. This bounds the memory that a faulty server can take."""
 MAX_NAME_CHARACTERS = 1000
+"""Bounds the memory of each entry, with room for names that are file paths."""
 _CARD_FIELDS = {"owned_by": str, "parent": str, "max_model_len": int}
 """Fields that are passed on to clients. vLLM's `created` changes on every call, and its `root` reveals a file path."""
 

@@ -13,6 +13,7 @@ from trimtab_gateway.services.service import Service
 
 MODELS_PATH = "/v1/models"
 MAX_QUOTED_CHARACTERS = 200
+"""Bounds how much of a client's text an error message repeats."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from trimtab_gateway.scheduling.models import ModelCard, parse_cards
 TIMEOUT_SECONDS = 2.0
 """Time for a server to answer. Requests for an unknown model, and the end of a cold start, wait this long at most."""
 MAX_RESPONSE_BYTES = 8 << 20
+"""Bounds the memory that one faulty server's reply can take."""
 THREADS = 16
 """Servers that are asked at once, over all services."""
 

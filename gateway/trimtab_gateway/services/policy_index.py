@@ -71,8 +71,12 @@ class PolicyIndex:
         earlier = self._unlisted_since if listed else {}
         self._unlisted_since = {policy: earlier.get(policy, now) for policy in unlisted}
         self.policies = listed | {policy for policy, at in self._unlisted_since.items() if now - at < UNLISTED_SECONDS}
-        problem = "no policy is listed: the controller lists those that have `routing` and `mode: enforce`"
-        self._report("" if self.policies else problem)
+        if not self.policies:
+            self._report("no policy is listed: the controller lists those that have `routing` and `mode: enforce`")
+        elif len(listed) >= MAX_POLICIES:
+            self._report(f"only {MAX_POLICIES} policies are read; serve any others by name from another gateway")
+        else:
+            self._report("")
 
     def _report(self, problem: str) -> None:
         """Log a problem once."""

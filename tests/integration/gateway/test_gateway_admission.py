@@ -86,7 +86,7 @@ def test_an_llm_server_gets_its_next_request_after_the_first_token_of_the_last(f
         for n, prompt in enumerate(prompts)
     ]
     for started in range(1, 5):
-        eventually(lambda: (len(fleet.arrivals), counters(fleet).get("waiting")) == (started, 4 - started))  # noqa: B023
+        eventually(lambda n=started: (len(fleet.arrivals), counters(fleet).get("waiting")) == (n, 4 - n))
         server.first_tokens.release()
     eventually(lambda: fleet.running == 4)  # the limit does not apply to streams
     fleet.gate.set()

@@ -299,3 +299,20 @@ def test_the_gateway_user_may_discover_models_and_admit_requests_but_not_write_t
     for key in (KEYS.ranking, KEYS.limit):
         with pytest.raises(NoPermissionError):
             as_user("gateway").set(key, "1")
+
+
+def test_a_gateway_that_may_not_subscribe_warns_and_still_serves_waiting_requests(redis, as_user, tmp_path):
+    admin = as_user("admin")
+    admin.execute_command("ACL", "SETUSER", "gateway", "-subscribe")
+    with Fleet(tmp_path / "fleet") as fleet:
+        fleet.redis = admin
+        fleet.redis_server = SimpleNamespace(url=url(redis, "gateway"))
+        admission = Admission(max_wait_seconds=PATIENCE_SECONDS, queue="model_requests")
+        fleet.publish("model-service", [fleet.server("a", ["m"])], limit=1, admission=admission)
+        gateway = fleet.gateway()
+        fleet.gate.clear()
+        with ThreadPoolExecutor(2) as pool:
+            replies = [pool.submit(post, gateway, model="m") for _ in range(2)]
+            eventually(lambda: f"cannot subscribe to {KEYS.admission_changed}" in gateway.picker.log.read_text())
+            fleet.gate.set()
+            assert all(reply.result().ok for reply in replies)

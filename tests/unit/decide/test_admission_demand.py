@@ -132,7 +132,7 @@ def test_an_adaptive_limit_grows_when_gateways_reach_it_and_never_shrinks_for_re
     ("after", "arrived"),
     [
         pytest.param(AdmissionCounters(500.0, arrived=130), 30, id="continued"),
-        pytest.param(AdmissionCounters(1005.0, arrived=7), 7, id="begun anew"),
+        pytest.param(AdmissionCounters(1005.0, arrived=7), 7, id="counters reset"),
         pytest.param(AdmissionCounters(0.0), 0, id="deleted"),
         pytest.param(AdmissionCounters(500.0, arrived=90), 0, id="rolled back"),
         pytest.param(AdmissionCounters(100.0, arrived=5000), 0, id="older counters"),

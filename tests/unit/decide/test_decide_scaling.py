@@ -345,7 +345,7 @@ def test_manually_recreated_hpa_is_held_until_handed_over(left, found, held):
     published = Known(Published(1, 1, None, hpa=left))
     plan, _ = tick(SLOW, remember(**PRESSED), hpa=anew, scale=Known(ScaleView(4, 4, "u1")), published=published)
     assert (plan.hpa is None) == held
-    assert any("made anew with min 1, max 5" in str(h.reason) for h in plan.holds) == held
+    assert any("recreated with min 1, max 5" in str(h.reason) for h in plan.holds) == held
     assert (plan.hpa_seen is None) == (held or left == "h u1")
 
 

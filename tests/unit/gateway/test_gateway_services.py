@@ -10,7 +10,7 @@ from trimtab_controller.cli import main
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.models import ModelCatalog, parse_cards
-from trimtab_gateway.services.policy_index import UNLISTED_SECONDS, PolicyIndex
+from trimtab_gateway.services.policy_index import MAX_POLICIES, UNLISTED_SECONDS, PolicyIndex
 
 UNASKED = "unasked"
 JSON = st.recursive(
@@ -94,6 +94,14 @@ def test_a_policy_is_dropped_only_on_evidence_that_it_was_removed(clock, later, 
     clock.advance(UNLISTED_SECONDS)
     index.update(scores)
     assert index.policies == {f"ns/{name}" for name in finally_}
+
+
+@pytest.mark.parametrize(("count", "warnings"), [(MAX_POLICIES - 1, 0), (MAX_POLICIES, 1)], ids=["below", "at"])
+def test_reaching_the_limit_of_policies_is_logged_once(clock, caplog, count, warnings):
+    index = PolicyIndex("ns", None, lambda: None, clock)
+    for _ in range(2):
+        index.update({f"p{number}": clock.time() + 60 for number in range(count)})
+    assert caplog.text.count(f"only {MAX_POLICIES} policies") == warnings
 
 
 @pytest.mark.parametrize(

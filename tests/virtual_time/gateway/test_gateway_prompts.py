@@ -152,7 +152,7 @@ def test_prompts_beyond_the_shared_budget_are_routed_by_load_at_once(monkeypatch
     run(scenario)
 
 
-@pytest.mark.parametrize("is_reported", [True, False], ids=["another gateway reports it", "nobody knows it"])
+@pytest.mark.parametrize("is_reported", [True, False], ids=["another gateway reports it", "no gateway reports it"])
 def test_a_follow_up_to_an_unknown_response_waits_briefly(is_reported):
     async def scenario(proxy, advance):
         proxy.open(headers(BUNDLED, "/v1/responses"))

@@ -34,31 +34,31 @@ def update_reserve(before: Reserve, arrivals: ArrivalsState, warm_up_seconds: fl
     if not history or history[-1][0] == before.at:
         return before
     rates = [rps for _, rps in history]
-    lag = max(ceil(warm_up_seconds / RATE_WINDOW_SECONDS), 1)
+    warm_up_minutes = max(ceil(warm_up_seconds / RATE_WINDOW_SECONDS), 1)
     budget_requests = BUDGET_SHARE * (1.0 - quantile) * fsum(rates)
     peaks_by_window = {minutes: _trailing_max(rates, minutes) for minutes in WINDOW_MINUTES}
-    shortfalls = {minutes: _shortfalls(rates, peaks, lag) for minutes, peaks in peaks_by_window.items()}
+    shortfalls = {minutes: _shortfalls(rates, peaks, warm_up_minutes) for minutes, peaks in peaks_by_window.items()}
     foreseeable = [index for index, ratio in enumerate(shortfalls[WINDOW_MINUTES[-1]]) if ratio <= MAX_HEADROOM]
+    headrooms = {
+        minutes: _headroom_within_budget([(ratios[index], rates[index]) for index in foreseeable], budget_requests)
+        for minutes, ratios in shortfalls.items()
+    }
 
     def cost(minutes: int) -> float:
         """Return the relative replica-hours of a window, or infinity if it needs too much headroom."""
         return headrooms[minutes] * fsum(peaks_by_window[minutes]) if headrooms[minutes] <= MAX_HEADROOM else inf
 
-    headrooms = {
-        minutes: _headroom_within_budget([(ratios[index], rates[index]) for index in foreseeable], budget_requests)
-        for minutes, ratios in shortfalls.items()
-    }
     best = min(WINDOW_MINUTES, key=cost)
     window_minutes = best if best == WINDOW_MINUTES[0] else min(WINDOW_MARGIN * best, WINDOW_MINUTES[-1])
-    shortest = shortfalls[WINDOW_MINUTES[0]]
-    missed = fsum(rates[index] for index in foreseeable if shortest[index] > 1.0)
-    with_surges = _headroom_within_budget(list(zip(shortest, rates, strict=True)), budget_requests)
+    default_shortfalls = shortfalls[WINDOW_MINUTES[0]]
+    missed = fsum(rates[index] for index in foreseeable if default_shortfalls[index] > 1.0)
+    surge_headroom = _headroom_within_budget(list(zip(default_shortfalls, rates, strict=True)), budget_requests)
     return Reserve(
         at=history[-1][0],
         window_seconds=window_minutes * RATE_WINDOW_SECONDS,
         headroom=headrooms[best],
         missed_share=missed / fsum(rates) if missed else 0.0,
-        burst_factor=min(with_surges, MAX_BURST_FACTOR),
+        burst_factor=min(surge_headroom, MAX_BURST_FACTOR),
     )
 
 
@@ -82,7 +82,10 @@ def _shortfalls(rates: Sequence[float], peaks: Sequence[float], lag: int) -> lis
     for index in range(lag + 1, len(rates)):
         capacity = CAPACITY_MARGIN * min(peaks[index - lag - 1 : index])
         rate = rates[index]
-        ratios.append(rate / capacity if capacity > 0.0 else inf if rate > 0.0 else 0.0)
+        if capacity > 0.0:
+            ratios.append(rate / capacity)
+        else:
+            ratios.append(inf if rate > 0.0 else 0.0)
     return ratios
 
 

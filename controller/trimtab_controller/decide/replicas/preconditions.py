@@ -93,8 +93,8 @@ def _obstacles(rules: Scaling, view: ServiceView, *, sampled: bool) -> Iterator[
             yield why
         if _was_recreated_by_user(view):
             command = annotate_command(rules.scaler, hpa.name, namespace, f"{POLICY}={ADOPT}")
-            word = f"it was deleted and made anew with {describe_spec(hpa.spec)}, and that stays"
-            yield Code.Refused(message=f"not steered: {word}. To hand it over: {command}")
+            cause = f"it was deleted and recreated with {describe_spec(hpa.spec)}, which Trimtab leaves unchanged"
+            yield Code.Refused(message=f"not steered: {cause}. To hand it over: {command}")
     if scale is None:
         yield Code.NoTarget(target=target)
     elif scale.spec_replicas == 0:
