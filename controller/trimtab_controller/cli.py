@@ -14,6 +14,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from trimtab import __version__
+from trimtab_controller.commands.replay.arguments import add_replay_command
 from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
 from trimtab_controller.settings import Settings, env_var_name, flag_name
 from trimtab_controller.terminal import print_safe
@@ -98,29 +99,6 @@ def _explain(arguments: argparse.Namespace) -> int:
     return explain(settings, arguments.policy, at=arguments.at, as_json=arguments.output == "json")
 
 
-def _replay(arguments: argparse.Namespace) -> int:
-    """Handle `trimtab replay`: backtest policies on Prometheus' history, or one policy on the journal."""
-    from trimtab_controller.commands.replay.from_journal import replay_journal
-    from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
-
-    settings = Settings.load(vars(arguments))
-    as_json = arguments.output == "json"
-    options = ("until", "save", "from_file", "gpu_hour", "suggest", "write", "html")
-    options_given = {name: getattr(arguments, name) for name in options}
-    # The controller's pod sets a journal in its environment, which must not block options that need Prometheus.
-    only_prometheus = len(arguments.policy) != 1 or any(options_given.values())
-    if only_prometheus and arguments.journal:
-        raise ConfigError("with a journal, replay takes one POLICY and --since; without one it reads Prometheus")
-    if only_prometheus or not settings.journal:
-        policy_folder = arguments.policies or os.environ.get(env_var_name("policies"))
-        return run_backtests(
-            settings,
-            arguments.policy,
-            ReplayOptions(policy_folder=policy_folder, since=arguments.since, as_json=as_json, **options_given),
-        )
-    return replay_journal(settings, arguments.policy[0], since=arguments.since, as_json=as_json)
-
-
 def _parse_wait_seconds(text: str) -> float:
     """Parse `--wait-seconds` as a duration of at most 3500 s, which is just under Envoy's own timeout."""
     from trimtab_controller.policy.quantity import duration_seconds
@@ -140,17 +118,6 @@ def _parse_address(text: str) -> str:
     if not (host and port.isdecimal() and int(port) <= 65535):
         raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT, such as 0.0.0.0:9003")
     return text.strip()
-
-
-def _parse_price(text: str) -> float:
-    """Parse a positive price such as `2.50` or `$2.50`; raise `ArgumentTypeError` for anything else."""
-    try:
-        price = float(text.strip().removeprefix("$"))
-    except ValueError:
-        price = 0.0
-    if not 0.0 < price < float("inf"):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a valid price; expected a number such as 2.50")
-    return price
 
 
 def _init(arguments: argparse.Namespace) -> int:
@@ -265,7 +232,7 @@ def _build_parser() -> argparse.ArgumentParser:
         "--at", metavar="TIME", help="2026-11-27T14:05:00Z, 14:05 (today) or '10m ago'; default: the last record"
     )
     explain.set_defaults(run=_explain)
-    replay = _add_replay(commands)
+    replay = add_replay_command(commands)
     uninstall = commands.add_parser("uninstall", help="release all autoscalers and delete a stopped controller's data")
     uninstall.add_argument("namespace", metavar="NAMESPACE", help="the namespace in which Trimtab was installed")
     uninstall.add_argument("--queues", action="store_true", help="also delete request queues and their contents")
@@ -356,26 +323,6 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     _add_settings(gateway, "redis_", "log_")
     gateway.set_defaults(run=_gateway)
-
-
-def _add_replay(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> argparse.ArgumentParser:
-    """Add the `replay` subcommand and its options, and return its parser."""
-    replay = commands.add_parser("replay", help="backtest policies against the history in Prometheus; changes nothing")
-    replay.add_argument("policy", nargs="*", metavar="POLICY", help="namespace/name, or the name alone; default: all")
-    replay.add_argument(
-        "--since",
-        metavar="TIME",
-        help=("start time: RFC 3339, 14:05 or '3d ago'; default: 10 days ago, or the whole journal"),
-    )
-    replay.add_argument("--until", metavar="TIME", help="end time, in the format of --since; default: now")
-    replay.add_argument("--save", metavar="FILE", help="save the history to a file; an interrupted run resumes from it")
-    replay.add_argument("--from-file", metavar="FILE", help="read a saved history instead of Prometheus")
-    replay.add_argument("--gpu-hour", metavar="DOLLARS", type=_parse_price, help="price of one GPU-hour")
-    replay.add_argument("--suggest", action="store_true", help="also suggest the most beneficial change to each policy")
-    replay.add_argument("--write", action="store_true", help="apply the suggested change to the policy's file")
-    replay.add_argument("--html", metavar="FILE", help="also write an HTML report with charts")
-    replay.set_defaults(run=_replay)
-    return replay
 
 
 def _add_settings(parser: argparse.ArgumentParser, *prefixes: str, hidden: Sequence[str] = ()) -> None:
