@@ -33,6 +33,10 @@ class Column(StrEnum):
     """Input tokens per second."""
     ANSWER = "answerTokens"
     """Output tokens per second."""
+    CACHE_QUERIES = "cacheQueries"
+    """Input tokens per second that were looked up in the prefix cache."""
+    CACHE_HITS = "cacheHits"
+    """Input tokens per second that were found in the prefix cache."""
     TTFT = "ttft"
     """Time to the first token at the SLO's quantile, of all requests together."""
     ITL = "itl"
@@ -46,7 +50,10 @@ class Column(StrEnum):
     MEAN = "latency"
     """Mean response time."""
     GPUS = "gpus"
-    """GPUs that one instance requests, as kube-state-metrics has them."""
+    """Mean GPUs per replica, including its worker pods, from kube-state-metrics. A MIG instance is a fraction.
+
+    Files saved by earlier releases have a value only for the last minute of each day.
+    """
     CPU = "cpu"
     """Mean of the instances, as a ratio of the limit (else of the request)."""
     CPU_USED = "cpuUsed"

@@ -2,41 +2,34 @@
 
 from __future__ import annotations
 
-import re
 from array import array
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from hashlib import sha256
 from math import inf, isnan, nan
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.errors import NotFound, Rejected, TimedOut
-from trimtab_controller.model.metric_history import GATEWAY_COLUMNS, MINUTE, Column, MetricHistory
+from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.observe.pod_cgroups import CONTAINERS, POD_CGROUP, find_unlabelled
+from trimtab_controller.observe.history_promql import LATENCY_COLUMNS, PRESENCE_INTERVALS, HistoryQueryBuilder
+from trimtab_controller.observe.pod_cgroups import find_unlabelled
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.promql import (
-    SignalQuery,
-    batch_queries,
     duration,
     matchers,
-    pod_selector,
-    signal_queries_for,
 )
 from trimtab_controller.observe.query_runner import QueryRunner, ServerState
 from trimtab_controller.observe.scrape_detection import (
     ScrapeProfile,
-    adapt_to_scraping,
     detect_scraping,
     duplicate_scrape_labels,
     preset_histograms,
 )
 from trimtab_controller.observe.spelling import ORIGINAL_ONLY, Spelling, in_spellings, respell, spellings_of
 from trimtab_controller.policy.presets import Preset, load_preset
-from trimtab_controller.policy.scaling import ScaleTarget
-from trimtab_controller.policy.schema import LoadPolicy, Scaling
+from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.scrape_defaults import SCRAPES_PER_WINDOW
-from trimtab_controller.scaler.kinds import HPA
 
 MAX_CHUNK_MINUTES = 1440
 """The longest range of one query: a 40 kB response, and an eighth of the points that Prometheus allows."""
@@ -46,40 +39,34 @@ CHUNK_TIMEOUT_SECONDS = 2.0
 """A query that takes longer is retried with half the range, which keeps the load on Prometheus low."""
 MAX_TIMEOUT_SECONDS = 30.0
 """The timeout of queries that cannot be split further."""
-RECENT_SCRAPE_INTERVALS = 1.1
-"""A rate counts only if the last scrape is at most this many intervals old; older windows understate it."""
-PRESENCE_INTERVALS = 1.5
-"""Scrape intervals for which an instance still counts after its last scrape, instead of the 5-minute lookback."""
 MIN_HISTORY_SECONDS = 300.0
 """The shortest history that yields per-minute values even at one scrape per minute."""
 REQUIRED_COLUMNS = frozenset({Column.RATE, Column.SERVING, Column.RUNNING})
 """Columns without which there is no usable history."""
-REFINING_COLUMNS = frozenset({Column.LAST_ROUND, *GATEWAY_COLUMNS})
-"""Columns that only make others more exact. Saved days that lack them are still used."""
 MAX_GAP_MINUTES = 10
 """The longest scrape gap that is filled in from counters. Longer gaps would average away too much."""
 STEP_MINUTES = {Column.ITL: 5}
 """Columns that are sampled less often than each minute, because they are only used to fit a curve."""
-LATENCY_COLUMNS = (Column.TTFT, Column.ITL, Column.ITL_MEAN, Column.QUANTILE, Column.MEAN)
 HISTOGRAM_COLUMNS = frozenset({Column.TTFT, Column.PACE, Column.QUANTILE})
 """Columns with many underlying series, which are read in non-overlapping windows to save work."""
-COUNTER_COLUMNS = frozenset({Column.RATE, Column.FAILED, Column.PROMPT, Column.ANSWER, Column.PACE, *LATENCY_COLUMNS})
+COUNTER_COLUMNS = frozenset(
+    {
+        Column.RATE,
+        Column.FAILED,
+        Column.PROMPT,
+        Column.ANSWER,
+        Column.CACHE_QUERIES,
+        Column.CACHE_HITS,
+        Column.PACE,
+        *LATENCY_COLUMNS,
+    }
+)
 """Columns derived from counters."""
 CURVE_COLUMNS = frozenset({Column.ITL, Column.ITL_MEAN})
 """Columns used only for curve fitting, whose gaps need not be filled."""
 SERVER_COLUMNS = COUNTER_COLUMNS | {Column.WAITING, Column.IN_FLIGHT}
 """Columns that come from the model servers' own metrics."""
 HOUR = 60 * MINUTE
-TOKEN_LATENCY_SIGNALS = (Signal.TTFT, Signal.ITL, Signal.ITL_MEAN)
-TOKEN_COUNTERS = {Column.PROMPT: "prompt_tokens_total", Column.ANSWER: "generation_tokens_total"}
-GATEWAY_COUNTERS = {
-    Column.OFFERED: "trimtab_gateway_arrivals_total",
-    Column.ADMITTED: "trimtab_gateway_wait_seconds_count",
-    Column.REFUSED: "trimtab_gateway_refused_total",
-    Column.LATE: "trimtab_gateway_late_total",
-}
-LLM_MARKER_METRIC = "e2e_request_latency_seconds_count"
-"""Servers that export it, as vLLM and SGLang do, count `TOKEN_COUNTERS` under the same prefix."""
 
 
 @dataclass(slots=True)
@@ -109,8 +96,8 @@ class HistoryQueries:
 
     @property
     def mark(self) -> str:
-        """A fingerprint of the queries. Saved history with another fingerprint cannot be reused."""
-        history_queries = (f"{name} {query}" for name, query in self.queries.items() if name not in REFINING_COLUMNS)
+        """A fingerprint of the queries. Saved days with another fingerprint are read again."""
+        history_queries = (f"{name} {query}" for name, query in self.queries.items())
         return sha256("\n".join(history_queries).encode()).hexdigest()[:16]
 
 
@@ -164,7 +151,7 @@ def build_history_queries(
         """Build each column's query for a rate window of the given length."""
         signals = policy.spec.signals.model_copy(update={"window": seconds})
         windowed_policy = policy.model_copy(update={"spec": policy.spec.model_copy(update={"signals": signals})})
-        queries = _HistoryQueryBuilder(windowed_policy, preset, scraped, seen).queries()
+        queries = HistoryQueryBuilder(windowed_policy, preset, scraped, seen).queries()
         return {c: query for c, query in queries.items() if by_cpu or c is not Column.CPU_USED}
 
     window = max(float(MINUTE), SCRAPES_PER_WINDOW * scrape_interval)
@@ -241,7 +228,7 @@ def _read_columns(
     server: PrometheusServer, history_queries: HistoryQueries, since: int, until: int
 ) -> dict[Column, array[float]]:
     """Read every column's per-minute values for a period. An optional column that fails is left as NaN."""
-    columns = {}
+    columns = {Column.RATE: array("d", [nan]) * ((until - since) // MINUTE + 1)}  # not every preset has a rate
     plain = history_queries.without_deduplication if _scraped_once(server, history_queries, since, until) else {}
     for column, query in history_queries.queries.items():
         values = array("d", [nan]) * ((until - since) // MINUTE + 1)
@@ -320,7 +307,7 @@ def _read_in_chunks(
 ) -> None:
     """Fill `values` with a query's per-minute results, halving the chunk size when the server is slow or refuses."""
     step_seconds = MINUTE * (history_queries.window if column in HISTOGRAM_COLUMNS else STEP_MINUTES.get(column, 1))
-    filled = len(values) - 1 if column is Column.GPUS else 0  # only the latest GPU count is used
+    filled = 0
     while filled < len(values) and not history_queries.deadline.expired():
         span = min(history_queries.chunk_minutes.get(column, MAX_CHUNK_MINUTES), len(values) - filled)
         begin = since + MINUTE * filled
@@ -372,164 +359,3 @@ def _has_native_histograms(
         return bool(server.instant_query(query, at, Deadline.after(MAX_TIMEOUT_SECONDS, server.clock)).series)
 
     return bool(names) and not has_series("_count") and has_series("")
-
-
-@dataclass(frozen=True, slots=True)
-class _HistoryQueryBuilder:
-    """A builder of one service's history queries. `seen` selects the series that show when instances were scraped."""
-
-    policy: LoadPolicy
-    preset: Preset | None
-    scraping: ScrapeProfile
-    seen: str
-
-    def queries(self) -> dict[Column, str]:
-        """Build the PromQL query for each history column."""
-        interval = self.scraping.scrape_seconds or MINUTE / SCRAPES_PER_WINDOW
-        key = self.policy.spec.instances.key
-        recent = f"last_over_time({self.seen}[{duration(PRESENCE_INTERVALS * interval)}])"
-        answered = " > 0" if self.seen.startswith("up{") else ""
-        running = f"count(group by ({key}) ({recent}))"
-        up = f"count(max by ({key}) ({recent}) > 0)" if answered else running
-        # One millisecond less, because ranges in Prometheus 2 include both ends.
-        last_round = f"count(group by ({key}) (last_over_time({self.seen}[{duration(interval - 0.001)}])))"
-        instance_filter = f"and on ({key}) group by ({key}) ({recent})"
-        window = self.policy.spec.signals.window
-        full_window_filter = " ".join(
-            f"and on () (last_over_time({self.seen}[{duration(scrapes * interval)}]{offset}){answered})"
-            for scrapes, offset in ((RECENT_SCRAPE_INTERVALS, ""), (PRESENCE_INTERVALS, f" offset {duration(window)}"))
-        )
-        return (
-            {Column.RUNNING: running, Column.SERVING: up, Column.LAST_ROUND: last_round}
-            | self._signal_queries(instance_filter, full_window_filter)
-            | self._token_rate_queries()
-            | self._workload_queries(instance_filter)
-            | self._gateway_queries()
-        )
-
-    def _gateway_queries(self) -> dict[Column, str]:
-        """Build the queries for the gateways' admission control, counting a gateway that is scraped twice once."""
-        if self.policy.spec.admission is None:
-            return {}
-        where = matchers([{"policy": self.policy.key}])
-        window = duration(self.policy.spec.signals.window)
-        series = {column: f"rate({name}{{{where}}}[{window}])" for column, name in GATEWAY_COUNTERS.items()}
-        series[Column.HELD] = f"trimtab_gateway_waiting_requests{{{where}}}"
-        return {column: f"sum(max by (instance, reason) ({query}))" for column, query in series.items()}
-
-    def _policy_with_scaling(self) -> LoadPolicy:
-        """Return the policy with a default `scaling` section if it has none, so that demand signals are queried too."""
-        spec = self.policy.spec
-        rules = spec.scaling or Scaling(scaleTargetRef=ScaleTarget(name=self.policy.metadata.name))
-        return self.policy.model_copy(update={"spec": spec.model_copy(update={"scaling": rules})})
-
-    def _signal_queries(self, instance_filter: str, full_window_filter: str) -> dict[Column, str]:
-        """Build the fleet-wide queries for request rate, queue length, errors, CPU and latency.
-
-        Args:
-            instance_filter: a PromQL suffix that keeps only this service's instances.
-            full_window_filter: a PromQL suffix that keeps only fully scraped windows; others understate the rate.
-        """
-        wants = {
-            signal_query.measurement: signal_query
-            for signal_query in adapt_to_scraping(
-                signal_queries_for(self._policy_with_scaling(), self.preset), self.scraping
-            )
-        }
-        per_instance = {}
-        for what, signal_query in wants.items():
-            if not isinstance(what, Signal):
-                continue
-            query = f"({batch_queries([signal_query])[0].query})"
-            covers_namespace = "$pods" in signal_query.template and "$selector" not in signal_query.template
-            per_instance[what] = f"({query} {instance_filter})" if covers_namespace else query
-        sums = ((Column.RATE, Signal.RATE), (Column.WAITING, Signal.QUEUE), (Column.IN_FLIGHT, Signal.IN_FLIGHT))
-        by_column = {column: f"sum{per_instance[signal]}" for column, signal in sums if signal in per_instance}
-        rate = per_instance.get(Signal.RATE, "")
-        if rate:
-            by_column[Column.RATE] += f" {full_window_filter}"
-        if rate and Signal.ERRORS in per_instance:
-            by_column[Column.FAILED] = (
-                f"sum(({per_instance[Signal.ERRORS]} >= 0) * on ({self.policy.spec.instances.key}) {rate})"
-            )
-        if Signal.CPU in per_instance:
-            by_column[Column.CPU] = f"avg{per_instance[Signal.CPU]}"
-        slo = self.policy.spec.slo
-        for column in LATENCY_COLUMNS:
-            signal = Signal(column.value)
-            if signal in per_instance and (signal in TOKEN_LATENCY_SIGNALS or slo.latency_applies):
-                by_column[column] = self._fleet_wide_query(wants[signal], per_instance[signal], rate)
-        if Column.ITL in by_column:
-            original = adapt_to_scraping(
-                signal_queries_for(self._policy_with_scaling(), self.preset), self.scraping._replace(spellings=())
-            )
-            itl = next(signal_query for signal_query in original if signal_query.measurement is Signal.ITL)
-            by_column[Column.PACE] = " or ".join(self._time_per_token_queries(itl)) or by_column[Column.ITL]
-        return by_column
-
-    def _time_per_token_queries(self, itl: SignalQuery) -> Iterator[str]:
-        """Yield queries for the per-request time per output token: vLLM's histogram first, then the mean as a
-        fallback.
-        """
-        for name in dict.fromkeys(re.findall(r"([a-zA-Z_:][\w:]*)_bucket", itl.template)):
-            own = re.sub(r"[a-z_]+$", "request_time_per_output_token_seconds", name)
-            quantile = f"histogram_quantile($quantile, sum by ($by, le) (rate({own}_bucket{{$selector}}[$window])))"
-            mean = " / ".join(f"sum by ($by) (rate({name}_{part}{{$selector}}[$window]))" for part in ("sum", "count"))
-            for template in (quantile, mean):
-                spelled = in_spellings(template, itl.preset, self.scraping.spellings) if itl.preset else template
-                yield self._fleet_wide_query(replace(itl, template=spelled), "", "")
-
-    def _fleet_wide_query(self, signal_query: SignalQuery, per_instance: str, rate: str) -> str:
-        """Aggregate a per-instance latency query over the fleet: exactly if possible, else as a rate-weighted mean."""
-        key = self.policy.spec.instances.key
-        if "sum by ($by" in signal_query.template and "max by ($by" not in signal_query.template:
-            names = ", ".join(sorted(self.policy.spec.instances.selector))
-            by_service = replace(signal_query, template=signal_query.template.replace("$by", names))
-            return f"max({batch_queries([by_service])[0].query})"
-        if not rate:
-            return f"avg({per_instance} >= 0)"
-        return f"sum(({per_instance} >= 0) * on ({key}) {rate}) / sum({rate} and on ({key}) ({per_instance} >= 0))"
-
-    def _token_rate_queries(self) -> dict[Column, str]:
-        """Build the queries for input and output tokens per second, if the preset is for an LLM server."""
-        by_column: dict[Column, str] = {}
-        if self.preset is None:
-            return by_column
-        for llm in [
-            name.removesuffix(LLM_MARKER_METRIC) for name in self.preset.requires if name.endswith(LLM_MARKER_METRIC)
-        ]:
-            for column, name in TOKEN_COUNTERS.items():
-                template = f"sum by ($by) (rate({llm}{name}{{$selector}}[$window]))"
-                wants = adapt_to_scraping(
-                    [SignalQuery(self.policy, Signal.RATE, template, self.preset.name)], self.scraping
-                )
-                by_column[column] = f"sum({batch_queries(wants)[0].query})"
-        return by_column
-
-    def _workload_queries(self, instance_filter: str) -> dict[Column, str]:
-        """Build the queries for GPUs per replica, CPU utilization and replica count, from Kubernetes' own metrics."""
-        scaling = self.policy.spec.scaling
-        recent = duration(2 * MINUTE)
-        by_column = dict[Column, str]()
-        if self.policy.spec.instances.key == "pod":
-            where = f'resource="nvidia_com_gpu",{matchers([pod_selector(self.policy)])}'
-            of_one = f"sum by (pod) (last_over_time(kube_pod_container_resource_requests{{{where}}}[{recent}]))"
-            by_column[Column.GPUS] = f"max({of_one} {instance_filter})"
-            of_pods = matchers([pod_selector(self.policy)])
-            window = duration(SCRAPES_PER_WINDOW * MINUTE)
-            used, of_whole_pods = (
-                f"rate(container_cpu_usage_seconds_total{{{series},{of_pods}}}[{window}])"
-                for series in (CONTAINERS, POD_CGROUP)
-            )
-            if self.scraping.pod_cgroups:
-                used += f" or on (pod) {of_whole_pods}"
-            requested = f'kube_pod_container_resource_requests{{resource="cpu",{of_pods}}}'
-            parts = (f"sum(max by (pod, container) ({part}) {instance_filter})" for part in (used, requested))
-            if scaling is not None:
-                by_column[Column.CPU_USED] = " / ".join(parts)
-        if scaling is None or scaling.scaler != HPA:
-            return by_column
-        kind = scaling.scaleTargetRef.kind.lower()
-        where = matchers([pod_selector(self.policy) | {kind: scaling.scaleTargetRef.name}])
-        by_column[Column.ASKED] = f"max(last_over_time(kube_{kind}_status_replicas{{{where}}}[{recent}]))"
-        return by_column

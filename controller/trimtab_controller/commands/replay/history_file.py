@@ -35,10 +35,24 @@ TIMEOUT_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True)
 class SavedChunk:
-    """A saved chunk of history. `mark` is the fingerprint of the queries that produced it."""
+    """A saved chunk of history.
+
+    Args:
+        mark: the fingerprint of the queries that produced it.
+        definition: the policy's settings that give the columns their meaning; None if the file has no such policy.
+    """
 
     mark: str
     past: MetricHistory
+    definition: str | None
+
+    def measures_the_same(self, mark: str, definition: str | None) -> bool:
+        """Return whether the chunk can be merged with history from these queries or these policy settings.
+
+        Queries also change with the release and the scrape configuration, which must not cost the saved days that
+        Prometheus no longer has.
+        """
+        return self.mark == mark or (definition is not None and self.definition == definition)
 
 
 class HistoryFile:
@@ -76,22 +90,24 @@ class HistoryFile:
         return None
 
     def pieces(self, policy: str, mark: str) -> list[MetricHistory]:
-        """Return a policy's saved chunks that have this query fingerprint, in the order in which they were saved."""
-        return [chunk.past for chunk in self._kept.get(policy, ()) if chunk.mark == mark]
+        """Return a policy's saved chunks that can be merged with history from these queries, oldest first."""
+        definition = self._definition(policy)
+        return [chunk.past for chunk in self._kept.get(policy, ()) if chunk.measures_the_same(mark, definition)]
 
     def left_out(self, past: MetricHistory, since: int) -> list[str]:
         """Return a warning if a day or more of saved history is unusable because other queries produced it."""
         kept = (chunk.past.trimmed() for chunk in self._kept.get(past.policy, ()))
         first = max(min((chunk.begins for chunk in kept if chunk.minutes), default=inf), since)
         days = (past.trimmed().begins - first) / DAY_SECONDS
-        other = "were read with other `signals`, another `slo.quantile` or another version of Trimtab"
+        other = "were read with other `signals`, other `instances` or another `slo.quantile`"
         return [f"the first {days:.1f} days in the file {other}: they are left out"] if days >= 1.0 else []
 
     def recalled(self, policies: Iterable[LoadPolicy], since: float, until: float) -> Iterator[BacktestInput]:
-        """Yield each policy's saved history for a period, from the chunks with the most recent query fingerprint."""
+        """Yield each policy's saved history for a period, from the chunks that measure the same as the newest."""
         for policy in policies:
             kept = self._kept.get(policy.key, [])
-            past = merge_histories(policy.key, self.pieces(policy.key, kept[-1].mark) if kept else [])
+            usable = [chunk for chunk in kept if chunk.measures_the_same(kept[-1].mark, kept[-1].definition)]
+            past = merge_histories(policy.key, [chunk.past for chunk in usable])
             yield BacktestInput(policy, past.between(since, until), self.scalers.get(policy.key))
 
     def add_policy(self, item: LoadedPolicy) -> None:
@@ -100,6 +116,7 @@ class HistoryFile:
             [self.policies[item.policy.key]] if item.policy.key in self.policies else []
         ):
             self._write({"policy": serialize_policies([item])})
+            self.policies[item.policy.key] = item
 
     def add_scaler(self, policy: str, autoscaler: HpaView) -> None:
         """Append the settings of a policy's autoscaler that the simulation needs to the file."""
@@ -119,6 +136,14 @@ class HistoryFile:
         """Append a chunk of history, with its query fingerprint, to the file."""
         columns = {c.value: [None if isnan(v) else v for v in values] for c, values in past.columns.items()}
         self._write({"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns})
+
+    def _definition(self, policy: str) -> str | None:
+        """Return the settings that determine what is measured, from the policy's latest version in the file."""
+        if policy not in self.policies:
+            return None
+        spec = self.policies[policy].policy.spec
+        signals = (spec.signals.preset, sorted(spec.signals.custom().items()), sorted(spec.signals.disabled()))
+        return repr((sorted(spec.instances.selector.items()), spec.instances.key, signals, spec.slo.quantile))
 
     def _write(self, line: dict[str, Any]) -> None:
         """Append one JSON line to the file, unless caching is disabled or read-only."""
@@ -165,7 +190,8 @@ class HistoryFile:
             for name, values in line["columns"].items()
         }
         past = MetricHistory(str(line["of"]), int(line["begins"]), columns)
-        self._kept.setdefault(past.policy, []).append(SavedChunk(str(line["mark"]), past))
+        chunk = SavedChunk(str(line["mark"]), past, self._definition(past.policy))
+        self._kept.setdefault(past.policy, []).append(chunk)
 
 
 def merge_histories(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
