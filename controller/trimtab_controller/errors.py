@@ -9,7 +9,7 @@
     - Denied                missing, wrong or insufficient credentials (401, 403)
     - Rejected              an invalid request (400, 422), which would fail again
     - Conflict              another client changed or owns the object (409)
-    - Throttled             rate limited (429); retried on the next tick, never by sleeping
+    - Throttled             rate limited (429); a tick never sleeps, but leaves the retry to the next
     - NotFound              no such object (404)
   + LostLease               this replica is no longer the leader, and writes nothing until it is again
 
@@ -83,7 +83,12 @@ class DependencyError(TrimtabError):
     Args:
         system: `Prometheus`, `Redis` or `Kubernetes`.
         message: a one-line description without credentials.
+
+    Attributes:
+        retry_after_seconds: how long the system asked its client to wait; 0 if it did not say.
     """
+
+    retry_after_seconds = 0.0
 
     def __init__(self, system: str, message: str) -> None:
         message = printable(message)  # it may quote the other system

@@ -145,13 +145,13 @@ def flag_name(name: str) -> str:
 
 
 def read_secret(path: str, setting_name: str) -> str:
-    """Read a one-line secret from a file, stripping surrounding whitespace.
+    """Read a one-line secret from a file, stripping surrounding whitespace and a byte order mark.
 
     Raises:
         ConfigError: the file cannot be read, or holds more than one line.
     """
     try:
-        text = Path(path).read_text(encoding="utf-8").strip()
+        text = Path(path).read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         raise ConfigError(f"{flag_name(setting_name)} {path}: {reason}") from error

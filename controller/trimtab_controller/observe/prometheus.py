@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from functools import cached_property, lru_cache
 from io import BytesIO
 from traceback import clear_frames
@@ -29,7 +30,16 @@ from trimtab_controller.clients.http_limits import (
     track_connections,
     translate_http_error,
 )
-from trimtab_controller.errors import ConfigError, Denied, DependencyError, Rejected, TimedOut, TrimtabError
+from trimtab_controller.errors import (
+    ConfigError,
+    Denied,
+    DependencyError,
+    NotFound,
+    Rejected,
+    TimedOut,
+    TrimtabError,
+    Unreachable,
+)
 from trimtab_controller.observe.prometheus_response import (
     LabelCache,
     Labels,
@@ -58,6 +68,10 @@ class ScrapeTarget:
 
     labels: Mapping[str, str]
     error: str
+
+
+class PartialAnswer(Rejected):
+    """A result that lacks the data of a part of the store."""
 
 
 class _BadRequest(Rejected):
@@ -163,6 +177,7 @@ class PrometheusServer:
     def __init__(self, url: str, settings: Settings, clock: Clock = SYSTEM_CLOCK) -> None:
         self.clock = clock
         self.url = Url(url).rstrip("/")
+        self.timeout_seconds = settings.prometheus_timeout_seconds
         self._settings = settings
         self._is_default_server = self.url == settings.prometheus_url.rstrip("/")
         self._accepts_nocache = False
@@ -228,7 +243,8 @@ class PrometheusServer:
     ) -> tuple[tuple[float, float], ...]:
         """Run a range query that yields a single series, and return its (Unix time, value) points.
 
-        `step` is in seconds, and gaps are omitted. Raises `Rejected` if the query exceeds the server's limits.
+        `step` is in seconds, and gaps are omitted. Raises `Rejected` if the query exceeds the server's limits, and
+        `PartialAnswer` if a part of the store did not answer.
         """
         seconds = deadline.remaining_seconds()
         begin, end = (datetime.fromtimestamp(at, UTC) for at in (since, until))
@@ -301,13 +317,7 @@ class PrometheusServer:
     def _parse_instant_result(self, labels: LabelCache[R], result: Any, document: Mapping[str, Any]) -> QueryResult[R]:
         """Convert a scalar or vector result, with the server's partial-data warnings, into a query result."""
         kind = document["data"]["resultType"]
-        # Ignore PromQL annotations, such as a counter name without `_total`: they do not mean missing data.
-        all_warnings = (str(warning) for warning in document.get("warnings") or ())
-        warnings = tuple(
-            printable(text) for text in all_warnings if not text.startswith(("PromQL info:", "PromQL warning:"))
-        )
-        if document.get("isPartial") is True:
-            warnings += ("a part of the VictoriaMetrics cluster did not answer",)
+        warnings = _partial_data_warnings(document)
         if kind == "scalar":
             return QueryResult((labels.of({}),), (float(result[1]),), warnings)
         if kind != "vector":
@@ -346,21 +356,85 @@ class PrometheusServer:
             detail = detail.get("message", detail)
         reason = " ".join(str(detail).split())[:300]
         if response.status_code != requests.codes.ok:
-            timed_out = response.status_code >= requests.codes.server_error and "timed out" in reason
-            error_type = TimedOut if timed_out else error_type_for_status(response.status_code)
-            message = f"HTTP {response.status_code}{': ' + reason if reason else ''}"
-            if response.status_code == requests.codes.bad_request:
-                return _BadRequest(SYSTEM, f"{self.url}: {message}", mentions_nocache=b"nocache" in body)
-            return self._error(error_type, message)
+            error = self._error_from_status(response, reason, is_timeout=document.get("errorType") == "timeout")
+            error.retry_after_seconds = _parse_retry_after(response.headers.get("retry-after", ""), self.clock.time())
+            return error
         if "status" not in document:
             return self._error(Rejected, "the response is not Prometheus JSON; check the URL")
         return self._error(
             Rejected, default_reason if document["status"] == "success" else reason or "the query failed"
         )
 
+    def _error_from_status(self, response: requests.Response, reason: str, *, is_timeout: bool) -> DependencyError:
+        """Build the error for an unsuccessful HTTP status, naming the setting that is its likely cause."""
+        status = response.status_code
+        message = f"{self.url}: HTTP {status}{': ' + reason if reason else ''}"
+        error_type = error_type_for_status(status)
+        if is_timeout or (status >= requests.codes.server_error and "timed out" in reason):
+            return TimedOut(SYSTEM, message)
+        if status == requests.codes.bad_request:
+            return _BadRequest(SYSTEM, message, mentions_nocache=b"nocache" in response.content)
+        if error_type is Unreachable:
+            return Unreachable(SYSTEM, message, server_answered=True)
+        if error_type is Denied:
+            return Denied(SYSTEM, f"{message}; {self._credentials_advice(reason)}")
+        if error_type is NotFound:
+            setting = "--prometheus-url" if self._is_default_server else "the policy's signals.prometheus"
+            return NotFound(SYSTEM, f"{message}; check {setting}, including its path prefix")
+        return error_type(SYSTEM, message)
+
+    def _credentials_advice(self, reason: str) -> str:
+        """Name the flags to check after the server refused access for the given reason."""
+        settings = self._settings
+        if not self._is_default_server:
+            return "credentials are sent only to --prometheus-url, not to a policy's signals.prometheus"
+        if "org id" in reason.lower():
+            return "check --prometheus-tenant"
+        if settings.prometheus_token_file:
+            return "check --prometheus-token-file"
+        if settings.prometheus_username:
+            return "check --prometheus-username and --prometheus-password-file"
+        if settings.prometheus_url.secrets:
+            return "check the user and password in --prometheus-url"
+        return "set --prometheus-token-file, or --prometheus-username and --prometheus-password-file"
+
     def _error(self, error_type: type[DependencyError], message: str) -> DependencyError:
         """Build an error of the given type, prefixing the message with the server's URL."""
         return error_type(SYSTEM, f"{self.url}: {message}")
+
+
+def require_complete(result: QueryResult[R]) -> QueryResult[R]:
+    """Return the result of an instant query, or raise `PartialAnswer` if the store warned that data is missing."""
+    _reject_partial(result.warnings)
+    return result
+
+
+def _reject_partial(warnings: tuple[str, ...]) -> None:
+    """Raise `PartialAnswer` if there is any warning about missing data."""
+    if warnings:
+        raise PartialAnswer(SYSTEM, f"partial answer: {'; '.join(warnings)}")
+
+
+def _partial_data_warnings(document: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return a response's warnings that data is missing."""
+    # Ignore PromQL annotations, such as a counter name without `_total`: they do not mean missing data.
+    all_warnings = (str(warning) for warning in document.get("warnings") or ())
+    warnings = tuple(
+        printable(text) for text in all_warnings if not text.startswith(("PromQL info:", "PromQL warning:"))
+    )
+    if document.get("isPartial") is True:
+        warnings += ("a part of the VictoriaMetrics cluster did not answer",)
+    return warnings
+
+
+def _parse_retry_after(header: str, now: float) -> float:
+    """Return the seconds that a `Retry-After` header asks for, as a number or a date; 0 if it is missing or invalid."""
+    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", header.strip()):
+        return float(header)
+    try:
+        return max(0.0, parsedate_to_datetime(header).replace(tzinfo=UTC).timestamp() - now)
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _server_side_timeout(seconds: float) -> str:
@@ -370,8 +444,7 @@ def _server_side_timeout(seconds: float) -> str:
 
 def _parse_range_points(series: Any, document: Mapping[str, Any]) -> tuple[tuple[float, float], ...]:
     """Extract the (time, value) points of a single-series range result; reject partial or multi-series results."""
-    if warnings := [text for text in document.get("warnings") or () if not text.startswith("PromQL")]:
-        raise Rejected(SYSTEM, f"partial answer: {printable('; '.join(map(str, warnings)))}")
+    _reject_partial(_partial_data_warnings(document))
     if len(series) > 1:
         raise Rejected(SYSTEM, f"{len(series)} series where one was expected")
     return tuple((float(at), float(value)) for element in series for at, value in element["values"])

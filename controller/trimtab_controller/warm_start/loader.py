@@ -8,17 +8,18 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Collection
-from dataclasses import replace
+from contextlib import closing
 
 from structlog.typing import FilteringBoundLogger
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
-from trimtab_controller.errors import TimedOut, TrimtabError
+from trimtab_controller.errors import DependencyError, TimedOut, TrimtabError
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.model.replicas_state import ReplicasState
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.range_queries import build_history_queries, read_history
+from trimtab_controller.observe.retry import Retrier
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
 from trimtab_controller.warm_start.seed import SEED_COLUMNS, seed_state
@@ -103,20 +104,23 @@ class WarmStartLoader:
         """
         if waited_seconds > MAX_QUEUE_SECONDS:
             raise TimedOut("Prometheus", f"loading other policies' history took {waited_seconds:.0f} s")
-        server = PrometheusServer(
-            policy.spec.signals.prometheus or self._settings.prometheus_url, self._settings, self._clock
-        )
-        try:
+        url = policy.spec.signals.prometheus or self._settings.prometheus_url
+        deadline = Deadline.after(LOAD_TIMEOUT_SECONDS, self._clock)
+        until = int(self._clock.time()) // MINUTE * MINUTE
+        since = until - DAY_SECONDS
+        with closing(PrometheusServer(url, self._settings, self._clock)) as server:
             server.reload_credentials()
-            deadline = Deadline.after(LOAD_TIMEOUT_SECONDS, self._clock)
-            until = int(self._clock.time()) // MINUTE * MINUTE
-            history_queries = build_history_queries(server, policy, until - DAY_SECONDS, until)
-            queries = {column: query for column, query in history_queries.queries.items() if column in SEED_COLUMNS}
-            past = read_history(
-                server, replace(history_queries, queries=queries, deadline=deadline), until - DAY_SECONDS, until
-            )
-        finally:
-            server.close()
+            retrier = Retrier(server, deadline)
+            history_queries = build_history_queries(server, policy, since, until, retrier=retrier)
+            history_queries.queries = {
+                column: query for column, query in history_queries.queries.items() if column in SEED_COLUMNS
+            }
+            past = read_history(server, history_queries, since, until)
         if deadline.expired():
             raise TimedOut("Prometheus", f"a day of history takes longer than {LOAD_TIMEOUT_SECONDS:.0f} s")
+        if retrier.down is not None:
+            raise retrier.down
+        for gap in history_queries.gaps:
+            if gap.column is None:
+                raise DependencyError("Prometheus", gap.reason)
         return seed_state(policy, past)

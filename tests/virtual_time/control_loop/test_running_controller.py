@@ -71,7 +71,8 @@ def test_prometheus_that_denies_access_is_logged_once(world):
     world.to_prometheus.behave(Answer(401, b"Unauthorized\n", {"Content-Type": "text/plain"}))
     controller = world.start_controller()
     world.run_ticks(1)
-    expected = f"Prometheus: http://{world.to_prometheus.address}: HTTP 401: Unauthorized"
+    advice = "set --prometheus-token-file, or --prometheus-username and --prometheus-password-file"
+    expected = f"Prometheus: http://{world.to_prometheus.address}: HTTP 401: Unauthorized; {advice}"
     assert [line["message"] for line in controller.lines("problem")] == [expected]
 
 

@@ -6,28 +6,32 @@ import json
 import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, suppress
+from dataclasses import astuple, dataclass
 from math import inf, isnan, nan
 from pathlib import Path
 from typing import Any
 
+from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
+from trimtab_controller.commands.replay.progress import RetryNotice, show_progress
 from trimtab_controller.commands.replay.workers import BacktestInput
-from trimtab_controller.errors import ConfigError, NotFound
+from trimtab_controller.errors import ConfigError, DependencyError, NotFound
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget, known
+from trimtab_controller.observe.history_gaps import Gap, describe_gaps
 from trimtab_controller.observe.kubernetes import read_kubernetes
-from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.promql import matchers
 from trimtab_controller.observe.range_queries import build_history_queries, explain_short_history, read_history
+from trimtab_controller.observe.retry import Retrier, connect_for_history
 from trimtab_controller.policy.load import LoadedPolicy, deserialize_policies, serialize_policies
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.hpa_metrics import triggers_of
 from trimtab_controller.scaler.kinds import KINDS
 from trimtab_controller.scaler.triggers import CPU
 from trimtab_controller.settings import Settings
-from trimtab_controller.terminal import print_safe, printable
+from trimtab_controller.terminal import print_safe
 
 DAY_SECONDS = 86400
 TIMEOUT_SECONDS = 30.0
@@ -40,11 +44,17 @@ class SavedChunk:
     Args:
         mark: the fingerprint of the queries that produced it.
         definition: the policy's settings that give the columns their meaning; None if the file has no such policy.
+        gaps: the periods that could not be read. A chunk with any is read again by the next `--save`.
     """
 
     mark: str
     past: MetricHistory
     definition: str | None
+    gaps: tuple[Gap, ...]
+
+    def is_complete(self, since: int, until: int) -> bool:
+        """Return whether the chunk has no gaps, and covers the whole period."""
+        return not self.gaps and self.past.begins <= since and self.past.ends >= until
 
     def measures_the_same(self, mark: str, definition: str | None) -> bool:
         """Return whether the chunk can be merged with history from these queries or these policy settings.
@@ -81,11 +91,9 @@ class HistoryFile:
             raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a Trimtab history file'}") from error
 
     def find(self, policy: str, mark: str, since: int, until: int) -> MetricHistory | None:
-        """Return the saved history for a period if one chunk with this query fingerprint covers all of it, else
-        None.
-        """
+        """Return the saved history for a period, if one complete chunk with this query fingerprint covers it."""
         for kept in reversed(self._kept.get(policy, ())):
-            if kept.mark == mark and kept.past.begins <= since and kept.past.ends >= until:
+            if kept.mark == mark and kept.is_complete(since, until):
                 return kept.past.between(since, until)
         return None
 
@@ -108,7 +116,13 @@ class HistoryFile:
             kept = self._kept.get(policy.key, [])
             usable = [chunk for chunk in kept if chunk.measures_the_same(kept[-1].mark, kept[-1].definition)]
             past = merge_histories(policy.key, [chunk.past for chunk in usable])
-            yield BacktestInput(policy, past.between(since, until), self.scalers.get(policy.key))
+            gaps = [
+                gap
+                for chunk in usable
+                for gap in chunk.gaps
+                if gap.last >= since and gap.first <= until and not _is_filled(gap, past, usable)
+            ]
+            yield BacktestInput(policy, past.between(since, until), self.scalers.get(policy.key), describe_gaps(gaps))
 
     def add_policy(self, item: LoadedPolicy) -> None:
         """Append a policy to the file unless it is already saved unchanged, so that the file is self-contained."""
@@ -132,10 +146,11 @@ class HistoryFile:
         }
         self._write({"scaler_of": policy, "spec": spec, "created": autoscaler.created, **details})
 
-    def add(self, mark: str, past: MetricHistory) -> None:
-        """Append a chunk of history, with its query fingerprint, to the file."""
+    def add(self, mark: str, past: MetricHistory, gaps: Sequence[Gap] = ()) -> None:
+        """Append a chunk of history, with its query fingerprint and any gaps, to the file."""
         columns = {c.value: [None if isnan(v) else v for v in values] for c, values in past.columns.items()}
-        self._write({"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns})
+        line = {"of": past.policy, "mark": mark, "begins": past.begins, "columns": columns}
+        self._write(line | {"gaps": [astuple(gap) for gap in gaps]} if gaps else line)
 
     def _definition(self, policy: str) -> str | None:
         """Return the settings that determine what is measured, from the policy's latest version in the file."""
@@ -190,8 +205,19 @@ class HistoryFile:
             for name, values in line["columns"].items()
         }
         past = MetricHistory(str(line["of"]), int(line["begins"]), columns)
-        chunk = SavedChunk(str(line["mark"]), past, self._definition(past.policy))
+        gaps = tuple(
+            Gap(int(first), int(last), column and Column(column), str(reason), str(advice))
+            for first, last, column, reason, advice in line.get("gaps", ())
+        )
+        chunk = SavedChunk(str(line["mark"]), past, self._definition(past.policy), gaps)
         self._kept.setdefault(past.policy, []).append(chunk)
+
+
+def _is_filled(gap: Gap, past: MetricHistory, chunks: Iterable[SavedChunk] = ()) -> bool:
+    """Return whether another run has read the minutes of a gap: `past` has their values, or a chunk is complete."""
+    values = past.between(gap.first, gap.last).column(gap.column or Column.RATE)
+    has_values = len(values) == (gap.last - gap.first) // MINUTE + 1 and not any(map(isnan, values))
+    return has_values or any(chunk.is_complete(gap.first, gap.last) for chunk in chunks)
 
 
 def merge_histories(policy: str, parts: Sequence[MetricHistory]) -> MetricHistory:
@@ -212,64 +238,83 @@ def merge_histories(policy: str, parts: Sequence[MetricHistory]) -> MetricHistor
 
 
 def fetch_histories(
-    settings: Settings, policies: Iterable[LoadedPolicy], store: HistoryFile, since: int, until: int
+    settings: Settings,
+    policies: Iterable[LoadedPolicy],
+    store: HistoryFile,
+    since: int,
+    until: int,
+    *,
+    clock: Clock = SYSTEM_CLOCK,
 ) -> Iterator[BacktestInput]:
-    """Yield each service's history, reading from Prometheus the days that are not yet in the history file.
+    """Yield each service's history, reading from Prometheus the days that are not yet complete in the history file.
 
-    Raises:
-        DependencyError: Prometheus is unavailable. The days read so far stay saved.
+    Whatever cannot be read is described in the service's `problems`. If that is everything, its history is empty.
     """
     policies = list(policies)
-    servers = dict[str, PrometheusServer]()
+    retriers = dict[str, Retrier]()
     scalers, problems = _read_autoscalers(settings, [item.policy for item in policies])
     for problem in problems:
         print_safe(f"trimtab: {problem}", sys.stderr)
-    try:
+    with ExitStack() as connections:
         for item in policies:
             policy = item.policy
             url = (policy.spec.signals.prometheus or settings.prometheus_url).rstrip("/")
-            if url not in servers:
-                servers[url] = PrometheusServer(url, settings)
-                servers[url].reload_credentials()
+            if url not in retriers:
+                server = connections.enter_context(closing(connect_for_history(url, settings, clock)))
+                retriers[url] = Retrier(server, on_retry=RetryNotice())
+            scaler = scalers.get(policy.key)
             store.add_policy(item)
-            if policy.key in scalers:
-                store.add_scaler(policy.key, scalers[policy.key])
+            if scaler is not None:
+                store.add_scaler(policy.key, scaler)
             try:
-                queries = build_history_queries(
-                    servers[url], policy, since, until, by_cpu=_scales_on_cpu(scalers.get(policy.key))
+                past, problems = _fetch_history(
+                    retriers[url], policy, store, (since, until), by_cpu=_scales_on_cpu(scaler)
                 )
-            except NotFound as error:  # the other services may still have history
-                yield BacktestInput(
-                    policy,
-                    MetricHistory(policy.key, since),
-                    None,
-                    [_short_history_warning(servers[url], policy, until) or error.message],
-                )
-                continue
-            days = [*_split_by_utc_day(since, until)]
-            parts = list[MetricHistory]()
-            for number, (first, last) in enumerate(days):
-                _progress(policy.key, number, len(days))
-                past = store.find(policy.key, queries.mark, first, last)
-                if past is None:
-                    past = read_history(servers[url], queries, first, last)
-                    store.add(queries.mark, past)
-                parts.append(past)
-            _progress(policy.key, len(days), len(days))
-            past = merge_histories(policy.key, [*store.pieces(policy.key, queries.mark), *parts]).between(since, until)
-            if not past.known(Column.RATE) and (young := _short_history_warning(servers[url], policy, until)):
+            except DependencyError as error:
+                young = _short_history_warning(retriers[url], policy, until) if isinstance(error, NotFound) else None
                 past = MetricHistory(policy.key, since)
-                queries.problems = [young]
-            queries.problems += store.left_out(past, since)
-            yield BacktestInput(policy, past, scalers.get(policy.key), queries.problems)
-    finally:
-        for server in servers.values():
-            server.close()
+                problems = [young or str(error)]
+            yield BacktestInput(policy, past, scaler, problems)
 
 
-def _short_history_warning(server: PrometheusServer, policy: LoadPolicy, until: int) -> str | None:
-    """Return a message if Prometheus has scraped the policy's service too briefly to replay it, else None."""
-    return explain_short_history(server, policy.key, until, f"up{{{matchers([policy.spec.instances.selector])}}}")
+def _fetch_history(
+    retrier: Retrier, policy: LoadPolicy, store: HistoryFile, period: tuple[int, int], *, by_cpu: bool
+) -> tuple[MetricHistory, list[str]]:
+    """Return one service's history and the problems in reading it, saving each day as soon as it has been read.
+
+    Raises:
+        DependencyError: the service's series cannot be found.
+    """
+    since, until = period
+    retrier.server.reload_credentials()
+    queries = build_history_queries(retrier.server, policy, since, until, by_cpu=by_cpu, retrier=retrier)
+    parts = store.pieces(policy.key, queries.mark)
+    for first, last in _split_by_utc_day(since, until):
+        show_progress(policy.key, first - since, until - since)
+        if store.find(policy.key, queries.mark, first, last) is None:
+            earlier_gaps = len(queries.gaps)
+            day = read_history(retrier.server, queries, first, last)
+            gaps = queries.gaps[earlier_gaps:]
+            if day.known(Column.RATE) or not gaps:
+                store.add(queries.mark, day, gaps)
+            parts.append(day)
+    show_progress(policy.key, until - since, until - since)
+    past = merge_histories(policy.key, parts).between(since, until)
+    problems = [*queries.problems, *describe_gaps(gap for gap in queries.gaps if not _is_filled(gap, past))]
+    if not past.known(Column.RATE):
+        young = None if queries.gaps else _short_history_warning(retrier, policy, until)
+        if young or queries.gaps:
+            return MetricHistory(policy.key, since), [young] if young else problems
+    return past, [*problems, *store.left_out(past, since)]
+
+
+def _short_history_warning(retrier: Retrier, policy: LoadPolicy, until: int) -> str | None:
+    """Return a message if Prometheus is known to have scraped the policy's service too briefly to replay it."""
+    if retrier.down is None:
+        with suppress(DependencyError):  # the caller reports the missing history in any case
+            series = f"up{{{matchers([policy.spec.instances.selector])}}}"
+            return explain_short_history(retrier.server, policy.key, until, series)
+    return None
 
 
 def _read_autoscalers(settings: Settings, policies: Sequence[LoadPolicy]) -> tuple[dict[str, HpaView], list[str]]:
@@ -297,14 +342,3 @@ def _split_by_utc_day(since: int, until: int) -> Iterator[tuple[int, int]]:
         last = min(until, since // DAY_SECONDS * DAY_SECONDS + DAY_SECONDS - MINUTE)
         yield since, last
         since = last + MINUTE
-
-
-def _progress(policy: str, done: int, days: int) -> None:
-    """Show download progress on stderr: a bar on a terminal, otherwise one line per service."""
-    if sys.stderr.isatty():
-        bar = "#" * (30 * done // days)
-        end = "\r\x1b[K" if done == days else ""
-        sys.stderr.write(f"\r{printable(policy)}  [{bar:<30}] {done} of {days} days{end}")
-        sys.stderr.flush()
-    elif done == 0:
-        print_safe(f"trimtab: reading {days} days of {policy}", sys.stderr)
