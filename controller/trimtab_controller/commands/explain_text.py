@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
+from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, format_value, table
 from trimtab_controller.commands.time_args import format_age
 from trimtab_controller.decide.replicas.guards import replicas_forced_by_bounds
@@ -18,7 +19,7 @@ from trimtab_controller.model.snapshot import HpaView
 Row = Mapping[str, Any]
 MAX_LATER_CHANGES = 12
 """The number of later changes that are listed before the rest is summarized."""
-UNITS = {"latency": " s", "latencyQuantile": " s", "rate": "/s"}
+UNITS = {"latency": " s", "latencyQuantile": " s", "ttft": " s", "itl": " s", "itlMean": " s", "rate": "/s"}
 SHOWN_FIELDS = {
     "queue": ("depth", "in_flight", "due"),
     "hpa": ("target", "min", "max", "targets", *ALWAYS_WRITTEN[HpaView]),
@@ -55,6 +56,7 @@ def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
     blocks = [
         _title(explanation),
         _section(style, "SIGNALS", _signals_section(record, style)),
+        _section(style, "SLO", _slo_section(record)),
         _section(style, "WEIGHTS", _weights_section(record, style)),
         _section(style, "LIMIT AND BOUNDS", _proposals_section(record, style)),
         _section(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes_section(record, style)),
@@ -116,6 +118,12 @@ def _signals_section(record: Row, style: Style) -> str:
     elif reason := (inputs.get("admission") or {}).get("unknown"):
         lines.append(f"  gateway: not known: {reason}")
     return "\n".join(lines)
+
+
+def _slo_section(record: Row) -> str:
+    """Render each objective's measured value and target; empty for a record from a release that did not store them."""
+    report = record.get("slo")
+    return "\n".join(f"  {line}" for line in format_slo(report)) if report else ""
 
 
 def _readiness(instance: Row) -> str | None:

@@ -7,8 +7,10 @@ import sys
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab_controller.app import build
+from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.slo_status import slo_report
 from trimtab_controller.policy.schema import Mode
 from trimtab_controller.report.logs import configure
 from trimtab_controller.settings import Settings
@@ -39,7 +41,7 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
 
 
 def _format_plan(plan: Plan, mode: Mode) -> str:
-    """Render one policy's planned and blocked changes as a table."""
+    """Render one policy's planned and blocked changes as a table, followed by its SLO."""
     lines = [f"{plan.policy} ({mode})"]
     rows = [
         (change.field, f"{format_value(change.before)} -> {format_value(change.after)}", str(change.reason))
@@ -47,4 +49,5 @@ def _format_plan(plan: Plan, mode: Mode) -> str:
     ]
     rows += [(hold.field, "held", str(hold.reason)) for hold in plan.holds]
     lines.append(table(("WHAT", "OLD -> NEW", "WHY"), rows, indent="  ") if rows else "  no change")
+    lines += [f"  SLO: {line}" for line in format_slo(slo_report(plan.level))]
     return "\n".join(lines)

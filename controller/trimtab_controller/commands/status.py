@@ -15,12 +15,15 @@ from trimtab_controller.app import App, build
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.clients.state_codec import decode_state
+from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, table
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.errors import DependencyError
+from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, Snapshot, known
+from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.model.snapshot import FieldOwner, HpaView, Known, Snapshot, known, total_in_flight
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick_record import admission_status, encode_reading
 from trimtab_controller.policy.schema import LoadPolicy
@@ -81,24 +84,26 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         match service.hpa:
             case Known(value=HpaView(name=name, holder=FieldOwner() as holder, foreign_owner=None) as hpa):
                 state["hpa"]["held"] = describe_holder(holder, hpa, name, policy.metadata.namespace)
+        level = _service_level(policy, snapshot, app.clock.time())
+        state["slo"] = slo_report(level)
+        state["in_flight"] = total_in_flight(service.instances)
         state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
         state["scale"] = encode_reading(service.scale)
         state["queue"] = encode_reading(service.queue)
         if policy.spec.admission is not None:
-            state["admission"] = _admission_status(policy, snapshot, app.clock.time())
+            has_counters = known(service.admission) is not None
+            state["admission"] = admission_status(level) if has_counters else encode_reading(service.admission)
         states.append(state)
     return states, list(dict.fromkeys(problems))
 
 
-def _admission_status(policy: LoadPolicy, snapshot: Snapshot, now: float) -> dict[str, Any] | None:
-    """Return the gateways' figures as JSON. Their rates continue from the readings in the leader's stored state."""
+def _service_level(policy: LoadPolicy, snapshot: Snapshot, now: float) -> ServiceLevel:
+    """Measure a service against its SLO. The gateways' rates continue from the readings in the leader's state."""
     service = snapshot.services[policy.key]
-    if known(service.admission) is None:
-        return encode_reading(service.admission)
     # The leader may have had a tick during the read, and this machine's clock may be behind.
     stored = decode_state(snapshot.states.get(policy.key, ""), policy.key, now + policy.spec.interval) or PolicyState()
     service = replace(service, at=max(service.at, stored.at or 0.0))
-    return admission_status(build_view(policy, service, stored).level)
+    return build_view(policy, service, stored).level
 
 
 def _read_ranking(redis: Redis, policy: str, problems: list[str]) -> Ranking | None:
@@ -125,7 +130,7 @@ def _format_status(states: list[dict[str, Any]], now: float) -> str:
 
 
 def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
-    """Render one policy's ranking, unmeasurable SLOs, limit and autoscaler as lines of text."""
+    """Render one policy's ranking, SLO, limit and autoscaler as lines of text."""
     lines = [f"{state['policy']} ({state['mode']})"]
     ranking = state["ranking"]
     if ranking is None:
@@ -142,9 +147,12 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
             for row in ranking["endpoints"]
         ]  # fmt: skip
         lines.append(table(("RANK", "INSTANCE", "ENDPOINT", "WEIGHT", "STATE", "LATENCY", "CPU", "WHY"), rows, "  "))
+    lines += [f"  slo      {line}" for line in format_slo(state["slo"])]
     lines += [
         f"  slo      {name}: has a target but cannot be measured: {why}" for name, why in state["not_measured"].items()
     ]
+    if state["in_flight"] is not None:
+        lines.append(f"  servers  {round(state['in_flight'], 1):g} in flight")
     why = f": {state['limit_reason']}" if "limit_reason" in state else ""
     lines.append(
         f"  limit    {'none' if state['limit'] is None else state['limit']}{why}{_format_queue(state['queue'], now)}"
@@ -171,7 +179,7 @@ def _format_queue(queue: dict[str, Any] | None, now: float) -> str:
     if not queue or "depth" not in queue:
         return ""
     due = "".join(f", {step['requests']} due in {(step['at'] - now) / 3600:.1f} h" for step in queue["due"][:1])
-    return f", {queue['in_flight']} in flight, {queue['depth']} waiting{due}"
+    return f"; queue: {queue['in_flight']} in flight, {queue['depth']} waiting{due}"
 
 
 def _format_hpa(hpa: dict[str, Any]) -> str:

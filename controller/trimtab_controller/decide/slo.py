@@ -6,20 +6,29 @@ from collections.abc import Iterable, Sequence
 from math import fsum
 
 from trimtab_controller.decide.instances import Member
+from trimtab_controller.model.objective import (
+    ERRORS,
+    LATENCY,
+    SIGNALS_BY_OBJECTIVE,
+    Objective,
+    measure_instance,
+    objective_label,
+)
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Absent, Signal, last_value
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Unknown
 from trimtab_controller.policy.base import Slo
+from trimtab_controller.policy.schema import Spec
 
-_SIGNALS_BY_OBJECTIVE = {"latency": (Signal.LATENCY_QUANTILE, Signal.LATENCY), "errors": (Signal.ERRORS,)}
-"""The signals that measure each objective other than the token times."""
 MAX_LISTED_INSTANCES = 3
 """A message names this many instances, and counts the rest."""
+MAX_LISTED_VIOLATIONS = 3
+"""A reason lists this many violations, which is enough for TTFT, ITL and end-to-end latency."""
 
 
 def measure_service_level(
-    slo: Slo, service: ServiceSnapshot, serving: Sequence[Member], suspects: frozenset[str]
+    spec: Spec, service: ServiceSnapshot, serving: Sequence[Member], suspects: frozenset[str]
 ) -> ServiceLevel:
     """Return the fleet's latency and error ratio against the SLO, from fresh samples only.
 
@@ -29,29 +38,116 @@ def measure_service_level(
     Args:
         suspects: outlier instances. They are left out, because routing deals with them and a lower limit would not.
     """
+    slo = spec.slo
     unmeasurable = [name for name in unmeasurable_objectives(slo, service) if name != "errors"]
     missing = (*_describe_missing_data(service, serving), *(f"slo.{name} cannot be measured" for name in unmeasurable))
     if service.metrics_problem is not None:
-        return ServiceLevel(None, None, None, None, missing)
-    healthy = [m.facts for m in serving if m.name not in suspects] or [m.facts for m in serving]
-    latency = _rate_weighted_mean((f.quantile, f.rate) for f in healthy)
-    errors = _rate_weighted_mean((f.errors, f.rate) for f in healthy)
+        return ServiceLevel(None, None, None, None, missing, objectives=unmeasured_objectives(spec))
+    healthy = [m for m in serving if m.name not in suspects] or serving
+    latency = _rate_weighted_mean((m.facts.quantile, m.facts.rate) for m in healthy)
+    errors = _rate_weighted_mean((m.facts.errors, m.facts.rate) for m in healthy)
+    objectives = _build_objectives(spec, healthy, latency, errors)
     slow = failing = None
     if latency is not None and latency > slo.latency:
-        slow = latency_violation(slo, latency)
+        slow = _token_violation(spec, objectives, healthy) if slo.tokens else latency_violation(slo, latency)
     if errors is not None and errors > slo.errors:
         failing = Code.ErrorsExceeded(errors=errors, slo=slo.errors)
-    return ServiceLevel(latency, errors, slow, failing, missing)
+    return ServiceLevel(latency, errors, slow, failing, missing, objectives=objectives)
+
+
+def latency_targets(spec: Spec) -> dict[str, float]:
+    """Return the policy's TTFT, ITL and end-to-end targets in seconds, by objective.
+
+    The default end-to-end target does not count for an LLM, whose response time depends on the output length.
+    """
+    targets = {str(signal): seconds for signal, seconds in spec.slo.tokens.items()}
+    if spec.slo.sets(LATENCY) or not spec.is_llm:
+        targets[LATENCY] = spec.slo.latency
+    return targets
+
+
+def unmeasured_objectives(spec: Spec) -> tuple[Objective, ...]:
+    """Return the policy's objectives without measured values."""
+    return _build_objectives(spec, (), None, None)
+
+
+def _build_objectives(
+    spec: Spec, members: Sequence[Member], latency: float | None, errors: float | None
+) -> tuple[Objective, ...]:
+    """Return each objective with these instances' value. The default error target is omitted unless it is measured.
+
+    Args:
+        latency: their combined latency, which is the end-to-end latency unless the SLO has token targets.
+    """
+    slo = spec.slo
+    objectives = []
+    for name, target in latency_targets(spec).items():
+        measured = latency
+        if slo.tokens:
+            measured = _rate_weighted_mean((_measure_member(m, name), m.facts.rate) for m in members)
+        is_mean = name == LATENCY and measured is not None and not _reports_latency_quantile(members)
+        statistic = "mean" if is_mean else f"p{slo.quantile * 100.0:g}"
+        objectives.append(Objective(name, target, measured, statistic, is_default=not slo.sets(name)))
+    if errors is not None or slo.sets(ERRORS):
+        objectives.append(Objective(ERRORS, slo.errors, errors, is_default=not slo.sets(ERRORS)))
+    return tuple(objectives)
+
+
+def _measure_member(member: Member, objective: str) -> float | None:
+    """Return an instance's fresh value for an objective; None if it has none or was not observed."""
+    return None if member.seen is None else measure_instance(member.seen, objective)
+
+
+def _reports_latency_quantile(members: Sequence[Member]) -> bool:
+    """Return whether any instance reports its latency at the SLO's quantile, rather than only the mean."""
+    return any(Signal.LATENCY_QUANTILE in member.facts.fresh for member in members)
+
+
+def _token_violation(spec: Spec, objectives: Sequence[Objective], members: Sequence[Member]) -> Reason:
+    """Return the reason that names each violated latency objective and its measured value, the worst first."""
+    violations = [
+        _target_exceeded(spec.slo, objective_label(o.name), o.measured, o.target)
+        for o in objectives
+        if o.name != ERRORS and o.measured is not None and o.violated
+    ]
+    if not violations:
+        # Instances miss different targets, so that each objective is met on average although the SLO is not.
+        violations = [reason for member in members for reason in instance_violations(spec, member, named=True)]
+    if not violations:  # exactly at the target, and above it only by rounding
+        violations = [
+            _target_exceeded(spec.slo, objective_label(o.name), o.measured, o.target)
+            for o in objectives
+            if o.name != ERRORS and o.measured is not None
+        ]
+    worst, *others = sorted(violations, key=lambda reason: reason.values["ratio"], reverse=True)
+    return worst.and_(*others[: MAX_LISTED_VIOLATIONS - 1])
+
+
+def instance_violations(spec: Spec, member: Member, *, named: bool = False) -> list[Reason]:
+    """Return a reason for each latency target that one instance misses. With `named`, each names the instance."""
+    suffix = f" of {member.name}" if named else ""
+    return [
+        _target_exceeded(spec.slo, objective_label(name) + suffix, measured, target)
+        for name, target in latency_targets(spec).items()
+        if (measured := _measure_member(member, name)) is not None and measured > target
+    ]
+
+
+def _target_exceeded(slo: Slo, label: str, measured: float, target: float) -> Reason:
+    """Return the reason which states that one objective of an SLO with token targets is violated."""
+    return Code.TokensExceeded(
+        quantile=slo.quantile * 100.0, objective=label, measured=measured, ratio=measured / target, slo=f"{target:g} s"
+    )
 
 
 def unmeasurable_objectives(slo: Slo, service: ServiceSnapshot) -> dict[str, str]:
     """Return the objectives of the SLO that no busy instance reports a signal for, each with advice."""
     if service.metrics_problem is not None:
         return {}
-    objectives: dict[str, tuple[Signal, ...]] = {str(signal): (signal,) for signal in slo.tokens}
-    objectives |= {name: signals for name, signals in _SIGNALS_BY_OBJECTIVE.items() if slo.sets(name)}
+    stated = [*map(str, slo.tokens), *(name for name in (LATENCY, ERRORS) if slo.sets(name))]
     reasons = {}
-    for name, signals in objectives.items():
+    for name in stated:
+        signals = SIGNALS_BY_OBJECTIVE[name]
         why = _why_not_reported(signals, service.instances)
         if why:
             reasons[name] = f"{why}. Add signals.{signals[0]} as PromQL, or leave slo.{name} out"
@@ -75,11 +171,8 @@ def _why_not_reported(signals: Sequence[Signal], instances: Iterable[Instance]) 
 
 
 def latency_violation(slo: Slo, latency: float) -> Reason:
-    """Return the reason which states that this latency violates the SLO."""
-    if not slo.tokens:
-        return Code.SloExceeded(quantile=slo.quantile * 100.0, latency=latency, slo=slo.latency)
-    objectives = ", ".join(f"{signal} {seconds:g} s" for signal, seconds in slo.tokens.items())
-    return Code.TokensExceeded(quantile=slo.quantile * 100.0, ratio=latency / slo.latency, slo=objectives)
+    """Return the reason which states that this end-to-end latency violates the SLO."""
+    return Code.SloExceeded(quantile=slo.quantile * 100.0, latency=latency, slo=slo.latency)
 
 
 def _describe_missing_data(service: ServiceSnapshot, serving: Sequence[Member]) -> Iterable[str]:

@@ -84,7 +84,7 @@ class ServiceView:
             return self
         serving = tuple(m for m in self.serving if m.name not in others)
         slo = self.policy.spec.slo
-        level = measure_service_level(slo, self.service, serving, self.suspects)
+        level = measure_service_level(self.policy.spec, self.service, serving, self.suspects)
         return replace(
             self,
             fleet=tuple(m for m in self.fleet if m.name not in others),
@@ -113,7 +113,7 @@ def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState
     failing = sum(fault is InstanceFault.FAILING for fault in faults.values())
     suspects = ejected if 2 * failing > len(serving) else ejected | faults.keys()
     admission = measure_admission(spec, service, serving, memory)
-    level = measure_service_level(spec.slo, service, serving, suspects)
+    level = measure_service_level(spec, service, serving, suspects)
     return ServiceView(
         policy,
         service,

@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Any, Protocol
 
 from trimtab.contract import Admission
+from trimtab_controller.model.objective import LATENCY, Objective
 from trimtab_controller.model.reason import Code, Reason, to_json_types
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaSpec
@@ -202,13 +203,15 @@ class ServiceLevel:
     """The fleet's latency and errors against the SLO.
 
     Args:
-        latency: seconds at the SLO's quantile, weighted by request rate; None while idle.
+        latency: seconds at the SLO's quantile, weighted by request rate; None while idle. With token targets, it is
+            the control signal of `InstanceMetrics.quantile`, not a measurement; report `objectives` instead.
         errors: the error ratio, weighted in the same way.
         slow: set if the latency violates the SLO.
         failing: set if the error ratio violates the SLO.
         missing: descriptions of missing data, which forbids lowering anything.
         admission: the gateways' figures, for a policy with `admission`.
         shedding: set if the gateways refuse or delay more requests than the SLO allows.
+        objectives: each target of the SLO with its measured value.
     """
 
     latency: float | None
@@ -218,6 +221,7 @@ class ServiceLevel:
     missing: tuple[str, ...]
     admission: AdmissionLevel | None = None
     shedding: Reason | None = None
+    objectives: tuple[Objective, ...] = ()
 
 
 class Measured(Protocol):
@@ -320,6 +324,10 @@ class Plan:
         """Convert the plan to plain JSON types for `-o json`, without the internal breakdown and guard."""
         shown: dict[str, Any] = to_json_types(replace(self, breakdown=None))
         del shown["breakdown"], shown["guard"]
+        if self.level is not None and self.level.objectives:
+            measured = {objective.name: objective.measured for objective in self.level.objectives}
+            if measured.keys() & {"ttft", "itl"}:  # the control signal is not a latency that anyone has seen
+                shown["level"]["latency"] = measured.get(LATENCY)
         return shown
 
     def sentence(self, *, applied: bool = True) -> str:

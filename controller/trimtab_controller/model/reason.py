@@ -14,12 +14,12 @@ class Code(Enum):
 
     # Reasons for a change.
     SloExceeded = "p{quantile:g} {latency:.3g} s is over the SLO {slo:g} s"
-    TokensExceeded = "p{quantile:g} is {ratio:.3g} x the SLO ({slo})"
+    TokensExceeded = "p{quantile:g} {objective} is {measured:.3g} s, {ratio:.3g} x the SLO ({slo})"
     ErrorsExceeded = "errors {errors:.2%} are over the SLO {slo:.2%}"
     RequestsWaiting = "{waiting} requests wait while {in_flight} are in flight"
     AdmissionViolations = "{share:.1%} of the requests were refused or late at the gateway, over the SLO {allowed:.1%}"
     OfferedLoad = "the load is {factor:.3g} x what {replicas} replicas serve: {needed} needed"
-    Busy = "{in_flight:.3g} of {limit} are in flight"
+    Busy = "{in_flight:.3g} requests are in flight, with a limit of {limit}"
     Utilisation = "utilisation is {utilisation:.0%}"
     UnderTraffic = "the servers report no utilisation"
     Schedule = "schedule {name}, {opens} to {closes} {timezone}: at least {replicas}"

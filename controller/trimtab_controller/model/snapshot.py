@@ -110,6 +110,13 @@ def mean_cache_hit_rate(instances: Iterable[Instance]) -> float | None:
     return hits / requests if requests else None
 
 
+def total_in_flight(instances: Iterable[Instance]) -> float | None:
+    """Return the sum of the requests in flight that the instances report; None if none of them does."""
+    counts = (fresh_signal_value(instance.signals, Signal.IN_FLIGHT) for instance in instances)
+    reported = [count for count in counts if count is not None]
+    return sum(reported) if reported else None
+
+
 @dataclass(frozen=True, slots=True)
 class ScalerKind:
     """A kind of autoscaler and its field names. The defaults describe an HPA, and `scaler/kinds.py` has the others.

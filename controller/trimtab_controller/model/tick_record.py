@@ -1,22 +1,21 @@
-"""Convert one policy's tick to plain JSON types, for the log, the journal, the dashboard and `trimtab status`."""
+"""Convert one policy's tick to plain JSON types, for the log, the journal and `trimtab status`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any
 
 from trimtab_controller.model.codec import encode_snapshot
 from trimtab_controller.model.plan import EndpointState, Plan, RankedEndpoint, ServiceLevel
-from trimtab_controller.model.reason import AS_WANTED, WAITING, Code, to_json_types
+from trimtab_controller.model.reason import AS_WANTED, Code, to_json_types
 from trimtab_controller.model.redaction import SizeLimiter, redact
-from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
-from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known, mean_cache_hit_rate
+from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.model.snapshot import Known, Reading, ServiceSnapshot, Unknown, known
 from trimtab_controller.model.tick import PolicyTick
 
 MAX_RECORDED_INSTANCES = 100
 """A larger fleet's record keeps the instances that are in trouble or changed most, and counts the rest."""
-MAX_NOTES = 8
 _WHOLE_HPA = AS_WANTED | {Code.Refused, Code.Failed}
 """Holds on the whole HPA, which therefore also explain why its bounds stay."""
 
@@ -58,6 +57,7 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
         ],
         "left_out": max(len(rows) - len(shown), len(service.instances) - len(instances_shown)),
         "panic": plan.publish is not None and plan.publish.panic,
+        "slo": slo_report(plan.level),
         "proposals": _proposal_rows(plan, service),
         **({} if admission is None else {"admission": admission}),
     }
@@ -132,125 +132,3 @@ def encode_reading(reading: Reading[Any], encode: Callable[[Any], dict[str, Any]
             return {"unknown": reason}
         case _:
             return None
-
-
-# The page
-
-
-def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
-    """Return a service's key figures for the dashboard, such as its limit, replicas and request rate; None if
-    unknown.
-    """
-    plan, service = tick.plan, tick.service
-    hpa, scale, queue = known(service.hpa), known(service.scale), known(service.queue)
-    current = known(service.published)
-    limit = None if current is None else current.limit
-    rate, failed = [], []
-    for instance in service.instances:
-        one, errors = (
-            fresh_signal_value(instance.signals, Signal.RATE),
-            fresh_signal_value(instance.signals, Signal.ERRORS),
-        )
-        if one is not None:
-            rate.append(one)
-            if errors is not None:
-                failed.append(one * errors)
-    admission = None if plan.level is None else plan.level.admission
-    in_flight = None if queue is None else queue.in_flight
-    waiting = None if queue is None else queue.depth
-    if admission is not None:
-        in_flight = (in_flight or 0) + admission.in_flight
-        waiting = (waiting or 0) + admission.waiting
-    return {
-        "limit": limit if plan.publish is None or plan.publish.limit is None else plan.publish.limit,
-        "in_flight": in_flight,
-        "waiting": waiting,
-        "replicas": None if scale is None else scale.status_replicas,
-        "desired_replicas": None if hpa is None else hpa.desired_replicas,
-        "min_replicas": None if hpa is None else hpa.spec.min_replicas,
-        "max_replicas": None if hpa is None else hpa.spec.max_replicas,
-        "rate": sum(rate) if rate else None,
-        "errors": sum(failed) if failed else None,
-        "refused": None if admission is None else admission.refused_rps,
-        "late": None if admission is None else admission.late_rps,
-        "cache_hit_rate": mean_cache_hit_rate(service.instances),
-    }
-
-
-def current_weights(tick: PolicyTick) -> Mapping[str, float]:
-    """Return each instance's weight: this tick's if it has decided one, or else the published one."""
-    current, publish = known(tick.service.published), tick.plan.publish
-    before = {} if current is None else current.weights
-    if publish is None or publish.endpoints is None:
-        return before
-    return {**before, **{row.instance: row.weight for row in publish.endpoints}}
-
-
-def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
-    """Return the dashboard's row for each instance, with unhealthy ones first and then by descending weight."""
-    service, shares = tick.service, current_weights(tick)
-    ranked = {row.instance: row for row in (tick.plan.publish and tick.plan.publish.endpoints) or ()}
-    rows = []
-    for instance in service.instances:
-        row = ranked.get(instance.name)
-        signals = {signal.value: s.value for signal, s in instance.signals.items() if isinstance(s, Fresh)}
-        rows.append(
-            {
-                "instance": instance.name,
-                "endpoint": instance.endpoint,
-                "state": None if row is None else row.state.value,
-                "weight": shares.get(instance.name),
-                "age": None if row is None else row.age,
-                "why": "" if row is None else str(row.why),
-                "latency": signals.get("latency"),
-                "cache_hit_rate": instance.cache_hit_rate,
-                "signals": signals,
-            }
-        )
-    if not service.instances_complete:
-        why = "not seen now; its weight stands in Redis"
-        gone = {"endpoint": None, "state": EndpointState.STALE.value, "age": None, "why": why}
-        gone |= {"latency": None, "cache_hit_rate": None}
-        unseen = shares.keys() - {instance.name for instance in service.instances}
-        rows += [{"instance": name, "weight": shares[name], "signals": {}, **gone} for name in unseen]
-    return sorted(
-        rows, key=lambda r: (r["state"] in {None, EndpointState.SERVING}, -(r["weight"] or 0.0), r["instance"])
-    )
-
-
-def slo_status(tick: PolicyTick) -> tuple[str, str]:
-    """Return the service's SLO status (`asleep`, `unknown`, `over`, `idle` or `kept`) and an explanation."""
-    scale, level, publish = known(tick.service.scale), tick.plan.level, tick.plan.publish
-    if level is not None and level.shedding is not None:  # also during a cold start, and without server metrics
-        return "over", "; ".join(str(reason) for reason in (level.shedding, level.slow, level.failing) if reason)
-    if scale is not None and scale.spec_replicas == scale.status_replicas == 0:
-        why = (str(hold.reason) for hold in tick.plan.holds if hold.reason.code is Code.Asleep)
-        return "asleep", next(why, "no replica runs")
-    if scale is not None and publish is not None and publish.asleep and tick.service.ready_pods == 0:
-        return "asleep", "it wakes, and no server is ready yet"
-    if level is None or (level.latency is None and level.missing):
-        return "unknown", "; ".join(level.missing) if level else ""
-    broken = [str(reason) for reason in (level.slow, level.failing) if reason is not None]
-    if broken:
-        return "over", "; ".join(broken)
-    return ("idle", "no requests") if level.latency is None else ("kept", "")
-
-
-def dashboard_notes(tick: PolicyTick) -> list[dict[str, str]]:
-    """Return the dashboard's notices about a service, such as missing data, overload and holds, the most severe
-    first.
-    """
-    plan, notes = tick.plan, list[tuple[str, str]]()
-    if tick.service.metrics_problem is not None:
-        notes.append(("no data", f"Prometheus: {tick.service.metrics_problem}"))
-    if plan.overload is not None:
-        notes.append(("overloaded", str(plan.overload.reason)))
-    rows = (plan.publish and plan.publish.endpoints) or ()
-    notes += [("instance", f"{row.instance}: {row.why}") for row in rows if row.state is EndpointState.EJECTED]
-    notes += [("held", f"{hold.field}: {hold.reason}") for hold in plan.holds if hold.reason.code not in WAITING]
-    queue = known(tick.service.queue)
-    if queue is not None and queue.due:
-        hours = (queue.due[0].at - tick.service.at) / 3600.0
-        when = f"the first are due in {hours:.1f} h" if hours > 0.0 else "the first are late"
-        notes.append(("can wait", f"{sum(step.requests for step in queue.due)} requests; {when}"))
-    return [{"is": kind, "text": text} for kind, text in notes[:MAX_NOTES]]

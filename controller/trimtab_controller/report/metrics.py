@@ -17,13 +17,16 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.utils import floatToGoString
 
 from trimtab import __version__
+from trimtab_controller.decide.slo import latency_targets
 from trimtab_controller.errors import Fault
+from trimtab_controller.model.objective import ERRORS, LATENCY, Objective, measure_instance
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import EndpointState
-from trimtab_controller.model.sample import Signal, count_by_freshness, fresh_signal_value
+from trimtab_controller.model.sample import count_by_freshness
 from trimtab_controller.model.snapshot import SYSTEMS, known, mean_cache_hit_rate
 from trimtab_controller.model.tick import PolicyTick
 from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.dashboard_data import requests_in_flight
 from trimtab_controller.report.recent_ticks import PolicyHistory, RecentTicks, change_kind
 
 TICK_RESULTS = ("ok", "held", "failed")
@@ -216,15 +219,31 @@ def _sample_counts(_: PolicyHistory, tick: PolicyTick) -> Values:
     return {(state,): counts.get(state, 0) for state in FRESHNESS}
 
 
-def _instance_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
-    """Return each instance's latency at the SLO's quantile, or its mean if there is no quantile."""
-    seconds: dict[tuple[str, ...], float | None] = {}
-    quantile = Signal.LATENCY_QUANTILE
-    mean = Signal.LATENCY
-    for instance in tick.service.instances[:MAX_ENDPOINT_SERIES]:
-        value = fresh_signal_value(instance.signals, quantile)
-        seconds[instance.name,] = fresh_signal_value(instance.signals, mean) if value is None else value
-    return seconds
+def _instance_values(objective: str, _: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return each instance's TTFT, ITL or end-to-end latency; None for one without a fresh sample."""
+    instances = tick.service.instances[:MAX_ENDPOINT_SERIES]
+    return {(instance.name,): measure_instance(instance, objective) for instance in instances}
+
+
+def _objectives(tick: PolicyTick) -> tuple[Objective, ...]:
+    """Return the objectives of the SLO that a tick was judged by."""
+    return () if tick.plan.level is None else tick.plan.level.objectives
+
+
+def _latency_targets(service: PolicyHistory, _: PolicyTick) -> Values:
+    """Return the policy's TTFT, ITL and end-to-end targets, by objective."""
+    targets = {} if service.policy is None else latency_targets(service.policy.spec)
+    return {(name,): seconds for name, seconds in targets.items()}
+
+
+def _measured_latencies(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return the service's value for each latency objective; None while it is unknown."""
+    return {(objective.name,): objective.measured for objective in _objectives(tick) if objective.name != ERRORS}
+
+
+def _violations(_: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return 1 for each violated objective and 0 for each that is met, omitting those without a measured value."""
+    return {(o.name,): int(o.violated) for o in _objectives(tick) if o.violated is not None}
 
 
 def _instance_cache_hit_rates(_: PolicyHistory, tick: PolicyTick) -> Values:
@@ -309,9 +328,26 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
     ("trimtab_ranking_expires_timestamp_seconds", "When the published weights expire unless they are renewed.", "",
         lambda s, _: {(): s.expires}),
     ("trimtab_panic", "1 while more than half of the instances fail and all weights are equal.", "", _panic),
-    ("trimtab_response_time_seconds", "An instance's latency at the SLO's quantile.", "instance", _instance_latencies),
-    ("trimtab_slo_seconds", "The policy's latency target.", "",
-        lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.latency}),
+    ("trimtab_response_time_seconds", "An instance's end-to-end latency at the SLO's quantile.", "instance",
+        partial(_instance_values, LATENCY)),
+    ("trimtab_ttft_seconds", "An instance's time to first token at the SLO's quantile.", "instance",
+        partial(_instance_values, "ttft")),
+    ("trimtab_itl_seconds", "An instance's inter-token latency at the SLO's quantile.", "instance",
+        partial(_instance_values, "itl")),
+    ("trimtab_slo_seconds", "The end-to-end latency target; no series for an LLM policy that sets none.", "",
+        lambda s, tick: {(): _latency_targets(s, tick).get((LATENCY,))}),
+    ("trimtab_slo_target_seconds", "The target of each latency objective: ttft, itl, latency.", "objective",
+        _latency_targets),
+    ("trimtab_slo_measured_seconds", "The service's value for a latency objective; no series while it is unknown.",
+        "objective", _measured_latencies),
+    ("trimtab_slo_target_error_ratio", "The share of requests that may fail.", "",
+        lambda s, _: {(): None if s.policy is None else s.policy.spec.slo.errors}),
+    ("trimtab_slo_measured_error_ratio", "The share of requests that fail; no series while it is unknown.", "",
+        lambda _, tick: {(): None if tick.plan.level is None else tick.plan.level.errors}),
+    ("trimtab_slo_violated", "1 while an objective is violated, 0 while it is met; no series while it is unknown.",
+        "objective", _violations),
+    ("trimtab_in_flight_requests", "Requests in flight on all servers; no series while that is unknown.", "",
+        lambda _, tick: {(): requests_in_flight(tick)}),
     ("trimtab_cache_hit_ratio", "Share of the service's prompt tokens that were found in a prefix cache.", "",
         lambda _, tick: {(): mean_cache_hit_rate(tick.service.instances)}),
     ("trimtab_endpoint_cache_hit_ratio", "Share of an instance's prompt tokens that were found in its prefix cache.",

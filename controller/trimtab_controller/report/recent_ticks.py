@@ -10,22 +10,27 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import isnan, nan
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_controller.decide.slo import latency_targets, unmeasured_objectives
+from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.reason import Code
 from trimtab_controller.model.sample import Signal, fresh_signal_value
+from trimtab_controller.model.slo_status import objective_as_json
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
-from trimtab_controller.model.tick_record import (
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.dashboard_data import (
     current_weights,
     dashboard_figures,
     dashboard_notes,
     instance_rows,
-    slo_status,
+    is_in_flight_partial,
+    latency_objectives,
+    service_status,
 )
-from trimtab_controller.policy.schema import LoadPolicy
 
 MAX_TICKS = 240
 """The ticks kept per policy: one hour at the default interval."""
@@ -39,7 +44,19 @@ FIGURES = tuple(dashboard_figures(PolicyTick(Plan("", 0.0), ServiceSnapshot("", 
 CHANGE_KINDS = ("weight", "limit", "minReplicas", "maxReplicas")
 """Change counters that start at 0, so that an alert sees the first change as an increase."""
 _EJECTED = frozenset({Code.Failing, Code.Slow})
-_PackedTick: TypeAlias = "tuple[float, tuple[str, ...], array[float]]"
+
+
+class _PackedTick(NamedTuple):
+    """One tick's chart data.
+
+    Args:
+        values: FIGURES, then for each instance its weight, its mean latency and its value for each objective.
+    """
+
+    at: float
+    instances: tuple[str, ...]
+    objectives: tuple[str, ...]
+    values: array[float]
 
 
 @dataclass(slots=True)
@@ -47,7 +64,7 @@ class PolicyHistory:
     """One policy's recent ticks and reporting state.
 
     Args:
-        past: one packed array per tick: FIGURES, then the weight and latency of each named instance.
+        past: each tick's chart data.
         moves: recent changes, each with its time and whether it was applied.
         standing: the service's SLO status, and when that began.
         changed: the number of applied changes, by kind.
@@ -80,10 +97,10 @@ class PolicyHistory:
         before = known(tick.service.published)
         # Only the journal needs the breakdown, which would double the memory held.
         self.last = replace(tick, plan=replace(plan, breakdown=None))
-        now, _ = slo_status(tick)
+        now, _ = service_status(tick)
         if now != self.standing[0]:
             self.standing = now, plan.at
-        self.past.append((plan.at, *self._pack_chart_values(tick)))
+        self.past.append(self._pack_chart_values(tick))
         # The chart shows how weights move.
         self.moves.extend(
             (plan.at, tick.applied, change)
@@ -101,47 +118,59 @@ class PolicyHistory:
                 self.changed.update(dict.fromkeys(CHANGE_KINDS, 0))
             self.changed.update([change_kind(change.field) for change in plan.changes])
 
-    def _pack_chart_values(self, tick: PolicyTick) -> tuple[tuple[str, ...], array[float]]:
-        """Return the names of a tick's charted instances, and an array of its figures, weights and latencies."""
+    def _pack_chart_values(self, tick: PolicyTick) -> _PackedTick:
+        """Pack a tick's figures and the values of its charted instances into one array."""
         shares = current_weights(tick)
         service = tick.service
         names = tuple([instance.name for instance in service.instances])
         if len(names) > MAX_CHARTED_INSTANCES or not service.instances_complete:
             names = tuple(row["instance"] for row in instance_rows(tick)[:MAX_CHARTED_INSTANCES])
-        if self.past and self.past[-1][1] == names:
-            names = self.past[-1][1]  # one tuple for many ticks
-        seconds = {
-            instance.name: value
-            for instance in service.instances
-            if (value := fresh_signal_value(instance.signals, Signal.LATENCY)) is not None
-        }
-        values = array("f", [nan if value is None else value for value in dashboard_figures(tick).values()])
+        objectives = latency_objectives(tick)
+        if self.past and (self.past[-1].instances, self.past[-1].objectives) == (names, objectives):
+            _, names, objectives, _ = self.past[-1]  # many ticks share these tuples
+        instances = {instance.name: instance for instance in service.instances}
+        values = [*dashboard_figures(tick).values()]
         for name in names:
-            values.append(shares.get(name, nan))
-            values.append(seconds.get(name, nan))
-        return names, values
+            values.append(shares.get(name))
+            instance = instances.get(name)
+            if instance is None:
+                values += [None] * (1 + len(objectives))
+                continue
+            values.append(fresh_signal_value(instance.signals, Signal.LATENCY))
+            values += [measure_instance(instance, objective) for objective in objectives]
+        packed = array("f", [nan if value is None else value for value in values])
+        return _PackedTick(tick.plan.at, names, objectives, packed)
 
     def latest(self) -> dict[str, Any]:
         """Return the policy's settings and the figures of its last tick as JSON for the dashboard."""
         if self.policy is None:
             return {}
-        slo = self.policy.spec.slo
+        spec = self.policy.spec
         tick = self.last
+        level = None if tick is None else tick.plan.level
+        objectives = unmeasured_objectives(spec) if level is None else level.objectives
+        targets = latency_targets(spec)
         rules = {
             "policy": self.policy.key,
-            "mode": self.policy.spec.mode.value,
-            "interval": self.policy.spec.interval,
-            "slo": {"latency": slo.latency, "quantile": slo.quantile},
-            "llm": self.policy.spec.is_llm,
+            "mode": spec.mode.value,
+            "interval": spec.interval,
+            "slo": {
+                **{name: targets.get(name) for name in ("latency", "ttft", "itl")},
+                "quantile": spec.slo.quantile,
+                "objectives": [objective_as_json(objective) for objective in objectives],
+            },
+            "llm": spec.is_llm,
         }
         if tick is None:
             return rules
-        before, (now, text) = known(tick.service.published), slo_status(tick)
+        before = known(tick.service.published)
+        now, text = service_status(tick)
         return {
             "at": tick.plan.at,
             "written": tick.applied,
             "published_at": None if before is None else before.published_at or None,
             **dashboard_figures(tick),
+            "in_flight_is_partial": is_in_flight_partial(tick.service),
             "instances": instance_rows(tick),
             "notes": dashboard_notes(tick),
             "standing": {"is": now, "since": self.standing[1], "text": text},
@@ -236,14 +265,18 @@ def _upcoming_windows(policy: LoadPolicy, now: float) -> list[dict[str, Any]]:
 
 def _unpack_series(ticks: tuple[_PackedTick, ...]) -> dict[str, Any]:
     """Convert packed ticks into one time series per figure and instance, with None for unknown values."""
-    at = [tick[0] for tick in ticks]
-    own = {name: [_json_number(values[place]) for _, _, values in ticks] for place, name in enumerate(FIGURES)}
+    at = [tick.at for tick in ticks]
+    own = {name: [_json_number(tick.values[place]) for tick in ticks] for place, name in enumerate(FIGURES)}
     lines: dict[str, dict[str, list[float | None]]] = {}
-    for place, (_, names, values) in enumerate(ticks):
-        for number, name in enumerate(names):
-            line = lines.setdefault(name, {"weight": [None] * len(at), "latency": [None] * len(at)})
-            line["weight"][place] = _json_number(values[len(FIGURES) + 2 * number])
-            line["latency"][place] = _json_number(values[len(FIGURES) + 2 * number + 1])
+    for place, tick in enumerate(ticks):
+        columns = ("weight", "latency", *(f"slo_{objective}" for objective in tick.objectives))
+        values = iter(tick.values[len(FIGURES) :])
+        for name in tick.instances:
+            series = lines.setdefault(name, {})
+            for column in columns:
+                if column not in series:
+                    series[column] = [None] * len(at)
+                series[column][place] = _json_number(next(values))
     return {"at": at, **own, "instances": lines}
 
 

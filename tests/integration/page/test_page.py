@@ -16,9 +16,12 @@ from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.sample import Fresh, Signal
 from trimtab_controller.model.snapshot import (
     AdmissionCounters,
+    HpaSpec,
+    HpaView,
     Instance,
     Known,
     Published,
+    QueueView,
     ScaleView,
     ServiceSnapshot,
     Snapshot,
@@ -143,7 +146,11 @@ def test_dashboard_shows_the_slow_instance_and_its_weight(history, url, tmp_path
     share = next(row["weight"] for row in ask(f"{url}/services/{KEY}")["instances"] if row["instance"] == "web-d")
     notes = re.search(r'<ul class="notes">.*?</ul>', page).group()
     assert "web-d" in notes
-    assert ("ejected" in notes) if share == 0.0 else ("web-d has a latency of 3.00 s, the others of 100 ms" in notes)
+    assert (
+        ("ejected" in notes)
+        if share == 0.0
+        else ("web-d has a mean latency of 3.00 s, against 100 ms on the others" in notes)
+    )
     assert page.count("<svg") >= 2
     assert "cache hit" not in page
 
@@ -156,7 +163,7 @@ def test_dashboard_of_an_llm_shows_cache_hit_rates_and_calls_no_long_answer_slow
     assert said == []
     assert re.findall(r'data-head="cache hits">(.*?)<', page) == ["90 %", "50 %", "\N{EN DASH}"]
     assert re.search(r"Prefix cache hit rate</h2><span[^>]*>70 %", page)
-    assert "has a latency of" not in page
+    assert "has a mean latency of" not in page
 
 
 def test_dashboard_shows_refusals_at_the_gateway_as_slo_violations(history, url, tmp_path):
@@ -193,7 +200,7 @@ def ticked(history, rules, *, seconds=(0.1, 0.1), ticks=3, weights=None, **seen)
         pytest.param({}, "No problems. The SLO is met.", id="well"),
         pytest.param({"seconds": (2.0, 2.1)}, "SLO violated.*p95 2.05 s is over the SLO 0.5 s", id="all over"),
         pytest.param({"seconds": (), "metrics_problem": "no answer"}, "SLO not measured.*no answer", id="no data"),
-        pytest.param({"seconds": (), "scale": Known(ScaleView(0, 0))}, "asleep.*no replica runs", id="asleep"),
+        pytest.param({"seconds": (), "scale": Known(ScaleView(0, 0))}, "Scaled to zero.*no replica runs", id="asleep"),
     ],
 )
 def test_headline_reports_the_slo_status(history, url, tmp_path, seen, first):
@@ -203,6 +210,71 @@ def test_headline_reports_the_slo_status(history, url, tmp_path, seen, first):
     page, said = shown(f"{url}/#/{KEY}", tmp_path)
     assert said == []
     assert re.search(first, re.sub("<[^>]*>", "", page.partition("</h1>")[2].partition("<section")[0]))
+
+
+def llm_page(history, url, folder, place, slo, ttft=0.2, **seen):
+    """The page of two LLM servers with 34 requests in flight each, whose whole responses take seconds."""
+    rules = policy(signals={"preset": "vllm"}, slo=slo, concurrency={})
+    values = {Signal.TTFT: ttft, Signal.ITL: 0.02, Signal.LATENCY_QUANTILE: 4.2, Signal.LATENCY: 3.5}
+    values |= {Signal.RATE: 5.0, Signal.IN_FLIGHT: 34.0}
+    samples = {signal: Fresh(value, 1.0) for signal, value in values.items() if value is not None}
+    instances = tuple(Instance(name, f"http://{name}:8000", samples) for name in ("web-a", "web-b"))
+    history.keep([rules])
+    memory = PolicyState()
+    for number in range(3):
+        at = START + number * INTERVAL
+        service = ServiceSnapshot(KEY, at, instances, queue=Known(QueueView(0, 0)), **seen)
+        plan, memory = decide(rules, service, memory)
+        history.add(TickReport(at, Snapshot(at, {KEY: service}), (plan,), acted=frozenset({KEY})))
+    page, said = shown(f"{url}/#/{place}", folder)
+    assert said == []
+    return page
+
+
+def text_of(page):
+    return " ".join(re.sub("<[^>]*>", " ", page).split())
+
+
+BOTH_PAGES = pytest.mark.parametrize("place", ["", KEY], ids=["list", "service"])
+
+
+@BOTH_PAGES
+def test_healthy_llm_shows_its_token_targets_and_nothing_in_red(history, url, tmp_path, place):
+    page = llm_page(history, url, tmp_path, place, {"ttft": "2s", "itl": "50ms"})
+    assert "p95 TTFT 200 ms target 2.00 s p95 ITL 20 ms target 50 ms" in text_of(page)
+    assert "in flight 68" in text_of(page)
+    assert "500 ms" not in page
+    assert not re.search(r'class="[^"]*\b(bad|odd)\b', page)
+
+
+@BOTH_PAGES
+def test_only_the_violated_objective_is_marked(history, url, tmp_path, place):
+    text = text_of(llm_page(history, url, tmp_path, place, {"ttft": "2s", "latency": "10s"}, ttft=3.0))
+    assert "p95 TTFT 3.00 s violated target 2.00 s p95 latency 4.20 s target 10 s" in text
+    assert "p95 TTFT is 3 s, 1.5 x the SLO (2 s)" in text
+
+
+@BOTH_PAGES
+def test_objective_without_data_is_unknown_and_the_slo_is_not_called_met(history, url, tmp_path, place):
+    text = text_of(llm_page(history, url, tmp_path, place, {"ttft": "2s", "itl": "50ms"}, ttft=None))
+    assert "p95 TTFT unknown target 2.00 s" in text
+    assert "SLO not measured" in text
+    assert "is met" not in text
+
+
+def test_service_page_charts_each_objective_and_the_replica_bounds(history, url, tmp_path):
+    seen = {"hpa": Known(HpaView(HpaSpec("Deployment", "web", 2, 9, ()))), "scale": Known(ScaleView(3, 3))}
+    page = llm_page(history, url, tmp_path, KEY, {"ttft": "2s", "itl": "50ms"}, **seen)
+    charts = {title: text_of(svg) for title, svg in re.findall(r'<svg[^>]*aria-label="(.*?)">(.*?)</svg>', page)}
+    assert [title for title in charts if "target" in charts[title]] == [
+        "Time to first token, p95",
+        "Inter-token latency, p95",
+    ]
+    assert "min 2" in charts["Replicas and bounds"]
+    assert "max 9" in charts["Replicas and bounds"]
+    assert re.findall(r'data-head="p95 TTFT">(.*?)<', page) == ["200 ms", "200 ms"]
+    assert re.findall(r'data-head="in flight">(.*?)<', page) == ["34", "34"]
+    assert re.search(r"In flight and limit</h2><span[^>]*>68<", page)
 
 
 def test_slo_violation_is_dated_from_its_first_tick(history, url):

@@ -32,17 +32,47 @@ def after(slo, fleet, ticks=12):
     ("slo", "times", "why"),
     [
         pytest.param({"ttft": "2s", "itl": "50ms"}, {}, None, id="kept, whatever a whole answer takes"),
-        pytest.param({"ttft": "2s", "itl": "50ms"}, {"ttft": 3.0}, "1.5 x the SLO (ttft 2 s, itl 0.05 s)", id="ttft"),
-        pytest.param({"ttft": "2s", "itl": "50ms"}, {"ttft": 3.0, "itl": 0.1}, "2 x the SLO", id="the worst counts"),
+        pytest.param({"ttft": "2s", "itl": "50ms"}, {"ttft": 3.0}, "p95 TTFT is 3 s, 1.5 x the SLO (2 s)", id="ttft"),
+        pytest.param(
+            {"ttft": "2s", "itl": "50ms"},
+            {"ttft": 3.0, "itl": 0.1},
+            "p95 ITL is 0.1 s, 2 x the SLO (0.05 s); p95 TTFT is 3 s, 1.5 x the SLO (2 s)",
+            id="the worst comes first",
+        ),
         pytest.param({"itl": "50ms"}, {"ttft": 3.0}, None, id="what is not promised counts for nothing"),
-        pytest.param({"ttft": "2s", "latency": "10s"}, {}, "2 x the SLO", id="a response time that is promised too"),
+        pytest.param(
+            {"ttft": "2s", "latency": "10s"},
+            {},
+            "p95 latency is 20 s, 2 x the SLO (10 s)",
+            id="a response time that is promised too",
+        ),
     ],
 )
 def test_worst_slo_component_lowers_the_limit(slo, times, why):
     plan = after(slo, [server(name, **times) for name in "abc"])
     (reason,) = [str(c.reason) for c in plan.changes if c.field == "limit"] or [None]
     assert (plan.publish.limit < 15) == (why is not None)
-    assert why is None or f"p95 is {why}" in reason
+    assert reason == why
+
+
+def test_servers_that_miss_different_targets_are_named_when_no_average_is_violated():
+    fleet = [server("a", ttft=3.0, itl=0.01), server("b", ttft=0.1, itl=0.08)]
+    level = view(fleet, rules(ttft="2s", itl="50ms")).level
+    assert (
+        str(level.slow) == "p95 ITL of b is 0.08 s, 1.6 x the SLO (0.05 s); p95 TTFT of a is 3 s, 1.5 x the SLO (2 s)"
+    )
+
+
+def test_token_violation_keeps_its_reason_code_and_values():
+    reason = view([server("a", ttft=3.0)], rules(ttft="2s", itl="50ms")).level.slow
+    assert reason.code.name == "TokensExceeded"
+    assert reason.values == {"quantile": 95.0, "objective": "TTFT", "measured": 3.0, "ratio": 1.5, "slo": "2 s"}
+
+
+@pytest.mark.parametrize(("slo", "seconds"), [({"ttft": "2s"}, None), ({"ttft": "2s", "latency": "30s"}, 20.0)])
+def test_plan_json_reports_only_a_latency_that_was_measured(slo, seconds):
+    plan, _ = decide(rules(**slo), snapshot([server("a")]), NOTHING)
+    assert plan.as_dict()["level"]["latency"] == seconds
 
 
 NONE = Absent("no series of x")
@@ -86,3 +116,4 @@ def test_instance_with_itl_far_above_the_slo_is_ejected(times, ejected):
         plan, memory = decide(rules(ttft="2s", itl="50ms"), snapshot(fleet, 1000.0 + 15.0 * tick), memory)
     assert (weights(plan)["e"] == 0.0) == ejected
     assert ejected == any("its token latency is 2.5 x the SLO" in str(row.why) for row in plan.publish.endpoints)
+    assert ejected == any("p95 ITL is 0.125 s" in str(row.why) for row in plan.publish.endpoints)

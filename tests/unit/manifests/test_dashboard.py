@@ -101,6 +101,31 @@ def test_admission_panels_add_up_the_gateways_of_one_policy(promtool, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_service_table_compares_each_objective_with_its_own_target(promtool, tmp_path):
+    values = {
+        'trimtab_slo_target_seconds{policy="llm",objective="ttft"}': 2,
+        'trimtab_slo_measured_seconds{policy="llm",objective="ttft"}': 0.5,
+        'trimtab_slo_target_seconds{policy="llm",objective="itl"}': 0.05,
+        'trimtab_response_time_seconds{policy="llm",instance="a"}': 4.875,
+        'trimtab_slo_target_seconds{policy="web",objective="latency"}': 0.5,
+        'trimtab_slo_measured_seconds{policy="web",objective="latency"}': 1,
+    }
+    expected = {
+        "TTFT ÷ target": [{"labels": '{policy="llm"}', "value": 0.25}],
+        "ITL ÷ target": [],
+        "latency ÷ target": [{"labels": '{policy="web"}', "value": 2}],
+    }
+    (table,) = (panel for panel in PANELS if panel["title"] == "Services")
+    columns = table["transformations"][1]["options"]["renameByName"]
+    queries = {columns[f"Value #{target['refId']}"]: target["expr"] for target in table["targets"]}
+    series = [{"series": name, "values": f"{value}+0x2"} for name, value in values.items()]
+    checks = [{"expr": queries[name], "eval_time": "1m", "exp_samples": samples} for name, samples in expected.items()]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"tests": [test]}))
+    done = promtool("test", "rules", "test.yaml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_panel_ids_are_unique():
     ids = [panel["id"] for panel in DASHBOARD["panels"]]
     assert len(set(ids)) == len(ids)

@@ -35,12 +35,14 @@ class Period:
         latency: the response time at the SLO's quantile in seconds; None if no request finished.
         no_growth: why the limit must not exceed `perInstance` times the ready instances; empty if it may.
         missing: which data is missing; empty if none is.
+        violation: how the SLO is violated, if `latency` alone does not say so.
     """
 
     in_flight: float | None
     latency: float | None
     no_growth: str = ""
     missing: str = ""
+    violation: Reason | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +88,7 @@ def next_limit(
     after, why = limit, Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
     if latency is not None and slow_periods >= SLOW_PERIODS:
         after = min(int(limit * DECREASE_FACTOR), limit - 1)
-        why = latency_violation(slo, latency)
+        why = period.violation or latency_violation(slo, latency)
     elif latency is None or latency <= DECREASE_FACTOR * slo.latency:
         if limit < base:
             after = min(base, _increase(limit, STARTUP_INCREASE_FACTOR))

@@ -74,7 +74,8 @@ def _propose_limit(
     settled = state.limit != limit or state.since is None or view.now - state.since >= view.policy.spec.signals.window
     if after == limit and settled:
         missing = "; ".join(view.level.missing)
-        period = Period(_in_flight(view, limit), view.level.latency, limit_inputs(view).no_growth, missing)
+        no_growth = limit_inputs(view).no_growth
+        period = Period(_in_flight(view, limit), view.level.latency, no_growth, missing, view.level.slow)
         after, why, state = next_limit(rules, view.policy.spec.slo, state, limit, ready=ready, period=period)
         held = why if missing else held
     since = state.since if after == limit else view.now

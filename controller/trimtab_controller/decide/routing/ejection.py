@@ -15,6 +15,7 @@ from trimtab_controller.decide.outliers import (
     judged_latency,
     slow_latency_seconds,
 )
+from trimtab_controller.decide.slo import instance_violations
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.state import InstanceFault, OutlierRecord
@@ -78,8 +79,13 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
                 ejected_names.add(name)
     if not panic:
         records |= _ejected_by_clients(view, fleet, records)
+    ejected = {
+        m.name: _ejection_reason(records[m.name], m, spec, now)
+        for m in fleet
+        if m.name in records and _is_ejected(records[m.name], now)
+    }
     return Ejections(
-        ejected={} if panic else {n: _ejection_reason(r, spec, now) for n, r in records.items() if _is_ejected(r, now)},
+        ejected={} if panic else ejected,
         back_at={n: r.until for n, r in records.items() if r.until is not None and now >= r.until},
         panic=panic,
         records=records,
@@ -175,7 +181,7 @@ def _has_spare_capacity(fleet: list[Member], ejected_count: int, *, unknown: boo
     return unknown if len(loads) < len(fleet) else fsum(loads) <= SATURATED_UTILISATION * (len(fleet) - ejected_count)
 
 
-def _ejection_reason(record: OutlierRecord, spec: Spec, now: float) -> Reason:
+def _ejection_reason(record: OutlierRecord, member: Member, spec: Spec, now: float) -> Reason:
     """Return the reason that the ranking shows for an ejected instance."""
     seconds = (record.until or now) - now
     if record.by_clients:
@@ -183,5 +189,6 @@ def _ejection_reason(record: OutlierRecord, spec: Spec, now: float) -> Reason:
     if record.fault is InstanceFault.FAILING:
         return Code.Failing(errors=record.value, threshold=failing_error_ratio(spec), seconds=seconds)
     if is_judged_by_tokens(spec):
-        return Code.SlowTokens(ratio=record.value / spec.slo.latency, seconds=seconds)
+        reason = Code.SlowTokens(ratio=record.value / spec.slo.latency, seconds=seconds)
+        return reason.and_(*instance_violations(spec, member))
     return Code.Slow(latency=record.value, threshold=slow_latency_seconds(spec), seconds=seconds)

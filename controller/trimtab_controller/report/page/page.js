@@ -1,7 +1,7 @@
 "use strict";
 // Reads /services and /services/NAMESPACE/NAME every few seconds and draws them. All text goes in as text, never as HTML.
 
-const REFRESH_MS = 3000, MAX_ROWS = 50, MAX_LABELS = 6, CHART_HEIGHT = 190, LEFT = 52, RIGHT = 84, TOP = 10, BOTTOM = 20;
+const REFRESH_MS = 3000, MAX_ROWS = 50, MAX_LABELS = 6, CHART_HEIGHT = 190, LEFT = 52, RIGHT = 84, TOP = 10, BOTTOM = 20, LABEL_HEIGHT = 12;
 const main = document.getElementById("main"), age = document.getElementById("age");
 let answered = null, showAll = false, shownAt = "";
 
@@ -23,7 +23,7 @@ const percent = (share) => (known(share) ? `${(share * 100).toFixed(share < 0.09
 const count = (value) => (known(value) ? String(Math.round(value * 10) / 10) : "–");
 function seconds(value) {
   if (!known(value)) return "–";
-  if (value < 1) return `${Math.round(value * 1000)} ms`;
+  if (value < 1) return `${Number((value * 1000).toFixed(value < 0.01 ? 1 : 0))} ms`;
   return `${value < 10 ? value.toFixed(2) : Math.round(value)} s`;
 }
 function ago(from, to) {
@@ -41,6 +41,17 @@ function shorten(names) {
 const median = (values) => values.length ? values.slice().sort((a, b) => a - b)[values.length >> 1] : null;
 const latest = (values) => values.slice(-5).findLast(known) ?? null;
 
+const plural = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+
+// The SLO's objectives come from the controller, with their targets, measured values and verdicts.
+const latencyObjectives = (service) => service.slo.objectives.filter((objective) => objective.name !== "errors");
+const formatterOf = (objective) => (objective.name === "errors" ? (ratio) => `${Number((ratio * 100).toFixed(2))} %` : seconds);
+const targetText = (objective) => `${objective.is_default ? "default target" : "target"} ${formatterOf(objective)(objective.target)}`;
+function measuredValue(objective, service) {
+  if (known(objective.measured)) return h("span", { class: objective.violated ? "bad whole" : "whole" }, formatterOf(objective)(objective.measured));
+  return h("span", { class: "soft whole" }, ["idle", "asleep"].includes(service.standing?.is) ? "no requests" : "unknown");
+}
+
 // Return an instance's problem as a short label, or an empty string if it is healthy.
 function instanceProblem(row, rows, service) {
   if (row.state === "stale" && row.endpoint && !known(row.age)) return "no data yet";
@@ -50,7 +61,9 @@ function instanceProblem(row, rows, service) {
   return known(row.latency) && known(others) && row.latency > service.slo.latency && row.latency > 2 * others ? "slow" : "";
 }
 // Describe the service's SLO status, when it began, and the actions taken since.
-const STANDING = { over: ["SLO violated", "bad"], unknown: ["SLO not measured", "bad"], asleep: ["asleep", "soft"], idle: ["idle", "soft"] };
+const STANDING = {
+  over: ["SLO violated", "bad"], unknown: ["SLO not measured", "bad"], unset: ["No SLO set:", "wait"], asleep: ["Scaled to zero", "soft"], idle: ["Idle", "soft"],
+};
 function standing(service) {
   const now = service.standing;
   if (!now || !STANDING[now.is]) return null;
@@ -58,25 +71,28 @@ function standing(service) {
   const fields = new Map();
   for (const move of moves) fields.set(move.field, { ...move, after: (fields.get(move.field) || move).after }); // the newest comes first
   const did = [...fields.values()].map(change).join(", "), would = service.mode === "observe" ? "Trimtab would have changed" : "Trimtab changed";
-  const summary = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : " No action has been taken since.";
-  return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `since ${clock(now.since)}: ${now.text}.${summary}` };
+  const summary = now.is !== "over" ? "" : did ? ` ${would} ${did}.` : " The limit and replica bounds have not changed since.";
+  const since = now.is === "unset" ? "" : `since ${clock(now.since)}: `;
+  return { is: STANDING[now.is][0], tone: STANDING[now.is][1], text: `${since}${now.text}.${summary}` };
 }
 // List the notes to display: the SLO status, slow instances, and the controller's notes that do not repeat the status.
 const NOTE_IMPLIED_BY_STATUS = { unknown: "no data", asleep: "held" };
+const NOTE_TITLES = { slow: "Slow server", instance: "Unhealthy server", held: "Blocked", overloaded: "Overloaded", "no data": "No data", "can wait": "Deferred" };
 function notesOf(service) {
   const rows = service.instances || [], others = (row) => median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
   const slow = rows.filter((row) => instanceProblem(row, rows, service) === "slow")
-    .map((row) => ({ is: "slow", text: `${row.instance} has a latency of ${seconds(row.latency)}, the others of ${seconds(others(row))}. It gets ${percent(row.weight)} of new requests.` }));
-  const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ tone: tone(note.is), ...note }));
+    .map((row) => ({ is: "slow", text: `${row.instance} has a mean latency of ${seconds(row.latency)}, against ${seconds(others(row))} on the others. It gets ${percent(row.weight)} of new requests.` }));
+  const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ ...note, tone: tone(note.is), is: `${NOTE_TITLES[note.is] ?? note.is}:` }));
   return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
 const tone = (word) => (["ejected", "instance", "slow", "overloaded", "no data"].includes(word) ? "bad" : "wait");
-const ratio = (part, whole) => (known(whole) ? `${count(part)} of ${count(whole)}` : count(part));
-function traffic(service) {
-  if (!known(service.rate) && !service.refused) return "–";
-  return [known(service.rate) ? `${count(service.rate)}/s` : "–", service.errors >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.errors)} errors/s`) : null,
-    service.refused >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.refused)} refused/s`) : null,
-    service.late >= 0.05 ? h("span", { class: "bad" }, `, ${count(service.late)} late/s`) : null];
+const inFlight = (service) => (known(service.in_flight) ? `${service.in_flight_is_partial ? "at least " : ""}${count(service.in_flight)}` : "unknown");
+const requestRate = (service) => (known(service.rate) ? `${count(service.rate)}/s` : "unknown");
+// List the rates of failed, refused and late requests. Errors within their target are not highlighted.
+function failureRates(service) {
+  const errorsViolate = service.slo.objectives.some((objective) => objective.name === "errors" && objective.violated);
+  return [[service.errors, "errors", errorsViolate], [service.refused, "refused", true], [service.late, "late", true]].filter(([rate]) => rate >= 0.05)
+    .flatMap(([rate, kind, isBad], place) => [place ? ", " : "", h("span", { class: isBad ? "bad whole" : "whole" }, `${count(rate)} ${kind}/s`)]);
 }
 
 function shares(rows, service) {
@@ -88,14 +104,24 @@ function shares(rows, service) {
       s("title", {}, `${row.instance}: ${percent(row.weight)}`));
   });
   const summary = rows.slice(0, 5).map((row) => `${row.instance} ${percent(row.weight)}`).join(", ");
-  return s("svg", { class: "strip", viewBox: "0 0 400 14", preserveAspectRatio: "none", role: "img", "aria-label": `shares: ${summary}` }, parts);
+  return s("svg", { class: "strip", viewBox: "0 0 400 14", preserveAspectRatio: "none", role: "img", "aria-label": `weights: ${summary}` }, parts);
 }
 
-function bounds(service) {
-  if (!known(service.replicas)) return "–";
-  const range = known(service.min_replicas) ? ` (${service.min_replicas} to ${service.max_replicas})` : "";
-  return `${service.replicas}${range}`;
+function replicaCount(service) {
+  if (known(service.replicas)) return String(service.replicas);
+  return known(service.ready_servers) ? `${service.ready_servers} ready` : "unknown";
 }
+const replicaBounds = (service) => (known(service.min_replicas) ? `min ${service.min_replicas}, max ${service.max_replicas}` : "");
+// Render a labelled value, with an optional line of detail below it.
+const figure = (label, value, detail) => h("span", { class: "figure" }, h("span", { class: "label" }, label), h("span", { class: "value" }, value), detail?.length ? h("span", { class: "label" }, detail) : null);
+function objectiveFigure(objective, service) {
+  return figure(objective.label, [measuredValue(objective, service), objective.violated ? [" ", h("span", { class: "tag bad" }, "violated")] : null].flat(), targetText(objective));
+}
+const loadFigures = (service) => [
+  figure("requests", requestRate(service), failureRates(service)),
+  figure("in flight", inFlight(service), known(service.limit) ? `limit ${service.limit}` : ""),
+  figure("replicas", replicaCount(service), replicaBounds(service)),
+];
 function change(move) {
   const show = (value) => (!known(value) ? "none" : move.field.startsWith("weight ") ? percent(value) : String(value));
   return `${move.field} ${show(move.before)} → ${show(move.after)}`;
@@ -107,15 +133,12 @@ function overview(services, now) {
   services.sort((a, b) => worst(a) - worst(b) || a.policy.localeCompare(b.policy));
   return services.map((service) => {
     const rows = service.instances || [], note = notesOf(service)[0], move = service.move;
-    const slowest = rows.reduce((most, row) => Math.max(most, row.latency || 0), 0);
-    const cell = (label, ...value) => h("span", {}, h("span", { class: "label" }, label), h("span", { class: "value" }, ...value));
+    const objectives = service.slo.objectives.filter((objective) => objective.name !== "errors" || objective.violated || !objective.is_default);
     return h("a", { class: "panel service", href: `#/${service.policy}`, id: `to-${service.policy}` },
       h("span", { class: "title" }, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null),
-      cell("slowest instance", h("span", { class: slowest > service.slo.latency ? "bad whole" : "whole" }, slowest ? seconds(slowest) : "–"), " ", h("span", { class: "soft whole" }, `SLO ${seconds(service.slo.latency)}`)),
-      h("span", {}, h("span", { class: "label" }, `weights of ${service.count ?? 0} instances`), shares(rows, service)),
-      cell("requests", traffic(service)),
-      cell(known(service.limit) ? "in flight / limit" : "in flight", ratio(service.in_flight, service.limit)),
-      cell("replicas", bounds(service)),
+      h("span", { class: "objectives" }, latencyObjectives(service).length ? null : figure("latency target", h("span", { class: "soft" }, "not set")), objectives.map((objective) => objectiveFigure(objective, service))),
+      h("span", { class: "figure" }, h("span", { class: "label" }, known(service.count) ? `weights of ${plural(service.count, "server")}` : "weights"), rows.some((row) => known(row.weight)) ? shares(rows, service) : h("span", { class: "soft" }, "none")),
+      loadFigures(service),
       note ? h("span", { class: `note ${note.tone}` }, h("b", {}, note.is), ` ${note.text}`)
         : move ? h("span", { class: "note soft" }, `${ago(move.at, now)}: ${change(move)}: ${move.why}`) : null);
   });
@@ -130,11 +153,12 @@ function elsewhere(replicas) {
   });
 }
 
-function path(at, values, x, y) {
+function path(at, values, x, y, steps) {
   let text = "", drawing = false;
   values.forEach((value, place) => {
     if (!known(value)) { drawing = false; return; }
-    text += `${drawing ? "L" : "M"}${x(at[place]).toFixed(1)} ${y(value).toFixed(1)}`;
+    const left = x(at[place]).toFixed(1), top = y(value).toFixed(1);
+    text += !drawing ? `M${left} ${top}h0.5` : steps ? `H${left}V${top}` : `L${left} ${top}`; // h0.5 keeps a lone sample visible
     drawing = true;
   });
   return text;
@@ -145,50 +169,89 @@ function chartWidth() {
   const inside = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft), columns = Math.max(1, Math.floor((inside + 12) / (350 + 12)));
   return Math.max(240, (inside + 12) / columns - 12 - 32);
 }
-// lines: {name, values, kind, label}; kinds: usual, main, second, odd. band: two rows of values.
-function chart({ title, now, at, lines, slo, band, show }) {
+// Return the area between two rows of values, in steps, leaving out the times at which either is unknown.
+function bandPath(at, [low, high], x, y) {
+  return at.slice(0, -1).map((instant, place) => (known(low[place]) && known(high[place])
+    ? `M${x(instant).toFixed(1)} ${y(low[place]).toFixed(1)}H${x(at[place + 1]).toFixed(1)}V${y(high[place]).toFixed(1)}H${x(instant).toFixed(1)}Z` : "")).join("");
+}
+const LABEL_CLASSES = { odd: "odd", main: "of-main", waiting: "of-waiting" };
+// lines: {name, values, kind, label}; kinds: usual, main, second, bound, waiting, odd. band: two rows of values.
+function chart({ title, now, at, lines, slo, band, show, steps, caption }) {
   const width = chartWidth();
   const all = [...lines.flatMap((line) => line.values), ...(band ? band.flat() : []), slo].filter(known);
   const most = Math.max(...all, 0) * 1.08 || 1, from = at[0], to = Math.max(at[at.length - 1], from + 1);
   const x = (instant) => LEFT + ((instant - from) / (to - from)) * (width - LEFT - RIGHT);
   const y = (value) => CHART_HEIGHT - BOTTOM - (value / most) * (CHART_HEIGHT - TOP - BOTTOM);
   const drawn = [s("line", { class: "axis", x1: LEFT, x2: width - RIGHT, y1: y(0), y2: y(0) }),
-    s("text", { x: LEFT - 6, y: y(0), "text-anchor": "end" }, "0"), s("text", { x: LEFT - 6, y: TOP + 8, "text-anchor": "end" }, show(most / 1.08)),
+    s("text", { x: LEFT - 6, y: y(0), "text-anchor": "end" }, "0"), s("text", { x: LEFT - 6, y: y(most / 1.08) + 4, "text-anchor": "end" }, show(most / 1.08)),
     s("text", { x: LEFT, y: CHART_HEIGHT - 4 }, clock(from)), s("text", { x: width - RIGHT, y: CHART_HEIGHT - 4, "text-anchor": "end" }, clock(to))];
-  if (band) {
-    const inside = at.map((_, place) => place).filter((place) => known(band[0][place]) && known(band[1][place]));
-    const edge = (row, places) => places.map((place) => `${x(at[place]).toFixed(1)} ${y(row[place]).toFixed(1)}`);
-    if (inside.length > 1) drawn.push(s("path", { class: "band", d: `M${[...edge(band[0], inside), ...edge(band[1], inside.slice().reverse())].join("L")}Z` }));
-  }
+  if (band) drawn.push(s("path", { class: "band", d: bandPath(at, band, x, y) }));
   if (known(slo)) drawn.push(s("line", { class: "slo", x1: LEFT, x2: width - RIGHT, y1: y(slo), y2: y(slo) }));
-  const labels = known(slo) ? [{ text: "SLO", kind: "slo", at: y(slo) }] : [];
+  const labels = known(slo) ? [{ text: "target", kind: "slo", at: y(slo) }] : [];
   for (const line of lines) {
-    drawn.push(s("path", { class: line.kind, d: path(at, line.values, x, y) }, s("title", {}, line.name)));
+    drawn.push(s("path", { class: line.kind, d: path(at, line.values, x, y, steps) }, s("title", {}, line.name)));
     const end = latest(line.values);
-    if (line.label && known(end)) labels.push({ text: line.label, kind: line.kind === "odd" ? "odd" : "", at: y(end) });
+    if (line.label && known(end)) labels.push({ text: line.label, kind: LABEL_CLASSES[line.kind], at: y(end) });
   }
-  // From the top down, each below the one before it; all of them move up when the last would leave the chart.
-  labels.sort((a, b) => a.at - b.at).forEach((label, place) => { label.at = Math.max(label.at, place ? labels[place - 1].at + 12 : 0); });
-  const over = labels.length ? Math.max(0, labels[labels.length - 1].at - y(0)) : 0;
-  drawn.push(labels.map((label) => s("text", { class: label.kind, x: width - RIGHT + 6, y: label.at - over + 4 }, label.text)));
+  // Push overlapping labels down, then push back up those that have left the chart.
+  labels.sort((a, b) => a.at - b.at).forEach((label, place) => { label.at = Math.max(label.at, place ? labels[place - 1].at + LABEL_HEIGHT : 0); });
+  labels.reverse().forEach((label, place) => { label.at = Math.min(label.at, place ? labels[place - 1].at - LABEL_HEIGHT : y(0)); });
+  drawn.push(labels.map((label) => s("text", { class: label.kind, x: width - RIGHT + 6, y: label.at + 4 }, label.text)));
   return h("section", { class: "panel chart" }, h("div", { class: "head" }, h("h2", {}, title), h("span", { class: "now" }, [now].flat(2))),
-    s("svg", { viewBox: `0 0 ${width} ${CHART_HEIGHT}`, role: "img", "aria-label": title }, drawn.flat()));
+    s("svg", { viewBox: `0 0 ${width} ${CHART_HEIGHT}`, role: "img", "aria-label": title }, drawn.flat()),
+    caption ? h("p", { class: "caption" }, caption) : null);
+}
+
+const OBJECTIVE_TITLES = { ttft: "Time to first token", itl: "Inter-token latency", latency: "End-to-end latency" };
+function objectiveChart(service, objective, serverLines) {
+  const fleet = { name: "service", values: service.past[`slo_${objective.name}`], kind: "main", label: "service" };
+  return chart({ title: `${OBJECTIVE_TITLES[objective.name]}, ${objective.statistic}`, now: measuredValue(objective, service), at: service.past.at,
+    lines: [...serverLines, fleet], slo: objective.target, show: seconds });
+}
+
+function replicasChart(service) {
+  const past = service.past, hasReplicas = past.replicas.some(known), hasBounds = past.min_replicas.some(known);
+  if (!hasReplicas && !hasBounds && !past.ready_servers.some(known)) return null;
+  const differs = (values) => values.some((value, place) => known(value) && value !== past.replicas[place]);
+  const lines = [
+    { name: "maxReplicas", values: past.max_replicas, kind: "bound", label: `max ${latest(past.max_replicas)}` },
+    { name: "minReplicas", values: past.min_replicas, kind: "bound", label: `min ${latest(past.min_replicas)}` },
+    differs(past.desired_replicas) ? { name: "desired by the autoscaler", values: past.desired_replicas, kind: "second", label: "desired" } : null,
+    differs(past.ready_servers) ? { name: "ready servers", values: past.ready_servers, kind: hasReplicas ? "waiting" : "main", label: "ready" } : null,
+    { name: "replicas", values: past.replicas, kind: "main", label: "replicas" },
+  ].filter(Boolean);
+  const caption = !hasBounds ? "No autoscaler is known, so there are no bounds." : past.replicas.includes(null) ? "In the gaps, Kubernetes did not respond." : "";
+  return chart({ title: hasBounds ? "Replicas and bounds" : "Replicas", now: replicaCount(service), at: past.at, lines, band: [past.min_replicas, past.max_replicas], steps: true, show: count, caption });
+}
+
+function inFlightChart(service) {
+  const past = service.past, hasLimit = past.limit.some(known), hasWaiting = past.waiting.some(known);
+  if (!hasLimit && !hasWaiting && !past.in_flight.some(known)) return null;
+  const admittedDiffers = past.admitted.some((value, place) => known(value) && value !== past.in_flight[place]);
+  const lines = [
+    past.waiting.some((value) => value > 0) ? { name: "waiting in the queue or at a gateway", values: past.waiting, kind: "waiting", label: "waiting" } : null,
+    hasLimit && admittedDiffers && past.admitted.some((value) => value > 0) ? { name: "admitted by the queue or a gateway", values: past.admitted, kind: "usual", label: "admitted" } : null,
+    { name: "concurrency limit", values: past.limit, kind: "second", label: "limit" },
+    { name: "in flight", values: past.in_flight, kind: "main", label: "in flight" },
+  ].filter(Boolean);
+  const caption = hasLimit && admittedDiffers && known(service.admitted) ? `The limit covers only requests admitted by Trimtab's queue or admission control: ${service.admitted} now.` : "";
+  return chart({ title: hasLimit ? "In flight and limit" : hasWaiting ? "In flight and waiting" : "In flight", at: past.at, lines, show: count, caption,
+    now: service.waiting ? `${inFlight(service)}, ${service.waiting} waiting` : inFlight(service) });
 }
 
 function charts(service) {
   const past = service.past, at = past.at, rows = service.instances;
   const odd = new Set(rows.filter((row) => tone(instanceProblem(row, rows, service)) === "bad").map((row) => row.instance));
   const short = shorten(rows.map((row) => row.instance)), few = rows.length <= MAX_LABELS;
-  const each = (field) => Object.entries(past.instances).map(([name, line]) => ({ name, values: line[field], kind: odd.has(name) ? "odd" : "usual", label: odd.has(name) || (few && rows.some((row) => row.instance === name)) ? short(name) : "" }))
+  const each = (field) => Object.entries(past.instances).map(([name, line]) => ({ name, values: line[field] ?? [], kind: odd.has(name) ? "odd" : "usual", label: odd.has(name) || (few && rows.some((row) => row.instance === name)) ? short(name) : "" }))
     .sort((a, b) => (a.kind === "odd") - (b.kind === "odd")).filter((line) => line.values.some(known));
-  const found = [], latencies = each("latency"), weights = each("weight"), usual = median(rows.map((row) => row.latency).filter(known));
-  if (latencies.length) found.push(chart({ title: "Latency", now: `median ${seconds(usual)}, SLO ${seconds(service.slo.latency)}`, at, lines: latencies, slo: service.slo.latency, show: seconds }));
-  if (weights.length) found.push(chart({ title: service.written ? "Share of new requests" : "Share of new requests, if enforced", now: `${rows.length} instances`, at, lines: weights, show: percent }));
-  if (past.replicas.some(known)) found.push(chart({ title: "Replicas and bounds", now: `${bounds(service)}${past.replicas.includes(null) ? "; gaps: Kubernetes did not answer" : ""}`, at, band: [past.min_replicas, past.max_replicas], show: count,
-    lines: [{ name: "replicas", values: past.replicas, kind: "main", label: "running" }, { name: "desired by the HPA", values: past.desired_replicas, kind: "second" }] }));
-  if (past.limit.some(known) || past.refused.some(known)) found.push(chart({ title: past.limit.some(known) ? "In flight and limit" : "In flight and waiting", now: `${ratio(service.in_flight, service.limit)}, ${count(service.waiting)} waiting`, at, show: count,
-    lines: [...(past.waiting.some((value) => value > 0) ? [{ name: "waiting", values: past.waiting, kind: "waiting", label: "waiting" }] : []), { name: "limit", values: past.limit, kind: "second", label: "limit" }, { name: "in flight", values: past.in_flight, kind: "main", label: "in flight" }] }));
-  if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: traffic(service), at, show: count,
+  const found = latencyObjectives(service).map((objective) => objectiveChart(service, objective, each(`slo_${objective.name}`)));
+  const latencies = each("latency"), weights = each("weight");
+  if (!found.length && latencies.length) found.push(chart({ title: "End-to-end latency, mean", now: "no target", at, lines: latencies, show: seconds }));
+  found.push(replicasChart(service));
+  if (weights.length) found.push(chart({ title: service.written ? "Routing weights" : "Routing weights, if enforced", now: plural(rows.length, "server"), at, lines: weights, show: percent }));
+  found.push(inFlightChart(service));
+  if (past.rate.some((value) => value > 0)) found.push(chart({ title: "Requests per second", now: requestRate(service), at, show: count,
     lines: [{ name: "requests", values: past.rate, kind: "main", label: "requests" }, ...(past.errors.some((value) => value > 0) ? [{ name: "errors", values: past.errors, kind: "odd", label: "errors" }] : [])] }));
   if ([...past.refused, ...past.late].some((value) => value > 0)) found.push(chart({ title: "SLO violations at the gateway, per second", now: `${count(service.refused)} refused, ${count(service.late)} late`, at, show: count,
     lines: [{ name: "refused", values: past.refused, kind: "odd", label: "refused" }, { name: "late because of their wait", values: past.late, kind: "waiting", label: "late" }] }));
@@ -206,13 +269,16 @@ function table(heads, rows) {
 function instances(service) {
   const rows = showAll ? service.instances : service.instances.slice(0, MAX_ROWS), left = service.instances.length - rows.length;
   const hasCache = service.instances.some((row) => known(row.cache_hit_rate));
+  const objectives = latencyObjectives(service), showsMean = !objectives.some((objective) => objective.statistic === "mean");
   const body = rows.map((row) => {
     const word = instanceProblem(row, service.instances, service);
-    return [row.instance, h("span", { class: word ? tone(word) : "good" }, word || row.state || "seen"), percent(row.weight), seconds(row.latency), count(row.signals.inFlight), count(row.signals.rate),
-      ...(hasCache ? [percent(row.cache_hit_rate)] : []), row.why];
+    const measured = objectives.map(({ name, target }) => (row.slo[name] > target ? h("b", { class: "bad", title: `above the target of ${seconds(target)}` }, seconds(row.slo[name])) : seconds(row.slo[name])));
+    return [row.instance, h("span", { class: word ? tone(word) : row.state ? "good" : "soft" }, word || row.state || "discovered"), percent(row.weight), ...measured, ...(showsMean ? [seconds(row.latency)] : []),
+      count(row.signals.inFlight), count(row.signals.rate), ...(hasCache ? [percent(row.cache_hit_rate)] : []), row.why];
   });
-  return h("section", { class: "panel" }, h("h2", {}, "Instances"),
-    table([["instance"], ["state"], ["weight", "n"], ["latency", "n"], ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason", "long"]], body),
+  const heads = [["server"], ["state"], ["weight", "n"], ...objectives.map((objective) => [objective.label, "n"]), ...(showsMean ? [["mean latency", "n"]] : []),
+    ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason for the weight", "long"]];
+  return h("section", { class: "panel" }, h("h2", {}, "Servers"), table(heads, body),
     left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
 }
 
@@ -223,17 +289,17 @@ function detail(service, now) {
   if (service.mode === "observe") top.push(h("p", { class: "soft" }, "This policy only observes. The values show what it would do; ", h("code", {}, "mode: enforce"), " applies them."));
   const notes = notesOf(service).map((note) => h("li", { class: note.tone }, h("b", {}, note.is), note.text));
   if (service.published_at && service.at - service.published_at > 3 * service.interval) {
-    notes.push(h("li", { class: "wait" }, h("b", {}, "old"), `The weights in Redis were published ${ago(service.published_at, now)}.`));
+    notes.push(h("li", { class: "wait" }, h("b", {}, "Stale weights:"), `The weights in Redis were published ${ago(service.published_at, now)}.`));
   }
-  const moves = service.moves.map((move) => [clock(move.at), `${move.written ? "" : "would: "}${change(move)}`, move.why]);
+  const moves = service.moves.map((move) => [clock(move.at), `${move.written ? "" : "not applied: "}${change(move)}`, move.why]);
   const ahead = service.schedules.map((opening) => [opening.name, clock(opening.opens_at), clock(opening.closes_at), String(opening.min_replicas)]);
-  if (!notes.length) top.push(h("p", { class: "good" }, "No problems. The SLO is met."));
-  else if (service.standing?.is === "kept") top.push(h("p", { class: "good" }, "The SLO is met."));
+  if (service.standing.is === "kept") top.push(h("p", { class: "good" }, notes.length ? "The SLO is met." : "No problems. The SLO is met."));
   if (notes.length) top.push(h("ul", { class: "notes" }, notes));
-  return [...top, charts(service),
+  const figures = h("section", { class: "panel figures" }, service.slo.objectives.map((objective) => objectiveFigure(objective, service)), loadFigures(service));
+  return [...top, figures, charts(service),
     h("div", { class: "stack" }, service.instances.length ? instances(service) : null,
       h("section", { class: "panel" }, h("h2", {}, "Recent changes"), moves.length ? table([["time"], ["change"], ["reason", "long"]], moves) : h("p", { class: "soft" }, "None since this process started.")),
-      ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["opens"], ["closes"], ["min replicas", "n"]], ahead)) : null)];
+      ahead.length ? h("section", { class: "panel" }, h("h2", {}, "Schedules in the next 24 hours"), table([["name"], ["starts"], ["ends"], ["min replicas", "n"]], ahead)) : null)];
 }
 
 function showDataAge(data) {

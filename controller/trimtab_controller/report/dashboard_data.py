@@ -1,0 +1,169 @@
+"""The figures, server rows, status and notes that the dashboard shows for one tick of a policy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from trimtab_controller.model.objective import ERRORS, measure_instance
+from trimtab_controller.model.plan import EndpointState
+from trimtab_controller.model.reason import WAITING, Code
+from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
+from trimtab_controller.model.slo_status import slo_status
+from trimtab_controller.model.snapshot import ServiceSnapshot, known, mean_cache_hit_rate, total_in_flight
+from trimtab_controller.model.tick import PolicyTick
+
+MAX_NOTES = 8
+
+
+def dashboard_figures(tick: PolicyTick) -> dict[str, float | None]:
+    """Return a service's key figures, such as its limit, replicas and request rate; None where unknown."""
+    plan, service = tick.plan, tick.service
+    hpa, scale, queue = known(service.hpa), known(service.scale), known(service.queue)
+    current = known(service.published)
+    limit = None if current is None else current.limit
+    rate, failed = [], []
+    for instance in service.instances:
+        one, errors = (
+            fresh_signal_value(instance.signals, Signal.RATE),
+            fresh_signal_value(instance.signals, Signal.ERRORS),
+        )
+        if one is not None:
+            rate.append(one)
+            if errors is not None:
+                failed.append(one * errors)
+    admission = None if plan.level is None else plan.level.admission
+    admitted = None if queue is None else queue.in_flight
+    waiting = None if queue is None else queue.depth
+    if admission is not None:
+        admitted = (admitted or 0) + admission.in_flight
+        waiting = (waiting or 0) + admission.waiting
+    measured = {objective.name: objective.measured for objective in plan.level.objectives} if plan.level else {}
+    return {
+        "limit": limit if plan.publish is None or plan.publish.limit is None else plan.publish.limit,
+        "in_flight": requests_in_flight(tick),
+        "admitted": admitted,
+        "waiting": waiting,
+        "replicas": None if scale is None else scale.status_replicas,
+        "ready_servers": _ready_servers(service),
+        "desired_replicas": None if hpa is None else hpa.desired_replicas,
+        "min_replicas": None if hpa is None else hpa.spec.min_replicas,
+        "max_replicas": None if hpa is None else hpa.spec.max_replicas,
+        "rate": sum(rate) if rate else None,
+        "errors": sum(failed) if failed else None,
+        "refused": None if admission is None else admission.refused_rps,
+        "late": None if admission is None else admission.late_rps,
+        "cache_hit_rate": mean_cache_hit_rate(service.instances),
+        **{f"slo_{name}": measured.get(name) for name in ("ttft", "itl", "latency")},
+    }
+
+
+def requests_in_flight(tick: PolicyTick) -> float | None:
+    """Return the requests in flight on the servers, or else those that the queue and the gateways have admitted.
+
+    The servers' sum comes first, because requests can bypass the queue. A queue that was never used says nothing.
+    """
+    on_servers = total_in_flight(tick.service.instances)
+    if on_servers is not None:
+        return on_servers
+    queue = known(tick.service.queue)
+    admission = None if tick.plan.level is None else tick.plan.level.admission
+    counts = [] if admission is None else [admission.in_flight]
+    if queue is not None and (queue.has_counters or queue.in_flight):
+        counts.append(queue.in_flight)
+    return sum(counts) if counts else None
+
+
+def is_in_flight_partial(service: ServiceSnapshot) -> bool:
+    """Return whether the servers' sum of requests in flight is a lower bound, because only some of them report."""
+    if total_in_flight(service.instances) is None:
+        return False
+    serving = (instance for instance in service.instances if instance.serving)
+    return any(fresh_signal_value(instance.signals, Signal.IN_FLIGHT) is None for instance in serving)
+
+
+def _ready_servers(service: ServiceSnapshot) -> int | None:
+    """Return how many servers take requests, or None if not all of them are known."""
+    if not service.instances_complete or (service.metrics_problem is not None and service.ready_pods is None):
+        return None
+    return sum(instance.serving for instance in service.instances)
+
+
+def latency_objectives(tick: PolicyTick) -> tuple[str, ...]:
+    """Return the names of the TTFT, ITL and end-to-end objectives that a tick was judged by."""
+    objectives = () if tick.plan.level is None else tick.plan.level.objectives
+    return tuple(objective.name for objective in objectives if objective.name != ERRORS)
+
+
+def current_weights(tick: PolicyTick) -> Mapping[str, float]:
+    """Return each instance's weight: this tick's if it has decided one, or else the published one."""
+    current, publish = known(tick.service.published), tick.plan.publish
+    before = {} if current is None else current.weights
+    if publish is None or publish.endpoints is None:
+        return before
+    return {**before, **{row.instance: row.weight for row in publish.endpoints}}
+
+
+def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
+    """Return the dashboard's row for each instance, with unhealthy ones first and then by descending weight."""
+    service, shares = tick.service, current_weights(tick)
+    ranked = {row.instance: row for row in (tick.plan.publish and tick.plan.publish.endpoints) or ()}
+    objectives = latency_objectives(tick)
+    rows = []
+    for instance in service.instances:
+        row = ranked.get(instance.name)
+        signals = {signal.value: s.value for signal, s in instance.signals.items() if isinstance(s, Fresh)}
+        rows.append(
+            {
+                "instance": instance.name,
+                "endpoint": instance.endpoint,
+                "state": None if row is None else row.state.value,
+                "weight": shares.get(instance.name),
+                "age": None if row is None else row.age,
+                "why": "" if row is None else str(row.why),
+                "latency": signals.get("latency"),
+                "cache_hit_rate": instance.cache_hit_rate,
+                "signals": signals,
+                "slo": {name: measure_instance(instance, name) for name in objectives},
+            }
+        )
+    if not service.instances_complete:
+        why = "not observed now; its last weight is still in Redis"
+        gone: dict[str, Any] = {"endpoint": None, "state": EndpointState.STALE.value, "age": None, "why": why}
+        gone |= {"latency": None, "cache_hit_rate": None, "slo": dict.fromkeys(objectives)}
+        unseen = shares.keys() - {instance.name for instance in service.instances}
+        rows += [{"instance": name, "weight": shares[name], "signals": {}, **gone} for name in unseen]
+    return sorted(
+        rows, key=lambda r: (r["state"] in {None, EndpointState.SERVING}, -(r["weight"] or 0.0), r["instance"])
+    )
+
+
+def service_status(tick: PolicyTick) -> tuple[str, str]:
+    """Return the service's SLO status, or `asleep` while it is scaled to zero, and an explanation."""
+    scale, level, publish = known(tick.service.scale), tick.plan.level, tick.plan.publish
+    if level is not None and level.shedding is not None:  # a violation even during a cold start
+        return slo_status(level)
+    if scale is not None and scale.spec_replicas == scale.status_replicas == 0:
+        why = (str(hold.reason) for hold in tick.plan.holds if hold.reason.code is Code.Asleep)
+        return "asleep", next(why, "no replica runs")
+    if scale is not None and publish is not None and publish.asleep and tick.service.ready_pods == 0:
+        return "asleep", "cold start in progress; no server is ready yet"
+    return slo_status(level)
+
+
+def dashboard_notes(tick: PolicyTick) -> list[dict[str, str]]:
+    """Return the notes about a service, such as missing data, overload and holds, the most severe first."""
+    plan, notes = tick.plan, list[tuple[str, str]]()
+    if tick.service.metrics_problem is not None:
+        notes.append(("no data", f"Prometheus: {tick.service.metrics_problem}"))
+    if plan.overload is not None:
+        notes.append(("overloaded", str(plan.overload.reason)))
+    rows = (plan.publish and plan.publish.endpoints) or ()
+    notes += [("instance", f"{row.instance}: {row.why}") for row in rows if row.state is EndpointState.EJECTED]
+    notes += [("held", f"{hold.field}: {hold.reason}") for hold in plan.holds if hold.reason.code not in WAITING]
+    queue = known(tick.service.queue)
+    if queue is not None and queue.due:
+        hours = (queue.due[0].at - tick.service.at) / 3600.0
+        when = f"the first are due in {hours:.1f} h" if hours > 0.0 else "the first are late"
+        notes.append(("can wait", f"{sum(step.requests for step in queue.due)} requests; {when}"))
+    return [{"is": kind, "text": text} for kind, text in notes[:MAX_NOTES]]
