@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 
 from trimtab import __version__
@@ -29,9 +29,19 @@ REMOVED_COMMANDS = {
 }
 """Commands of earlier releases, and what to do instead."""
 
-
-CONTROLLER_ONLY_SETTINGS = ("leader_election", "lease_namespace", "identity", "listen", "log_format", "log_level")
-"""Settings that other commands accept but hide and ignore, so that one set of flags works for all."""
+SETTINGS_IN_HELP = {
+    "run": ("",),
+    "init": ("policies", "prometheus_", "redis_url", "kube"),
+    "plan": ("policies", "prometheus_", "redis_", "kube"),
+    "status": ("policies", "prometheus_", "redis_", "kube"),
+    "explain": ("policies", "journal"),
+    "replay": ("policies", "prometheus_", "kube", "journal"),
+    "uninstall": ("redis_", "kube"),
+}
+"""The prefixes of the settings that each command uses. It accepts the others too, so one set of flags works for all."""
+GATEWAY_SETTINGS = ("redis_", "log_")
+"""The prefixes of the only settings that `gateway` accepts."""
+VERSION_TEXT = f"trimtab {__version__}"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -68,6 +78,19 @@ def _print_error(text: str, code: int) -> int:
     return code
 
 
+def _load_settings_with_policy_folder(arguments: argparse.Namespace) -> Settings:
+    """Load the settings, choosing a policy folder if none is given and saying so if the choice may be unexpected."""
+    from trimtab_controller.policy.default_folder import choose_policy_folder
+
+    settings = Settings.load(vars(arguments))
+    if arguments.policies is not None or env_var_name("policies") in os.environ:
+        return settings
+    choice = choose_policy_folder()
+    if choice.notice:
+        print_safe(f"trimtab: {choice.notice}", sys.stderr)
+    return replace(settings, policies=choice.folder)
+
+
 def _run(arguments: argparse.Namespace) -> int:
     """Handle `trimtab run`: run the controller until it is stopped, or for one tick with `--once`."""
     # Before the imports, which take a second: as process 1 of a container, Python does nothing on SIGTERM by itself.
@@ -75,7 +98,7 @@ def _run(arguments: argparse.Namespace) -> int:
     from trimtab_controller.app import build
     from trimtab_controller.report.logs import configure
 
-    settings = Settings.load(vars(arguments))
+    settings = _load_settings_with_policy_folder(arguments)
     configure(settings.log_format, settings.log_level)
     with build(settings, dry_run=arguments.dry_run) as app:
         if arguments.once:
@@ -88,7 +111,7 @@ def _plan(arguments: argparse.Namespace) -> int:
     """Handle `trimtab plan`: print what one tick would change."""
     from trimtab_controller.commands.plan import plan
 
-    return plan(Settings.load(vars(arguments)), as_json=arguments.output == "json")
+    return plan(_load_settings_with_policy_folder(arguments), as_json=arguments.output == "json")
 
 
 def _explain(arguments: argparse.Namespace) -> int:
@@ -123,11 +146,12 @@ def _parse_address(text: str) -> str:
 def _init(arguments: argparse.Namespace) -> int:
     """Handle `trimtab init`: discover model servers and write a policy for each."""
     from trimtab_controller.commands.init.command import init
+    from trimtab_controller.policy.default_folder import INIT_FOLDER
 
     given = {f.name: getattr(arguments, f.name) for f in fields(Settings) if f.name != "policies"}
     return init(
         Settings.load(given),
-        Path(arguments.folder or arguments.policies or "fleet"),
+        Path(arguments.folder or arguments.policies or INIT_FOLDER),
         given,
         only=arguments.namespace,
         image=arguments.image,
@@ -141,7 +165,7 @@ def _status(arguments: argparse.Namespace) -> int:
     """Handle `trimtab status`: print the current state in Redis and Kubernetes."""
     from trimtab_controller.commands.status import status
 
-    settings = Settings.load(vars(arguments))
+    settings = _load_settings_with_policy_folder(arguments)
     return status(settings, as_json=arguments.output == "json", watch_seconds=2.0 if arguments.watch else None)
 
 
@@ -191,7 +215,7 @@ def _schema(arguments: argparse.Namespace) -> int:
 
 def _version(_arguments: argparse.Namespace) -> int:
     """Handle `trimtab version`: print the installed version."""
-    sys.stdout.write(f"trimtab {__version__}\n")
+    sys.stdout.write(f"{VERSION_TEXT}\n")
     return EXIT_OK
 
 
@@ -200,6 +224,7 @@ def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="trimtab", description="Load balancer and autoscaling controller for AI model servers."
     )
+    parser.add_argument("--version", action="version", version=VERSION_TEXT, help="print the version")
     commands = parser.add_subparsers(metavar="COMMAND")
 
     init = commands.add_parser("init", help="discover model servers and write a policy for each; changes nothing else")
@@ -243,12 +268,8 @@ def _build_parser() -> argparse.ArgumentParser:
         "--dry-run", action="store_true", help="show what would happen to each autoscaler and workload; write nothing"
     )
     uninstall.set_defaults(run=_uninstall)
-    _add_settings(run)
-    for command in (init, plan, status, explain, replay, uninstall):
-        _add_settings(
-            command,
-            hidden=CONTROLLER_ONLY_SETTINGS if command in (explain, replay) else (*CONTROLLER_ONLY_SETTINGS, "journal"),
-        )
+    for name, shown in SETTINGS_IN_HELP.items():
+        _add_settings(commands.choices[name], shown)
     _add_gateway(commands)
 
     validate = commands.add_parser("validate", help="check policy files; exit with 2 on errors, but not on warnings")
@@ -321,16 +342,16 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     gateway.add_argument(
         "--tls-key", metavar="FILE", default="", help="the private key, if it is not in the certificate file"
     )
-    _add_settings(gateway, "redis_", "log_")
+    _add_settings(gateway, GATEWAY_SETTINGS, accepted=GATEWAY_SETTINGS)
     gateway.set_defaults(run=_gateway)
 
 
-def _add_settings(parser: argparse.ArgumentParser, *prefixes: str, hidden: Sequence[str] = ()) -> None:
-    """Add a flag for each setting, or only for those with one of the prefixes; omit `hidden` ones from the help."""
+def _add_settings(parser: argparse.ArgumentParser, shown: tuple[str, ...], accepted: tuple[str, ...] = ("",)) -> None:
+    """Add a flag for each setting with a prefix in `accepted`, and list those with a prefix in `shown` in the help."""
     group = parser.add_argument_group(
         "settings", "each can also be set by the environment variable shown; flags take precedence"
     )
-    for setting in (setting for setting in fields(Settings) if not prefixes or setting.name.startswith(prefixes)):
+    for setting in (setting for setting in fields(Settings) if setting.name.startswith(accepted)):
         text = f"{setting.metadata['doc']} [{env_var_name(setting.name)}]".replace("%", "%%")
         if setting.default not in ("", False):
             text += (
@@ -338,7 +359,7 @@ def _add_settings(parser: argparse.ArgumentParser, *prefixes: str, hidden: Seque
                 if isinstance(setting.default, float)
                 else f" default: {setting.default}"
             )
-        help_text = argparse.SUPPRESS if setting.name in hidden else text
+        help_text = text if setting.name.startswith(shown) else argparse.SUPPRESS
         if isinstance(setting.default, bool):
             group.add_argument(
                 flag_name(setting.name), action=argparse.BooleanOptionalAction, default=None, help=help_text

@@ -69,7 +69,9 @@ def setting(default: Any, doc: str, choices: tuple[str, ...] = ()) -> Any:
 class Settings:
     """The configuration of one process, apart from its policies."""
 
-    policies: str = setting("policies", "Folder with the policy files.")
+    policies: str = setting(
+        "policies", "Folder with the policy files. If the default has none of your own, fleet is used."
+    )
     prometheus_url: Url = setting(  # noqa: RUF009
         "http://localhost:9090", "URL of Prometheus or a compatible store; see docs/signals.md."
     )

@@ -38,7 +38,7 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
         )
     moment = now or SYSTEM_CLOCK.now().astimezone()
     folder = Path(settings.journal)
-    target_time = moment.timestamp() if at is None else parse_time(at, moment)
+    target_time = moment.timestamp() if at is None else parse_time(at, moment, flag="--at")
     key = resolve_policy_key(settings, folder, policy)
     record, later_records = _split_records_at(folder, key, target_time)
     explanation = {

@@ -1,38 +1,81 @@
-"""Parsing of time arguments (RFC 3339, `14:05`, `10m ago`), and formatting of ages."""
+"""Parsing of time arguments (RFC 3339, `14:05`, `10m ago`, `yesterday`), and formatting of ages."""
 
 from __future__ import annotations
 
 import re
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from trimtab_controller.errors import ConfigError
 
-_AGO = re.compile(r"(\d+(?:\.\d+)?)\s*([smhd])(?:\s+ago)?")
+_UNITS = (
+    (1, ("s", "sec", "secs", "second", "seconds")),
+    (60, ("m", "min", "mins", "minute", "minutes")),
+    (3600, ("h", "hr", "hrs", "hour", "hours")),
+    (86400, ("d", "day", "days")),
+    (7 * 86400, ("w", "wk", "wks", "week", "weeks")),
+    (30 * 86400, ("mo", "month", "months")),
+)
+_UNIT_SECONDS = {name: seconds for seconds, names in _UNITS for name in names}
+_TERM = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+) ?")
+_AGO = re.compile(rf"(?:now ?- ?|-|last |past )?(?P<terms>(?:{_TERM.pattern})+?)(?:ago)?")
+_ONE_UNIT = re.compile(r"^(?:an?|last|past) (?=[a-z])")
+_AMBIGUOUS_M = re.compile(r"\d\s*M(?![A-Za-z])")
+"""A capital M means months in Grafana and minutes elsewhere."""
 _CLOCK = re.compile(r"(\d{1,2}):(\d{2})(?::(\d{2}))?")
-_UNIT_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
-def parse_time(text: str, now: datetime) -> float:
-    """Parse RFC 3339, a clock time today or a relative time such as `10m ago` into Unix time.
+def parse_time(text: str, now: datetime, *, flag: str = "") -> float:
+    """Parse RFC 3339, a clock time, `today`, `yesterday` or a relative time such as `1d12h ago` into Unix time.
 
-    Times without an offset are in the time zone of `now`.
+    Times without an offset are in the time zone of `now`. A day without a time means its midnight.
+
+    Args:
+        flag: the option that the text was given for, to name it in an error.
 
     Raises:
         ConfigError: the text is in none of these formats.
     """
-    stripped = text.strip()
-    if match := _AGO.fullmatch(stripped):
-        return max(0.0, now.timestamp() - float(match[1]) * _UNIT_SECONDS[match[2]])
+    words = " ".join(text.lower().split())
+    seconds_ago = None if _AMBIGUOUS_M.search(text) else _parse_seconds_ago(words)
+    if seconds_ago is not None:
+        return max(0.0, now.timestamp() - seconds_ago)
     try:
-        if match := _CLOCK.fullmatch(stripped):
-            hour, minute, second = (int(part or 0) for part in match.groups())
-            return now.replace(hour=hour, minute=minute, second=second, microsecond=0).timestamp()
-        moment = datetime.fromisoformat(stripped)
+        moment = _parse_day_and_clock(words, now) or datetime.fromisoformat(text.strip())
     except ValueError:
-        raise ConfigError(
-            f"--at {text!r}: invalid time; write 2026-11-27T14:05:00Z, 14:05 (today), or 10m ago (s, m, h, d)"
-        ) from None
+        given = f"{flag} {text!r}".lstrip()
+        examples = "2026-11-27T14:05:00Z, 14:05 (today), yesterday, or 10m ago (s, m, h, d, w)"
+        raise ConfigError(f"{given}: invalid time; write {examples}") from None
     return (moment if moment.tzinfo else moment.replace(tzinfo=now.tzinfo)).timestamp()
+
+
+def _parse_seconds_ago(words: str) -> float | None:
+    """Return the length of a relative time such as `2 weeks ago`, `now-1h` or `last week`; None if it is not one."""
+    if words == "now":
+        return 0.0
+    match = _AGO.fullmatch(_ONE_UNIT.sub("1 ", words))
+    terms = _TERM.findall(match["terms"]) if match else []
+    if not terms or any(unit not in _UNIT_SECONDS for _, unit in terms):
+        return None
+    return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in terms)
+
+
+def _parse_day_and_clock(words: str, now: datetime) -> datetime | None:
+    """Return the time for `14:05`, `yesterday` or `yesterday 14:05`; None if the words have another form.
+
+    Raises:
+        ValueError: the hour, minute or second is out of range.
+    """
+    day, _, clock = words.partition(" ")
+    if day not in _DAYS_AGO:
+        day, clock = "today", words
+    elif not clock:
+        clock = "00:00"
+    match = _CLOCK.fullmatch(clock)
+    if match is None:
+        return None
+    hour, minute, second = (int(part or 0) for part in match.groups())
+    return now.replace(hour=hour, minute=minute, second=second, microsecond=0) - timedelta(days=_DAYS_AGO[day])
 
 
 def format_age(seconds: float) -> str:

@@ -46,6 +46,15 @@ def read_folder(folder: Path) -> tuple[PolicyFile, ...]:
     return files
 
 
+def has_policy_files(folder: Path) -> bool:
+    """Return whether a folder has files that would be loaded. One that cannot be listed may have some."""
+    try:
+        with os.scandir(folder) as entries:
+            return not all(map(_is_ignored, entries))
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
 def read_path(path: Path) -> tuple[PolicyFile, ...]:
     """Read all policy files in a folder, or a single file regardless of its extension."""
     try:
