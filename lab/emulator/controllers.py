@@ -103,6 +103,7 @@ class Controllers:
         pods = self._pods(target)
         measured = [(metric, self._utilization(metric, pods)) for metric in spec["metrics"]]
         desired, limited = current, False
+        recommended = current
         if current > spec["maxReplicas"]:
             desired = spec["maxReplicas"]
         elif current < spec["minReplicas"]:
@@ -120,7 +121,7 @@ class Controllers:
             self._store.merge(
                 "deployments", namespace, target["metadata"]["name"], {"spec": {"replicas": desired}}, "hpa"
             )
-        reason = "TooManyReplicas" if limited and desired == spec["maxReplicas"] else "TooFewReplicas"
+        reason = "TooManyReplicas" if recommended > desired else "TooFewReplicas"
         active = any(value is not None for _, value in measured)
         status: Object = {
             "currentReplicas": len(pods),

@@ -49,3 +49,10 @@ def test_a_quiet_fleet_keeps_its_resource_versions(emulator, api):
     emulator.metrics.set("default", "*", lambda pod: calls.append(pod) or 0.7, 2**29)
     eventually(lambda: len(calls) > 6)  # some syncs later
     assert api.get(f"{PATHS.hpas}/web")["metadata"]["resourceVersion"] == before
+
+
+def test_idle_hpa_with_equal_bounds_is_limited_by_its_minimum(emulator, api):
+    api.merge(f"{PATHS.hpas}/web", {"spec": {"maxReplicas": 2}})
+    emulator.metrics.set("default", "*", 0.1, 2**27)
+    eventually(lambda: conditions(api)["ScalingLimited"] != "DesiredWithinRange")
+    assert conditions(api)["ScalingLimited"] == "TooFewReplicas"
