@@ -24,7 +24,7 @@ tools:  ## prometheus and redis-server, from Debian's packages when absent
 cluster:  ## a Kubernetes control plane and helm for tests: KUBEBUILDER_ASSETS if set, else installed from conda-forge
 	@hack/cluster.sh
 
-demo: env tools  ## the whole loop on real parts, about two minutes
+demo: tools env  ## Trimtab beside Envoy on simulated LLM servers, about two minutes
 	@$(BIN)/python -m lab.demo
 
 example-vllm: env tools  ## two real vLLM servers on CPU, one of them slow (installs 6 GB into .bench)

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Make sure that prometheus and redis-server are installed; on Debian or Ubuntu as root, install them.
+# Any other user is told how to: this script never calls sudo.
 # `tests` adds a C compiler, for Redis in virtual time. `integration` adds libfaketime, for skewed clocks, and chromium,
 # for the dashboard. Tests that need one of these three are skipped where it cannot be installed.
 # Daemons that the packages start by themselves are left alone: ours run on free loopback ports.
@@ -26,8 +27,13 @@ if [ ${#extra[@]} -gt 0 ]; then
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 
-if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
-    echo "trimtab: install ${missing[*]} and run this again (Debian, Ubuntu: apt-get install ${missing[*]})" >&2
+if ! command -v apt-get >/dev/null; then
+    echo "trimtab: missing ${missing[*]}. Install with your package manager or into your PATH, then run this again." >&2
+    exit 1
+fi
+if [ "$(id -u)" != 0 ]; then
+    echo "trimtab: missing ${missing[*]}. Install with this command, then run this again:" >&2
+    echo "    sudo apt-get update && sudo apt-get install --no-install-recommends ${missing[*]}" >&2
     exit 1
 fi
 echo "trimtab: installing ${missing[*]} from the distribution's packages"
