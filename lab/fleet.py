@@ -10,10 +10,20 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Generic, Protocol, Self, TypeVar
 
 from lab.ports import can_bind
 from lab.process import LabError, Process, tcp_ready
+
+
+class Program(Protocol):
+    """A kind of model server that a fleet can run. It takes `--host` and `--port`, and serves `/lab`."""
+
+    def arguments(self, index: int) -> list[str]:
+        """Return Python's arguments for the fleet's server at this index."""
+
+
+SpecT = TypeVar("SpecT", bound=Program)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,16 +39,21 @@ class ServerSpec:
         """Return the server's maximum throughput in requests/s."""
         return self.slots * self.speed / self.service_seconds
 
+    def arguments(self, index: int) -> list[str]:
+        """Return Python's arguments for the fleet's server at this index."""
+        flags = [f"--slots={self.slots}", f"--service-seconds={self.service_seconds}", f"--speed={self.speed}"]
+        return ["-m", "lab.modelserver", *flags, f"--seed={self.seed or index}"]
+
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class Server(Generic[SpecT]):
     """One running model server."""
 
     name: str
     index: int
     host: str
     port: int
-    spec: ServerSpec
+    spec: SpecT
     process: Process
 
     @property
@@ -52,7 +67,7 @@ class Server:
         return f"{self.host}:{self.port}"
 
     def control(self, **changes: Any) -> dict[str, Any]:
-        """Apply any changes to the server's behaviour (`speed`, `errors`, `hang`), and return its state.
+        """Apply any changes to the server's behaviour, such as `speed`, and return its state.
 
         Raises:
             LabError: it does not answer, or refuses the change.
@@ -71,7 +86,7 @@ class Server:
         return dict(state)
 
 
-class Fleet:
+class Fleet(Generic[SpecT]):
     """A thread-safe set of named model servers. As a context manager, it kills them all on exit.
 
     Args:
@@ -85,19 +100,19 @@ class Fleet:
         folder: Path,
         network: str,
         port: int,
-        specs: Sequence[ServerSpec],
-        on_change: Callable[[list[Server]], None] = lambda _: None,
+        specs: Sequence[SpecT],
+        on_change: Callable[[list[Server[SpecT]]], None] = lambda _: None,
     ) -> None:
         self._folder = folder
         self._network = network
         self._port = port
         self._specs = tuple(specs)
         self._on_change = on_change
-        self._servers: dict[str, Server] = {}
+        self._servers: dict[str, Server[SpecT]] = {}
         self._lock = threading.RLock()
         self._closed = False
 
-    def start(self, name: str) -> Server:
+    def start(self, name: str) -> Server[SpecT]:
         """Start a server on the lowest free address, or return the running server with that name.
 
         Raises:
@@ -112,9 +127,7 @@ class Fleet:
             index = next(i for i in range(253) if i not in taken)
             spec = self._specs[min(index, len(self._specs) - 1)]
             host = f"{self._network}.{index + 1}"
-            command = [sys.executable, "-m", "lab.modelserver", f"--host={host}", f"--port={self._port}"]
-            command += [f"--slots={spec.slots}", f"--service-seconds={spec.service_seconds}"]
-            command += [f"--speed={spec.speed}", f"--seed={spec.seed or index}"]
+            command = [sys.executable, *spec.arguments(index), f"--host={host}", f"--port={self._port}"]
             process = Process.start(
                 f"model server {name}",
                 command,
@@ -135,7 +148,7 @@ class Fleet:
             self._on_change(self.servers())
         server.process.stop()
 
-    def servers(self) -> list[Server]:
+    def servers(self) -> list[Server[SpecT]]:
         """Return the running servers, sorted by address."""
         with self._lock:
             return sorted(self._servers.values(), key=lambda server: server.index)

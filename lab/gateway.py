@@ -60,13 +60,16 @@ def start_envoy(
     )
 
 
-def start_plain_envoy(folder: Path, *, port: int, servers: Path, **options: Any) -> Process:
+def start_plain_envoy(
+    folder: Path, *, port: int, servers: Path, change: Callable[[Any], None] = lambda _: None, **options: Any
+) -> Process:
     """Start Envoy without the picker, using least-request load balancing with the given options.
 
-    Envoy watches the file `servers` for its endpoints; write it with `write_servers`.
+    Envoy watches the file `servers` for its endpoints; write it with `write_servers`. `change` may edit the
+    resulting configuration.
     """
 
-    def change(config: Any) -> None:
+    def remove_picker(config: Any) -> None:
         parts = config["static_resources"]
         for chain in parts["listeners"][0]["filter_chains"]:
             manager = chain["filters"][0]["typed_config"]
@@ -83,8 +86,9 @@ def start_plain_envoy(folder: Path, *, port: int, servers: Path, **options: Any)
         }
         policy = {"name": "least_request", "typed_config": {"@type": LEAST_REQUEST, **options}}
         cluster["load_balancing_policy"] = {"policies": [{"typed_extension_config": policy}]}
+        change(config)
 
-    return start_envoy(folder, port=port, change=change)
+    return start_envoy(folder, port=port, change=remove_picker)
 
 
 def write_servers(path: Path, endpoints: Sequence[str]) -> None:

@@ -34,8 +34,6 @@ from trimtab.contract import Keys, QueueKeys
 ROUND_ROBIN = "round robin"
 LEAST_IN_FLIGHT = "least in flight"
 TRIMTAB = "trimtab"
-LEAST_REQUEST = "least-request"
-GATEWAY = "trimtab's gateway"
 MAX_ATTEMPTS = 2
 POLL_SECONDS = 0.5
 LEASE_SECONDS = 5
@@ -237,7 +235,7 @@ async def run(plan: LoadPlan, write: Callable[[dict[str, Any]], None]) -> None:
         baselines[LEAST_IN_FLIGHT] = LeastInFlight(seed=plan.seed)
     pickers: dict[str, Picker] = {TRIMTAB: balancer, **baselines}
     sides = [BalancerUnderTest(name, pickers[name], client, plan) for name in plan.contestants]
-    limiter = next((side.limiter for side in sides if side.name in (TRIMTAB, GATEWAY)), ConcurrencyLimiter())
+    limiter = next((side.limiter for side in sides if side.name == TRIMTAB), ConcurrencyLimiter())
     handlers: dict[str, Callable[[Any], None]] = {name: picker.replace for name, picker in baselines.items()}
     # Queue workers obey the concurrency limit; a gateway's clients are unaware of it.
     handlers[LIMIT] = limiter.set_limit if TRIMTAB in plan.contestants else lambda _limit: None

@@ -13,16 +13,18 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from bench.fleet.harness import AFTER, BEFORE, SIDES, Scenario, run_scenario
+from bench.fleet.harness import AFTER, BEFORE, SIDES, SLOWDOWN, Scenario, run_scenario
 from bench.report import Cell, Report
-from lab.demo import scenario
-from lab.demo.results import summarize_latencies
 from lab.fleet import ServerSpec
+from lab.latency import summarize_latencies
 from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB
 
 SEEDS = range(1, 1 + int(os.environ.get("BENCH_SEEDS", "3")))
 LOAD = 0.6
 """The offered load as a fraction of the fleet's capacity."""
+SLOTS = 4
+SERVICE_SECONDS = 0.12
+UNEQUAL_SPEEDS = (1.0, 0.9, 0.6, 0.4)
 TARGETS = {ROUND_ROBIN: 0.6, LEAST_IN_FLIGHT: 0.9}
 
 
@@ -32,19 +34,19 @@ def capacity(specs: Sequence[ServerSpec]) -> float:
 
 
 def unequal_scenario() -> Scenario:
-    """Return the scenario for the demo's fleet, loaded to 60 % of its capacity after the slowdown."""
-    specs = scenario.SERVER_SPECS[: scenario.REPLICAS]
-    lost = specs[0].capacity() * (1.0 - 1.0 / scenario.SLOWDOWN)
+    """Return the scenario for four unequal servers, loaded to 60 % of their capacity after the slowdown."""
+    specs = tuple(ServerSpec(SLOTS, SERVICE_SECONDS, speed) for speed in UNEQUAL_SPEEDS)
+    lost = specs[0].capacity() * (1.0 - 1.0 / SLOWDOWN)
     return Scenario(specs, LOAD * (capacity(specs) - lost))
 
 
 def uniform_scenario() -> Scenario:
     """Return the scenario for five identical servers, loaded to 60 % of their initial capacity."""
-    specs = (ServerSpec(scenario.SLOTS, 2 * scenario.SERVICE_SECONDS),) * 5
+    specs = (ServerSpec(SLOTS, 2 * SERVICE_SECONDS),) * 5
     return Scenario(specs, LOAD * capacity(specs))
 
 
-FLEETS = {"the demo's": unequal_scenario, "all alike": uniform_scenario}
+FLEETS = {"unequal": unequal_scenario, "all alike": uniform_scenario}
 
 
 def measure(report: Report, name: str, runs: Sequence[list[dict[str, Any]]]) -> None:

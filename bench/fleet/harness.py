@@ -13,9 +13,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from lab.demo import scenario
-from lab.demo.results import JsonLinesTail
 from lab.fleet import Fleet, Server, ServerSpec, free_network
+from lab.jsonl import JsonLinesTail
 from lab.load import LEAST_IN_FLIGHT, ROUND_ROBIN, TRIMTAB, LoadPlan, Phase
 from lab.ports import free_port
 from lab.process import LabError, Process, http_ready, wait_until
@@ -24,6 +23,7 @@ from lab.redis import RedisServer
 
 SIDES = (ROUND_ROBIN, LEAST_IN_FLIGHT, TRIMTAB)
 WARM_UP, BEFORE, AFTER = "warm-up", "before", "after"
+SLOWDOWN = 4.0
 NAMESPACE = "models"
 POLICY = """\
 apiVersion: trimtab/v1
@@ -61,7 +61,7 @@ class Scenario:
     server_specs: tuple[ServerSpec, ...]
     rate: float
     seconds: tuple[float, float, float] = (15.0, 20.0, 40.0)
-    slowdown_factor: float = scenario.SLOWDOWN
+    slowdown_factor: float = SLOWDOWN
 
     def phases(self) -> tuple[Phase, ...]:
         """Return the load generator's phases."""

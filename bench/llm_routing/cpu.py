@@ -18,12 +18,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from bench.llm_routing.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
 from bench.llm_routing.results import TRIMTAB
 from bench.llm_routing.routers import ENVOY, ROUTERS, SMG, VLLM_ROUTER, Instance, Site
-from bench.llm_routing.servers import CHAT_PATH, FLEET_SIZE, HttpServer, ResponseStream
+from bench.llm_routing.servers import FLEET_SIZE, HttpServer
 from bench.report import Report
 from lab.connections import Client
+from lab.llm.api import CHAT_PATH, ResponseStream
+from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
 from lab.process import LabError
 from lab.throttle import process_tree
 

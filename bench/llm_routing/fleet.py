@@ -22,11 +22,13 @@ from heapq import heappop, heappush
 from itertools import count
 from math import inf
 
-from bench.llm_routing.prompts import BLOCK_TOKENS, chat_body
 from bench.llm_routing.results import Outcome, RunResult, summarize
-from bench.llm_routing.servers import CHAT_PATH, FLEET_SIZE, PROFILE, HttpServer, ResponseStream
+from bench.llm_routing.servers import FLEET_SIZE, HttpServer
 from bench.llm_routing.workloads import Run, Turn, User
 from lab.connections import Client
+from lab.llm.api import CHAT_PATH, ResponseStream
+from lab.llm.profile import PROFILE
+from lab.llm.prompts import BLOCK_TOKENS, chat_body
 from lab.sim.server import Request
 
 ROUTER_TIMEOUT_SECONDS = 30.0

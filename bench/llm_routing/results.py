@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import NamedTuple
 
-from bench.llm_routing.servers import FLEET_SIZE, PROFILE
+from bench.llm_routing.servers import FLEET_SIZE
 from bench.llm_routing.workloads import HOT_PREFIX, WORKLOADS, Run
 from bench.report import Report
+from lab.llm.profile import PROFILE
 
 TRIMTAB = "trimtab"
 MIN_RATIO_TO_BEST_PEER = 0.95

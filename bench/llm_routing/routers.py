@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 import yaml
 
 from bench.llm_routing.results import TRIMTAB
-from bench.llm_routing.servers import PROFILE
 from bench.real.__main__ import load_shipped_policy
 from bench.real.servers import ENVIRONMENTS
 from lab.gateway import Gateway, start_plain_envoy, write_servers
+from lab.llm.profile import PROFILE
 from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target

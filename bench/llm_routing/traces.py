@@ -21,7 +21,7 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.llm_routing.prompts import BLOCK_TOKENS
+from lab.llm.prompts import BLOCK_TOKENS
 
 SYNTHETIC_CONVERSATIONS = 4800
 SYNTHETIC_CHAT_SECONDS = 2100.0

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.llm_routing import traces
-from bench.llm_routing.prompts import BLOCK_TOKENS, chain_blocks
 from bench.llm_routing.traces import TraceRow
+from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 
 WARM_UP_SHARE = 1 / 3
 """The part of a run that fills the caches and is not measured."""

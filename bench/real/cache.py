@@ -20,8 +20,8 @@ from bench.real.__main__ import Environment
 from bench.real.chats import SECONDS, SETTLE_SECONDS, Chats
 from bench.real.servers import PORT, install
 from bench.report import Report
-from lab.demo.results import summarize_latencies
 from lab.gateway import Gateway
+from lab.latency import summarize_latencies
 from lab.process import wait_until
 from trimtab.contract import Keys, Ranking, parse_ranking
 

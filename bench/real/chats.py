@@ -20,7 +20,7 @@ from bench.real.__main__ import Environment
 from bench.real.servers import PORT, SERVERS, TINY, install
 from bench.report import Report
 from lab.connections import Client
-from lab.demo.results import summarize_latencies
+from lab.latency import summarize_latencies
 from lab.pickers import Claim, RoundRobin
 from trimtab import AsyncBalancer
 

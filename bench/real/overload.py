@@ -20,7 +20,7 @@ from bench.real.__main__ import Environment, half_speed
 from bench.real.servers import PORT, install
 from bench.report import Report
 from lab.connections import Client
-from lab.demo.results import summarize_latencies
+from lab.latency import summarize_latencies
 from lab.load import SIGMA
 from trimtab import AsyncRequestQueue, QueueFull
 from trimtab.contract import Keys

@@ -1,1 +1,1 @@
-"""A one-minute demo of the whole control loop on real processes, compared with round robin."""
+"""The demo: Trimtab beside Envoy's least-request, on simulated LLM servers."""

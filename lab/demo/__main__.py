@@ -10,7 +10,8 @@ from trimtab_controller.errors import ConfigError, TrimtabError
 def main() -> int:
     """Run the demo and return its exit code: 1 if a component fails, 2 for an invalid flag."""
     parser = argparse.ArgumentParser(
-        prog="python -m lab.demo", description="Run the whole control loop locally, in about a minute."
+        prog="python -m lab.demo",
+        description="Compare Trimtab with Envoy on simulated LLM servers, in about two minutes.",
     )
     add_arguments(parser)
     try:

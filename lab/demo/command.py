@@ -9,21 +9,19 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterator
-from itertools import takewhile
 from pathlib import Path
 from types import FrameType
 
 from rich.console import Console
 
-from lab.demo import backtest, scenario, summary
+from lab.demo import scenario, summary
 from lab.demo.environment import DemoEnvironment
-from lab.demo.results import DemoResults, JsonLinesTail
-from lab.demo.view import View, take_snapshot
-from lab.load import Phase
-from lab.process import LabError
+from lab.demo.runner import ScenarioRunner
+from lab.demo.view import View
+from lab.llm.api import CHAT_PATH
+from lab.llm.prompts import MODEL
 from trimtab_controller.errors import ConfigError
 
-REFRESH_SECONDS = 0.5
 EXIT_INTERRUPTED = 130
 EXIT_TERMINATED = 143
 
@@ -55,24 +53,18 @@ def demo_main(json_file: str | None, keep: bool) -> int:
         try:
             return _run_demo(Path(folder), view, json_file, keep=keep)
         except KeyboardInterrupt as interrupt:
-            view.print_line("stopped; nothing is left running")
+            view.print_line("Stopped; nothing is left running")
             return EXIT_TERMINATED if interrupt.args else EXIT_INTERRUPTED
 
 
 def _run_demo(folder: Path, view: View, json_file: str | None, *, keep: bool) -> int:
     with _uninterruptible_shutdown(DemoEnvironment(folder, view.print_line)) as environment:
-        results = DemoResults()
-        _run_phases(environment, results, view)
-        json_summary = summary.build_json(results, scenario.PHASES, environment.kubernetes)
-        for line in summary.format_summary(results, scenario.PHASES, environment.kubernetes):
+        view.print_line(f"Dashboard: {environment.dashboard_url}")
+        results = ScenarioRunner(environment, view).run()
+        view.print_line("For a backtest of the autoscaler, run: .venv/bin/trimtab replay --example\n")
+        for line in summary.format_summary(results):
             view.print_line(line)
-        if results.began_at is not None:
-            view.print_line("")
-            duration_seconds = sum(phase.seconds for phase in scenario.PHASES)
-            for line in backtest.format_backtest(
-                environment.prometheus.url, environment.policy, environment.hpa(), results.began_at, duration_seconds
-            ):
-                view.print_line(line)
+        json_summary = summary.build_json(results, environment.kubernetes)
         if json_file is not None:
             Path(json_file).write_text(json.dumps(json_summary, indent=1) + "\n", encoding="utf-8")
         if keep:
@@ -80,66 +72,45 @@ def _run_demo(folder: Path, view: View, json_file: str | None, *, keep: bool) ->
         return 0 if json_summary["ok"] else 1
 
 
-def _run_phases(environment: DemoEnvironment, results: DemoResults, view: View) -> None:
-    """Run all load phases, collecting the results and updating the display."""
-    rows, log = JsonLinesTail(environment.rows), JsonLinesTail(environment.decisions)
-    view.print_line(f"watch it in a browser: {environment.urls()['page']}")
-    view.print_line(f"one URL for the model servers, for curl and OpenAI's clients: {environment.url}/v1")
-    view.print_line(f"  curl {environment.url}/v1/completions -d '{{}}'")
-    environment.start_load(scenario.PHASES)
-    total = sum(phase.seconds for phase in scenario.PHASES)
-    slow_from = _phase_start_seconds(scenario.SLOW)
-    slowed = ""
-    with view.live_display():
-        while environment.load.running():
-            _collect_results(rows, log, results)
-            environment.check_running()
-            if results.began_at is not None:
-                elapsed = time.time() - results.began_at
-                if not slowed and elapsed >= slow_from:
-                    slowed = environment.slow_down(scenario.SLOWED_INDEX, scenario.SLOWDOWN)
-                phase = _phase_at(elapsed)
-                view.show(take_snapshot(environment, results, phase=phase, elapsed=elapsed, total=total, slowed=slowed))
-            environment.load.wait(REFRESH_SECONDS)
-    _collect_results(rows, log, results)
-    if environment.load.returncode() != 0:
-        raise LabError("the load generator failed: " + " ".join(environment.load.last_lines()))
-
-
-def _collect_results(rows: JsonLinesTail, log: JsonLinesTail, results: DemoResults) -> None:
-    for row in rows.read():
-        results.add_load_row(row)
-    for record in log.read():
-        results.add_log_record(record)
-
-
 def _keep_running(environment: DemoEnvironment, view: View) -> None:
     """Keep all components running under the initial load until Ctrl-C."""
     # The checks have already run, so Ctrl-C at any point here is a normal exit.
     with contextlib.suppress(KeyboardInterrupt):
-        environment.start_load(scenario.KEEP_RUNNING_PHASES)
-        view.print_line("\nStill running, with load; Ctrl-C stops everything.")
-        for name, url in environment.urls().items():
-            view.print_line(f"  {name + ':':<14} {url}")
-        view.print_line(
-            f"  try: trimtab plan --policies {environment.policies}"
-            f" --prometheus-url {environment.prometheus.url} --redis-url"
-            f" {environment.redis.url} --kubernetes kubeconfig --kubeconfig {environment.cluster.kubeconfig}"
-        )
+        for line in _format_instructions(environment):
+            view.print_line(line)
+        # Another seed, because the servers have cached the first one's conversations.
+        environment.start_load(scenario.KEEP_RUNNING_PHASES, scenario.SEED + 1, environment.folder / "kept.jsonl")
         while True:
             environment.check_running()
             time.sleep(1.0)
-    view.print_line("stopping")
+    view.print_line("Stopping")
 
 
-def _phase_at(elapsed: float) -> Phase:
-    started = (phase for phase in reversed(scenario.PHASES) if elapsed >= _phase_start_seconds(phase.name))
-    return next(started, scenario.PHASES[0])
-
-
-def _phase_start_seconds(name: str) -> float:
-    """Return the seconds from the start of the load to the named phase."""
-    return sum(phase.seconds for phase in takewhile(lambda phase: phase.name != name, scenario.PHASES))
+def _format_instructions(environment: DemoEnvironment) -> Iterator[str]:
+    """Yield the addresses of the running components, and commands to try."""
+    gateway_url = environment.urls[scenario.TRIMTAB]
+    addresses = {
+        "Dashboard": environment.dashboard_url,
+        "Gateway": f"{gateway_url}/v1",
+        "Envoy": f"{environment.urls[scenario.ENVOY]}/v1",
+        "Prometheus": environment.prometheus.url,
+        "Redis": environment.redis.url,
+        "Kubeconfig": environment.cluster.kubeconfig,
+    }
+    yield "\nStill running, with load; Ctrl-C stops everything."
+    for name, address in addresses.items():
+        yield f"  {name + ':':<12}{address}"
+    request = json.dumps({"model": MODEL, "stream": True, "messages": [{"role": "user", "content": "Hello"}]})
+    yield "Send a request through the gateway:"
+    yield f"  curl -N {gateway_url}{CHAT_PATH} -H 'Content-Type: application/json' -d '{request}'"
+    server = environment.fleets.ready_servers(scenario.TRIMTAB)[scenario.FAILING_INDEX]
+    yield "Make one of its servers fail (false makes it recover):"
+    yield f"  curl {server.endpoint}/lab -d '{json.dumps({'failing': True})}'"
+    yield "Show what the controller would do next, and why:"
+    yield (
+        f"  .venv/bin/trimtab plan --policies {environment.policies} --prometheus-url {environment.prometheus.url}"
+        f" --redis-url {environment.redis.url} --kubernetes kubeconfig --kubeconfig {environment.cluster.kubeconfig}"
+    )
 
 
 def _check_writable(json_file: str | None) -> None:

@@ -1,40 +1,86 @@
-"""Collect the demo's results from the load generator's output and the controller's decision log."""
+"""Collect the demo's results from the load generator, the servers' counters and the controller's log."""
 
 from __future__ import annotations
 
-import json
-import math
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime
-from pathlib import Path
+from enum import StrEnum
 from typing import Any
+
+from lab.demo.scenario import ITL_SLO_SECONDS, TTFT_SLO_SECONDS
+from lab.latency import summarize_latencies
+
+
+class Status(StrEnum):
+    """How a request ended."""
+
+    COMPLETED = "completed"
+    REFUSED = "refused"
+    FAILED = "failed"
+    UNFINISHED = "unfinished"
 
 
 @dataclass(frozen=True, slots=True)
-class LatencyStats:
-    """A request count and its latency percentiles in seconds, which are None if the count is zero."""
+class Outcome:
+    """One request through one load balancer. Without a first token, `ttft_seconds` is the time that it waited."""
 
-    count: int
-    p50: float | None
-    p95: float | None
-    p99: float | None
+    side: str
+    phase: str
+    status: Status
+    ttft_seconds: float
+    mean_itl_seconds: float
+    send_delay_seconds: float = 0.0
+
+    @property
+    def meets_slo(self) -> bool:
+        """Whether the response was complete, and both its first token and the following ones came in time."""
+        is_timely = self.ttft_seconds <= TTFT_SLO_SECONDS and self.mean_itl_seconds <= ITL_SLO_SECONDS
+        return self.status == Status.COMPLETED and is_timely
 
 
-def percentile(ordered: Sequence[float], quantile: float) -> float | None:
-    """Return the nearest-rank percentile (`quantile` from 0 to 1) of sorted values, or None if empty."""
-    return ordered[max(0, math.ceil(quantile * len(ordered)) - 1)] if ordered else None
+@dataclass(frozen=True, slots=True)
+class CacheUse:
+    """The prompt tokens that servers have processed, and those of them that they found in their prefix caches."""
+
+    prompt_tokens: float = 0.0
+    cached_tokens: float = 0.0
+
+    def __add__(self, other: CacheUse) -> CacheUse:
+        return CacheUse(self.prompt_tokens + other.prompt_tokens, self.cached_tokens + other.cached_tokens)
+
+    def __sub__(self, other: CacheUse) -> CacheUse:
+        return CacheUse(self.prompt_tokens - other.prompt_tokens, self.cached_tokens - other.cached_tokens)
+
+    @property
+    def hit_rate(self) -> float | None:
+        """The cached share of the prompt tokens, or None if there were none."""
+        return self.cached_tokens / self.prompt_tokens if self.prompt_tokens else None
 
 
-def summarize_latencies(seconds: Iterable[float]) -> LatencyStats:
-    """Compute the count, p50, p95 and p99 of the latencies."""
-    ordered = sorted(seconds)
-    return LatencyStats(len(ordered), *(percentile(ordered, share) for share in (0.50, 0.95, 0.99)))
+@dataclass(frozen=True, slots=True)
+class Stats:
+    """One load balancer's results in some phases. A figure is None if there is nothing to compute it from.
+
+    Args:
+        within_slo: the share of all requests, so that refused, failed and unfinished ones count as misses.
+        ttft_p50_seconds: like the p95, over the requests that were neither refused nor failed.
+    """
+
+    requests: int
+    within_slo: float | None
+    ttft_p50_seconds: float | None
+    ttft_p95_seconds: float | None
+    cache_hit_rate: float | None
+    refused: int
+    failed: int
+    unfinished: int
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A value that the controller changed, and why. `at` is a Unix time, or 0 if the record has none."""
+    """A value that the controller changed at the Unix time `at`, and why."""
 
     at: float
     field: str
@@ -43,127 +89,72 @@ class Change:
     reason: str
 
     @property
-    def is_weight(self) -> bool:
-        """Whether the changed value is an endpoint's weight."""
-        return self.field.startswith("weight")
+    def is_ejection(self) -> bool:
+        """Whether a server's weight fell to zero."""
+        return self.field.startswith("weight ") and bool(self.before) and self.after == 0
 
     @property
-    def moves_limit(self) -> bool:
-        """Whether an existing concurrency limit changed. Setting the first limit does not count."""
-        return self.field == "limit" and self._moved()
-
-    @property
-    def moves_bounds(self) -> bool:
-        """Whether an existing `minReplicas` or `maxReplicas` of the HPA changed."""
-        return self.field in {"minReplicas", "maxReplicas"} and self._moved()
-
-    def _moved(self) -> bool:
-        return self.before is not None and self.after is not None and self.before != self.after
+    def raises_bound(self) -> bool:
+        """Whether an existing `minReplicas` or `maxReplicas` of the HPA was raised."""
+        if self.field not in {"minReplicas", "maxReplicas"} or self.before is None or self.after is None:
+            return False
+        return float(self.after) > float(self.before)
 
 
 @dataclass
 class DemoResults:
-    """The requests and decisions collected so far.
+    """Everything that has been measured so far.
 
     Attributes:
-        requests: the rows written by `lab.load`, for all load balancers.
-        began_at: the Unix time at which the load started; None until then.
-        load_cpu: the cores that the load generator used; None until it exits.
+        started_at: the Unix time at which the load started; None until then.
+        cache_use: by load balancer and phase.
+        replicas: the ready replicas of each fleet at the end of each phase.
         changes: every value that the controller changed, in order.
     """
 
-    requests: list[dict[str, Any]] = field(default_factory=list)
-    began_at: float | None = None
-    load_cpu: float | None = None
+    started_at: float | None = None
+    outcomes: list[Outcome] = field(default_factory=list)
+    cache_use: dict[tuple[str, str], CacheUse] = field(default_factory=dict)
+    replicas: dict[str, int] = field(default_factory=dict)
     changes: list[Change] = field(default_factory=list)
 
     def add_load_row(self, row: dict[str, Any]) -> None:
         """Record one output row of the load generator."""
-        match row["kind"]:
-            case "start":
-                self.began_at = row["at"]
-            case "end":
-                self.load_cpu = row["cpu"]
-            case _:
-                self.requests.append(row)
+        if "started_at" in row:
+            self.started_at = row["started_at"]
+        else:
+            self.outcomes.append(Outcome(**{**row, "status": Status(row["status"])}))
 
-    def since_start(self, at: float) -> float | None:
-        """Convert a Unix time to seconds since the load started; return None if either is unknown."""
-        return round(at - self.began_at, 1) if at and self.began_at is not None else None
-
-    def add_log_record(self, record: dict[str, Any]) -> None:
-        """Record the changes in one controller log record, ignoring records that are not decisions."""
+    def add_log_record(self, record: dict[str, Any]) -> list[Change]:
+        """Record and return the changes in one record of the controller's log."""
         if record.get("event") != "decision":
-            return
-        at = _parse_timestamp(record.get("ts") or record.get("timestamp") or record.get("at"))
-        for change in record.get("changes", ()):
-            self.changes.append(
-                Change(at, change["field"], change["before"], change["after"], str(change.get("reason", "")))
-            )
-
-    def latency_stats(self, side: str, phases: Iterable[str], since: float = -math.inf) -> LatencyStats:
-        """Return one load balancer's latency percentiles in these phases, from `since` seconds into the run."""
-        wanted = set(phases)
-        rows = (r for r in self.requests if r["side"] == side and r["phase"] in wanted and r["due"] >= since)
-        return summarize_latencies(row["seconds"] for row in rows)
-
-    def count_failed(self, side: str, phases: Iterable[str]) -> int:
-        """Count one load balancer's requests in these phases that failed or timed out."""
-        wanted = set(phases)
-        rows = (r for r in self.requests if r["side"] == side and r["phase"] in wanted)
-        return sum(row["status"] != 200 and not row.get("unfinished") for row in rows)
-
-    def count_unfinished(self, side: str) -> int:
-        """Count one load balancer's requests that were still in flight when the load ended."""
-        return sum(row["side"] == side and bool(row.get("unfinished")) for row in self.requests)
-
-    def send_delay_stats(self) -> LatencyStats:
-        """Return the percentiles of the delay between a request's scheduled and actual send time."""
-        return summarize_latencies(row["late"] for row in self.requests)
-
-    def endpoint_stats(self, endpoint: str, since: float) -> tuple[int, float | None]:
-        """Return the count and mean latency of an endpoint's responses to requests scheduled after `since`."""
-        seconds = [
-            row["seconds"]
-            for row in self.requests[-3000:]
-            if row["endpoint"] == endpoint and row["due"] >= since and row["status"]
-        ]
-        return len(seconds), sum(seconds) / len(seconds) if seconds else None
-
-
-class JsonLinesTail:
-    """Follows a growing JSON Lines file. An incomplete line is held back, and an invalid one is skipped."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._offset = 0
-        self._rest = b""
-
-    def read(self) -> list[dict[str, Any]]:
-        """Return the JSON objects appended since the previous call."""
-        try:
-            with self._path.open("rb") as file:
-                file.seek(self._offset)
-                added = file.read()
-        except FileNotFoundError:
             return []
-        self._offset += len(added)
-        *lines, self._rest = (self._rest + added).split(b"\n")
-        objects = []
-        for line in lines:
-            try:
-                value = json.loads(line)
-            except ValueError:
-                continue
-            if isinstance(value, dict):
-                objects.append(value)
-        return objects
+        at = datetime.fromisoformat(record["ts"]).timestamp()
+        changes = [
+            Change(at, change["field"], change["before"], change["after"], change["reason"])
+            for change in record.get("changes", ())
+        ]
+        self.changes += changes
+        return changes
 
+    def stats(self, side: str, phases: Collection[str]) -> Stats:
+        """Summarize the requests that were sent to one load balancer in these phases."""
+        outcomes = [outcome for outcome in self.outcomes if outcome.side == side and outcome.phase in phases]
+        counts = Counter(outcome.status for outcome in outcomes)
+        accepted = (outcome for outcome in outcomes if outcome.status in {Status.COMPLETED, Status.UNFINISHED})
+        ttft = summarize_latencies(outcome.ttft_seconds for outcome in accepted)
+        cache_use = sum((self.cache_use.get((side, phase), CacheUse()) for phase in phases), CacheUse())
+        return Stats(
+            requests=len(outcomes),
+            within_slo=sum(outcome.meets_slo for outcome in outcomes) / len(outcomes) if outcomes else None,
+            ttft_p50_seconds=ttft.p50,
+            ttft_p95_seconds=ttft.p95,
+            cache_hit_rate=cache_use.hit_rate,
+            refused=counts[Status.REFUSED],
+            failed=counts[Status.FAILED],
+            unfinished=counts[Status.UNFINISHED],
+        )
 
-def _parse_timestamp(stamp: Any) -> float:
-    if isinstance(stamp, int | float):
-        return float(stamp)
-    try:
-        return datetime.fromisoformat(str(stamp)).timestamp()
-    except ValueError:
-        return 0.0
+    def send_delay_p99_seconds(self) -> float | None:
+        """Return the p99 of the delay between a request's scheduled and actual send time."""
+        return summarize_latencies(outcome.send_delay_seconds for outcome in self.outcomes).p99

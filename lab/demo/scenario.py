@@ -1,85 +1,91 @@
-"""The demo's scenario: its fleet, load phases, slowdown and policy."""
+"""The demo's scenario: its phases, SLO, policy and Deployment."""
 
 from __future__ import annotations
 
-from lab.fleet import ServerSpec
-from lab.load import GATEWAY, LEAST_REQUEST, ROUND_ROBIN, Phase
+from lab.load import Phase
+
+TRIMTAB = "Trimtab"
+ENVOY = "Envoy"
+SIDES = (TRIMTAB, ENVOY)
 
 NAMESPACE = "models"
-SERVICE = "model-service"
+SERVICE = "llm"
 POLICY = f"{NAMESPACE}/{SERVICE}"
-HPA = SERVICE
-REPLICAS = 4
 PORT = 8000
 SEED = 7
 
-SIDES = (ROUND_ROBIN, LEAST_REQUEST, GATEWAY)
-"""Round robin in the client, and two Envoys: alone, and with Trimtab's picker."""
+REPLICAS = 4
+MAX_REPLICAS = 12
+POD_STARTUP_SECONDS = 8.0
+"""How long an added pod takes to become ready. Real ones take minutes, which would not fit into the demo."""
+FAILING_INDEX = 0
+"""The server that fails in each fleet."""
 
-SLOTS = 4
-SERVICE_SECONDS = 0.12
-SPEEDS = (1.0, 0.9, 0.6, 0.4, 1.0)
-"""Relative speed of each server, in start order. Servers added by scaling are as fast as the first."""
-SERVER_SPECS = tuple(ServerSpec(SLOTS, SERVICE_SECONDS, speed) for speed in SPEEDS)
+TTFT_SLO_SECONDS = 2.0
+ITL_SLO_SECONDS = 0.1
+"""Both SLOs are those of `policies/vllm.yaml`."""
 
-SLOWED_INDEX = 0
-"""Index of the server that slows down: the fastest, which receives the most traffic."""
-SLOWDOWN = 4.0
-
-WARM_UP, STEADY, SLOW, DOUBLE = "warm-up", "steady", "one slow", "double load"
-PHASES = (Phase(WARM_UP, 6.0, 40.0), Phase(STEADY, 12.0, 40.0), Phase(SLOW, 14.0, 40.0), Phase(DOUBLE, 22.0, 80.0))
-"""Rates are in requests/s per load balancer. The warm-up is excluded from the results."""
-MEASURED_PHASES = (STEADY, SLOW, DOUBLE)
-KEEP_RUNNING_PHASES = (Phase("kept", 24 * 3600.0, 40.0),)
+WARM_UP = "warm-up"
+STEADY = "steady"
+FAILURE = "server fails"
+SURGE = "surge"
+SCALED_OUT = "scaled out"
+BASE_RPS = 5.0
+SURGE_RPS = 15.0
+PHASES = (
+    Phase(WARM_UP, 10.0, BASE_RPS),
+    Phase(STEADY, 20.0, BASE_RPS),
+    Phase(FAILURE, 20.0, BASE_RPS),
+    Phase(SURGE, 25.0, SURGE_RPS),
+    Phase(SCALED_OUT, 15.0, SURGE_RPS),
+)
+"""Rates are in requests/s per load balancer."""
+BASE_LOAD_PHASES = (STEADY, FAILURE)
+SURGE_PHASES = (SURGE, SCALED_OUT)
+MEASURED_PHASES = (*BASE_LOAD_PHASES, *SURGE_PHASES)
+DESCRIPTIONS = {
+    WARM_UP: "the caches fill; not measured",
+    STEADY: "all servers are healthy",
+    FAILURE: "one server answers every new request with 503, and stays ready",
+    SURGE: "the server recovers, and the load rises beyond the fleet's capacity",
+    SCALED_OUT: "the same load, with the replicas that were added",
+}
+KEEP_RUNNING_PHASES = (Phase("kept", 24 * 3600.0, BASE_RPS),)
 """The load that continues after the demo with --keep."""
 
-POLICY_TEXT = f"""\
+
+def policy_text(port: int) -> str:
+    """Return the policy's YAML for model servers that listen on `port`. Its periods are shortened for the demo."""
+    return f"""\
 apiVersion: trimtab/v1
 kind: LoadPolicy
 metadata: {{name: {SERVICE}, namespace: {NAMESPACE}}}
 spec:
-  interval: 1s                      # the demo lasts a minute: all times here are shorter than the defaults
+  interval: 2s
   instances:
     selector: {{namespace: {NAMESPACE}, service: {SERVICE}}}
-    key: pod
-    endpoint: "http://{{pod_ip}}:PORT"
-  signals:
-    preset: fastapi
-    window: 4s
-    freshFor: 10s
-    utilisation:
-      query: >-
-        sum by ($by) (rate(model_slot_busy_seconds_total{{$selector}}[$window]))
-        / sum by ($by) (model_slots{{$selector}})
-    cpu:                            # a busy slot stands for a busy core
-      query: >-
-        sum by ($by) (rate(container_cpu_usage_seconds_total{{$selector}}[$window]))
-        / sum by ($by) (model_slots{{$selector}})
-    memory: {{query: "sum by ($by) (container_memory_working_set_bytes{{$selector}}) / 4e9"}}
-    inFlight: {{query: "sum by ($by) (http_requests_inprogress{{$selector}})"}}
-  slo: {{latency: 600ms, quantile: 0.95, errors: 1%}}
-  routing: {{slowAbove: 1s, ejectAfter: 2s, slowStart: 5s, validFor: 30s}}
-  concurrency: {{queue: model_requests, perInstance: 8, min: 24, max: 64}}
+    endpoint: "http://{{pod_ip}}:{port}"
+  signals: {{preset: vllm, window: 10s}}
+  slo: {{ttft: {TTFT_SLO_SECONDS:g}s, itl: {1000 * ITL_SLO_SECONDS:g}ms}}
+  routing: {{slowStart: 5s}}
+  concurrency: {{perInstance: 64, max: 512}}
+  admission: {{}}
   scaling:
-    scaleTargetRef: {{kind: Deployment, name: {SERVICE}}}
-    minReplicas: {{from: 4, to: 6}}
-    maxReplicas: {{from: 4, to: 7}}   # no room until demand asks for it
-    cpu: {{target: 70}}
-    memory: {{target: 80}}
-    steps: {{replicas: 2, every: 6s, lowerEvery: 5m}}
+    scaleTargetRef: {{name: {SERVICE}}}
+    minReplicas: {REPLICAS}
+    maxReplicas: {{from: {REPLICAS}, to: {MAX_REPLICAS}}}
+    cpu: {{target: 1000}}   # an HPA needs a metric, but CPU usage does not reflect an LLM server's load
+    memory: null
+    demand: null          # it needs an hour of history; the gateway's overload drives the scaling instead
+    warmUp: {POD_STARTUP_SECONDS:g}s
+    steps: {{replicas: 4, every: 4s}}
 """
 
 
-def policy_text(port: int) -> str:
-    """Return the policy's YAML for model servers that listen on `port`."""
-    return POLICY_TEXT.replace("PORT", str(port))
-
-
 def deployment() -> dict[str, object]:
-    """Return the model servers' Deployment, which requests one core per slot."""
+    """Return the model servers' Deployment."""
     labels = {"app": SERVICE}
-    resources = {"requests": {"cpu": str(SLOTS), "memory": "4Gi"}, "limits": {"cpu": str(SLOTS), "memory": "4Gi"}}
-    container = {"name": "model", "image": "model-server", "resources": resources}
+    container = {"name": "model", "image": "simulated-vllm", "resources": {"requests": {"cpu": "1"}}}
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",

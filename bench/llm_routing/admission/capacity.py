@@ -19,12 +19,13 @@ from typing import NamedTuple
 
 from bench.llm_routing.admission.scenarios import SCENARIOS, Scenario
 from bench.llm_routing.fleet import MIN_STEP_SECONDS
-from bench.llm_routing.prompts import BLOCK_TOKENS, TOKENS_PER_WORD, chat_body
 from bench.llm_routing.results import Outcome
-from bench.llm_routing.servers import FLEET_SIZE, PROFILE
+from bench.llm_routing.servers import FLEET_SIZE
 from bench.llm_routing.settings import read_names, read_trace_paths
 from bench.llm_routing.workloads import Run, TracePaths, Turn, User
 from bench.report import Report
+from lab.llm.profile import PROFILE
+from lab.llm.prompts import BLOCK_TOKENS, TOKENS_PER_WORD, chat_body
 from lab.sim.server import Request, Server
 from trimtab.balancer.selector import Selector
 from trimtab.balancer.ticket import Ticket

@@ -19,10 +19,12 @@ from math import inf
 
 from bench.llm_routing.admission.results import RunResult, TurnOutcome, summarize
 from bench.llm_routing.fleet import MIN_STEP_SECONDS, ROUTER_TIMEOUT_SECONDS
-from bench.llm_routing.prompts import BLOCK_TOKENS, chat_body
-from bench.llm_routing.servers import CHAT_PATH, FLEET_SIZE, PROFILE, HttpServer, ResponseStream
+from bench.llm_routing.servers import FLEET_SIZE, HttpServer
 from bench.llm_routing.workloads import Run, Turn, User
 from lab.connections import Client, ResponseHead
+from lab.llm.api import CHAT_PATH, ResponseStream
+from lab.llm.profile import PROFILE
+from lab.llm.prompts import BLOCK_TOKENS, chat_body
 from lab.sim.server import Request, Server
 
 REFUSAL_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.SERVICE_UNAVAILABLE)

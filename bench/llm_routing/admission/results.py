@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from bench.llm_routing.admission.setups import ADMISSION, Setup
 from bench.llm_routing.results import TRIMTAB, Outcome
-from bench.llm_routing.servers import PROFILE
 from bench.llm_routing.workloads import Workload
 from bench.report import Report
+from lab.llm.profile import PROFILE
 
 CHECKED_OVERLOAD = 1.5
 MIN_OVERLOAD_ATTAINMENT = 0.45

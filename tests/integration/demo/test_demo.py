@@ -1,10 +1,11 @@
-"""The demo, with a shortened script, an emulated API server and a fake controller."""
+"""The demo, with an emulated API server: once in full, and with shortened phases for the ways in which it stops."""
 
 import json
 import os
 import signal
-import sys
 import threading
+from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,34 +14,25 @@ from support.eventually import eventually
 from lab import process
 from lab.demo import command, scenario
 from lab.demo.environment import DemoEnvironment
-from lab.load import Phase
-from lab.process import LabError, Process
+from lab.demo.workload import generate_turns
+from lab.process import LabError
 from trimtab_controller.errors import ConfigError
 
 pytestmark = pytest.mark.realtime
-STAND_IN = Path(__file__).with_name("stand_in.py")
-PHASES = tuple(
-    Phase(phase.name, seconds, 25.0) for phase, seconds in zip(scenario.PHASES, (0.5, 1.0, 3.5, 1.0), strict=True)
-)
 
 
 @pytest.fixture
-def stages(monkeypatch):
-    made = []
+def environments(monkeypatch):
+    """The environments that the demo has created."""
+    created = []
 
-    def start_stand_in(self, port):
-        made.append(self)
-        self.listen = "127.0.0.1:9"
-        self.policies.mkdir()
-        command = [sys.executable, str(STAND_IN), self.redis.url, str(self.cluster.kubeconfig), str(port)]
-        self.controller = Process.start("stand-in", command, log=self.folder / "err.log", stdout=self.decisions)
-        self._stack.callback(self.controller.stop)
-        eventually(lambda: self.ranking() is not None)
+    def create(*arguments):
+        created.append(DemoEnvironment(*arguments))
+        return created[-1]
 
-    monkeypatch.setattr(DemoEnvironment, "_start_controller", start_stand_in)
+    monkeypatch.setattr(command, "DemoEnvironment", create)
     monkeypatch.setattr("lab.demo.environment.find_binaries", lambda: "none for this test")
-    monkeypatch.setattr(scenario, "PHASES", PHASES)
-    return made
+    return created
 
 
 @pytest.fixture
@@ -62,34 +54,20 @@ def left_running(monkeypatch):
     return left
 
 
-def test_demo_finishes_and_leaves_no_process_running(stages, left_running, tmp_path, capsys):
+@pytest.mark.timeout(400)
+def test_demo_passes_ends_with_its_verdict_and_leaves_no_process_running(environments, left_running, tmp_path, capsys):
     status = command.demo_main(str(tmp_path / "out.json"), keep=False)
+    output = capsys.readouterr().out
+    assert status == 0, output
+    assert output.splitlines()[-1].startswith("PASSED, on simulated servers")
+    assert len(output.splitlines()) < 90
     result = json.loads((tmp_path / "out.json").read_text())
-    assert status == (0 if result["ok"] else 1)
-    by_name = {check["name"]: check["ok"] for check in result["checks"]}
-    assert by_name["the limit changed at least once"]
-    assert by_name["the HPA's bounds changed at least once"]
-    assert [phase["phase"] for phase in result["phases"]] == [phase.name for phase in PHASES]
-    counts = {result["overall"][side]["count"] for side in scenario.SIDES}
-    assert len(counts) == 1
-    assert counts.pop() > 80
     assert result["kubernetes"] == "emulated"
-    assert [result["overall"][side]["failed"] for side in scenario.SIDES] == [0, 0, 0]
-    text = capsys.readouterr().out
-    assert "limit 32 -> 40 (the stand-in says so)" in text
-    assert "minReplicas 4 -> 5 (the stand-in says so)" in text
+    sent = Counter(turn.phase for turn in generate_turns(scenario.PHASES, scenario.SEED))
+    for side in scenario.SIDES:
+        assert {phase["phase"]: phase[side]["requests"] for phase in result["phases"]} == sent
     assert left_running() == []
-    assert not stages[0].folder.exists()
-
-
-def test_the_real_controller_ranks_the_demo_fleet_and_creates_its_hpa(tmp_path):
-    def measured_latencies():
-        return [row["latency"] for row in stage.ranking()["endpoints"] if row["latency"] is not None]
-
-    with DemoEnvironment(tmp_path, lambda _line: None) as stage:
-        stage.start_load((Phase("steady", 60.0, 40.0),))
-        eventually(lambda: len(measured_latencies()) == scenario.REPLICAS and stage.hpa())
-        assert stage.hpa()["spec"]["minReplicas"] == scenario.REPLICAS
+    assert not environments[0].folder.exists()
 
 
 def interrupt_when(condition, number):
@@ -110,11 +88,15 @@ def interrupt_when(condition, number):
         pytest.param(signal.SIGINT, True, None, id="Ctrl-C ends --keep"),
     ],
 )
-def test_an_interrupt_cleans_up(stages, left_running, capsys, number, keep, status):
+def test_an_interrupt_cleans_up(environments, left_running, capsys, monkeypatch, number, keep, status):
+    if keep:
+        monkeypatch.setattr(
+            scenario, "PHASES", tuple(replace(phase, seconds=0.5, rate=2.0) for phase in scenario.PHASES)
+        )
     handler = signal.getsignal(number)
 
     def moment():
-        rows = stages[0].folder / ("kept.jsonl" if keep else "requests.jsonl") if stages else None
+        rows = environments[0].folder / ("kept.jsonl" if keep else "requests.jsonl") if environments else None
         return rows is not None and rows.exists() and rows.stat().st_size > 0  # so all has been said
 
     thread = interrupt_when(moment, number)
@@ -124,24 +106,24 @@ def test_an_interrupt_cleans_up(stages, left_running, capsys, number, keep, stat
     assert left_running() == []
     assert signal.getsignal(number) is handler
     if keep:
-        assert f"Prometheus:    {stages[0].prometheus.url}" in capsys.readouterr().out
+        assert f"Prometheus: {environments[0].prometheus.url}" in capsys.readouterr().out
 
 
-def test_crashed_component_ends_the_demo_with_one_message(stages, left_running):
+def test_crashed_component_ends_the_demo_with_one_message(environments, left_running):
 
     def kill_it():
-        eventually(lambda: bool(stages) and stages[0].rows.exists())
-        stages[0].controller.kill()
+        eventually(lambda: bool(environments) and (environments[0].folder / "requests.jsonl").exists())
+        environments[0].controller.kill()
 
     thread = threading.Thread(target=kill_it, daemon=True)
     thread.start()
-    with pytest.raises(LabError, match="stand-in ended with status -9"):
+    with pytest.raises(LabError, match="the controller ended with status -9"):
         command.demo_main(None, keep=False)
     thread.join()
     assert left_running() == []
 
 
-def test_unwritable_output_file_is_reported_before_anything_starts(stages, tmp_path):
+def test_unwritable_output_file_is_reported_before_anything_starts(environments, tmp_path):
     with pytest.raises(ConfigError, match=r"--json .*missing/out\.json: No such file"):
         command.demo_main(str(tmp_path / "missing" / "out.json"), keep=False)
-    assert not stages
+    assert not environments

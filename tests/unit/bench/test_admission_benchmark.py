@@ -11,10 +11,10 @@ from bench.llm_routing.admission.results import Case, Comparison, TurnOutcome, s
 from bench.llm_routing.admission.scenarios import SCENARIOS
 from bench.llm_routing.admission.setups import Setup
 from bench.llm_routing.routers import Site, merge_scaled
-from bench.llm_routing.servers import PROFILE
 from bench.llm_routing.workloads import TracePaths
 from bench.report import Report
 from lab.connections import ResponseHead
+from lab.llm.profile import PROFILE
 from lab.sim.batching import PrefillBatchingServer
 from lab.sim.server import Request
 

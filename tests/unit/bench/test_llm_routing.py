@@ -7,11 +7,11 @@ from itertools import islice
 
 import pytest
 
-from bench.llm_routing.prompts import BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
 from bench.llm_routing.results import Comparison, Outcome, Setup, summarize
 from bench.llm_routing.traces import TraceRow
 from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, group_conversations
 from bench.report import Report
+from lab.llm.prompts import BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
 
 SYNTHETIC = TracePaths()
 

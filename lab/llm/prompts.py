@@ -36,7 +36,7 @@ def chain_blocks(labels: Iterable[object], namespace: str) -> tuple[int, ...]:
 @lru_cache(maxsize=50_000)
 def block_text(block: int) -> str:
     """Return the random words that stand for a block."""
-    letters = bytearray(random.Random(block).randbytes(BLOCK_BYTES).translate(BYTE_TO_LETTER))
+    letters = bytearray(random.Random(block).randbytes(BLOCK_BYTES).translate(BYTE_TO_LETTER))  # noqa: S311 - test data
     letters[WORD_BYTES - 1 :: WORD_BYTES] = b" " * BLOCK_WORDS
     return letters.decode()
 
