@@ -135,6 +135,7 @@ class Code(Enum):
     # Weights.
     Capacity = "capacity {rate:.3g}/s"
     MedianCapacity = "capacity {rate:.3g}/s, the fleet's median: no data yet"
+    PerRequestInFlight = "per request in flight, not a limit: no utilisation is known"
     TokenSpeed = "speed {share:.0%} of a healthy server's"
     MedianTokenSpeed = "speed {share:.0%} of a healthy server's, the fleet's median: no data yet"
     Errors = "errors {errors:.0%}"

@@ -94,6 +94,11 @@ def test_littles_law_estimates_capacity_without_utilisation_or_slots():
     assert weights(plan) == pytest.approx({"a": 2 / 3, "b": 1 / 3}, rel=0.03)
 
 
+def test_a_capacity_from_latency_alone_is_not_presented_as_a_limit():
+    fleet = [instance(n, cpu=None, extra={Signal.IN_FLIGHT: 2.0}) for n in "ab"]
+    assert why(fleet)["a"] == "capacity 5/s; per request in flight, not a limit: no utilisation is known"
+
+
 def test_littles_law_estimates_are_not_mixed_with_measured_capacities():
     mixed = [instance("a", cpu=None, extra={Signal.IN_FLIGHT: 2.0}), instance("b")]
     assert why(mixed)["a"] == "capacity 20/s, the fleet's median: no data yet"

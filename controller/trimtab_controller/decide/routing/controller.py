@@ -215,7 +215,15 @@ def compute_weights(
     breakdown = Breakdown(
         facts, capacities, ramps, aims, by_capacity, targets, floor, most, current_weights, weights, is_llm
     )
-    return breakdown, {m.name: _weight_reason(m, breakdown) for m in instances}
+    per_request = not is_llm and _lacks_utilisation(view, instances)
+    return breakdown, {m.name: _weight_reason(m, breakdown, per_request=per_request) for m in instances}
+
+
+def _lacks_utilisation(view: ServiceView, instances: tuple[Member, ...]) -> bool:
+    """Return whether capacities are only 1 / latency, because nothing tells how full an instance is."""
+    concurrency = view.policy.spec.concurrency
+    has_slots = concurrency is not None and concurrency.perInstance is not None
+    return not has_slots and all(UTILISATIONS.isdisjoint(m.memory.known) for m in instances)
 
 
 def _memory_factor(f: InstanceMetrics) -> float:
@@ -245,9 +253,11 @@ def _balance_backlogs(
     return by_capacity | {name: total * share / amount for name, share in filled.items()}
 
 
-def _weight_reason(m: Member, breakdown: Breakdown) -> Reason:
+def _weight_reason(m: Member, breakdown: Breakdown, *, per_request: bool) -> Reason:
     """Return the reason for an instance's weight: its capacity, then each adjustment in the order it was applied."""
     name, f, more = m.name, m.facts, []
+    if per_request and m.memory.capacity:
+        more.append(Code.PerRequestInFlight())
     if f.errors is not None and f.errors >= MIN_REPORTED_FACTOR:
         more.append(Code.Errors(errors=f.errors))
     if f.memory is not None and f.memory > MEMORY_FULL:
