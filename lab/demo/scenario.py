@@ -30,8 +30,8 @@ STEADY = "steady"
 FAILURE = "server fails"
 SURGE = "surge"
 SCALED_OUT = "scaled out"
-BASE_RPS = 5.0
-SURGE_RPS = 15.0
+BASE_RPS = 6.0
+SURGE_RPS = 18.0
 PHASES = (
     Phase(WARM_UP, 10.0, BASE_RPS),
     Phase(STEADY, 20.0, BASE_RPS),
