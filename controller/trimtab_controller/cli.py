@@ -24,8 +24,8 @@ EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_INTERRUPTED = 130
 REMOVED_COMMANDS = {
-    "demo": "in a clone of Trimtab, type: make demo",
-    "drill": "docs/operate.md says what goes on while Prometheus, Redis or Kubernetes is away",
+    "demo": "in a clone of Trimtab, run: make demo",
+    "drill": "docs/operate.md describes what happens while Prometheus, Redis or Kubernetes is unavailable",
 }
 """Commands of earlier releases, and what to do instead."""
 
@@ -68,7 +68,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _reject_removed_command(argv: Sequence[str]) -> Sequence[str]:
     """Return the arguments unchanged, or raise `ConfigError` if they name a command that has been removed."""
     if argv and argv[0] in REMOVED_COMMANDS:
-        raise ConfigError(f"{argv[0]} is gone: {REMOVED_COMMANDS[argv[0]]}")
+        raise ConfigError(f"{argv[0]} has been removed: {REMOVED_COMMANDS[argv[0]]}")
     return argv
 
 
@@ -189,7 +189,7 @@ def _gateway(arguments: argparse.Namespace) -> int:
 
         gateway.run(arguments)
     except ImportError as error:
-        raise ConfigError(f"{error.name} is missing; in a clone of Trimtab, type: pip install '.[gateway]'") from error
+        raise ConfigError(f"{error.name} is missing; in a clone of Trimtab, run: pip install '.[gateway]'") from error
     return EXIT_OK
 
 

@@ -171,7 +171,7 @@ def test_dockerfile_steps_build_the_controller(image, tmp_path):
     python = str(image / "opt" / "trimtab" / "bin" / "python")
     assert run(python, "-m", "controller", "version", cwd=tmp_path).stdout.startswith("trimtab ")
     command = str(image / "opt" / "trimtab" / "bin" / "trimtab")
-    assert run(command, "validate", str(ROOT / "policies"), cwd=tmp_path).stdout == "4 policies, no faults\n"
+    assert run(command, "validate", str(ROOT / "policies"), cwd=tmp_path).stdout == "4 policies, no errors\n"
     once = run(python, "-m", "controller", "run", "--once", "--kubernetes", "off", cwd=ROOT, check=False)
     assert "Traceback" not in once.stderr + once.stdout
     assert run("pip", "--python", python, "check", cwd=tmp_path).stdout.startswith("No broken requirements")

@@ -34,7 +34,7 @@ def explain(settings: Settings, policy: str, *, at: str | None, as_json: bool, n
     if not settings.journal:
         raise ConfigError(
             "explain needs the decision journal: set --journal (TRIMTAB_JOURNAL). On a cluster, run it in the "
-            f"controller's pod: kubectl exec -n NAMESPACE deploy/trimtab -- python -m controller explain {policy}"
+            f"controller's pod: kubectl exec -n NAMESPACE deploy/trimtab -- trimtab explain {policy}"
         )
     moment = now or SYSTEM_CLOCK.now().astimezone()
     folder = Path(settings.journal)
@@ -80,7 +80,7 @@ def resolve_policy_key(settings: Settings, folder: Path, policy: str) -> str:
     if len(keys) == 1:
         return keys[0]
     if keys:
-        raise ConfigError(f"{policy}: which one? {', '.join(keys)}")
+        raise ConfigError(f"{policy}: ambiguous name; use one of {', '.join(keys)}")
     errors = "".join(f"\n{fault}" for fault in loaded.faults)
     raise ConfigError(f"{policy}: no such policy; known are {', '.join(sorted(known_keys)) or 'none'}{errors}")
 
@@ -89,9 +89,11 @@ def _split_records_at(folder: Path, key: str, at: float) -> tuple[Record, list[R
     """Return a policy's last journal record at or before `at`, and all later ones; raise if there is none."""
     records = records_after(folder, key, 0.0)
     if not records:
-        raise TrimtabError(f"journal {folder}: no record of {key}: nothing has changed or been held since it began")
+        raise TrimtabError(f"journal {folder}: no record of {key}: no change has been made or blocked yet")
     earlier = [record for record in records if record["at"] <= at]
     if not earlier:
         first_time = datetime.fromtimestamp(records[0]["at"], UTC).isoformat(timespec="seconds")
-        raise TrimtabError(f"journal {folder}: the first record of {key} is of {first_time}, after the time asked for")
+        raise TrimtabError(
+            f"journal {folder}: the first record of {key} is from {first_time}, after the requested time"
+        )
     return earlier[-1], records[len(earlier) :]

@@ -185,7 +185,7 @@ def _weights_section(record: Row, style: Style) -> str:
     endpoints = record.get("endpoints") or []
     if not endpoints:
         return ""
-    steps = ("CAPACITY", "ERRORS", "MEMORY", "START", "SHARE", "BACKLOG", "FLOOR", "MOST")
+    steps = ("CAPACITY", "ERRORS", "MEMORY", "START", "SHARE", "BACKLOG", "FLOOR", "MAX")
     rows = [
         (
             row["instance"],
@@ -200,7 +200,7 @@ def _weights_section(record: Row, style: Style) -> str:
         *(f"  {row['instance']}: {row['why']}" for row in endpoints),
     ]
     if record.get("left_out"):
-        lines.append(f"  and {record['left_out']} more, which moved less")
+        lines.append(f"  and {record['left_out']} more with smaller changes")
     if record.get("panic"):
         lines.append("  panic: more than half of the instances fail, all weights are equal")
     return "\n".join(lines)
@@ -251,7 +251,7 @@ def _proposals_section(record: Row, style: Style) -> str:
     if not rows:
         return ""
     sync = _immediate_effect(record)
-    shown = _table_or_blocks(("WHAT", "STANDS", "ASKED", "SET", "WHY"), rows, style)
+    shown = _table_or_blocks(("WHAT", "CURRENT", "REQUESTED", "ALLOWED", "WHY"), rows, style)
     return f"{shown}\n  {sync}" if sync else shown
 
 
@@ -286,9 +286,9 @@ def _writes_section(record: Row, style: Style) -> str:
     if rows:
         return _table_or_blocks(("WHAT", "RESULT", "DETAIL"), rows, style)
     return (
-        "  nothing was to be written"
+        "  no write was needed"
         if record["applied"]
-        else "  nothing: mode observe, a dry run, or another replica leads"
+        else "  nothing: the policy is in mode observe, this is a dry run, or another replica is the leader"
     )
 
 

@@ -194,6 +194,6 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
     notes += [f"asleep since {hpa['asleep_since']}, until the next request"] if hpa["asleep_since"] else []
     notes += [hpa["held"]] if hpa.get("held") else []
     conditions = [f"{c['type']}: {c['reason']}" for c in hpa["conditions"] if c["reason"]]
-    notes += [f"it says {', '.join(conditions)}"] if conditions else []
+    notes += [f"conditions: {', '.join(conditions)}"] if conditions else []
     bounds = f"{hpa['min_replicas']}-{hpa['max_replicas']} replicas, now {hpa['current_replicas']}"
     return "; ".join([f"{bounds}, {targets}" if targets else bounds, *notes])

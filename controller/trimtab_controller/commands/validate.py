@@ -23,7 +23,7 @@ def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
     for line in dict.fromkeys(map(str, loaded.faults)):  # a YAML fault is recorded for both its file and its policy
         print_safe(line, sys.stderr)
     if not loaded.faults:
-        print_safe(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no faults")
+        print_safe(f"{len(loaded.policies)} {'policy' if len(loaded.policies) == 1 else 'policies'}, no errors")
     return not loaded.faults
 
 

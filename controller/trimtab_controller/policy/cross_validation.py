@@ -120,7 +120,7 @@ def find_conflicts(
         if holder is not source:
             name = "/".join(one_line_text(part) for part in claim[1:])
             message = (
-                f"two policies have one {claim[0]}, {name}: this one in {source.file} and the one at "
+                f"two policies have the same {claim[0]}, {name}: this one in {source.file} and the one at "
                 f"{holder.file}:{holder.document.line_of(path)}"
             )
             yield PolicyConflict(source, source.fault(path, message))

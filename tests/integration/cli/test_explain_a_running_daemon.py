@@ -57,4 +57,4 @@ def test_explain_names_the_slow_instance_and_why_its_weight_fell(house):
     assert (missing.returncode, missing.stderr) == (2, "trimtab: nope: no such policy; known are models/chat\n")
     early = house.command("explain", "chat", "--at", "1d ago")
     assert early.returncode == 1
-    assert "the first record of models/chat is of" in early.stderr
+    assert "the first record of models/chat is from" in early.stderr

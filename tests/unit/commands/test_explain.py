@@ -90,7 +90,11 @@ def test_changes_since_a_given_time_are_summarised(settings, capsys):
     [
         pytest.param("nope", None, ConfigError, "nope: no such policy; known are models/model-service", id="policy"),
         pytest.param(
-            KEY, "13:59", TrimtabError, "the first record of models/model-service is of 2026-11-27T14:00:00", id="early"
+            KEY,
+            "13:59",
+            TrimtabError,
+            "the first record of models/model-service is from 2026-11-27T14:00:00",
+            id="early",
         ),
         pytest.param(KEY, "soon", ConfigError, "--at 'soon': invalid time", id="no time"),
         pytest.param(KEY, "25:00", ConfigError, "--at '25:00': invalid time", id="no clock time"),

@@ -70,7 +70,7 @@ def test_a_file_for_another_service_is_neither_kept_nor_overwritten_silently(run
 def test_a_conflict_with_an_existing_policy_is_reported(run_init, tmp_path):
     run_init([service("m", "llm")])
     (tmp_path / "fleet/m.llm.yaml").rename(tmp_path / "fleet/mine.yaml")
-    assert "two policies have one name" in run_init([service("m", "llm")])
+    assert "two policies have the same name" in run_init([service("m", "llm")])
 
 
 def test_a_dangling_link_is_not_followed_out_of_the_folder(run_init, tmp_path):

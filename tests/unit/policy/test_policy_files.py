@@ -52,7 +52,7 @@ def test_validate_takes_files_and_folders_as_one_set(tmp_path):
     two.write_text(MINIMAL)
     assert load_paths([one, tmp_path]).faults == ()
     (fault,) = load_paths([one, two]).faults
-    assert "two policies have one name" in fault.message
+    assert "two policies have the same name" in fault.message
     assert "File name too long" in load_paths([tmp_path / ("x" * 5000)]).faults[0].message
     assert "No such file" in load_paths([tmp_path / "nothing.yaml"]).faults[0].message
 

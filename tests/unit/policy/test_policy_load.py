@@ -297,7 +297,7 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
             MINIMAL,
             [
                 (
-                    "b.yaml:3: metadata.name: two policies have one name, models/a: this one in b.yaml and the "
+                    "b.yaml:3: metadata.name: two policies have the same name, models/a: this one in b.yaml and the "
                     "one at a.yaml:3"
                 )
             ],
@@ -307,8 +307,8 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
             SCALED.replace("name: a,", "name: b,").replace("{}", "{queue: q}"),
             [
                 (
-                    "b.yaml:8: spec.scaling.scaleTargetRef.name: two policies have one workload, models/Deployment/t: "
-                    "this one in b.yaml and the one at a.yaml:8"
+                    "b.yaml:8: spec.scaling.scaleTargetRef.name: two policies have the same workload, "
+                    "models/Deployment/t: this one in b.yaml and the one at a.yaml:8"
                 )
             ],
             id="workload",
@@ -317,7 +317,7 @@ SCALED = MINIMAL + "  concurrency: {}\n  scaling: {scaleTargetRef: {name: t}}\n"
             MINIMAL.replace("name: a,", "name: b,") + "  concurrency: {queue: model_requests}\n",
             [
                 (
-                    "b.yaml:7: spec.concurrency.queue: two policies have one queue, models/model_requests: "
+                    "b.yaml:7: spec.concurrency.queue: two policies have the same queue, models/model_requests: "
                     "this one in b.yaml and the one at a.yaml:7"
                 )
             ],

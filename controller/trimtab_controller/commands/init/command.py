@@ -149,7 +149,7 @@ def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[s
     flags = [f"{flag_name(name)}={value}" for name, value in given.items() if value is not None]
     print_safe(f"  {shlex.join(['trimtab', 'plan', f'--policies={folder}', *flags])}")
     if can_install:
-        print_safe(f"To install it, only observing at first:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
+        print_safe(f"To install it in observe mode:\n  {shlex.join(['kubectl', 'apply', '-k', str(folder)])}")
     for sentence in advice:
         print_safe(sentence)
 
@@ -187,11 +187,9 @@ def discover_fleet(
         local_cluster = local_counts.most_common(1)[0][0] if local_counts else None
         targets = [target for target in targets if target.labels.get("cluster") == local_cluster]
         which = (
-            f"this one is {local_cluster}"
-            if local_counts
-            else "Kubernetes does not tell which one this is: give its --kubeconfig"
+            f"this one is {local_cluster}" if local_counts else "cannot tell which one to use: pass its --kubeconfig"
         )
-        problems.append(f"Prometheus knows the clusters {', '.join(sorted(clusters))}; {which}")
+        problems.append(f"Prometheus has series of the clusters {', '.join(sorted(clusters))}; {which}")
     fleet, skipped = discovery.group_into_services(targets, cluster, ask)
     fleet, renamed = assign_names(fleet)
     problems += [*cluster.refused, *skipped, *renamed]
@@ -199,7 +197,7 @@ def discover_fleet(
         where = f" in {' or '.join(only)}" if only else ""
         problems.append(f"{settings.prometheus_url} has no metrics of a known model server{where}")
         others = {target.labels["namespace"] for target in all_targets if "namespace" in target.labels} - set(only)
-        advice = "let it scrape your model servers: docs/presets.md has the port and path of each kind"
+        advice = "configure it to scrape your model servers; docs/presets.md has their metrics ports and paths"
         if others:
             advice = f"there are model servers in {', '.join(sorted(others))}"
         problems += discovery.suggest_other_servers(ask, only) or [advice]
