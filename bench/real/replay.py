@@ -167,12 +167,12 @@ def main() -> int:
         verdicts = [run_backtest(one.policy, one.past) for one in past]
     judged = right = 0
     for limit, verdict in zip(limits, verdicts, strict=True):
-        trust, capacity = verdict.trust, verdict.capacity
+        trust, capacity = verdict.holdout, verdict.capacity
         judged, right = judged + (trust.minutes if trust else 0), right + (trust.right if trust else 0)
         report.row(
-            service=verdict.policy, takes_per_s=limit, said_per_s=capacity and capacity.per_second,
+            service=verdict.policy.key, takes_per_s=limit, said_per_s=capacity and capacity.per_second,
             minutes=len(verdict.history), over=verdict.runs["ran"].minutes_over,
-            unseen=trust and trust.minutes, unseen_over=trust and trust.broken, right=trust and trust.right,
+            unseen=trust and trust.minutes, unseen_over=trust and trust.violations, right=trust and trust.right,
         )  # fmt: skip
     share = right / judged if judged else 0.0
     report.check(f"right about the SLO, of {judged} minutes not seen before", share, ">= 0.95", share >= 0.95)

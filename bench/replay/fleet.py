@@ -62,18 +62,19 @@ spec:
   instances: {{selector: {{namespace: models, service: llm}}}}
   signals: {{preset: vllm}}
   slo: {{ttft: {ttft}s, itl: {itl}s}}
-  scaling: {{scaleTargetRef: {{name: llm}}, minReplicas: 1, maxReplicas: {most}}}
+  scaling: {{scaleTargetRef: {{name: llm}}, minReplicas: {fewest}, maxReplicas: {most}}}
 """
 
 
-def policy_text(fleet: str, max_replicas: int) -> str:
-    """Return the policy's YAML for a server kind, with `max_replicas` as its maxReplicas."""
-    return POLICY.format(ttft=PROFILES[fleet].ttft_slo_seconds, itl=PROFILES[fleet].itl_slo_seconds, most=max_replicas)
+def policy_text(fleet: str, max_replicas: int, min_replicas: int = 1) -> str:
+    """Return the policy's YAML for a server kind, with these replica bounds."""
+    kind = PROFILES[fleet]
+    return POLICY.format(ttft=kind.ttft_slo_seconds, itl=kind.itl_slo_seconds, fewest=min_replicas, most=max_replicas)
 
 
-def parse_policy(fleet: str, max_replicas: int) -> LoadPolicy:
-    """Return the parsed policy for a server kind, with `max_replicas` as its maxReplicas."""
-    return LoadPolicy.model_validate(yaml.safe_load(policy_text(fleet, max_replicas)))
+def parse_policy(fleet: str, max_replicas: int, min_replicas: int = 1) -> LoadPolicy:
+    """Return the parsed policy for a server kind, with these replica bounds."""
+    return LoadPolicy.model_validate(yaml.safe_load(policy_text(fleet, max_replicas, min_replicas)))
 
 
 @contextmanager

@@ -16,7 +16,8 @@ from bench.replay.fleet import FixedSchedule, Recorder, backfilled_prometheus, p
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import simulate_scaling
 from bench.scaling.traces import read_trace
-from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
+from trimtab_controller.commands.replay.from_prometheus import run_backtests
+from trimtab_controller.commands.replay.options import ReplayOptions
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.settings import Settings, Url
 

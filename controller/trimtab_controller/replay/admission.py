@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from dataclasses import dataclass
 from math import isnan
 
 from trimtab_controller.decide.replicas.admission_load import MAX_LOAD_FACTOR, MIN_OVERLOAD_LATENCY_SHARE
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.policy.base import Slo
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionTotals:
+    """The requests that the gateways refused or admitted too late, and the SLO violation minutes that this caused."""
+
+    refused: int
+    late: int
+    most_waiting: int
+    violation_minutes: int
 
 
 def unseen_rps(past: MetricHistory) -> list[float]:
@@ -30,19 +40,16 @@ def overload_slo_ratios(past: MetricHistory, slo: Slo) -> list[float]:
     return ratios
 
 
-def admission_caveats(past: MetricHistory, slo: Slo) -> Iterator[str]:
-    """Yield a note on the refused and late requests, or on the lack of the gateways' metrics."""
+def admission_totals(past: MetricHistory, slo: Slo) -> AdmissionTotals | None:
+    """Sum up what admission control did in a history; return None if the gateways' metrics are missing."""
     if not past.known(Column.OFFERED):
-        yield "this history has no metrics of the gateway: any requests that it refused are missing from the load"
-        return
-    refused, late = (round(MINUTE * sum(_or_zero(past, column))) for column in (Column.REFUSED, Column.LATE))
-    if refused or late:
-        most_waiting = max(_or_zero(past, Column.HELD))
-        minutes = sum(ratio > 1.0 for ratio in overload_slo_ratios(past, slo))
-        yield (
-            f"the gateway refused {refused:,} requests, {late:,} were late, and up to {most_waiting:,.0f} waited: "
-            f"they count as load, and violated the SLO in {minutes:,} minutes"
-        )
+        return None
+    return AdmissionTotals(
+        refused=round(MINUTE * sum(_or_zero(past, Column.REFUSED))),
+        late=round(MINUTE * sum(_or_zero(past, Column.LATE))),
+        most_waiting=round(max(_or_zero(past, Column.HELD))),
+        violation_minutes=sum(ratio > 1.0 for ratio in overload_slo_ratios(past, slo)),
+    )
 
 
 def _or_zero(past: MetricHistory, column: Column) -> list[float]:

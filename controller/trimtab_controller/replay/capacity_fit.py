@@ -58,6 +58,10 @@ JOIN_LAG_MINUTES = 2
 """How long after a scale-up the latency still reflects the smaller fleet."""
 CLEAR_RISE_FACTOR = 1.0 + 2.0 * TYPICAL_SPREAD
 """A minute with this multiple of the previous minute's load is clearly the busier one."""
+CAPACITY_ERROR_RATIO = 0.1
+"""The usual relative error of a fitted capacity. Larger makes more results uncertain."""
+PROVING_MINUTES = 3
+"""The minutes within the SLO that a load needs to count as observed. A single one may be a measurement error."""
 MAX_LOGIT = 30.0
 """The bound on the logistic function's argument, which prevents overflow."""
 SATURATED_LOGIT = 15.0
@@ -79,6 +83,7 @@ class Capacity:
         spread: the width of the logistic curve, one of `SPREADS`.
         observed_replicas: the number of ready replicas when this load was observed.
         peak_ratio: the relative height of random peaks above this load, which is larger at low concurrency.
+        error_ratio: the relative distance within which the true limit probably lies.
     """
 
     rps_at_half_breach: float
@@ -88,6 +93,7 @@ class Capacity:
     spread: float = SPREADS[0]
     observed_replicas: float = 0.0
     peak_ratio: float = PEAK_HEADROOM_SPREADS * TYPICAL_SPREAD
+    error_ratio: float = CAPACITY_ERROR_RATIO
 
     @property
     def per_second(self) -> float:
@@ -146,7 +152,7 @@ def fit_capacity(history: Timeline) -> Capacity | None:
         null_log_likelihood = violation_count * log(share) + (len(outcomes) - violation_count) * log(1.0 - share)
         if log_likelihood > (1.0 - MIN_EXPLAINED_DEVIANCE) * null_log_likelihood:
             among = median(ready for ready, (_, violated) in zip(history.ready, observations, strict=True) if violated)
-            return replace(capacity, observed_replicas=among)
+            return _centered_in_load_gap(replace(capacity, observed_replicas=among), observations)
     served = _highest_sustained_load(observations)
     if not served:
         return None
@@ -154,6 +160,20 @@ def fit_capacity(history: Timeline) -> Capacity | None:
     capacity = Capacity(served, reached=False, observed_replicas=median(history.ready[minute] for minute in near))
     in_flight = [history.inside[minute] for minute in near if history.inside[minute] > 0.0]
     return replace(capacity, peak_ratio=P95_DEVIATIONS / sqrt(max(median(in_flight), 1.0))) if in_flight else capacity
+
+
+def _centered_in_load_gap(capacity: Capacity, observations: Observations) -> Capacity:
+    """Widen a fitted limit to the whole gap below it, if the load only ever jumped from far below it to above it.
+
+    Every limit within such a gap explains the history equally well, and the fit returns the highest.
+    """
+    highest = capacity.rps_at_half_breach
+    good_loads = sorted(load for load, violated in observations if violated is False)
+    lowest = max(min(good_loads[-PROVING_MINUTES:]), CAPACITY_ERROR_RATIO * highest)
+    error_ratio = (highest - lowest) / (highest + lowest)
+    if error_ratio <= capacity.error_ratio:
+        return capacity
+    return replace(capacity, rps_at_half_breach=(highest + lowest) / 2.0, error_ratio=error_ratio)
 
 
 class Backlog:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from trimtab_controller.decide.decide import decide
+from trimtab_controller.decide.replicas.schedule import schedule_floor
+from trimtab_controller.decide.replicas.warmup import DEFAULT_WARM_UP_SECONDS
 from trimtab_controller.model.sample import Fresh, Sample, Signal
 from trimtab_controller.model.snapshot import (
     HpaSpec,
@@ -21,7 +23,7 @@ from trimtab_controller.replay.capacity_fit import LOAD_TOLERANCE_RATIO, ProvenL
 from trimtab_controller.replay.hpa_scaler import SimulatedHpa
 from trimtab_controller.replay.replica_model import LoadCurve, ReplicaMetrics, ReplicaModel
 from trimtab_controller.replay.simulator import SimulationState
-from trimtab_controller.replay.timeline import Timeline
+from trimtab_controller.replay.timeline import Timeline, warm_up_seconds
 
 BOUNDS = ("minReplicas", "maxReplicas")
 MAX_SKIP_SECONDS = 300.0
@@ -66,6 +68,8 @@ class PolicyScaler:
         self._hpa = HpaView(spec, name=rules.scaleTargetRef.name, created=True) if autoscaler is None else autoscaler
         self._autoscaler = SimulatedHpa(self._hpa, replica_model)
         self._replica_model = replica_model
+        self._rules = rules
+        self._warm_up_seconds = rules.warmUp or warm_up_seconds(history) or DEFAULT_WARM_UP_SECONDS
         self._memory = PolicyState()
         self._recent: list[tuple[float, float]] = []
         self.moves: list[tuple[float, str]] = []
@@ -131,7 +135,7 @@ class PolicyScaler:
         one.
         """
         recent = self._recent = [(at, load) for at, load in self._recent if at > state.at - PEAK_MEMORY_SECONDS]
-        calm = not state.broke and len(state.ready) == len(state.replicas)
+        calm = not state.broke and len(state.ready) == len(state.replicas) and not self._is_schedule_due(state)
         if (
             calm
             and recent
@@ -141,6 +145,11 @@ class PolicyScaler:
             return True
         recent.append((state.at, state.load))
         return False
+
+    def _is_schedule_due(self, state: SimulationState) -> bool:
+        """Return whether a schedule asks for more replicas than there are, or will before the next decision."""
+        floor = schedule_floor(self._rules, state.at, MAX_SKIP_SECONDS, MAX_SKIP_SECONDS + self._warm_up_seconds)
+        return floor is not None and floor.replicas > self._hpa.spec.min_replicas
 
     def _signals(self, replica_metrics: ReplicaMetrics, serving: int, *, broke: bool) -> dict[Signal, Sample]:
         """Synthesize the samples that one replica would report under its simulated load."""

@@ -41,7 +41,8 @@ class LoadCurve:
         if n == 0:
             return self._values[0]
         if n == len(self._loads):
-            return self._values[-1] * (load / self._loads[-1] if self._counts else 1.0)
+            grows_with_load = self._counts and self._loads[-1] > 0.0
+            return self._values[-1] * (load / self._loads[-1] if grows_with_load else 1.0)
         (low, high), (one, other) = self._loads[n - 1 : n + 1], self._values[n - 1 : n + 1]
         return one + (other - one) * (load - low) / (high - low)
 

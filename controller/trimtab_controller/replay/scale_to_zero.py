@@ -24,17 +24,20 @@ class ScaleToZeroEstimate:
         hours: the replica-hours saved.
         wakes: the number of cold starts.
         waited: the requests that would have waited for a cold start.
+        run: the run with scale to zero, in which a minute with waiting requests violates the SLO.
     """
 
     idle_after: float
     hours: float
     wakes: int
     waited: int
+    run: Run
 
 
 def estimate_scale_to_zero(history: Timeline, run: Run, rules: Scaling, warm_up: float) -> ScaleToZeroEstimate:
     """Estimate what scale to zero would have saved on a run, and its cold starts. Minutes without data are not idle."""
-    saved_replica_minutes = 0.0
+    counts = list(run.replicas)
+    outcomes = list(run.over)
     waited = 0.0
     wakes = 0
     idle_minutes = 0
@@ -47,15 +50,19 @@ def estimate_scale_to_zero(history: Timeline, run: Run, rules: Scaling, warm_up:
         idle = known and load == 0.0 and not inside > 0.0 and schedule_floor(rules, at, MINUTE, warm_up) is None
         if idle_minutes * MINUTE >= idle_after:
             if idle:
-                saved_replica_minutes += 0.0 if isnan(replicas) else replicas
+                counts[minute] = replicas if isnan(replicas) else 0.0
             elif known:
                 wakes = wakes + 1
                 startup_seconds_left = warm_up
         if startup_seconds_left > 0.0 and known:
             waited += load * min(startup_seconds_left, MINUTE)
             startup_seconds_left -= MINUTE
+            if load and not isnan(history.over[minute]):
+                outcomes[minute] = 1.0
         # A gap in the data does not wake a service that is at zero.
         idle_minutes = (
             idle_minutes + 1 if idle else idle_minutes if not known and idle_minutes * MINUTE >= idle_after else 0
         )
-    return ScaleToZeroEstimate(idle_after, saved_replica_minutes * MINUTE / 3600.0, wakes, max(wakes, round(waited)))
+    scaled_to_zero = Run(tuple(counts), tuple(outcomes), run.serving)
+    saved_hours = run.hours - scaled_to_zero.hours
+    return ScaleToZeroEstimate(idle_after, saved_hours, wakes, max(wakes, round(waited)), scaled_to_zero)

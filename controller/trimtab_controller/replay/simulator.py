@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from math import isnan
+from math import ceil, inf, isnan
 
 from trimtab_controller.model.metric_history import MINUTE
-from trimtab_controller.replay.capacity_fit import Backlog, Capacity, unexplained_violations
+from trimtab_controller.replay.capacity_fit import Capacity
+from trimtab_controller.replay.counterfactual import Counterfactual
 from trimtab_controller.replay.timeline import Timeline
 
 VIOLATION_THRESHOLD = 0.5
@@ -54,7 +55,7 @@ class Run:
     Args:
         replicas: the requested replicas, including those still starting.
         over: the probability of an SLO violation: 0 or 1 if observed, None if unknown.
-        serving: the ready replicas, for a simulated run.
+        serving: the ready replicas.
     """
 
     replicas: tuple[float, ...]
@@ -76,47 +77,76 @@ class Run:
         """The number of minutes whose SLO outcome is unknown."""
         return sum(one is None for one in self.over)
 
+    def has_same_replicas(self, other: Run) -> bool:
+        """Return whether another run has the same replica count in every minute in which it is known."""
+        return all(ours == theirs or isnan(ours) for ours, theirs in zip(self.replicas, other.replicas, strict=True))
+
     def part(self, first: int, last: int) -> Run:
         """Return the run for the minutes from index `first` up to, but excluding, `last`."""
         return Run(self.replicas[first:last], self.over[first:last], self.serving[first:last])
 
 
+def actual_run(history: Timeline) -> Run:
+    """Return the replicas that really ran, with the measured SLO outcomes."""
+    outcomes = tuple(None if isnan(slo_ratio) else float(slo_ratio > 1.0) for slo_ratio in history.over)
+    return Run(history.actual_replicas, outcomes, history.ready)
+
+
 def simulate(history: Timeline, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:
-    """Simulate a scaler on the recorded load, starting from the actual replica count; `warm_up` is in seconds."""
+    """Simulate a scaler on the recorded load, starting from the actual replica count; `warm_up` is in seconds.
+
+    Minutes without a recorded load cannot be simulated, and keep the actual replicas.
+    """
     initial_count = next((int(count) for count in history.actual_replicas if not isnan(count) and count >= 1.0), 1)
     since = history.begins - 86400.0
     replicas = [Replica(f"replay-{n}", since, since + warm_up) for n in range(initial_count)]
     created_count = initial_count
-    last_load = 0.0
+    last_load = next((load for load in history.load if not isnan(load)), 0.0)
     requested = list[float]()
     serving = list[float]()
     over = list[float | None]()
-    backlog = Backlog(capacity)
-    unexplained_minutes = unexplained_violations(capacity, history)
+    counterfactual = Counterfactual(history, capacity)
+    startup_minutes = ceil(warm_up / MINUTE) + 1
+    last_differing_minute = -inf
     for minute, load in enumerate(history.load):
         ends = float(history.begins + MINUTE * minute)
         at = ends - MINUTE
-        if over and not isnan(load):
-            broke = (over[-1] or 0.0) > VIOLATION_THRESHOLD
-            count = max(
-                1, scaler(SimulationState(at, last_load, broke, backlog.left, replicas, _ready_replicas(replicas, at)))
-            )
+        if not isnan(load):
+            violated = minute > 0 and (over[-1] or 0.0) > VIOLATION_THRESHOLD
+            backlog_seconds = counterfactual.backlog.left
+            state = SimulationState(at, last_load, violated, backlog_seconds, replicas, _ready_replicas(replicas, at))
+            count = max(1, scaler(state))
             while len(replicas) < count:
                 replicas.append(Replica(f"replay-{created_count}", at, at + warm_up))
                 created_count += 1
             del replicas[count:]
-        ready_count = len(_ready_replicas(replicas, at))
-        served = ready_count + sum(max(0.0, ends - one.ready_at) for one in replicas[ready_count:]) / MINUTE
-        requested.append(float(len(replicas)))
-        serving.append(served)
-        probability = backlog.after(load, served)
-        if (
-            minute in unexplained_minutes and probability is not None
-        ):  # its cause is not known, so more replicas may not help
-            probability = 1.0 if served <= history.ready[minute] else None
-        over.append(probability)
+        actual_count = history.actual_replicas[minute]
+        is_simulated = not isnan(load) and not isnan(actual_count)
+        requested.append(float(len(replicas)) if is_simulated else actual_count)
+        if is_simulated and len(replicas) != actual_count:
+            last_differing_minute = minute
+        if minute - last_differing_minute > startup_minutes:
+            serving.append(history.ready[minute])
+        else:
+            serving.append(_mean_ready_count(replicas, at) * _availability(history, minute, startup_minutes))
+        over.append(counterfactual.violation_probability(minute, serving[-1]))
         last_load = last_load if isnan(load) else load
     return Run(tuple(requested), tuple(over), tuple(serving))
+
+
+def _mean_ready_count(replicas: Sequence[Replica], at: float) -> float:
+    """Return the mean number of ready replicas in the minute that begins at `at`."""
+    ready_count = len(_ready_replicas(replicas, at))
+    return ready_count + sum(max(0.0, at + MINUTE - one.ready_at) for one in replicas[ready_count:]) / MINUTE
+
+
+def _availability(history: Timeline, minute: int, startup_minutes: int) -> float:
+    """Return the share of the actual replicas that served, of those that had had the time to start.
+
+    It applies to simulated replicas too, so that a crash or a lack of GPUs does not count against the actual run only.
+    """
+    started = min(history.actual_replicas[max(0, minute - startup_minutes) : minute + 1])
+    return history.ready[minute] / started if history.ready[minute] < started else 1.0
 
 
 def _ready_replicas(replicas: Sequence[Replica], at: float) -> Sequence[Replica]:

@@ -22,6 +22,7 @@ DRAIN_MINUTES = 2
 """How long requests from a drained queue keep finishing."""
 MAX_GAP_MINUTES = 10
 """The longest gap over which replicas and load are carried forward. Longer covers more, but invents more data."""
+MINUTES_PER_DAY = 1440
 SCALAR_FIELDS = frozenset({"begins", "tokens", "per_request"})
 
 

@@ -6,7 +6,8 @@ import time
 import pytest
 from support.eventually import PATIENCE_SECONDS
 
-from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
+from trimtab_controller.commands.replay.from_prometheus import run_backtests
+from trimtab_controller.commands.replay.options import ReplayOptions
 from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
@@ -175,7 +176,7 @@ def test_actual_replica_usage_is_reported_correctly(told, kind, hours, unknown):
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "silent"])
 def test_short_history_is_reported(told, kind):
-    assert any("hours of history" in note for note in told[0][kind]["notes"])
+    assert any("the history is short" in note for note in told[0][kind]["notes"])
 
 
 def test_an_hour_of_refused_requests_is_over_the_slo(told):
@@ -183,13 +184,13 @@ def test_an_hour_of_refused_requests_is_over_the_slo(told):
 
 
 def test_gaps_in_history_are_reported(told):
-    assert any("of the minutes have no figures" in note for note in told[0]["gaps"]["notes"])
+    assert any("many minutes have no data" in note for note in told[0]["gaps"]["notes"])
     assert told[0]["gaps"]["covered"] < 0.9
 
 
 def test_without_response_times_there_is_no_verdict(told):
     assert "silent" not in told[0]
-    assert any("models/silent: no response times in this time" in line for line in told[1])
+    assert any("models/silent: no latency data in this period" in line for line in told[1])
 
 
 def test_load_equals_the_arrival_rate(told):

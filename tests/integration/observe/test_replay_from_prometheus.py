@@ -14,8 +14,10 @@ from support.eventually import PATIENCE_SECONDS
 from support.pages import commands
 
 from lab.emulator.emulator import Emulator
-from trimtab_controller.commands.replay.from_prometheus import ReplayOptions, run_backtests
-from trimtab_controller.errors import ConfigError
+from trimtab_controller.commands.replay.from_prometheus import run_backtests
+from trimtab_controller.commands.replay.options import ReplayOptions
+from trimtab_controller.errors import ConfigError, Throttled
+from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.settings import Settings
 from trimtab_controller.warm_start.loader import WarmStartLoader
@@ -176,7 +178,7 @@ def test_live_hpa_is_simulated_and_saved_to_the_history_file(replay, url, tmp_pa
         )
         first = replay(settings=settings, save="with-hpa")
     runs = json.loads(first)["services"][0]["runs"]
-    assert runs["hpa"]["replica_hours"] == pytest.approx(4 * HOURS, rel=0.02)
+    assert runs["hpa"]["replica_hours"] == pytest.approx(4 * (HOURS - 20 / 60), rel=0.02), "no column counts the gap"
     offline = Settings(prometheus_url=f"http://{refusing_address}", kubernetes="off")
     assert replay(settings=offline, from_file="with-hpa", since=None, policy_folder=None) == first
 
@@ -210,8 +212,54 @@ def test_interrupted_download_resumes_where_it_stopped(replay, tmp_path):
 def test_replay_generates_a_policy_per_discovered_server_if_none_is_given(replay):
     service = json.loads(replay(policy_folder=None))["services"][0]
     assert service["policy"] == "models/llm"
-    assert "the policy has no `scaling`" in service["notes"][-2]
+    assert any("the policy has no `scaling`" in note for note in service["notes"])
     assert service["runs"]["policy"]["replica_hours"] > 0
+
+
+def test_generated_policy_has_the_same_slo_whenever_replay_is_run(replay):
+    at_peak, at_low_load = (
+        json.loads(replay(policy_folder=None, until=until))["services"][0]["slo"] for until in ("3h ago", "90m ago")
+    )
+    assert at_peak == at_low_load
+    assert (at_peak["source"], at_peak["ttft"]) == ("history", pytest.approx(3 * 0.95, abs=0.06))
+
+
+@pytest.mark.parametrize("slo", [pytest.param([], id="derived"), pytest.param(["ttft=5s"], id="from the flag")])
+def test_saved_history_of_a_generated_policy_reproduces_its_slo(replay, slo):
+    first = replay(policy_folder=None, save="history", slo=slo)
+    assert replay(policy_folder=None, from_file="history", since=None) == first
+
+
+def test_service_that_no_longer_runs_is_discovered(backfilled_prometheus, began, replay):
+    url = backfilled_prometheus("\n".join(past(began - 3 * 3600)))
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
+    (service,) = json.loads(replay(settings=settings, policy_folder=None, namespace=["models"]))["services"]
+    assert service["to"] - service["from"] == pytest.approx(HOURS * 3600, abs=300)
+
+
+def test_discovery_survives_a_refused_query(replay, monkeypatch):
+    answers = iter([Throttled("Prometheus", "too many requests")])
+    instant_query = PrometheusServer.instant_query
+
+    def refuse_once(*arguments, **options):
+        if error := next(answers, None):
+            raise error
+        return instant_query(*arguments, **options)
+
+    monkeypatch.setattr(PrometheusServer, "instant_query", refuse_once)
+    assert json.loads(replay(policy_folder=None))["services"][0]["policy"] == "models/llm"
+
+
+def test_several_services_begin_with_a_summary_and_the_total(url, tmp_path, capsys):
+    for name, service in (("a", "llm"), ("b", "gone"), ("c", "llm")):
+        text = POLICY.replace("name: llm", f"name: {name}").replace("service: llm", f"service: {service}")
+        (tmp_path / f"{name}.yaml").write_text(text)
+    settings = Settings(prometheus_url=url, prometheus_timeout_seconds=PATIENCE_SECONDS, kubernetes="off")
+    assert run_backtests(settings, (), ReplayOptions(policy_folder=str(tmp_path), since="1d ago")) == 1
+    title, table, *_ = capsys.readouterr().out.split("\n\n")
+    _, first, second, failed, total = (line.split() for line in table.splitlines())
+    assert (title, failed) == ("Summary", ["models/b", "not", "evaluated"])
+    assert int(total[1]) == int(first[1]) + int(second[1]) > 0
 
 
 class Told:
@@ -287,7 +335,7 @@ def test_new_prometheus_reports_how_much_history_it_has(backfilled_prometheus, t
 
 def test_documented_replay_command_needs_only_prometheus(url, tmp_path):
     typed = {command for page in ("README.md", "README.zh.md", "docs/replay.md") for command in commands(page)}
-    (replay,) = (command for command in typed if command.startswith("trimtab replay "))
+    (replay,) = (command for command in typed if command.startswith("trimtab replay --prometheus-url"))
     options = shlex.split(replay.replace("http://localhost:9090", url))[1:]
     done = subprocess.run(
         [*PROGRAM, *options, "--kubernetes=off"],

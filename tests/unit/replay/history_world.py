@@ -3,10 +3,25 @@
 import random
 from math import nan, pi, sin
 
+from trimtab_controller.commands.replay.report import build_report
+from trimtab_controller.commands.replay.report_text import as_text
 from trimtab_controller.model.metric_history import Column, MetricHistory
 from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.replay.backtest import run_backtest
+from trimtab_controller.replay.suggest import try_changes
 
 BEGINS = 1_700_000_040 // 60 * 60
+
+
+def report(given, world, autoscaler=None, *, suggest=False, **options):
+    """Backtest a policy on a history, and return the figures of its report."""
+    result = run_backtest(given, world, autoscaler)
+    return build_report(result, trials=try_changes(result) if suggest else None, **options)
+
+
+def one_line(report):
+    """The text report, without the line breaks and alignment."""
+    return " ".join(as_text(report).split())
 
 
 def policy(**scaling):

@@ -3,18 +3,18 @@
 from math import isnan, nan
 
 import pytest
-from history_world import BEGINS, past, policy
+from history_world import BEGINS, one_line, past, policy
 
-from trimtab_controller.commands.replay.report import as_text, conclusions
+from trimtab_controller.commands.replay.report import Direction, build_report
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
 from trimtab_controller.policy.base import Slo
-from trimtab_controller.replay.backtest import _score_on_holdout, run_backtest
+from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.replay.baselines import best_fixed_target, simulate_last_week
 from trimtab_controller.replay.capacity_fit import Capacity, breach_probabilities, fit_capacity
 from trimtab_controller.replay.simulator import Run
-from trimtab_controller.replay.suggest import suggest
 from trimtab_controller.replay.timeline import build_timeline, warm_up_seconds
+from trimtab_controller.replay.validation import Doubt, score_on_holdout
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 SLO = policy().spec.slo
@@ -62,10 +62,10 @@ def test_violations_unrelated_to_load_are_not_claimed_as_fixed():
     verdict = run_backtest(policy(minReplicas=6), world)
     ran, ours = verdict.runs["ran"], verdict.runs["policy"]
     assert ran.minutes_over == 36
-    assert ours.minutes_over + ours.minutes_unknown >= 36
-    assert next(conclusions(verdict, None)).startswith("No gain here: this policy would have needed 95% more"), (
-        "36 of 720 minutes do not count"
-    )
+    assert ours.minutes_over == 36
+    assert Doubt.UNEXPLAINED_VIOLATIONS in verdict.doubts
+    figures = build_report(verdict)
+    assert figures.direction(figures.runs["policy"]) is Direction.UNCERTAIN
 
 
 def test_unrelated_violations_are_not_claimed_as_fixed_when_saturation_also_occurred():
@@ -74,7 +74,7 @@ def test_unrelated_violations_are_not_claimed_as_fixed_when_saturation_also_occu
         world.columns["ttft"][minute] = 9.0
     verdict = run_backtest(policy(), world)
     assert verdict.capacity.reached
-    assert all(verdict.runs["policy"].over[minute] in {1.0, None} for minute in nights)
+    assert all(verdict.runs["policy"].over[minute] == 1.0 for minute in nights)
 
 
 def test_slo_violations_are_monotonic_in_the_replica_count():
@@ -114,7 +114,7 @@ def test_no_scaler_saves_replicas_by_exceeding_proven_capacity(name):
     verdict = run_backtest(policy(minReplicas=1), past(days=0.6, ran=16, peak=12.0))
     run, load, capacity = verdict.runs[name], verdict.history.load, verdict.capacity
     assert min(run.replicas) < 8
-    assert "peaks even out less" in as_text(verdict, None)
+    assert "assumed in a fleet of" in one_line(build_report(verdict))
     assert all(
         count * capacity.proven_rps(count) >= came
         for count, came in zip(run.replicas[1:], load, strict=False)
@@ -125,10 +125,12 @@ def test_no_scaler_saves_replicas_by_exceeding_proven_capacity(name):
 @pytest.mark.parametrize(
     ("least", "doubts"), [pytest.param(1, True, id="near the limit"), pytest.param(12, False, id="with much room")]
 )
-def test_report_warns_when_results_are_sensitive_to_the_capacity_estimate(least, doubts):
+def test_range_is_wide_only_when_results_are_sensitive_to_the_capacity_estimate(least, doubts):
     verdict = run_backtest(policy(minReplicas=least), past(days=0.7))
     assert verdict.capacity.reached
-    assert ("if it is so much less" in as_text(verdict, None)) is doubts
+    figures = build_report(verdict)
+    added_at_worst = figures.runs["policy"].violation_minutes.high - figures.runs["ran"].violation_minutes.value / 3
+    assert (added_at_worst > 10) is doubts
 
 
 def test_completions_after_a_long_queue_are_not_counted_as_arrivals_then():
@@ -143,7 +145,7 @@ def test_load_is_counted_in_tokens_where_the_server_counts_them():
     # On the second day requests are twice as large: by requests, the limit would lie at two loads at once.
     world = past(tokens=lambda minute: (340.0, 200.0) if minute < 1440 else (680.0, 400.0), peak=18.0)
     history = build_timeline(world, SLO)
-    trust = _score_on_holdout(history)
+    trust = score_on_holdout(history)
     assert history.tokens
     assert trust.right >= 0.95 * trust.minutes
 
@@ -179,7 +181,7 @@ def test_no_claim_is_made_outside_the_observed_load_range():
     ("column", "words"),
     [
         pytest.param("rate", "no request rates", id="no rates"),
-        pytest.param("ttft", "nothing tells whether the SLO held", id="no response times"),
+        pytest.param("ttft", "the SLO cannot be evaluated", id="no response times"),
     ],
 )
 def test_insufficient_history_is_rejected(column, words):
@@ -194,8 +196,8 @@ def test_mean_latency_is_not_treated_as_a_tail_quantile():
     slo = Slo.model_validate({"latency": "2s"})
     world.columns["latency"][:] = world.columns["ttft"]
     verdict = run_backtest(given.model_copy(update={"spec": given.spec.model_copy(update={"slo": slo})}), world)
-    assert "minutes over the SLO (mean)" in as_text(verdict, None)
-    assert "more than 5% of the requests may miss it" in verdict.notes[0]
+    assert "SLO: mean latency <= 2s" in one_line(build_report(verdict))
+    assert "more requests may miss the target" in verdict.notes[0]
 
 
 def test_gaps_are_reported_and_long_ones_add_no_cost():
@@ -203,7 +205,7 @@ def test_gaps_are_reported_and_long_ones_add_no_cost():
     assert verdict.covered == pytest.approx(420 / 720)
     assert verdict.runs["ran"].hours == pytest.approx(6 * (420 + 10) / 60, rel=0.002)
     assert verdict.runs["ran"].minutes_unknown == 300
-    assert any("have no figures" in note for note in verdict.notes)
+    assert any("have no data" in note for note in verdict.notes)
 
 
 def test_history_is_sliced_by_time():
@@ -295,7 +297,7 @@ def test_common_llm_autoscaler_metrics_are_simulated(metric):
 def test_unsimulated_hpa_metrics_are_reported(found, words):
     verdict = run_backtest(policy(), past(days=0.1, ran=8), found)
     assert "hpa" not in verdict.runs
-    assert any(words in note and "does not tell" in note for note in verdict.notes), verdict.notes
+    assert any(words in note and "cannot be simulated" in note for note in verdict.notes), verdict.notes
 
 
 def test_simulated_hpa_keeps_its_behavior():
@@ -304,24 +306,6 @@ def test_simulated_hpa_keeps_its_behavior():
     slow = {"scaleDown": {"selectPolicy": "Disabled"}}
     quick, kept = (run_backtest(policy(), world, hpa(CPU, targets=(70,), behavior=b)).runs["hpa"] for b in (None, slow))
     assert min(quick.replicas) < 8 <= min(kept.replicas)
-
-
-@pytest.mark.parametrize(
-    ("scaling", "world", "field"),
-    [
-        pytest.param({"minReplicas": 8}, {"ran": 8, "peak": 24.0}, "minReplicas", id="fewer at night"),
-        pytest.param({"maxReplicas": 4}, {"ran": 4, "peak": 24.0}, "maxReplicas", id="more at noon"),
-        pytest.param({"minReplicas": 1}, {"ran": 8, "peak": 24.0}, None, id="nothing better"),
-    ],
-)
-def test_most_beneficial_change_is_suggested(scaling, world, field):
-    made = policy(**scaling)
-    verdict = run_backtest(made, past(days=0.6, **world))
-    change = suggest(made, verdict)
-    assert (change and change.field) == field
-    if field == "minReplicas":
-        assert change.run.hours < 0.9 * verdict.runs["policy"].hours
-        assert change.run.minutes_over <= verdict.runs["policy"].minutes_over + 1
 
 
 def refusing(world, serves=3.5):
@@ -342,7 +326,7 @@ def test_rejected_requests_count_as_slo_violations_and_as_load():
     assert max(verdict.history.load) > 36.0
     over = verdict.runs["ran"].minutes_over
     assert over == sum(load > 6 * 3.5 / 0.95 for load in verdict.history.load) > 400
-    assert f"in {over} minutes more than 5% of the requests failed" in " ".join(verdict.notes)
+    assert f"failed requests above the SLO's limit in {over} minutes" in one_line(build_report(verdict))
 
 
 @pytest.mark.parametrize("missing", [("promptTokens",), ("answerTokens",), ("promptTokens", "answerTokens")], ids=str)
@@ -376,7 +360,7 @@ def test_slo_component_that_never_had_data_is_reported():
     given = policy()
     given = given.model_copy(update={"spec": given.spec.model_copy(update={"slo": Slo(ttft="2s", itl="100ms")})})
     notes = run_backtest(given, past(days=0.25)).notes
-    assert "this history has no figures of `slo.itl`: the SLO is judged without it" in notes
+    assert "the history has no data for `slo.itl`, so the SLO is evaluated without it" in notes
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,12 @@
 """Replay and the warm start count the requests that the gateway refused."""
 
+import re
 from dataclasses import replace
 
 import pytest
-from history_world import past, policy
+from history_world import one_line, past, policy
 
+from trimtab_controller.commands.replay.report import build_report
 from trimtab_controller.model.metric_history import Column
 from trimtab_controller.policy.schema import Admission
 from trimtab_controller.replay.backtest import run_backtest
@@ -40,12 +42,12 @@ def test_refused_requests_count_as_load_and_as_slo_violations():
     assert result.runs["ran"].minutes_over == sum(0.95 * rps > REPLICAS * SERVES for rps in OFFERED) > 100
     assert result.capacity.per_second == pytest.approx(SERVES, rel=0.1)
     assert max(result.runs["policy"].replicas) > REPLICAS
-    assert any(note.startswith("the gateway refused") for note in result.notes)
+    assert re.search(r"gateway [\d,]+ requests refused", one_line(build_report(result)))
 
 
 def test_a_history_without_the_gateways_metrics_gets_a_note():
     result = run_backtest(admitting_policy(), admitted_past(has_gateway_metrics=False))
-    assert any("no metrics of the gateway" in note for note in result.notes)
+    assert any("no gateway metrics" in note for note in result.notes)
 
 
 def test_a_warm_start_does_not_learn_more_than_a_full_replica_served():

@@ -3,11 +3,10 @@
 from math import nan
 
 import pytest
-from history_world import BEGINS, past, policy
+from history_world import BEGINS, one_line, past, policy, report
 
-from trimtab_controller.commands.replay.report import as_json, as_text
+from trimtab_controller.commands.replay.report_json import as_json
 from trimtab_controller.model.metric_history import Column
-from trimtab_controller.replay.backtest import run_backtest
 from trimtab_controller.replay.scale_to_zero import estimate_scale_to_zero
 from trimtab_controller.replay.simulator import Run
 from trimtab_controller.replay.timeline import Timeline
@@ -56,12 +55,10 @@ def test_report_includes_the_savings_from_scale_to_zero():
     for minute in range(600):  # nobody asks at night
         for column in (Column.RATE, Column.IN_FLIGHT, Column.PROMPT, Column.ANSWER):
             world.columns[column][minute] = 0.0
-    verdict = run_backtest(policy(minReplicas=0, idleAfter="1h"), world)
+    verdict = report(policy(minReplicas=0, idleAfter="1h"), world)
     told = as_json(verdict)["sleep"]
     assert told["idle_after_seconds"] == 3600.0
     assert told["replica_hours"] >= 8.0
     assert told["wakes"] == 1
-    assert "`minReplicas: 0` with `idleAfter: 60m` would save" in as_text(verdict, None)
-    assert "idleAfter" not in as_text(run_backtest(policy(), past(days=1.0)), None), (
-        "no word where it would save nothing"
-    )
+    assert "`minReplicas: 0` with `idleAfter: 60m`) would use" in one_line(verdict)
+    assert "idleAfter" not in one_line(report(policy(), past(days=1.0))), "no word where it would save nothing"

@@ -24,6 +24,8 @@ from trimtab_controller.commands.table import table
 from trimtab_controller.errors import ConfigError, DependencyError
 from trimtab_controller.observe.cluster_inventory import ClusterInventory, ServicePort, read_cluster
 from trimtab_controller.observe.prometheus import PrometheusServer
+from trimtab_controller.observe.prometheus_response import Labels, QueryResult
+from trimtab_controller.observe.retry import Retrier
 from trimtab_controller.policy.load import load_paths
 from trimtab_controller.settings import Settings, Url, flag_name
 from trimtab_controller.terminal import print_safe
@@ -155,10 +157,12 @@ def _print_next_steps(folder: Path, given: Mapping[str, Any], advice: Sequence[s
 
 
 def discover_fleet(
-    settings: Settings, only: Sequence[str], at: float
+    settings: Settings, only: Sequence[str], at: float, retrier: Retrier | None = None
 ) -> tuple[ClusterInventory, list[DiscoveredService], list[str]]:
-    """Discover model services from Prometheus at Unix time `at`; return the cluster inventory, services and
-    warnings.
+    """Discover model services at Unix time `at`; return the cluster inventory, the services and any warnings.
+
+    Args:
+        retrier: repeats queries after transient errors. Without it, each is sent once.
     """
     deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)
     problems = list[str]()
@@ -167,18 +171,23 @@ def discover_fleet(
         kube = KubeApi.connect(settings)
     except ConfigError as error:
         problems.append(str(error))
-    server = PrometheusServer(settings.prometheus_url, settings)
-    ask = partial(server.instant_query, at=at, deadline=deadline)
+    server = PrometheusServer(settings.prometheus_url, settings) if retrier is None else retrier.server
+
+    def ask(query: str) -> QueryResult[Labels]:
+        """Run an instant query at the time of the discovery."""
+        request = partial(server.instant_query, query, at)
+        return request(deadline) if retrier is None else retrier.call(request)
+
     try:
         server.reload_credentials()
         all_targets = discovery.find_model_servers(ask)
     except DependencyError as error:
-        ports = read_cluster(kube, (), deadline).prometheus() if kube else []
+        ports = read_cluster(kube, (), Deadline.after(DISCOVERY_TIMEOUT_SECONDS)).prometheus() if kube else []
         hints = [f". To reach it: kubectl port-forward -n {p.namespace} svc/{p.service} 9090:{p.port} &" for p in ports]
         raise type(error)(error.system, "".join([error.message, *hints[:1]])) from error
     targets = [target for target in all_targets if not only or target.labels.get("namespace") in only]
     namespaces = {target.labels["namespace"] for target in targets if "namespace" in target.labels}
-    cluster = read_cluster(kube, namespaces, deadline) if kube else ClusterInventory()
+    cluster = read_cluster(kube, namespaces, Deadline.after(DISCOVERY_TIMEOUT_SECONDS)) if kube else ClusterInventory()
     clusters = Counter(target.labels["cluster"] for target in targets if "cluster" in target.labels)
     if len(clusters) > 1:  # one Thanos or Mimir for all of them
         local_counts = Counter(

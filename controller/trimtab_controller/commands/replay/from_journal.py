@@ -45,7 +45,7 @@ def replay_journal(
     current_policy = next((p for p in PolicyStore(Path(settings.policies)).load().policies if p.key == key), None)
     if current_policy is None:
         raise ConfigError(f"{key}: the journal knows it, the folder {settings.policies} has no such policy")
-    start_time = 0.0 if since is None else parse_time(since, now or SYSTEM_CLOCK.now().astimezone())
+    start_time = 0.0 if since is None else parse_time(since, now or SYSTEM_CLOCK.now().astimezone(), flag="--since")
     records = records_after(folder, key, start_time)
     replayed = list(replay(current_policy, records))
     if not replayed:

@@ -1,215 +1,176 @@
-"""Text and JSON reports of a backtest: the conclusion first, then the caveats."""
+"""The figures of a backtest, rounded once. The text, HTML and JSON reports all take them from here."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from datetime import UTC, datetime
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
 from math import isnan
-from typing import Any
 
-from trimtab_controller.commands.table import table
-from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.replay.backtest import BacktestResult
-from trimtab_controller.replay.scale_to_zero import ScaleToZeroEstimate
+from trimtab_controller.replay.measurements import GpuCounts, gpus_per_replica, min_replicas_if_saturated
 from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.suggest import MIN_SAVING_RATIO, ScalingChange, Trial
+from trimtab_controller.replay.uncertainty import Estimate, estimate_hours, estimate_violation_minutes, untested_minutes
 
 RUN_TITLES = {
-    "ran": "what ran",
+    "ran": "actual",
     "policy": "with this policy",
-    "hpa": "the HPA as it is",
+    "hpa": "current autoscaler",
     "fixed": "best fixed target",
-    "last_week": "last week's load",
+    "last_week": "last week as forecast",
+    "scale_to_zero": "with scale to zero",
 }
-MIN_GAIN_RATIO = 0.02
-"""Savings below this share of the replica-hours are reported as no gain, being within the model's error."""
+"""The column titles, by the names of the runs in JSON."""
 
 
-def as_json(result: BacktestResult) -> dict[str, Any]:
-    """Convert a backtest result to a JSON object, with null for unknown values."""
-    history = result.history
-    capacity = result.capacity
-    trust = result.trust
-    return {
-        "policy": result.policy,
-        "from": history.begins - MINUTE,
-        "to": history.begins + MINUTE * (len(history) - 1),
-        "covered": round(result.covered, 4),
-        "capacity": capacity and {"per_second": _json_number(capacity.per_second), "reached": capacity.reached},
-        "warm_up_seconds": result.warm_up,
-        "trust": trust and {"minutes": trust.minutes, "right": trust.right},
-        "runs": {
-            name: (run := result.runs.get(name))
-            and {
-                "replica_hours": round(run.hours, 2),
-                "minutes_over_slo": run.minutes_over,
-                "minutes_unknown": run.minutes_unknown,
-            }
-            for name in RUN_TITLES
-        },
-        "series": {
-            "at": [history.begins + MINUTE * minute for minute in range(len(history))],
-            "per_second": [_json_number(load) for load in history.load],
-            **{
-                name: [_json_number(count) for count in result.runs[name].replicas]
-                for name in ("ran", "policy")
-                if name in result.runs
-            },
-        },
-        "sleep": result.slept
-        and {
-            "idle_after_seconds": result.slept.idle_after,
-            "replica_hours": round(result.slept.hours, 2),
-            "wakes": result.slept.wakes,
-            "requests_waiting": result.slept.waited,
-        },
-        "notes": list(result.notes),
-    }
+class Direction(StrEnum):
+    """How a run's SLO violation minutes compare with those of another."""
+
+    FEWER = "fewer"
+    MORE = "more"
+    SAME = "same"
+    UNCERTAIN = "uncertain"
 
 
-def as_text(result: BacktestResult, gpu_hour: float | None) -> str:
-    """Render a backtest result as text: a heading, the comparison table and the conclusions."""
-    header, rows = comparison_table(result)
-    return "\n".join(
-        [
-            f"{result.policy}  {describe_period(result)}",
-            "",
-            table(header, rows, "  "),
-            "",
-            *conclusions(result, gpu_hour),
-        ]
+class SloSource(StrEnum):
+    """Where the SLO of a backtest comes from."""
+
+    POLICY = "policy"
+    FLAG = "flag"
+    HISTORY = "history"
+    DEFAULT = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class RunFigures:
+    """One column of the comparison table. Every column covers the same minutes.
+
+    Args:
+        hours: the GPU-hours, or the replica-hours if the GPUs are unknown.
+        cost: those hours in dollars, if a price was given.
+        no_data_minutes: the minutes without a measured SLO outcome.
+        untested_minutes: those that met the SLO, but in which this run loads a replica more than was ever observed.
+    """
+
+    run: Run
+    violation_minutes: Estimate
+    hours: Estimate
+    cost: Estimate | None
+    fewest_replicas: int
+    most_replicas: int
+    no_data_minutes: int
+    untested_minutes: int
+
+
+@dataclass(frozen=True, slots=True)
+class TrialFigures:
+    """A simulated policy change, with the figures before and after it."""
+
+    change: ScalingChange
+    before: RunFigures
+    after: RunFigures
+    suggested: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """Everything that is reported about one service.
+
+    Args:
+        runs: the columns by name, beginning with `ran`.
+        trials: the policy changes that were tried; None if no suggestion was requested.
+        replicas_needed: the replicas that the peak needs, if the history shows it.
+        is_example: whether the history is the bundled, simulated one.
+    """
+
+    result: BacktestResult
+    slo_source: SloSource
+    gpus: GpuCounts | None
+    gpu_hour_price: float | None
+    runs: Mapping[str, RunFigures]
+    trials: Sequence[TrialFigures] | None
+    replicas_needed: int | None
+    is_example: bool
+
+    @property
+    def unit(self) -> str:
+        """The unit of the runs' hours."""
+        return "replica-hours" if self.gpus is None else "GPU-hours"
+
+    @property
+    def suggestion(self) -> TrialFigures | None:
+        """The most important suggested change."""
+        return next((trial for trial in self.trials or () if trial.suggested), None)
+
+    def direction(self, after: RunFigures, before: RunFigures | None = None) -> Direction:
+        """Compare a run's violation minutes with those of another, by default the actual run.
+
+        A difference is certain only if the two ranges do not overlap, and nothing casts doubt on the model.
+        """
+        old = (before or self.runs["ran"]).violation_minutes
+        new = after.violation_minutes
+        if new.low == new.high == old.low == old.high:
+            return Direction.SAME
+        if not self.result.doubts and new.high < old.low:
+            return Direction.FEWER
+        if not self.result.doubts and new.low > old.high:
+            return Direction.MORE
+        return Direction.UNCERTAIN
+
+
+def build_report(
+    result: BacktestResult,
+    *,
+    slo_source: SloSource = SloSource.POLICY,
+    gpu_hour_price: float | None = None,
+    trials: Sequence[Trial] | None = None,
+    is_example: bool = False,
+) -> Report:
+    """Compute the figures of a backtest's runs, and of the policy changes that were tried."""
+    gpus = gpus_per_replica(result.past)
+    runs = dict(result.runs)
+    if result.scale_to_zero.hours > MIN_SAVING_RATIO * runs.get("policy", runs["ran"]).hours:
+        runs["scale_to_zero"] = result.scale_to_zero.run
+    figures = {name: _run_figures(result, run, gpus, gpu_hour_price) for name, run in runs.items()}
+    trial_figures = list[TrialFigures]()
+    before = figures.get("policy", figures["ran"])
+    for trial in trials or ():
+        after = _run_figures(result, trial.run, gpus, gpu_hour_price)
+        trial_figures.append(TrialFigures(trial.change, before, after, trial.suggested))
+        before = after if trial.suggested else before
+    return Report(
+        result=result,
+        slo_source=slo_source,
+        gpus=gpus,
+        gpu_hour_price=gpu_hour_price,
+        runs=figures,
+        trials=None if trials is None else trial_figures,
+        replicas_needed=result.peak_replicas_needed or min_replicas_if_saturated(result.past, result.history),
+        is_example=is_example,
     )
 
 
-def describe_period(result: BacktestResult) -> str:
-    """Describe the length, end and data coverage of the backtested history."""
-    span = len(result.history) / 1440
-    last = result.history.begins + MINUTE * (len(result.history) - 1)
-    ends = datetime.fromtimestamp(last, UTC).strftime("%Y-%m-%d %H:%M UTC")
-    length = f"{span:.1f} days" if span >= 1.0 else f"{24 * span:.1f} hours"
-    return f"{length} until {ends}, {result.covered:.0%} of the minutes  (nothing was changed)"
-
-
-def comparison_table(result: BacktestResult) -> tuple[list[str], list[tuple[str, ...]]]:
-    """Build the header and rows that compare each run's hours, SLO violation minutes and replica range."""
-    runs = result.runs
-    gpus = result.gpus or 1.0
-    hours = [gpus * run.hours for run in runs.values()]
-    rows = [
-        ("GPU-hours" if result.gpus else "replica-hours", *(f"{n:,.0f}" if n >= 10 else f"{n:.1f}" for n in hours)),
-        (
-            f"minutes over the SLO{' (mean)' if result.means else ''}",
-            *(f"{run.minutes_over:,}" for run in runs.values()),
-        ),
-        ("fewest replicas", *(f"{min(_known_replica_counts(run), default=0):.0f}" for run in runs.values())),
-        ("most replicas", *(f"{max(_known_replica_counts(run), default=0):.0f}" for run in runs.values())),
-    ]
-    return ["", *(RUN_TITLES[name] for name in runs)], rows
-
-
-def saved_hours(result: BacktestResult) -> float:
-    """Return the replica-hours that the policy saves over the actual run, in minutes whose SLO outcome is
-    predictable.
-    """
-    ran = result.runs["ran"]
-    policy = result.runs["policy"]
-    minutes = zip(ran.replicas, policy.replicas, policy.over, strict=True)
-    return sum(before - after for before, after, over in minutes if over is not None and not isnan(before)) / 60.0
-
-
-def conclusions(result: BacktestResult, gpu_hour: float | None) -> Iterator[str]:
-    """Yield the report's sentences: the savings, the estimated capacity, the holdout accuracy and the caveats."""
-    ran = result.runs["ran"]
-    policy = result.runs.get("policy")
-    trust = result.trust
-    if policy is not None and ran.hours:
-        yield _describe_gain(result, gpu_hour)
-        if result.target is not None:
-            yield from _describe_fixed_target(result, result.target)
-    if result.slept is not None and result.slept.hours > MIN_GAIN_RATIO * (policy or ran).hours:
-        yield _describe_scale_to_zero(result, result.slept, gpu_hour)
-    yield _describe_capacity(result)
-    if trust is not None and trust.minutes:
-        missed = f", and missed {trust.missed} of the {trust.broken} bad ones" if trust.broken else "; none was bad"
-        apart = f"{trust.minutes / 1440:.1f} days" if trust.minutes >= 1440 else f"{trust.minutes} minutes"
-        yield (
-            f"Can you trust it?  On {apart} that it had not seen, "
-            f"it was right about the SLO in {trust.right / trust.minutes:.1%} of the minutes{missed}."
-        )
-    if policy is not None and policy.minutes_unknown:
-        share = policy.minutes_unknown / len(policy.over)
-        yield (
-            f"Not counted: {share:.1%} of the minutes. They have no figures, "
-            "or need more load on a replica than yours ever had."
-        )
-    yield from (f"Note: {note}." for note in result.notes)
-
-
-def _describe_gain(result: BacktestResult, gpu_hour: float | None) -> str:
-    """Describe in one sentence how the policy's cost and SLO violations compare with the actual run."""
-    ran = result.runs["ran"]
-    policy = result.runs["policy"]
-    saved = saved_hours(result)
-    both = zip(ran.over, policy.over, strict=True)
-    share = saved / ran.hours
-    fewer = round(sum(was - one for was, one in both if was is not None and one is not None))
-    if abs(share) < MIN_GAIN_RATIO and fewer <= 0:
-        return "No gain here: this policy would have saved nothing."
-    money = f", about {abs(saved) * (result.gpus or 1.0) * gpu_hour:,.0f} dollars" if gpu_hour else ""
-    if share >= MIN_GAIN_RATIO:
-        worse = f", with {-fewer} more minutes over the SLO" if fewer < 0 else ""
-        return f"It would have saved {share:.0%} of the replica-hours{money}{worse}."
-    if fewer <= 0:
-        return (
-            f"No gain here: this policy would have needed {-share:.0%} more replica-hours{money}, "
-            "and kept the SLO no better."
-        )
-    cost = f" for {-share:.0%} more replica-hours{money}" if share <= -MIN_GAIN_RATIO else ""
-    return f"It would have kept the SLO in {fewer} more minutes{cost}."
-
-
-def _describe_scale_to_zero(result: BacktestResult, slept: ScaleToZeroEstimate, gpu_hour: float | None) -> str:
-    """Describe what scale to zero would save, and the cold starts that it would cause."""
-    hours = slept.hours * (result.gpus or 1.0)
-    money = f", about {hours * gpu_hour:,.0f} dollars" if gpu_hour else ""
-    what = f"{hours:,.0f} {'GPU' if result.gpus else 'replica'}-hours"
-    wakes = f"{slept.wakes:,} wakes, and {slept.waited:,} requests would have waited, up to {result.warm_up:.0f} s"
-    return f"`minReplicas: 0` with `idleAfter: {slept.idle_after / 60:g}m` would save {what} of that{money}: {wakes}."
-
-
-def _describe_fixed_target(result: BacktestResult, target: float) -> Iterator[str]:
-    """Yield a sentence if a fixed target does as well as the policy on the held-out second half of the history."""
-    half = len(result.history) // 2
-    ours, fixed = (result.runs[name].part(half, len(result.history)) for name in ("policy", "fixed"))
-    if fixed.minutes_over <= ours.minutes_over and fixed.hours <= (1.0 + MIN_GAIN_RATIO) * ours.hours:
-        yield f"An HPA or KEDA with a fixed target of {target:.3g} requests/s for each replica would have done as well."
-
-
-def _describe_capacity(result: BacktestResult) -> str:
-    """Describe the estimated throughput of one replica within the SLO, and whether its limit was observed."""
-    capacity = result.capacity
+def _run_figures(result: BacktestResult, run: Run, gpus: GpuCounts | None, price: float | None) -> RunFigures:
+    """Compute one column. The cost comes from the rounded hours, so that a reader can check it."""
     history = result.history
-    if capacity is None:
-        return "What one replica serves is not known: the SLO was never seen to hold for ten minutes under load."
-    read, written = history.per_request
-    tokens = f"{read:,.0f} tokens read and {written:,.0f}" if read else f"{written:,.0f} tokens"
-    size = f" ({tokens} written each)" if history.tokens else ""
-    if capacity.reached:
-        return (
-            f"One replica serves {capacity.per_second:.3g} requests/s{size} within the SLO; "
-            f"a new one takes {result.warm_up:.0f} s."
-        )
-    served = f"One replica has served {capacity.per_second:.3g} requests/s{size} within the SLO; more was never tried."
-    fewest = min(_known_replica_counts(result.runs.get("policy", result.runs["ran"])), default=0.0)
-    if (less := capacity.proven_rps(fewest)) < (1.0 - MIN_GAIN_RATIO) * capacity.per_second:
-        return f"{served} In a fleet of {fewest:.0f}, peaks even out less: each is trusted with {less:.3g}."
-    return served
+    exact_hours = estimate_hours(
+        history, result.capacity, run, [1.0] * len(history) if gpus is None else gpus.per_minute
+    )
+    hours = exact_hours.map(round_hours)
+    counts = [count for count in run.replicas if not isnan(count)]
+    return RunFigures(
+        run=run,
+        violation_minutes=estimate_violation_minutes(history, result.capacity, run),
+        hours=hours,
+        cost=None if price is None else hours.map(lambda value: round(price * value)),
+        fewest_replicas=round(min(counts, default=0)),
+        most_replicas=round(max(counts, default=0)),
+        no_data_minutes=sum(map(isnan, history.over)),
+        untested_minutes=untested_minutes(history, run),
+    )
 
 
-def _known_replica_counts(run: Run) -> list[float]:
-    """Return a run's per-minute replica counts, without the unknown minutes."""
-    return [count for count in run.replicas if not isnan(count)]
-
-
-def _json_number(value: float) -> float | int | None:
-    """Convert a float for JSON: NaN to None, whole numbers to int, and others rounded to four decimals."""
-    return None if isnan(value) else int(value) if value == int(value) else round(value, 4)
+def round_hours(hours: float) -> float:
+    """Round to whole hours, or to three significant digits if that is more precise."""
+    return round(hours, 0 if hours >= 100.0 else 1 if hours >= 10.0 else 2)

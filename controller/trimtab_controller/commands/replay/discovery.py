@@ -1,0 +1,114 @@
+"""Generation of policies for a backtest, for every model service that ran at some time in the period."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from functools import partial
+
+from trimtab._clock import SYSTEM_CLOCK
+from trimtab_controller.commands.init import templates
+from trimtab_controller.commands.init.command import discover_fleet
+from trimtab_controller.commands.init.discovery import DISTINGUISHING_METRICS, DiscoveredService
+from trimtab_controller.commands.replay.progress import RetryNotice
+from trimtab_controller.commands.replay.slo_option import with_objectives
+from trimtab_controller.errors import DependencyError, TimedOut
+from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.model.sample import Signal
+from trimtab_controller.observe.promql import duration
+from trimtab_controller.observe.range_queries import explain_short_history
+from trimtab_controller.observe.retry import Retrier, connect_for_history
+from trimtab_controller.observe.spelling import respelled_preset, spellings_of
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import LoadedPolicy, load_files
+from trimtab_controller.policy.presets import load_preset, preset_names
+from trimtab_controller.settings import Settings
+from trimtab_controller.terminal import print_safe
+
+GENERATED_FILE = "(generated)"
+"""The file name of a generated policy. It is saved with the history, and marks an SLO that is yet to be derived."""
+SEARCH_STEPS = 240
+"""The times in the period at which services are looked for. More find shorter-lived ones, but load Prometheus."""
+MAX_DISCOVERIES = 10
+"""The most times at which services are discovered. Each costs a few dozen queries."""
+
+
+def discover_policies(settings: Settings, namespaces: Sequence[str], begins: int, ends: int) -> list[LoadedPolicy]:
+    """Generate a policy, as `init` would, for each service as it was when it last ran in the period.
+
+    Raises:
+        DependencyError: Prometheus is unavailable.
+    """
+    with closing(connect_for_history(settings.prometheus_url, settings, SYSTEM_CLOCK)) as server:
+        retrier = Retrier(server, on_retry=RetryNotice())
+        latest = min(server.clock.time(), float(ends + MINUTE))
+        policies, problems = _policies_at(settings, retrier, namespaces, latest)
+        try:
+            earlier_times = _last_seen_times(retrier, begins, latest)
+        except DependencyError as error:
+            earlier_times = []
+            _warn(f"services that no longer run could not be searched for; try a shorter --since ({error.message})")
+        if len(earlier_times) > MAX_DISCOVERIES:
+            _warn("only the services that ran most recently are included; use --until to see earlier ones")
+        found_now = bool(policies)
+        for at in earlier_times[:MAX_DISCOVERIES]:
+            policies = _policies_at(settings, retrier, namespaces, at)[0] | policies
+        if not policies:
+            with suppress(DependencyError):  # the other problems are reported in any case
+                problems[:0] = filter(None, [explain_short_history(server, "metrics", ends)])
+    for problem in problems if found_now or not policies else ():
+        _warn(problem)
+    return [policies[key] for key in sorted(policies)]
+
+
+def _policies_at(
+    settings: Settings, retrier: Retrier, namespaces: Sequence[str], at: float
+) -> tuple[dict[str, LoadedPolicy], list[str]]:
+    """Discover the services that ran at a Unix time; return their policies by key, and any problems."""
+    cluster, fleet, problems = discover_fleet(settings, namespaces, at, retrier)
+    policies = dict[str, LoadedPolicy]()
+    for service in fleet:
+        text = templates.render_policy(service, cluster_known=bool(cluster.ports))
+        loaded = load_files([PolicyFile(GENERATED_FILE, text.encode())])
+        problems += [f"{service.namespace}/{service.name} is left out: {fault.message}" for fault in loaded.faults]
+        policies |= {item.policy.key: _with_all_objectives(item, service) for item in loaded.policies}
+    return policies, problems
+
+
+def _with_all_objectives(item: LoadedPolicy, service: DiscoveredService) -> LoadedPolicy:
+    """Name every latency objective of an LLM that was idle when discovered, so that its history has all of them.
+
+    The targets are placeholders, which the derived SLO replaces.
+    """
+    if item.policy.spec.slo.tokens or Signal.TTFT not in service.target.preset.queries:
+        return item
+    return with_objectives(item, {"ttft": "2s", "itl": "100ms", "latency": "20s"})
+
+
+def _last_seen_times(retrier: Retrier, begins: int, latest: float) -> list[float]:
+    """Return, newest first, the times at which model services that no longer run were last seen."""
+    step = max(5 * MINUTE, (latest - begins) // SEARCH_STEPS)
+    metrics = sorted(_identifying_metrics())
+    seen = " or ".join(f"max by (namespace, job, service) (timestamp({name}))" for name in metrics)
+    last_seen = f"max_over_time(({seen})[{duration(max(latest - begins, step))}:{duration(step)}])"
+    result = retrier.call(
+        partial(retrier.server.instant_query, f"{last_seen} unless ({seen})", latest), permanent=(TimedOut,)
+    )
+    times = list[float]()
+    for at in sorted((series.value for series in result.series), reverse=True):
+        if not times or at < times[-1] - MINUTE:  # services that stopped together need one discovery
+            times.append(at)
+    return times
+
+
+def _identifying_metrics() -> set[str]:
+    """Return one metric for each kind of model server that discovery knows, in every spelling."""
+    names = (name for name in preset_names() if load_preset(name).port)
+    presets = (respelled_preset(name, spelling) for name in names for spelling in spellings_of(name))
+    return {DISTINGUISHING_METRICS.get(preset.name, preset.requires)[0] for preset in presets} - {"up"}
+
+
+def _warn(problem: str) -> None:
+    """Print a problem to standard error."""
+    print_safe(f"trimtab: {problem}", sys.stderr)

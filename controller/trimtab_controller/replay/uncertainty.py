@@ -1,0 +1,102 @@
+"""Ranges for the SLO violation minutes and the cost of a simulated run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import ceil, floor, isnan
+
+from trimtab_controller.replay.capacity_fit import OUTLIER_PROBABILITY, Capacity, unexplained_violations
+from trimtab_controller.replay.counterfactual import Counterfactual
+from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.timeline import Timeline
+
+BURST_FACTOR = 1.5
+"""How many times more violations than predicted a fleet may have, because load varies within a minute."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """A value with the range in which it probably lies. For a measurement, all three are equal."""
+
+    value: float
+    low: float
+    high: float
+
+    @classmethod
+    def exact(cls, value: float) -> Estimate:
+        """Return a value without uncertainty."""
+        return cls(value, value, value)
+
+    def map(self, function: Callable[[float], float]) -> Estimate:
+        """Apply a non-decreasing function to the value and to both ends of its range."""
+        return Estimate(function(self.value), function(self.low), function(self.high))
+
+
+def estimate_violation_minutes(history: Timeline, capacity: Capacity | None, run: Run) -> Estimate:
+    """Estimate a run's SLO violation minutes. The range grows only with the minutes that differ from the actual run."""
+    if capacity is None:
+        return Estimate.exact(run.minutes_over)
+    variants = [run.over]
+    if capacity.reached:
+        factors = (1.0 - capacity.error_ratio, 1.0 + capacity.error_ratio)
+        variants += [_outcomes_at(history, capacity, run, factor) for factor in factors]
+    measured = sum(slo_ratio > 1.0 for slo_ratio in history.over)
+    removed = [_removed_violations(history, outcomes) for outcomes in variants]
+    added = [_added_violations(history, outcomes) for outcomes in variants]
+    perhaps_removed = sum(
+        run.serving[minute] > history.ready[minute] for minute in unexplained_violations(capacity, history)
+    )
+    perhaps_added = untested_minutes(history, run) + OUTLIER_PROBABILITY * _minutes_with_fewer_replicas(history, run)
+    low = measured - max(removed) - perhaps_removed + min(added) / BURST_FACTOR
+    high = measured - min(removed) / BURST_FACTOR + BURST_FACTOR * max(added) + perhaps_added
+    return Estimate(run.minutes_over, max(0, floor(round(low, 3))), ceil(round(high, 3)))
+
+
+def estimate_hours(history: Timeline, capacity: Capacity | None, run: Run, weights: Sequence[float]) -> Estimate:
+    """Estimate a run's replica-hours, with each minute weighted, for example by its GPUs per replica.
+
+    An autoscaler's replicas vary inversely with a replica's capacity, so the range applies the capacity's error to
+    the simulated counts, within the lowest and highest count of the run.
+    """
+    known_counts = [count for count in run.replicas if not isnan(count)]
+    fewest = min(known_counts, default=0.0)
+    most = max(known_counts, default=0.0)
+    total = low = high = 0.0
+    for count, actual_count, weight in zip(run.replicas, history.actual_replicas, weights, strict=True):
+        if isnan(count):
+            continue
+        error = 0.0 if capacity is None or count == actual_count else capacity.error_ratio * count
+        total += weight * count
+        low += weight * max(count - error, fewest)
+        high += weight * min(count + error, most)
+    return Estimate(total / 60.0, low / 60.0, high / 60.0)
+
+
+def untested_minutes(history: Timeline, run: Run) -> int:
+    """Count the minutes that have data, but in which the run loads a replica more than the history ever did."""
+    minutes = zip(run.over, history.over, strict=True)
+    return sum(outcome is None and not isnan(slo_ratio) for outcome, slo_ratio in minutes)
+
+
+def _outcomes_at(history: Timeline, capacity: Capacity, run: Run, capacity_factor: float) -> tuple[float | None, ...]:
+    """Return the violation probabilities of a run's replicas if their capacity differs by a factor."""
+    counterfactual = Counterfactual(history, capacity, capacity_factor)
+    return tuple(counterfactual.violation_probability(minute, serving) for minute, serving in enumerate(run.serving))
+
+
+def _removed_violations(history: Timeline, outcomes: Sequence[float | None]) -> float:
+    """Return the expected number of measured violation minutes that meet the SLO in a run."""
+    minutes = zip(outcomes, history.over, strict=True)
+    return sum(1.0 - outcome for outcome, slo_ratio in minutes if slo_ratio > 1.0 and outcome is not None)
+
+
+def _added_violations(history: Timeline, outcomes: Sequence[float | None]) -> float:
+    """Return the expected number of minutes that met the SLO, but violate it in a run."""
+    return sum(outcome or 0.0 for outcome, slo_ratio in zip(outcomes, history.over, strict=True) if slo_ratio <= 1.0)
+
+
+def _minutes_with_fewer_replicas(history: Timeline, run: Run) -> int:
+    """Count the minutes with traffic in which the run has fewer ready replicas than the actual one."""
+    minutes = zip(history.load, run.serving, history.ready, strict=True)
+    return sum(load > 0.0 and serving < ready for load, serving, ready in minutes)
