@@ -149,7 +149,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     }
     urls = {"TRIMTAB_PROMETHEUS_URL": prometheus.url, "TRIMTAB_REDIS_URL": redis.url}
     person = Person(scaling_cluster, tmp_path / "clone", here, **urls)
-    replay, init, plan, install, enforce, again, status = commands("README.md")
+    _example, replay, init, plan, install, enforce, again, status = commands("README.md")
     assert replay.startswith("trimtab replay ")  # this Prometheus has no past yet
     table = person.types(init)
     assert f"{namespace}/llm    vllm      2          HPA llm, 2 to 6" in table
@@ -195,7 +195,7 @@ def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespa
         person.types(command)
     deployed = scaling_cluster.kubectl("-n", namespace, "get", "deployment", "trimtab", "-o", "yaml")
     assert f"redis://redis.{namespace}:6379/0" in deployed
-    assert "image: registry/trimtab:0.2.0" in deployed
+    assert "image: registry/trimtab:0.3.0" in deployed
 
 
 @pytest.mark.parametrize(
