@@ -24,7 +24,7 @@ ENV MALLOC_ARENA_MAX=1 MALLOC_MMAP_THRESHOLD_=65536
 USER 65532:65532
 EXPOSE 8080
 LABEL org.opencontainers.image.title="trimtab" \
-      org.opencontainers.image.description="Keeps AI model services steady under load" \
+      org.opencontainers.image.description="Load balancer and autoscaling controller for AI model servers" \
       org.opencontainers.image.licenses="Apache-2.0"
 ENTRYPOINT ["/opt/trimtab/bin/python", "-m", "controller"]
 CMD ["run"]

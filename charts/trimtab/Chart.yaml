@@ -1,6 +1,6 @@
 apiVersion: v2
 name: trimtab
-description: Keeps AI model services steady under load
+description: Load balancer and autoscaling controller for AI model servers
 type: application
-version: 0.2.0
-appVersion: 0.2.0
+version: 0.3.0
+appVersion: 0.3.0
