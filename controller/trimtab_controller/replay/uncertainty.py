@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from math import ceil, floor, isnan
+from math import ceil, floor, isnan, sqrt
 
 from trimtab_controller.replay.capacity_fit import OUTLIER_PROBABILITY, Capacity, unexplained_violations
 from trimtab_controller.replay.counterfactual import Counterfactual
-from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.simulator import Run, actual_run
 from trimtab_controller.replay.timeline import Timeline
 
 BURST_FACTOR = 1.5
@@ -34,8 +34,8 @@ class Estimate:
 
 
 def estimate_violation_minutes(history: Timeline, capacity: Capacity | None, run: Run) -> Estimate:
-    """Estimate a run's SLO violation minutes. The range grows only with the minutes that differ from the actual run."""
-    if capacity is None:
+    """Estimate a run's SLO violation minutes. With the actual replicas, they are the measured ones."""
+    if capacity is None or run.has_same_replicas(actual_run(history)):
         return Estimate.exact(run.minutes_over)
     variants = [run.over]
     if capacity.reached:
@@ -48,8 +48,9 @@ def estimate_violation_minutes(history: Timeline, capacity: Capacity | None, run
         run.serving[minute] > history.ready[minute] for minute in unexplained_violations(capacity, history)
     )
     perhaps_added = untested_minutes(history, run) + OUTLIER_PROBABILITY * _minutes_with_fewer_replicas(history, run)
-    low = measured - max(removed) - perhaps_removed + min(added) / BURST_FACTOR
-    high = measured - min(removed) / BURST_FACTOR + BURST_FACTOR * max(added) + perhaps_added
+    noise = sqrt(measured)  # the standard deviation of a count of random events
+    low = measured - max(removed) - perhaps_removed + min(added) / BURST_FACTOR - noise
+    high = measured - min(removed) / BURST_FACTOR + BURST_FACTOR * max(added) + perhaps_added + noise
     return Estimate(run.minutes_over, max(0, floor(round(low, 3))), ceil(round(high, 3)))
 
 

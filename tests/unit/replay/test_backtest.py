@@ -122,15 +122,12 @@ def test_no_scaler_saves_replicas_by_exceeding_proven_capacity(name):
     )
 
 
-@pytest.mark.parametrize(
-    ("least", "doubts"), [pytest.param(1, True, id="near the limit"), pytest.param(12, False, id="with much room")]
-)
-def test_range_is_wide_only_when_results_are_sensitive_to_the_capacity_estimate(least, doubts):
-    verdict = run_backtest(policy(minReplicas=least), past(days=0.7))
-    assert verdict.capacity.reached
-    figures = build_report(verdict)
-    added_at_worst = figures.runs["policy"].violation_minutes.high - figures.runs["ran"].violation_minutes.value / 3
-    assert (added_at_worst > 10) is doubts
+def test_the_range_is_wider_where_the_result_is_sensitive_to_the_capacity_estimate():
+    near_limit, with_room = (
+        build_report(run_backtest(policy(minReplicas=least), past(days=0.7))).runs["policy"].violation_minutes
+        for least in (1, 12)
+    )
+    assert near_limit.high - near_limit.value > with_room.high - with_room.value + 10
 
 
 def test_completions_after_a_long_queue_are_not_counted_as_arrivals_then():

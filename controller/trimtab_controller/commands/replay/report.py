@@ -108,9 +108,10 @@ class Report:
 
         A difference is certain only if the two ranges do not overlap, and nothing casts doubt on the model.
         """
-        old = (before or self.runs["ran"]).violation_minutes
+        before = before or self.runs["ran"]
+        old = before.violation_minutes
         new = after.violation_minutes
-        if new.low == new.high == old.low == old.high:
+        if after.run.has_same_replicas(before.run):
             return Direction.SAME
         if not self.result.doubts and new.high < old.low:
             return Direction.FEWER
