@@ -142,7 +142,7 @@ def _policy(example: Example) -> LoadPolicy:
 
 def _run(example: Example, policy: LoadPolicy, history: RecentTicks) -> None:
     """Run one service's ticks. Its traffic follows the weights, and its replicas follow minReplicas."""
-    noise = random.Random(example.name)  # noqa: S311
+    noise = random.Random(example.name)  # noqa: S311 - synthetic metrics
     state = PolicyState()
     published = Published(0, 1, None)
     scaling = policy.spec.scaling

@@ -95,7 +95,7 @@ def start_browser() -> Iterator[Browser]:
     command += ["--no-sandbox"] if os.geteuid() == 0 else []
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile,
-        subprocess.Popen([*command, f"--user-data-dir={profile}"], stderr=subprocess.DEVNULL) as process,  # noqa: S603
+        subprocess.Popen([*command, f"--user-data-dir={profile}"], stderr=subprocess.DEVNULL) as process,  # noqa: S603 - a fixed command
     ):
         try:
             address = Path(profile, "DevToolsActivePort")

@@ -51,13 +51,20 @@ def discover_policies(settings: Settings, namespaces: Sequence[str], begins: int
             _warn(f"services that no longer run could not be searched for; try a shorter --since ({error.message})")
         if len(earlier_times) > MAX_DISCOVERIES:
             _warn("only the services that ran most recently are included; use --until to see earlier ones")
-        found_now = bool(policies)
         for at in earlier_times[:MAX_DISCOVERIES]:
-            policies = _policies_at(settings, retrier, namespaces, at)[0] | policies
+            try:
+                earlier_policies, earlier_problems = _policies_at(settings, retrier, namespaces, at)
+            except DependencyError as error:
+                _warn(f"a service that no longer runs could not be discovered; try again ({error.message})")
+                continue
+            if earlier_policies.keys() - policies.keys():
+                # With no service so far, the problems only say that none was found.
+                problems = [*problems, *earlier_problems] if policies else earlier_problems
+                policies = earlier_policies | policies
         if not policies:
             with suppress(DependencyError):  # the other problems are reported in any case
                 problems[:0] = filter(None, [explain_short_history(server, "metrics", ends)])
-    for problem in problems if found_now or not policies else ():
+    for problem in dict.fromkeys(problems):
         _warn(problem)
     return [policies[key] for key in sorted(policies)]
 
