@@ -192,9 +192,14 @@ def redis() -> Entries:
         for name in (name for name, value in vars(type(owner)).items() if isinstance(value, property)):
             at = getattr(owner, name)
             yield from ((key, "key") for key in ((at,) if isinstance(at, str) else at))
-    row = contract.Endpoint(endpoint="E", instance="I", rank=1, weight=1.0, state="serving")
+    row = contract.Endpoint(
+        endpoint="E", instance="I", rank=1, weight=1.0, state="serving", cache_tokens=1, serving_since=1.0
+    )
     numbers = {"seq": 1, "published_at": 1.0, "valid_for": 1.0, "limit": 1, "retry_after": 1.0}
-    ranking = json.loads(contract.ranking_document(policy="P", panic=False, endpoints=[row], **numbers))
+    optional = {"asleep": True, "wake_seconds": 1.0, "utilisation": 1.0, "llm": True, "prefix_aware": True}
+    optional |= {"models": ["M"], "admission": contract.Admission()}
+    ranking = json.loads(contract.ranking_document(policy="P", panic=False, endpoints=[row], **numbers, **optional))
+    yield from ((f"ranking admission.{name}", "field") for name in ranking["admission"])
     yield from ((f"ranking {name}", "field") for name in ranking)
     yield from ((f"ranking endpoints[].{name}", "field") for name in ranking["endpoints"][0])
     scripts = Path(contract.__file__ or "").parent.glob("lua/*.lua")
@@ -214,6 +219,7 @@ def reported() -> Entries:
         )
     yield from literals(r"/[a-z]*[a-z./]*", "trimtab_controller", "route", "report/http.py")
     yield from literals(r"trimtab/(?!v\d)[a-z-]+", "trimtab_controller", "annotation")
+    yield from literals(r"x-trimtab-[a-z-]+", "trimtab_gateway", "header")
     yield from literals(r"Trimtab[A-Z][a-z]+", "trimtab_controller", "Event")
     for code in import_module("trimtab_controller.model.reason").Code:
         numbers = sorted(set(re.findall(r"{(\w+)", code.value)))

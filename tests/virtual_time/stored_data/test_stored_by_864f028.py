@@ -16,16 +16,14 @@ from pathlib import Path
 
 import pytest
 from support.socket_timeouts import SocketTimeouts
+from support.stored_data import leaves, restore_key, tick_without_metrics
 
 from lab.clock import VirtualClock
-from lab.ports import free_port
 from trimtab import RequestCancelled, RequestDead, RequestExpired, RequestQueue
 from trimtab.contract import Keys, parse_ranking
 from trimtab.queue.notifier import WorkNotifier
-from trimtab_controller.app import build
 from trimtab_controller.cli import main
 from trimtab_controller.clients.state_codec import decode_state, encode_state
-from trimtab_controller.settings import Settings
 
 FOLDER = Path(__file__).parent / "864f028"
 DUMP = json.loads((FOLDER / "redis.json").read_text())
@@ -59,20 +57,6 @@ def as_bytes(value):
     if isinstance(value, list):
         return [as_bytes(part) for part in value]
     return value.encode("latin-1") if isinstance(value, str) else value
-
-
-def restore_key(client, key, kind, value):
-    match kind:
-        case "string":
-            client.set(key, value)
-        case "hash":
-            client.hset(key, mapping=value)
-        case "zset":
-            client.zadd(key, value)
-        case "set":
-            client.sadd(key, *value)
-        case _:
-            client.rpush(key, *value)
 
 
 def stored_document(key):
@@ -148,13 +132,6 @@ def test_stored_ranking_is_parsed_with_all_its_endpoints():
     ]
 
 
-def leaves(document, path=""):
-    """Return each value of a JSON document by its path. The list of known signals is a set, so it is sorted."""
-    if not isinstance(document, dict):
-        return {path: sorted(document) if path.endswith(".known") else document}
-    return {found: value for name, part in document.items() for found, value in leaves(part, f"{path}.{name}").items()}
-
-
 @pytest.mark.parametrize(
     "document",
     [
@@ -168,17 +145,6 @@ def test_every_field_of_the_stored_state_is_read_and_written_back_under_its_name
     stored = leaves(document)
     rewritten = leaves(json.loads(encode_state(POLICY, memory)))
     assert {path: rewritten.get(path, "dropped") for path in stored} == stored
-
-
-def tick_without_metrics(policies, redis_url, clock):
-    flags = {
-        "policies": str(policies),
-        "prometheus_url": f"http://127.0.0.1:{free_port()}",
-        "redis_url": redis_url,
-        "kubernetes": "off",
-    }
-    with build(Settings.load(flags, environ={}), dry_run=False, clock=clock) as app:
-        assert app.once(app.store.policies).bugs == ()
 
 
 def weights(ranking):

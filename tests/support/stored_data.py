@@ -1,0 +1,49 @@
+"""Helpers for tests that read what an earlier release stored."""
+
+import json
+from pathlib import Path
+
+from lab.ports import free_port
+from trimtab_controller.app import build
+from trimtab_controller.settings import Settings
+
+FOLDER = Path(__file__).parents[1] / "virtual_time" / "stored_data"
+
+
+def restore_key(client, key, kind, value):
+    match kind:
+        case "string":
+            client.set(key, value)
+        case "hash":
+            client.hset(key, mapping=dict(value))
+        case "zset":
+            client.zadd(key, dict(value))
+        case "set":
+            client.sadd(key, *value)
+        case _:
+            client.rpush(key, *value)
+
+
+def restore_dump(client, text):
+    """Load a dump whose values are plain text and whose keys do not expire."""
+    for key, entry in json.loads(text)["keys"].items():
+        restore_key(client, key, entry["type"], entry["value"])
+
+
+def leaves(document, path=""):
+    """Return each value of a JSON document by its path. The list of known signals is a set, so it is sorted."""
+    if not isinstance(document, dict):
+        return {path: sorted(document) if path.endswith(".known") else document}
+    return {found: value for name, part in document.items() for found, value in leaves(part, f"{path}.{name}").items()}
+
+
+def tick_without_metrics(policies, redis_url, clock):
+    """Run one tick of a new controller that reaches neither Prometheus nor Kubernetes."""
+    flags = {
+        "policies": str(policies),
+        "prometheus_url": f"http://127.0.0.1:{free_port()}",
+        "redis_url": redis_url,
+        "kubernetes": "off",
+    }
+    with build(Settings.load(flags, environ={}), dry_run=False, clock=clock) as app:
+        assert app.once(app.store.policies).bugs == ()
