@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # Demo, benches and tests start many processes: each module is compiled once, whatever the machine's settings say.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help env tools cluster demo example test-tools test test-integration test-cluster test-realtime test-all check format bench clean lock
+.PHONY: help env tools cluster demo example test-tools test test-integration test-cluster test-realtime test-all e2e check format bench clean lock
 .DEFAULT_GOAL := help
 
 help:  ## this list
@@ -68,6 +68,10 @@ test-realtime: test-tools cluster  ## kills, hangs, failovers, the demo and pack
 
 test-all:  ## all four tiers, one after the other
 	@for tier in test test-integration test-cluster test-realtime; do $(MAKE) --no-print-directory $$tier || exit; done
+
+e2e: env cluster  ## the image on a real node, with the gateway beside a plain Service (as root; E2E_ARGS=--help)
+	@hack/e2e.sh
+	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
 
 check: env  ## lint, types, import contracts
 	@$(BIN)/ruff format --check .

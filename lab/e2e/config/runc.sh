@@ -1,0 +1,3 @@
+#!/bin/sh
+# In rootless mode, runc tolerates read-only cgroups.
+exec runc --rootless=true "$@"

@@ -1,0 +1,77 @@
+"""The command line, and the scenarios that it selects."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass
+from itertools import product
+from pathlib import Path
+
+from lab.e2e.paths import ROOT
+
+INSTALLS = ("quickstart", "helm")
+OUTAGES = ("none", "controller", "prometheus", "redis", "all")
+"""Redis restarts empty, so it goes down after the outages in which its stale ranking matters."""
+DISRUPTIONS = ("scale-down", "eviction", "rollout", "gateway-rollout")
+EVENTS = (*DISRUPTIONS, "readiness", "gateway-start")
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """One event, on one installation, while some of Trimtab's dependencies are down."""
+
+    install: str
+    down: str
+    event: str
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """What to test. `revision` takes precedence over `tree`."""
+
+    scenarios: list[Scenario]
+    tree: Path
+    revision: str | None
+    keep: bool
+
+
+def parse_options(arguments: Sequence[str]) -> Options:
+    """Parse the command line, or exit with a usage message."""
+    parser = argparse.ArgumentParser(
+        prog="python -m lab.e2e",
+        description="Compare Trimtab's gateway with a plain Service on a real Kubernetes node.",
+        epilog="With --down or --event, every combination of their values runs, by default on the quick start only.",
+    )
+    for flag, choices, description in (
+        ("--install", INSTALLS, "how to install Trimtab"),
+        ("--down", OUTAGES, "what is down during the event"),
+        ("--event", EVENTS, "what happens under load"),
+    ):
+        parser.add_argument(flag, choices=choices, nargs="+", action="extend", default=[], help=description)
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--source", type=Path, default=ROOT, metavar="DIR", help="test another Git work tree")
+    source.add_argument("--revision", metavar="REV", help="test a revision of this repository")
+    parser.add_argument("--keep", action="store_true", help="keep the cluster as it is at the end, until Ctrl-C")
+    flags = parser.parse_args(arguments)
+    return Options(select_scenarios(flags.install, flags.down, flags.event), flags.source, flags.revision, flags.keep)
+
+
+def select_scenarios(installs: Sequence[str], outages: Sequence[str], events: Sequence[str]) -> list[Scenario]:
+    """Return the selected scenarios, ordered so that each installation and outage is set up once."""
+    scenarios = [Scenario(*values) for values in product(INSTALLS, OUTAGES, EVENTS)]
+    if outages or events:
+        selection = set(product(installs or INSTALLS[:1], outages or OUTAGES, events or EVENTS))
+        return [scenario for scenario in scenarios if astuple(scenario) in selection]
+    return [scenario for scenario in scenarios if _is_default(scenario) and scenario.install in (installs or INSTALLS)]
+
+
+def _is_default(scenario: Scenario) -> bool:
+    """Return whether a run without flags includes the scenario. All combinations would take half an hour."""
+    if scenario.install == "helm":  # the chart renders the same objects, so only its wiring is in question
+        return scenario.down == "all" and scenario.event in ("rollout", "gateway-start")
+    if scenario.event == "readiness":
+        return scenario.down in ("none", "all")
+    if scenario.event == "gateway-start":
+        return scenario.down == "all"
+    return True

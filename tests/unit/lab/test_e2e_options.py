@@ -1,0 +1,40 @@
+"""Which scenarios `make e2e` runs."""
+
+from itertools import product
+
+from lab.e2e import events, install, options, runner
+from lab.e2e.options import DISRUPTIONS, OUTAGES, Scenario, parse_options
+
+
+def select(command_line):
+    return parse_options(command_line.split()).scenarios
+
+
+def test_the_default_run_has_every_disruption_in_every_outage():
+    expected = {Scenario("quickstart", down, event) for down, event in product(OUTAGES, DISRUPTIONS)}
+    assert expected <= set(select(""))
+
+
+def test_the_default_run_starts_a_gateway_of_each_installation_while_everything_is_down():
+    assert {Scenario(name, "all", "gateway-start") for name in options.INSTALLS} <= set(select(""))
+
+
+def test_an_outage_and_an_event_select_one_scenario():
+    assert select("--down redis --event rollout") == [Scenario("quickstart", "redis", "rollout")]
+
+
+def test_an_installation_alone_selects_its_part_of_the_default_run():
+    assert select("--install quickstart") + select("--install helm") == select("")
+
+
+def test_flags_select_combinations_outside_the_default_run_once_and_in_a_fixed_order():
+    assert select("--install helm --down redis none --down redis --event readiness") == [
+        Scenario("helm", "none", "readiness"),
+        Scenario("helm", "redis", "readiness"),
+    ]
+
+
+def test_every_choice_on_the_command_line_is_implemented():
+    assert set(options.INSTALLS) == set(install.INSTALLERS)
+    assert set(options.OUTAGES) == set(runner.OUTAGES)
+    assert set(options.EVENTS) == set(events.EVENTS)
