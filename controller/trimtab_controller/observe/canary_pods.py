@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from trimtab_controller.model.snapshot import Known, Reading
+from trimtab_controller.observe.endpoints import SERVICE_LABEL, strip_port
 from trimtab_controller.observe.kubernetes import KubeView
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.promql import MODEL_LABEL, is_keyed_by_pod
 from trimtab_controller.observe.series_matching import PolicyMetrics
 from trimtab_controller.policy.schema import LoadPolicy
 
-SERVICE_LABEL = "service"
-"""The label that the Prometheus Operator adds to a Service's series. Labels such as `job` may span any pods."""
 Pods = tuple[Pod, ...]
 Workload = tuple[str, str]
 """A namespace and a `Kind/name` pair, in the format of `Pod.workload`."""
@@ -48,11 +46,6 @@ def scaled_workloads(
     if view.selected and isinstance(view.pods, Known):
         previous = frozenset((namespace, pod.workload) for pod in view.pods.value)
     return previous | {(namespace, f"{target.kind}/{target.name}")}
-
-
-def strip_port(name: str) -> str:
-    """Return the host of a `host:port` or `[ipv6]:port` address; return any other string unchanged."""
-    return re.sub(r"^\[?([^\[\]]*?)\]?:\d{1,5}$", r"\1", name)
 
 
 def _pod_identity(policy: LoadPolicy, pod: Pod) -> str | None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from sys import intern
 from typing import TypeVar
-from urllib.parse import urlsplit
 
 import redis
 
@@ -23,14 +20,13 @@ from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Reading
 from trimtab_controller.model.state import read_only
 from trimtab_controller.observe.canary_pods import (
     NO_WORKLOADS,
-    SERVICE_LABEL,
     Pods,
     Workload,
     find_canary_pods,
     instances_outside_workload,
     scaled_workloads,
-    strip_port,
 )
+from trimtab_controller.observe.endpoints import SERVICE_LABEL, is_endpoint_allowed, render_endpoint, strip_port
 from trimtab_controller.observe.kubernetes import (
     KUBERNETES_OFF_REASON,
     KubeView,
@@ -43,12 +39,11 @@ from trimtab_controller.observe.kubernetes import (
 from trimtab_controller.observe.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.prometheus import SYSTEM as PROMETHEUS
-from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod, template_labels
+from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
 from trimtab_controller.observe.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics, classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader, MetricsResult, failed_metrics
 from trimtab_controller.observe.sleeping import SleepingServers
-from trimtab_controller.policy.address import host_matches
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.scaler.api_types import SYSTEM as KUBERNETES
 from trimtab_controller.settings import Settings
@@ -59,10 +54,6 @@ Views = tuple[dict[str, T], list[Problem]]
 
 _JOIN_MARGIN_SECONDS = 0.25
 """Readers stop this long before the deadline, which leaves time to collect their partial results."""
-_HOST_OR_PORT = re.compile(r"([A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?")
-_URL = re.compile(rf"https?://{_HOST_OR_PORT.pattern}(/[A-Za-z0-9_./-]{{0,200}})?")
-LINK_LOCAL = "169.254.0.0/16"
-"""The range of cloud metadata services, to which clients must never be routed."""
 
 
 class Observer:
@@ -256,11 +247,14 @@ def build_instances(
     template = rules.endpoint
     selector = rules.selector
     key = rules.key
+    uses_kubernetes = not isinstance(kube.pods, NotAsked)
     for name in sorted(names):
         pod = pod_of.get(name) or (None if keyed_by_pod else pod_of.get(strip_port(name)))
         labels = {**selector, key: name, **metrics.labels.get(name, {})}
         endpoint = render_endpoint(template, labels, pod.ip if pod else None)
-        if endpoint is not None and not _is_endpoint_allowed(policy, endpoint, labels, pod, kube):
+        if endpoint is not None and not is_endpoint_allowed(
+            policy, endpoint, labels, pod, uses_kubernetes=uses_kubernetes
+        ):
             if pod is None and not isinstance(kube.pods, Unknown):
                 continue
             endpoint = None
@@ -320,52 +314,6 @@ def is_instance_list_complete(policy: LoadPolicy, metrics: PolicyMetrics, kube: 
     if isinstance(kube.pods, Known) and kube.selected and is_keyed_by_pod(policy):
         return True
     return metrics.problem is None and bool(metrics.names()) and isinstance(kube.pods, Known | NotAsked)
-
-
-def render_endpoint(template: str, labels: Mapping[str, str], pod_ip: str | None) -> str | None:
-    """Fill an endpoint template's `{label}` placeholders from the labels and the pod's IP address.
-
-    Return None if a value is missing, and an empty string if one is not a valid host or port. A label that is the whole
-    endpoint may also be a URL, as LiteLLM's `api_base` is.
-    """
-    endpoint = template
-    for name in template_labels(template):
-        value = labels.get(name)
-        if name == "pod_ip":
-            value = pod_ip or value or strip_port(labels.get("instance", ""))
-        if not value:
-            return None
-        if name == "pod_ip" and ":" in value:
-            value = f"[{value}]"
-        if not _HOST_OR_PORT.fullmatch(value) and not (template == f"{{{name}}}" and _URL.fullmatch(value)):
-            return ""
-        endpoint = endpoint.replace(f"{{{name}}}", value)
-    return intern(endpoint)  # the same string recurs in every tick
-
-
-def _is_endpoint_allowed(
-    policy: LoadPolicy, endpoint: str, labels: Mapping[str, str], pod: Pod | None, kube: KubeView
-) -> bool:
-    """Return whether clients may be routed to an endpoint. Metric labels are untrusted, so the address is checked."""
-    if not endpoint:
-        return False
-    rules = policy.spec.instances
-    if rules.allow:
-        return any(host_matches(_host_of(endpoint), entry) for entry in rules.allow)
-    for name in template_labels(rules.endpoint):
-        checked = name in rules.selector or (name == "pod_ip" and pod and pod.ip)
-        if not checked and not (name == rules.key and is_keyed_by_pod(policy)) and not labels.get(name, "").isdigit():
-            break
-    else:
-        return True
-    if isinstance(kube.pods, NotAsked):
-        return not host_matches(_host_of(endpoint), LINK_LOCAL)
-    return pod is not None and pod.ip is not None and host_matches(_host_of(endpoint), pod.ip)
-
-
-def _host_of(endpoint: str) -> str:
-    """Return the host name of an endpoint given as a URL or as `host:port`."""
-    return urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
 
 
 def _build_instance(

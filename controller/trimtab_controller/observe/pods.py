@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -36,6 +36,16 @@ class Pod:
     ready_at: float | None = None
     workload: str = ""
     kserve: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+    @property
+    def is_serving(self) -> bool:
+        """Return whether a Service would send it requests."""
+        return self.ready and not self.terminating
+
+    def has_labels(self, selector: Mapping[str, str]) -> bool:
+        """Return whether it has all of these labels."""
+        return selector.items() <= self.labels.items()
 
 
 def unfinished_pods(kube: KubeApi, path: str, query: Mapping[str, str], deadline: Deadline) -> Iterator[dict[str, Any]]:
@@ -66,15 +76,16 @@ def list_pods_at(
     pods = []
     for raw in unfinished_pods(kube, path, query, deadline):
         try:
-            pods.append(_convert_pod(parse_object(RawPod, raw)))
+            pods.append(parse_pod(raw))
         except Exception:
             if not all_teams:
                 raise
     return tuple(sorted((pod for pod in pods if pod is not None), key=lambda pod: pod.name))
 
 
-def _convert_pod(raw: RawPod) -> Pod | None:
-    """Convert a pod from the API to a `Pod`; return None if it has finished."""
+def parse_pod(document: Mapping[str, Any]) -> Pod | None:
+    """Convert a pod from the API to a `Pod`; return None if it has finished. Raise `Rejected` if it is malformed."""
+    raw = parse_object(RawPod, document)
     metadata = raw.metadata
     status = raw.status
     if status.phase in {"Succeeded", "Failed"}:
@@ -93,6 +104,7 @@ def _convert_pod(raw: RawPod) -> Pod | None:
         ready_at=_parse_timestamp(ready.lastTransitionTime) if ready and is_ready and not restarted else None,
         workload=_owning_workload(raw),
         kserve=(metadata.labels or {}).get("serving.kserve.io/inferenceservice", ""),
+        labels=metadata.labels or {},
     )
 
 

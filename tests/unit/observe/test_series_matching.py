@@ -8,11 +8,11 @@ import pytest
 
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
+from trimtab_controller.observe.endpoints import render_endpoint
 from trimtab_controller.observe.kubernetes import KubeView
 from trimtab_controller.observe.observer import (
     build_instances,
     is_instance_list_complete,
-    render_endpoint,
     warn_multiple_addresses,
 )
 from trimtab_controller.observe.pods import Pod
