@@ -49,6 +49,7 @@ from trimtab_controller.report.http import HttpServer
 from trimtab_controller.report.metrics import Metrics
 from trimtab_controller.report.recent_ticks import RecentTicks
 from trimtab_controller.report.tick_reporter import TickReporter
+from trimtab_controller.republisher import Republisher
 from trimtab_controller.scheduler import TickScheduler
 from trimtab_controller.settings import Settings
 from trimtab_controller.warm_start.loader import WarmStartLoader
@@ -96,6 +97,7 @@ class App:
     restorer: Restorer | None = None
     last_good: PolicyBackup | None = None
     bounds_watch: BoundsWatch | None = None
+    republisher: Republisher | None = None
     retainers: tuple[Callable[[Collection[str]], None], ...] = ()
     """Callbacks that each make one component drop its state of all policies except the given ones."""
     load: TickBudget = field(default_factory=TickBudget)
@@ -177,6 +179,8 @@ class App:
                 report = self.loop.tick(due, deadline)
             if self.bounds_watch and self.scheduler:  # ticks that are driven by hand start no threads
                 self.bounds_watch.update(due, report)
+            if self.republisher and self.scheduler:
+                self.republisher.update(due, report)
             self._report_tick_budget(
                 report, busy=(self.clock.cpu_time() - cpu) / max(self.clock.monotonic() - started, 1e-3)
             )
@@ -216,6 +220,11 @@ class App:
         self._early |= frozenset(policies)
         if self.scheduler:
             self.scheduler.run_now()
+
+    def run_between_ticks(self, job: Callable[[], None]) -> None:
+        """Run `job` in the ticks' thread, as soon as that is free."""
+        if self.scheduler:
+            self.scheduler.run_between_ticks(job)
 
     def _is_due(self, policy: LoadPolicy, now: float) -> bool:
         """Return whether a policy's interval has passed since its last tick."""
@@ -330,7 +339,7 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         kube = KubeApi.connect(settings)
         if kube:
             closing.callback(kube.close)
-        observer = Observer(settings, kube=kube, redis=redis, clock=clock)
+        observer = Observer(settings, kube=kube, redis=redis, clock=clock, on_notice=partial(_log_notice, log))
         closing.callback(observer.close)
         actor = None if dry_run else Actor(settings, kube=kube, redis=redis, installation=installation, clock=clock)
         if actor:
@@ -366,21 +375,21 @@ def build(settings: Settings, *, dry_run: bool, daemon: bool = True, clock: Cloc
         )
         if limits and kube:
             limits.watch = ReadyWatch(
-                partial(observer.ready.read, kube),
+                partial(observer.membership.read_ready, kube),
                 app.run_now,
                 partial(policies_with_waiting_requests, quick),
                 loop.states,
             )
         if kube and actor:
-            app.bounds_watch = _bounds_watch(app, kube, installation, closing)
-        parts = (loop, observer, actor, limits, warm_start, app.bounds_watch)
+            _add_watches(app, kube, installation, closing)
+        parts = (loop, observer, actor, limits, warm_start, app.bounds_watch, app.republisher)
         app.retainers = tuple(part.retain_only for part in parts if part is not None)
         yield app
 
 
-def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> BoundsWatch:
-    """Create the watch that restores HPA bounds as soon as another tool lowers them, and register its shutdown."""
-    watch = BoundsWatch(
+def _add_watches(app: App, kube: KubeApi, installation: str, closing: contextlib.ExitStack) -> None:
+    """Add what restores lowered HPA bounds and republishes rankings between ticks, and register their shutdown."""
+    app.bounds_watch = BoundsWatch(
         kube,
         identity=app.settings.identity,
         installation=installation,
@@ -389,8 +398,16 @@ def _bounds_watch(app: App, kube: KubeApi, installation: str, closing: contextli
         log=app.log,
         clock=app.clock,
     )
-    closing.callback(watch.retain_only, ())
-    return watch
+    closing.callback(app.bounds_watch.retain_only, ())
+    app.republisher = Republisher(
+        kube, app.loop, between_ticks=app.run_between_ticks, run_now=app.run_now, log=app.log, clock=app.clock
+    )
+    closing.callback(app.republisher.retain_only, ())
+
+
+def _log_notice(log: FilteringBoundLogger, text: str) -> None:
+    """Log what limits the choice of a policy's servers."""
+    log.warning("server discovery", message=text)
 
 
 def tune_garbage_collector() -> None:

@@ -20,6 +20,7 @@ from trimtab._clock import SYSTEM_CLOCK, Clock
 
 JOB = "tick"
 EARLY = "early"
+BETWEEN = "between"
 LIMIT = "limit"
 LATE_SECONDS = 0.5
 """A tick that starts later than this counts from its real start. A larger jump of the wall clock is a clock step."""
@@ -74,6 +75,12 @@ class TickScheduler:
             self._extra_tick_pending.set()
             # The next one may be asked for while this one ends; they share a thread.
             self._scheduler.add_job(self._early_tick, id=EARLY, replace_existing=True, max_instances=2)
+
+    def run_between_ticks(self, job: Callable[[], None]) -> None:
+        """Run `job` once in the ticks' thread, as soon as that is free. At most one such job may be waiting."""
+        with self._changing:
+            if not self._stopped.is_set():
+                self._scheduler.add_job(job, id=BETWEEN, replace_existing=True, max_instances=2)
 
     def set_limiter_running(self, *, on: bool) -> None:
         """Resume or pause the limiter's job."""

@@ -21,6 +21,11 @@ rules:
     verbs: [get, patch]
   - apiGroups: [""]
     resources: [pods]
+    # watch: republish a ranking as soon as a pod's readiness changes. Optional.
+    verbs: [list, watch]
+  - apiGroups: [""]
+    resources: [services]
+    # list: rank the pods that a policy's Service selects, whichever workload they belong to. Optional.
     verbs: [list]
   - apiGroups: [events.k8s.io]
     resources: [events]

@@ -184,8 +184,10 @@ def complains(daemon, pattern):
     daemon.tick_until(matches)
 
 
-REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch" and grant[2:] != ("events", "list")]
-"""Without `watch` the daemon falls back to polling, and without `list` on Events a hold omits why pods are missing."""
+OPTIONAL_GRANTS = {("events", "list"), ("services", "list")}
+"""Without them, a hold omits why pods are missing, and other workloads are found only through their series."""
+REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch" and grant[2:] not in OPTIONAL_GRANTS]
+"""Without `watch` the daemon falls back to polling or to its ticks."""
 
 
 @pytest.mark.parametrize(("role", "group", "resource", "verb"), REQUIRED_GRANTS, ids=lambda value: value or "core")
@@ -213,7 +215,8 @@ def test_removing_any_verb_causes_a_reported_failure(governed, role, group, reso
         ("delete", "leases.coordination.k8s.io"),
         ("list", "hpa", "--all-namespaces"),
         ("watch", "hpa", "--all-namespaces"),
-        ("watch", "pods"),
+        ("watch", "pods", "--all-namespaces"),
+        ("patch", "services"),
         ("list", "pods", "-n", "kube-system"),
         ("get", "leases.coordination.k8s.io/another"),
         ("create", "roles.rbac.authorization.k8s.io"),
@@ -245,7 +248,7 @@ def test_the_account_is_bound_in_its_namespace_only(cluster, installed):
 
 
 def test_without_watch_the_controller_polls_and_names_the_missing_verb(governed):
-    watched = [(group, resource) for _, group, resource, verb in grants() if verb == "watch"]
+    watched = [(group, resource) for _, group, resource, verb in grants() if verb == "watch" and resource != "pods"]
     assert {resource for _, resource in watched} == {"horizontalpodautoscalers", "scaledobjects", "podautoscalers"}
     rules = rules_of("trimtab")
     for group, resource in watched:

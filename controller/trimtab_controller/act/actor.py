@@ -87,6 +87,17 @@ class Actor:
         unwritten = (*done.get(("", STATE), ()), *done.get(("", INDEX), ()))
         return (*(outcome for task in planned for outcome in _policy_outcomes(task, done)), *unwritten)
 
+    def republish(self, planned: Sequence[Task], fence: Fence, deadline: Deadline) -> tuple[Outcome, ...]:
+        """Publish these plans' rankings to Redis between two ticks, and return the outcomes."""
+        if not planned:
+            return ()
+        batch = WriteBatch(REDIS, fence, deadline)
+        self._calls[REDIS].start(partial(self._publish_all, planned, (), batch))
+        self._calls[REDIS].wait(deadline)
+        done = dict(batch.outcomes)
+        outcomes = (outcome for task in planned for outcome in _policy_outcomes(task, done))
+        return tuple(outcome for outcome in outcomes if outcome.actuator == PUBLISH)
+
     def give_back(self, live: HpaView, fence: Fence, deadline: Deadline, *, renamed: bool) -> tuple[Outcome, ...]:
         """Release an HPA whose policy is gone, and return the outcomes. `renamed` means that another policy takes it
         over.

@@ -142,9 +142,11 @@ class BoundsWatch:
         for scaler, namespace in collections - self._feeds.keys():
             self._feeds[scaler, namespace] = CollectionFeed(
                 self._kube,
-                scaler,
+                scaler.api,
+                scaler.plural,
                 namespace,
                 on_object=partial(self._on_object, scaler),
+                consequence="a lowered minReplicas is restored later",
                 poll_seconds=self._poll_seconds,
                 log=self._log,
                 clock=self._clock,

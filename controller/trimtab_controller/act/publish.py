@@ -224,18 +224,29 @@ def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
 
 
 def _amended_json(stored: str, publish: Publish, seq: int) -> str:
-    """Return a stored ranking with the publish's settings for gateways, or an empty string if it is invalid."""
+    """Return a stored ranking with the publish's settings and without its dropped rows; empty if it is invalid."""
     try:
         parse_ranking(stored)
     except InvalidDocument:
         return ""
     document = {name: value for name, value in json.loads(stored).items() if name not in {"models", "admission"}}
     document |= {"seq": seq, "limit": publish.limit}
+    if publish.dropped:
+        document["endpoints"] = _without_rows(document["endpoints"], publish.dropped)
     if publish.models is not None:
         document["models"] = publish.models
     if publish.admission is not None:
         document["admission"] = asdict(publish.admission)
     return _as_json(document)
+
+
+def _without_rows(rows: Sequence[dict[str, Any]], dropped: Collection[str]) -> list[dict[str, Any]]:
+    """Remove some instances' rows, and scale the other weights to a sum of 1. Return nothing if no weight is left."""
+    kept = [row for row in rows if row["instance"] not in dropped]
+    total = sum(row["weight"] for row in kept)
+    if total <= 0.0:
+        return []
+    return [row | {"rank": rank, "weight": row["weight"] / total} for rank, row in enumerate(kept, start=1)]
 
 
 def _as_json(document: Any) -> str:

@@ -6,7 +6,7 @@ import contextlib
 import json
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from urllib3 import BaseHTTPResponse, PoolManager
@@ -22,6 +22,13 @@ EVENT_LIMIT_BYTES = 4 << 20
 """More than the API server stores in one object."""
 
 
+class WatchEvent(NamedTuple):
+    """An object that was added, changed or deleted."""
+
+    object: dict[str, Any]
+    is_deleted: bool = False
+
+
 class Watch:
     """A long-running request with a connection of its own. One thread reads it, and any thread may stop it."""
 
@@ -34,6 +41,8 @@ class Watch:
         self._timeout_seconds = timeout_seconds
         self._response: BaseHTTPResponse | None = None
         self._is_stopped = False
+        self._version = 0
+        """The highest resource version of the last watch if that ended normally, and otherwise 0."""
 
     def objects(self) -> Iterator[dict[str, Any]]:
         """Yield each existing object, then each added or changed one, until the watch ends or is stopped.
@@ -41,8 +50,24 @@ class Watch:
         Raises:
             DependencyError: the watch was refused, or its connection failed.
         """
+        return (event.object for event in self.events() if not event.is_deleted)
+
+    def events(self, *, resume: bool = False) -> Iterator[WatchEvent]:
+        """Yield each existing object, then each change or deletion, until the watch ends or is stopped.
+
+        Args:
+            resume: skip the existing objects if the server can continue from where the last call ended.
+
+        Raises:
+            DependencyError: the watch was refused, or its connection failed.
+        """
+        start = self._version if resume else 0
+        self._version = 0
         # Version 0 starts from the server's cache. Without it, the watch fails while that cache lags behind etcd.
-        query = urlencode({"watch": "true", "resourceVersion": "0", "timeoutSeconds": WATCH_SECONDS})
+        parameters = {"watch": "true", "resourceVersion": start, "timeoutSeconds": WATCH_SECONDS}
+        if start:  # with version 0, bookmarks request a streaming list, which needs a recent etcd
+            parameters["allowWatchBookmarks"] = "true"
+        query = urlencode(parameters)
         try:
             self._response = response = self._pool.request(
                 "GET",
@@ -63,7 +88,7 @@ class Watch:
                 if sock := getattr(response.connection, "sock", None):
                     sock.settimeout(WATCH_SECONDS + self._timeout_seconds)
                 if not self._is_stopped:
-                    yield from _changed_objects(response)
+                    yield from self._parse_events(response, start)
         except (HTTPError, OSError, ValueError) as error:
             if not self._is_stopped:
                 raise Unreachable(SYSTEM, f"watch: {one_line(error)}") from error
@@ -77,20 +102,38 @@ class Watch:
             with contextlib.suppress(OSError, ValueError, RuntimeError):  # it has already ended
                 self._response.shutdown()
 
+    def _parse_events(self, response: BaseHTTPResponse, version: int) -> Iterator[WatchEvent]:
+        """Yield the events in a watch response, and note how far it has come. Raise on an error event."""
+        for line in _lines(response):
+            match json.loads(line):
+                case {"type": "ADDED" | "MODIFIED" | "DELETED" as kind, "object": dict(changed)}:
+                    version = max(version, _resource_version(changed))
+                    yield WatchEvent(changed, is_deleted=kind == "DELETED")
+                case {"type": "BOOKMARK", "object": dict(bookmark)}:
+                    version = max(version, _resource_version(bookmark))
+                case {"type": "ERROR", "object": {"code": HTTPStatus.GONE}}:
+                    return  # too old to resume from, so the next watch starts anew
+                case {"type": "ERROR", "object": status}:
+                    raise Unreachable(SYSTEM, f"watch: {_status_message(json.dumps(status))}")
+        self._version = version
 
-def _changed_objects(response: BaseHTTPResponse) -> Iterator[dict[str, Any]]:
-    """Yield the added and modified objects in a watch response; raise on an error event or an oversized one."""
+
+def _resource_version(raw: Mapping[str, Any]) -> int:
+    """Return an object's resource version, or 0 if it is not a number."""
+    match raw:
+        case {"metadata": {"resourceVersion": str(text)}} if text.isdecimal():
+            return int(text)
+    return 0
+
+
+def _lines(response: BaseHTTPResponse) -> Iterator[bytes]:
+    """Yield the lines of a watch response as they arrive; raise on an oversized one."""
     unfinished = b""
     for chunk in response.stream(1 << 16, decode_content=False):
         *lines, unfinished = (unfinished + chunk).split(b"\n")
         if len(unfinished) > EVENT_LIMIT_BYTES:
             raise Rejected(SYSTEM, f"watch: an event is larger than {EVENT_LIMIT_BYTES >> 20} MiB")
-        for line in filter(None, lines):
-            match json.loads(line):
-                case {"type": "ADDED" | "MODIFIED", "object": dict(changed)}:
-                    yield changed
-                case {"type": "ERROR", "object": status}:
-                    raise Unreachable(SYSTEM, f"watch: {_status_message(json.dumps(status))}")
+        yield from filter(None, lines)
 
 
 def _status_message(body: str) -> str:

@@ -7,9 +7,11 @@ has a state of its own.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from trimtab_controller.decide.concurrency import controller as concurrency
+from trimtab_controller.decide.instances import build_members
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
 from trimtab_controller.decide.routing.gateway import add_gateway_settings
@@ -17,7 +19,7 @@ from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import ServiceView, build_view
 from trimtab_controller.model.plan import Hold, Plan, Publish
 from trimtab_controller.model.reason import Code
-from trimtab_controller.model.snapshot import ServiceSnapshot
+from trimtab_controller.model.snapshot import Known, Published, ServiceSnapshot, known
 from trimtab_controller.model.state import PolicyState, read_only
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.scrape_defaults import adapt_to_scrape_interval
@@ -66,3 +68,25 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     plan = add_gateway_settings(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)
     return plan, PolicyState(service.at, read_only({m.name: m.memory for m in view.fleet}), begun=begun, **states)
+
+
+def rerank(
+    policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState, publish: Publish
+) -> tuple[Plan, PolicyState]:
+    """Decide only the ranking again, after the pods have changed between two ticks; return the plan and the next state.
+
+    Nothing is learned from the metrics, because the last tick has already done so.
+
+    Args:
+        service: the last tick's snapshot, with the current time and pods.
+        publish: the last tick's publish. Its limit is renewed, and not written again.
+    """
+    weights = memory.routing.weights
+    stored = known(service.published)
+    published = Published(0, 0, None, weights) if stored is None else replace(stored, weights=weights)
+    service = replace(service, published=Known(published))
+    view = build_view(adapt_to_scrape_interval(policy, service.scraped_every), service, memory)
+    publish = replace(publish, endpoints=None, limit_carried=True, amends_ranking=False, dropped=())
+    plan, state = routing.rerank(view, memory.routing, Plan(policy.key, service.at, publish), publish)
+    instances = {member.name: member.memory for member in build_members(service, memory, weights, None)}
+    return plan, replace(memory, instances=read_only(instances), routing=state)

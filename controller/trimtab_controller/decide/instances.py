@@ -235,8 +235,8 @@ def _update_instance_state(instance: Instance, before: InstanceState) -> Instanc
     """Update an instance's remembered uid, endpoint and readiness with whatever this tick knows of them."""
     routable = False if instance.terminating else before.routable if instance.ready is None else instance.ready
     is_unjudged = instance.ready is None and before.uid is None and not instance.terminating
-    if routable is False and is_unjudged and Signal.AWAKE in instance.signals:
-        routable = None  # without Kubernetes, no readiness report follows when a sleeping server wakes
+    if routable is False and is_unjudged:
+        routable = None  # without Kubernetes, no readiness report follows when a server wakes or is up again
     uid = before.uid if instance.uid is None else instance.uid
     endpoint = before.endpoint if instance.endpoint is None else instance.endpoint
     if uid == before.uid and endpoint == before.endpoint and routable == before.routable:

@@ -31,6 +31,7 @@ class EndpointState(StrEnum):
     WARMING = "warming"
     STALE = "stale"
     EJECTED = "ejected"
+    DOWN = "down"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +98,8 @@ class Publish:
     admission: Admission | None = None
     amends_ranking: bool = False
     """Whether the published ranking keeps its rows, but gets this publish's models, admission settings and limit."""
+    dropped: tuple[str, ...] = ()
+    """The instances whose rows an amended ranking loses, because they are gone or take no requests."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -153,6 +153,7 @@ class Code(Enum):
     WeightsKept = "keeping the last weights: {why}"
     NotReady = "its pod is not ready"
     ServerAsleep = "the server is asleep and takes no requests"
+    ServerDown = "the server is down: its scrapes fail, `up` is 0"
     Gone = "its pod is gone or terminating"
     NoAddress = "the address of {instances} is not known now"
     SameAddress = "{one} and {other} have the address {endpoint}: correct instances.endpoint in the policy"

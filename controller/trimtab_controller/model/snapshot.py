@@ -63,6 +63,7 @@ class Instance:
         pod: its pod's name, if known.
         optional_signals: the fresh values of the signals that it may lack. They are kept apart from `signals`, where a
             missing sample blocks decreases.
+        down: it has no pod, and its scrapes fail while those of others succeed. It is then not `ready` either.
     """
 
     name: str
@@ -75,6 +76,7 @@ class Instance:
     ready_at: float | None = None
     pod: str | None = None
     optional_signals: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
+    down: bool = False
 
     def fresh_value(self, signal: Signal) -> float | None:
         """Return the instance's value of a required or optional signal, or None unless it is fresh."""

@@ -4,17 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import sample
 from typing import Any, TypeVar, cast
 
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
-from trimtab_controller.errors import DependencyError, NotFound, Throttled, TimedOut, Unreachable, as_dependency_error
+from trimtab_controller.errors import (
+    Denied,
+    DependencyError,
+    NotFound,
+    Throttled,
+    TimedOut,
+    Unreachable,
+    as_dependency_error,
+)
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.snapshot import (
     HpaSpec,
     HpaView,
-    Instance,
     Known,
     NotAsked,
     Reading,
@@ -23,12 +31,12 @@ from trimtab_controller.model.snapshot import (
     Unknown,
     known,
 )
-from trimtab_controller.model.state import retain_only
 from trimtab_controller.observe.creation_failures import FailedCreate, latest_cause, read_failures
+from trimtab_controller.observe.endpoints import service_name
 from trimtab_controller.observe.pods import Pod, list_pods_at
 from trimtab_controller.observe.promql import template_labels
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
-from trimtab_controller.scaler.api_types import SYSTEM, ApiResources, Scale, parse_object
+from trimtab_controller.scaler.api_types import SYSTEM, ApiResources, Scale, Service, parse_list, parse_object
 from trimtab_controller.scaler.kinds import HPA, KINDS
 from trimtab_controller.scaler.ownership import restricted_to
 from trimtab_controller.scaler.parse import (
@@ -48,6 +56,8 @@ OUTAGE_FAILURES = 2
 """The number of 5xx responses for built-in resources, before any success in the tick, that indicates an outage."""
 
 T = TypeVar("T")
+Selectors = dict[str, Mapping[str, str]]
+"""Pod selectors by the name of their Service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,17 +67,28 @@ class KubeView:
     Args:
         pods: the pods; a `Known` list is complete.
         selected: whether `pods` holds only the scale target's pods, rather than the whole namespace.
+        workload_selector: the label selector of the scale target's pods.
+        service_selector: the pod selector of the policy's Service; `Known(None)` if there is no such Service.
+        namespace_pods: all pods of the namespace, if servers may be among those that `pods` leaves out.
     """
 
     hpa: Reading[HpaView | None] = field(default_factory=NotAsked)
     scale: Reading[ScaleView | None] = field(default_factory=NotAsked)
     pods: Reading[tuple[Pod, ...]] = field(default_factory=NotAsked)
     selected: bool = False
+    service_selector: Reading[Mapping[str, str] | None] = field(default_factory=NotAsked)
+    namespace_pods: Reading[tuple[Pod, ...]] = field(default_factory=NotAsked)
+    workload_selector: str = ""
 
 
 def needs_kubernetes(policy: LoadPolicy) -> bool:
     """Return whether a policy needs the Kubernetes API, for scaling or to resolve pod IP addresses."""
     return policy.spec.scaling is not None or "pod_ip" in template_labels(policy.spec.instances.endpoint)
+
+
+def publishes(policy: LoadPolicy) -> bool:
+    """Return whether a policy publishes weights or a limit, which depend on all servers and not on one workload."""
+    return policy.spec.routing is not None or policy.spec.concurrency is not None
 
 
 def unknown_view(policy: LoadPolicy, reason: str) -> KubeView:
@@ -79,15 +100,26 @@ def unknown_view(policy: LoadPolicy, reason: str) -> KubeView:
 
 
 def read_kubernetes(
-    kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline, *, hpas: bool = True
+    kube: KubeApi,
+    policies: Sequence[LoadPolicy],
+    deadline: Deadline,
+    *,
+    hpas: bool = True,
+    spanning: Collection[str] | None = None,
 ) -> tuple[dict[str, KubeView], list[Problem]]:
     """Read each policy's autoscaler, scale and pods; return the views by policy key, and the problems.
 
     API failures are returned as problems, not raised. With `hpas=False`, only what is needed to find the pods is read.
+
+    Args:
+        spanning: the keys of the policies that are known to have servers beside their scaled workload. Unless it is
+            None, Services and such servers are read too.
     """
     calls = _TickReader(kube, deadline)
     # Shuffled, so that a short deadline does not starve the same policies in every tick.
     views = {policy.key: _read_policy_view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
+    if spanning is not None:
+        views |= {p.key: _with_service(calls, p, views[p.key], is_spanning=p.key in spanning) for p in policies}
     if hpas:  # last, so that this optional read takes no time from the others
         views |= {policy.key: _with_creation_failure(calls, policy, views[policy.key]) for policy in policies}
     problems = [Problem(SYSTEM, message, partial=calls.any_succeeded()) for message in calls.problems]
@@ -129,9 +161,27 @@ def _read_policy_view(calls: _TickReader, policy: LoadPolicy, *, hpas: bool) -> 
     view, selector = scale.value
     if selector:
         pods = calls.pods(namespace, selector)
-        return KubeView(_guard_kserve_workload(hpa, pods, kind, name), Known(view), pods, selected=True)
+        guarded_hpa = _guard_kserve_workload(hpa, pods, kind, name)
+        return KubeView(guarded_hpa, Known(view), pods, selected=True, workload_selector=selector)
     reason = "does not exist" if view is None else "selects no pods"
     return KubeView(hpa, Known(view), Unknown(f"{kind} {namespace}/{name} {reason}"), selected=True)
+
+
+def _with_service(calls: _TickReader, policy: LoadPolicy, view: KubeView, *, is_spanning: bool) -> KubeView:
+    """Add the Service's selector to a view, and the namespace's pods if the workload's may not be all servers."""
+    if not needs_kubernetes(policy) or (view.selected and not publishes(policy)):
+        return view
+    namespace = policy.metadata.namespace
+    if name := service_name(policy):
+        selectors = calls.service_selectors(namespace)
+        reading = selectors if isinstance(selectors, Unknown) else Known(selectors.value.get(name))
+        view = replace(view, service_selector=reading)
+    if selector := known(view.service_selector):
+        is_spanning = set(view.workload_selector.split(",")) != {f"{key}={value}" for key, value in selector.items()}
+    has_no_workload = view.scale == Known(None)
+    if view.selected and (has_no_workload or (is_spanning and isinstance(view.pods, Known))):
+        return replace(view, namespace_pods=calls.pods(namespace, all_teams=True))
+    return view
 
 
 def _with_creation_failure(calls: _TickReader, policy: LoadPolicy, view: KubeView) -> KubeView:
@@ -260,6 +310,7 @@ class _TickReader:
         self._down_groups: dict[str, DependencyError] = {}
         self._built_in_failures = 0
         self._failures: dict[str, list[FailedCreate]] = {}
+        self._selectors: dict[str, Known[Selectors] | Unknown] = {}
         self.problems: dict[str, None] = {}
         self.policy_warnings: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
@@ -278,6 +329,15 @@ class _TickReader:
         return self._cached(
             (path, selector), lambda: list_pods_at(self._kube, path, query, self._deadline, all_teams=all_teams)
         )
+
+    def service_selectors(self, namespace: str) -> Known[Selectors] | Unknown:
+        """Return the pod selectors of a namespace's Services by name. A failure is not reported as a problem."""
+        if namespace not in self._selectors:
+            path = resource_path("v1", "services", namespace)
+            fetch = partial(_list_selectors, self._kube, path, self._deadline)
+            answer = self._attempt(fetch, _api_group(path)) if self._down is None else self._down
+            self._selectors[namespace] = _selectors_reading(answer)
+        return self._selectors[namespace]
 
     def creation_failures(self, namespace: str) -> list[FailedCreate]:
         """Return the FailedCreate Events of a namespace. A failure to read them is not reported as a problem."""
@@ -334,51 +394,21 @@ class _TickReader:
             self._down_groups[group] = error
 
 
+def _list_selectors(kube: KubeApi, path: str, deadline: Deadline) -> Selectors:
+    """List the Services at an API path, and return the selector of each that has one, by its name."""
+    listed = kube.get(path, deadline=deadline)
+    services = filter(None, parse_list(listed, "Service", partial(parse_object, Service)))
+    return {service.metadata.name: service.spec.selector for service in services if service.spec.selector}
+
+
+def _selectors_reading(answer: Selectors | DependencyError) -> Known[Selectors] | Unknown:
+    """Convert the result of listing Services to a reading, whose reason names a missing permission."""
+    if not isinstance(answer, DependencyError):
+        return Known(answer)
+    remedy = "; add the verb list on services to Trimtab's Role" if isinstance(answer, Denied) else ""
+    return Unknown(f"{answer.message}{remedy}")
+
+
 def _api_group(path: str) -> str:
     """Return the API group of a request path; the core group is the empty string."""
     return path.split("/")[2] if path.startswith("/apis/") else ""
-
-
-class ReadyPods:
-    """A counter of each policy's ready pods.
-
-    For a policy without `scaling` it remembers which workloads the pods belong to, because the series that identify
-    them disappear with the last pod.
-    """
-
-    def __init__(self) -> None:
-        self._workloads: dict[str, frozenset[str]] = {}
-        self._asleep: dict[str, set[str]] = {}
-        """By policy, the pods that Kubernetes reports as ready although all their servers are asleep."""
-
-    def learn(self, policy: str, view: KubeView, instances: Collection[Instance]) -> int | None:
-        """Record the policy's workloads and sleeping pods from this tick, and return its number of ready pods."""
-        if isinstance(view.pods, Known):
-            awake = {instance.pod for instance in instances if instance.ready is not False}
-            not_serving = {instance.pod for instance in instances} - awake
-            self._asleep[policy] = {pod.name for pod in view.pods.value if pod.ready and pod.name in not_serving}
-        if isinstance(view.pods, Known) and not view.selected:
-            names = {instance.pod for instance in instances}
-            if workloads := frozenset(pod.workload for pod in view.pods.value if pod.name in names):
-                self._workloads[policy] = workloads
-        return self.count(policy, view)
-
-    def count(self, policy: str, view: KubeView) -> int | None:
-        """Count the policy's pods that can serve requests; return None if its pods are unknown."""
-        workloads = self._workloads.get(policy)
-        if not isinstance(view.pods, Known) or not (view.selected or workloads):
-            return None
-        pods = (
-            view.pods.value if view.selected else [pod for pod in view.pods.value if pod.workload in (workloads or ())]
-        )
-        asleep = self._asleep.get(policy, ())
-        return sum(pod.ready and not pod.terminating and pod.name not in asleep for pod in pods)
-
-    def read(self, kube: KubeApi, policies: Sequence[LoadPolicy], deadline: Deadline) -> dict[str, int | None]:
-        """Query Kubernetes for the current number of ready pods, by policy key."""
-        views, _ = read_kubernetes(kube, policies, deadline, hpas=False)
-        return {key: self.count(key, view) for key, view in views.items()}
-
-    def retain_only(self, kept: Collection[str]) -> None:
-        """Drop the cached state of every policy whose key is not in `kept`."""
-        retain_only(kept, self._workloads, self._asleep)

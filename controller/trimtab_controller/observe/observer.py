@@ -16,34 +16,49 @@ from trimtab_controller.clients.redis import SYSTEM as REDIS
 from trimtab_controller.errors import DependencyError, as_dependency_error
 from trimtab_controller.model.problem import Problem
 from trimtab_controller.model.sample import Sample, Signal
-from trimtab_controller.model.snapshot import Instance, Known, NotAsked, Reading, ServiceSnapshot, Snapshot, Unknown
-from trimtab_controller.model.state import read_only
-from trimtab_controller.observe.canary_pods import (
-    NO_WORKLOADS,
-    Pods,
-    Workload,
-    find_canary_pods,
-    instances_outside_workload,
-    scaled_workloads,
+from trimtab_controller.model.snapshot import (
+    Instance,
+    Known,
+    NotAsked,
+    Reading,
+    ServiceSnapshot,
+    Snapshot,
+    Unknown,
+    known,
 )
-from trimtab_controller.observe.endpoints import SERVICE_LABEL, is_endpoint_allowed, render_endpoint, strip_port
+from trimtab_controller.model.state import read_only, retain_only
+from trimtab_controller.observe.endpoints import (
+    is_endpoint_allowed,
+    render_endpoint,
+    strip_port,
+)
+from trimtab_controller.observe.instance_warnings import (
+    describe_unread_services,
+    describe_unscraped_pods,
+    describe_unselected_pods,
+    warn_disallowed_addresses,
+    warn_down_servers,
+    warn_multiple_addresses,
+    warn_unrouted_pods,
+)
 from trimtab_controller.observe.kubernetes import (
     KUBERNETES_OFF_REASON,
     KubeView,
-    ReadyPods,
     needs_kubernetes,
     read_kubernetes,
     read_pods,
     unknown_view,
 )
+from trimtab_controller.observe.membership import Membership, lacks_namespace_pods
 from trimtab_controller.observe.optional_signals import fresh_optional_signals
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.prometheus import SYSTEM as PROMETHEUS
 from trimtab_controller.observe.promql import SignalQuery, is_keyed_by_pod
 from trimtab_controller.observe.redis import RedisView, read_redis, unknown_redis
-from trimtab_controller.observe.series_matching import DEFAULT_SCRAPE_INTERVAL_SECONDS, PolicyMetrics, classify_samples
+from trimtab_controller.observe.roster import Evidence, Roster, collect_evidence, instance_names, pod_identity
+from trimtab_controller.observe.series_matching import PolicyMetrics, classify_samples
 from trimtab_controller.observe.signal_reader import MetricsReader, MetricsResult, failed_metrics
-from trimtab_controller.observe.sleeping import SleepingServers
+from trimtab_controller.observe.unavailable import UnavailableServers
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.scaler.api_types import SYSTEM as KUBERNETES
 from trimtab_controller.settings import Settings
@@ -63,23 +78,32 @@ class Observer:
         settings: where Prometheus is, its credentials and limits.
         kube: the API server; None when it is switched off.
         redis: a client with `decode_responses=True`.
+        on_notice: called once for each new entry of `notices`.
     """
 
     def __init__(
-        self, settings: Settings, *, kube: KubeApi | None, redis: redis.Redis, clock: Clock = SYSTEM_CLOCK
+        self,
+        settings: Settings,
+        *,
+        kube: KubeApi | None,
+        redis: redis.Redis,
+        clock: Clock = SYSTEM_CLOCK,
+        on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._metrics = MetricsReader(settings, clock)
         self._kube = kube
         self._redis = redis
-        self.ready = ReadyPods()
-        self._sleeping = SleepingServers()
-        self._scaled: dict[str, frozenset[Workload]] = {}
-        """The workloads that each policy scales, kept because a tick may cover only some policies."""
+        self.membership = Membership()
+        self._unavailable = UnavailableServers()
+        self.notices: dict[tuple[str, str], str] = {}
+        """What limits the choice of servers without being a failure, by policy key or namespace, and by kind."""
+        self._on_notice = on_notice
         self.own: Collection[str] = ()
         """The policies whose state need not be read, as this replica has written it."""
         self._metrics_call: BackgroundCall[MetricsResult] = BackgroundCall(PROMETHEUS, clock)
         self._kube_call: BackgroundCall[Views[KubeView]] = BackgroundCall(KUBERNETES, clock)
-        self._pods_call: BackgroundCall[dict[str, Reading[Pods]]] = BackgroundCall(KUBERNETES, clock)
+        self._pods_call: BackgroundCall[dict[str, Reading[tuple[Pod, ...]]]] = BackgroundCall(KUBERNETES, clock)
+        self._pods_refresh_call: BackgroundCall[Views[KubeView]] = BackgroundCall(KUBERNETES, clock)
         self._redis_call: BackgroundCall[Views[RedisView]] = BackgroundCall(REDIS, clock)
 
     def observe(self, policies: Sequence[LoadPolicy], at: float, deadline: Deadline) -> Snapshot:
@@ -94,7 +118,8 @@ class Observer:
         self._metrics_call.start(lambda: self._metrics.read(policies, at, reader_deadline))
         uses_kubernetes = kube is not None and any(map(needs_kubernetes, policies))
         if kube is not None and uses_kubernetes:
-            self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline))
+            spanning = self.membership.spanning(policies)
+            self._kube_call.start(lambda: read_kubernetes(kube, policies, reader_deadline, spanning=spanning))
         self._redis_call.start(lambda: read_redis(self._redis, policies, self.own, now=at))
         published, redis_problems = _result_or_fallback(
             self._redis_call, deadline, partial(_unknown_views, policies, unknown_redis)
@@ -106,14 +131,21 @@ class Observer:
                 self._kube_call, deadline, partial(_unknown_views, policies, unknown_view)
             )
         metrics = _result_or_fallback(self._metrics_call, deadline, partial(failed_metrics, policies))
-        canaries = self._find_canaries(policies, metrics, views, reader_deadline)
+        evidence = {
+            policy.key: collect_evidence(
+                policy, metrics.policies[policy.key], known(published[policy.key].published), at
+            )
+            for policy in policies
+        }
+        self._add_namespace_pods(policies, views, evidence, reader_deadline)
+        self.membership.learn_scale_targets(policies, views)
         warnings: list[Problem] = []
         services = {}
         for policy in policies:
             key = policy.key
             answers = metrics, views[key], published[key]
             services[key] = self._build_service_snapshot(
-                policy, at, *answers, canary_pods=canaries.get(key, ()), problems=warnings
+                policy, at, *answers, evidence=evidence[key], problems=warnings
             )
         problems = dict.fromkeys([*metrics.problems, *warnings, *kube_problems, *redis_problems])
         systems = (PROMETHEUS, REDIS, *((KUBERNETES,) if uses_kubernetes else ()))
@@ -123,34 +155,65 @@ class Observer:
     def retain_only(self, kept: Collection[str]) -> None:
         """Drop the cached state of every policy whose key is not in `kept`."""
         self._metrics.retain_only(kept)
-        self.ready.retain_only(kept)
-        self._sleeping.retain_only(kept)
-        self._scaled = {policy: workloads for policy, workloads in self._scaled.items() if policy in kept}
+        self.membership.retain_only(kept)
+        self._unavailable.retain_only(kept)
+        retain_only({*kept, *(key.partition("/")[0] for key in kept)}, self.notices)
 
     def close(self) -> None:
         """Close the Prometheus connections. The Kubernetes and Redis clients belong to the caller."""
         self._metrics.close()
 
-    def _find_canaries(
-        self, policies: Sequence[LoadPolicy], metrics: MetricsResult, views: Mapping[str, KubeView], deadline: Deadline
-    ) -> dict[str, Pods | None]:
-        """Return, by policy key, the pods that share the policy's Service but belong to no scaled workload."""
+    def refresh(
+        self, services: Sequence[tuple[LoadPolicy, ServiceSnapshot]], at: float, deadline: Deadline
+    ) -> tuple[dict[str, ServiceSnapshot], list[Problem]]:
+        """Bring the pods in earlier snapshots up to date from Kubernetes; return them by policy key, and any problems.
 
-        def read(namespaces: Collection[str]) -> Mapping[str, Reading[Pods]]:
-            """List the pods of the namespaces in a background thread, within the deadline."""
-            kube = self._kube
-            if kube is None:
-                return dict.fromkeys(namespaces, NotAsked())
-            self._pods_call.start(lambda: read_pods(kube, namespaces, deadline))
-            return _result_or_fallback(
-                self._pods_call, deadline, lambda error: dict.fromkeys(namespaces, Unknown(error.message))
+        A policy is omitted if its pods cannot be read, or if its servers cannot be told without Prometheus.
+        """
+        kube = self._kube
+        if kube is None:
+            return {}, []
+        policies = [policy for policy, _ in services]
+        self._pods_refresh_call.start(lambda: self.membership.read_views(kube, policies, deadline))
+        views, problems = _result_or_fallback(
+            self._pods_refresh_call, deadline, partial(_unknown_views, policies, unknown_view)
+        )
+        refreshed = {}
+        for policy, service in services:
+            view = views[policy.key]
+            roster = self.membership.select(policy, view)
+            if roster is None or not roster.is_complete:
+                continue
+            current = build_instances(policy, (), PolicyMetrics(), view, at, roster=roster)
+            instances = _with_earlier_samples(current, service.instances, self.membership.asleep(policy.key))
+            self.membership.remember(policy.key, roster, instances)
+            ready_pods = self.membership.count_ready(policy, view, roster)
+            refreshed[policy.key] = replace(
+                service, at=at, instances=instances, instances_complete=True, ready_pods=ready_pods
             )
+        return refreshed, problems
 
-        for policy in policies:
-            before = self._scaled.get(policy.key, NO_WORKLOADS)
-            self._scaled[policy.key] = scaled_workloads(policy, views[policy.key], before)
-        scaled = {workload for workloads in self._scaled.values() for workload in workloads}
-        return find_canary_pods(policies, metrics.policies, views, scaled, read)
+    def _add_namespace_pods(
+        self,
+        policies: Sequence[LoadPolicy],
+        views: dict[str, KubeView],
+        evidence: Mapping[str, Evidence],
+        deadline: Deadline,
+    ) -> None:
+        """Add the namespace's pods to the views of the policies whose series have just shown a need for them."""
+        kube = self._kube
+        lacking = [
+            policy for policy in policies if lacks_namespace_pods(policy, views[policy.key], evidence[policy.key])
+        ]
+        if kube is None or not lacking:
+            return
+        namespaces = {policy.metadata.namespace for policy in lacking}
+        self._pods_call.start(lambda: read_pods(kube, namespaces, deadline))
+        pods = _result_or_fallback(
+            self._pods_call, deadline, lambda error: dict.fromkeys(namespaces, Unknown(error.message))
+        )
+        for policy in lacking:
+            views[policy.key] = replace(views[policy.key], namespace_pods=pods[policy.metadata.namespace])
 
     def _build_service_snapshot(
         self,
@@ -160,31 +223,36 @@ class Observer:
         kube: KubeView,
         published: RedisView,
         *,
-        canary_pods: Pods | None,
+        evidence: Evidence,
         problems: list[Problem],
     ) -> ServiceSnapshot:
         """Combine one policy's Prometheus, Kubernetes and Redis readings, appending any warnings to `problems`."""
         # Popped to free memory: a large fleet's raw metrics are as big as the snapshot built from them.
         metrics = answer.policies.pop(policy.key)
-        pods = Known((*kube.pods.value, *canary_pods)) if canary_pods and isinstance(kube.pods, Known) else kube.pods
         try:
-            instances = build_instances(
-                policy, answer.signal_queries[policy.key], metrics, replace(kube, pods=pods), at
-            )
-            instances = self._sleeping.mark(policy.key, instances, metrics)
-            complete_list = canary_pods is not None and is_instance_list_complete(policy, metrics, kube)
+            roster = self.membership.select(policy, kube, evidence)
+            instances = build_instances(policy, answer.signal_queries[policy.key], metrics, kube, at, roster=roster)
+            instances = self._unavailable.mark_asleep(policy.key, instances, metrics)
+            if roster is not None or isinstance(kube.pods, NotAsked):  # else an instance may have an unknown pod
+                instances = self._unavailable.mark_down(policy.key, instances, metrics)
+            if roster is not None:
+                self.membership.remember(policy.key, roster, instances)
+                self._update_notices(policy, kube, roster)
+            complete_list = is_instance_list_complete(metrics, kube, roster)
             problem = metrics.problem
             warnings = (
-                warn_disallowed_addresses(policy, metrics, instances),
+                warn_down_servers(instances),
+                warn_disallowed_addresses(policy, metrics, instances, roster.excluded if roster else ()),
                 warn_unrouted_pods(policy, metrics, kube, at),
                 warn_multiple_addresses(policy, metrics),
             )
             problems += [Problem(PROMETHEUS, text, policy=policy.key) for text in warnings if text]
         except Exception as error:  # noqa: BLE001 - only this policy loses data
+            roster = None
             instances = ()
             complete_list = False
             problem = as_dependency_error(PROMETHEUS, error).message
-        canaries = {pod.name for pod in canary_pods or ()}
+        others = roster.others if roster else ()
         return ServiceSnapshot(
             policy=policy.key,
             at=at,
@@ -199,9 +267,26 @@ class Observer:
             admission=published.admission,
             client_errors=published.client_errors,
             scraped_every=metrics.scrape_seconds,
-            others=frozenset(instance.name for instance in instances if instance.pod in canaries),
-            ready_pods=self.ready.learn(policy.key, kube, instances),
+            others=frozenset(instance.name for instance in instances if instance.pod in others),
+            ready_pods=self.membership.count_ready(policy, kube, roster),
         )
+
+    def _update_notices(self, policy: LoadPolicy, view: KubeView, roster: Roster) -> None:
+        """Add or withdraw the notices about a policy's pods, and pass on each new one."""
+        notices = {
+            (policy.metadata.namespace, "services"): describe_unread_services(policy, view),
+            (policy.key, "unscraped"): describe_unscraped_pods(policy, roster),
+            (policy.key, "unselected"): describe_unselected_pods(policy, view, roster),
+        }
+        if isinstance(view.service_selector, NotAsked):  # this policy knows nothing of the namespace's Services
+            del notices[policy.metadata.namespace, "services"]
+        for subject, text in notices.items():
+            if text is None:
+                self.notices.pop(subject, None)
+                continue
+            if subject not in self.notices:
+                self._on_notice(text)
+            self.notices[subject] = text
 
 
 def _without_kubernetes(policies: Sequence[LoadPolicy]) -> dict[str, KubeView]:
@@ -226,21 +311,30 @@ def _unknown_views(
 
 
 def build_instances(
-    policy: LoadPolicy, queries: tuple[SignalQuery, ...], metrics: PolicyMetrics, kube: KubeView, at: float
+    policy: LoadPolicy,
+    queries: tuple[SignalQuery, ...],
+    metrics: PolicyMetrics,
+    kube: KubeView,
+    at: float,
+    *,
+    roster: Roster | None = None,
 ) -> tuple[Instance, ...]:
     """Build a policy's instances, sorted by name, by joining its metric series with its pods.
 
-    If instances are keyed by pod name and the pods are known, series of deleted pods are dropped and pods without
-    series are included. Otherwise pods are matched by IP address. Series with a disallowed address are dropped.
+    Each pod of the roster has an instance, even without series. If instances are keyed by pod name, the series of other
+    pods are dropped. Otherwise pods are matched by IP address, and series with a disallowed address are dropped.
     """
-    pods = kube.pods.value if isinstance(kube.pods, Known) else ()
+    pods = roster.pods if roster else known(kube.pods) or ()
     keyed_by_pod = is_keyed_by_pod(policy)
-    pod_of = {pod.name if keyed_by_pod else pod.ip: pod for pod in pods}
+    # A terminating pod may still show the address that a new one has taken.
+    pod_of = {pod_identity(policy, pod): pod for pod in sorted(pods, key=lambda pod: not pod.terminating)}
     names = metrics.names()
-    if keyed_by_pod and isinstance(kube.pods, Known):
-        names = {name for name in names if name in pod_of}
-        if kube.selected:
-            names |= {pod.name for pod in pods}
+    if keyed_by_pod and (roster or isinstance(kube.pods, Known)):
+        names &= pod_of.keys()
+    elif isinstance(kube.pods, Unknown) and metrics.never_up() != names:
+        names -= metrics.never_up()
+    if roster is not None:
+        names |= instance_names(policy, roster, names)
     rules = policy.spec.instances
     instances = []
     samples = classify_samples(queries, metrics, names, at)
@@ -255,7 +349,7 @@ def build_instances(
         if endpoint is not None and not is_endpoint_allowed(
             policy, endpoint, labels, pod, uses_kubernetes=uses_kubernetes
         ):
-            if pod is None and not isinstance(kube.pods, Unknown):
+            if pod is None and (roster or not isinstance(kube.pods, Unknown)):
                 continue
             endpoint = None
         optional = fresh_optional_signals(policy, metrics, name, at)
@@ -263,57 +357,29 @@ def build_instances(
     return tuple(instances)
 
 
-def warn_disallowed_addresses(policy: LoadPolicy, metrics: PolicyMetrics, instances: Iterable[Instance]) -> str | None:
-    """Return a warning about instances that were dropped because their address is not allowed, or None."""
-    dropped = sorted(metrics.names() - {instance.name for instance in instances})
-    if not dropped or (is_keyed_by_pod(policy) and not policy.spec.instances.allow):  # the rest are deleted pods
-        return None
-    where = "in instances.allow" if policy.spec.instances.allow else "a pod's; list other addresses in instances.allow"
-    return f"{len(dropped)} instances left out, such as {dropped[0]}: their address is not {where}"
+def _with_earlier_samples(
+    current: Iterable[Instance], earlier: Iterable[Instance], asleep: Collection[str]
+) -> tuple[Instance, ...]:
+    """Return the current instances, each with what Prometheus last said of the same pod."""
+    by_identity = {(instance.name, instance.uid): instance for instance in earlier}
+    instances = []
+    for instance in current:
+        before = by_identity.get((instance.name, instance.uid), instance)
+        ready = instance.ready and instance.uid not in asleep
+        instances.append(
+            replace(instance, signals=before.signals, optional_signals=before.optional_signals, ready=ready)
+        )
+    return tuple(instances)
 
 
-def warn_multiple_addresses(policy: LoadPolicy, metrics: PolicyMetrics) -> str | None:
-    """Return a warning about instances that are scraped at several addresses but routed to only one, or None."""
-    name, addresses = next(iter(metrics.addresses.items()), ("", ()))
-    if not addresses:
-        return None
-    return (
-        f"{len(metrics.addresses)} instances are scraped at several addresses, "
-        f"such as {name} at {' and '.join(addresses[:2])}: "
-        f"requests go to {addresses[0]} only. If these are separate servers, "
-        "set instances.key to a label that distinguishes them, "
-        f"such as instance, not {policy.spec.instances.key}"
-    )
-
-
-def warn_unrouted_pods(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView, at: float) -> str | None:
-    """Return a warning about pods that match the selector but get no traffic, being of another workload, or None."""
-    scaling = policy.spec.scaling
-    if scaling is None or SERVICE_LABEL in policy.spec.instances.selector:
-        return None
-    # Ignore deleted pods, whose series linger for a scrape interval or, in some stores, for minutes.
-    since = at - 1.5 * (metrics.scrape_seconds or DEFAULT_SCRAPE_INTERVAL_SECONDS)
-    others = {
-        name for name in instances_outside_workload(policy, metrics, kube) if (metrics.newest(name) or 0.0) >= since
-    }
-    if not others:
-        return None
-    return (
-        f"{len(others)} pods that instances.selector finds get no requests, such as {min(others)}: they are not of "
-        f"{scaling.scaleTargetRef.kind} {scaling.scaleTargetRef.name}. If they serve the same model, "
-        "as a canary does, select by the label "
-        "`service`; else narrow the selector"
-    )
-
-
-def is_instance_list_complete(policy: LoadPolicy, metrics: PolicyMetrics, kube: KubeView) -> bool:
+def is_instance_list_complete(metrics: PolicyMetrics, kube: KubeView, roster: Roster | None) -> bool:
     """Return whether the instance list is authoritative, so that an unlisted instance can be treated as removed.
 
     Without Kubernetes an empty list proves nothing: Prometheus may have just started or lost its targets.
     """
-    if isinstance(kube.pods, Known) and kube.selected and is_keyed_by_pod(policy):
-        return True
-    return metrics.problem is None and bool(metrics.names()) and isinstance(kube.pods, Known | NotAsked)
+    if roster is None and not isinstance(kube.pods, NotAsked):
+        return False
+    return (roster is not None and roster.is_complete) or (metrics.problem is None and bool(metrics.names()))
 
 
 def _build_instance(

@@ -93,6 +93,15 @@ class PolicyMetrics:
         """Return the names of all instances that have service-level series."""
         return set[str]().union(*(named for what, named in self.values.items() if what not in self.pods))
 
+    def up(self) -> Mapping[str, float]:
+        """Return 1 for each target whose last scrape succeeded, and 0 for the other targets."""
+        return self.values.get(ScrapeInfo.TARGET, {})
+
+    def never_up(self) -> set[str]:
+        """Return the targets whose scrapes have failed for as far back as Prometheus was asked."""
+        failing = {name for name, is_up in self.up().items() if not is_up and not self.newest(name)}
+        return failing | {name for name, stamp in self.values.get(ScrapeInfo.NEWEST, {}).items() if stamp == 0.0}
+
     def newest(self, name: str) -> float | None:
         """Return the Unix time of an instance's newest raw sample, or None if it is unknown."""
         stamp = self.values.get(ScrapeInfo.NEWEST, {}).get(name)
@@ -379,7 +388,7 @@ def _classify_signal(signal_query: SignalQuery, metrics: PolicyMetrics, name: st
 
 def _absence_reason(signal_query: SignalQuery, metrics: PolicyMetrics, name: str) -> str:
     """Explain why an instance has no value for a signal."""
-    if metrics.values.get(ScrapeInfo.TARGET, {}).get(name) == 0.0:
+    if metrics.up().get(name) == 0.0:
         return "its target is down, `up` is 0"
     if reason := metrics.cause or metrics.selector_hint:
         return f"no series for {selector_text(signal_query.policy)}: {reason}"

@@ -159,7 +159,8 @@ def dashboard_notes(tick: PolicyTick) -> list[dict[str, str]]:
     if plan.overload is not None:
         notes.append(("overloaded", str(plan.overload.reason)))
     rows = (plan.publish and plan.publish.endpoints) or ()
-    notes += [("instance", f"{row.instance}: {row.why}") for row in rows if row.state is EndpointState.EJECTED]
+    faulty = (row for row in rows if row.state in {EndpointState.EJECTED, EndpointState.DOWN})
+    notes += [("instance", f"{row.instance}: {row.why}") for row in faulty]
     notes += [("held", f"{hold.field}: {hold.reason}") for hold in plan.holds if hold.reason.code not in WAITING]
     queue = known(tick.service.queue)
     if queue is not None and queue.due:

@@ -190,6 +190,17 @@ class Pod(_Part):
     status: _PodStatus = _PodStatus()
 
 
+class _ServiceSpec(_Part):
+    selector: dict[str, Text] | None = None
+
+
+class Service(_Part):
+    """A Service."""
+
+    metadata: _Metadata
+    spec: _ServiceSpec = _ServiceSpec()
+
+
 def parse_object(kind: type[M], raw: object) -> M:
     """Validate a raw API object against a model, and return the model.
 

@@ -23,6 +23,7 @@ from trimtab_controller.clients.state_codec import decode_state, encode_state
 from trimtab_controller.decide.decide import decide
 from trimtab_controller.model.plan import EndpointState
 from trimtab_controller.model.sample import Absent, Signal, Stale
+from trimtab_controller.model.state import InstanceFault, OutlierRecord
 
 ROUTED = policy(routing={})
 SLOW = {"latency": 0.9}
@@ -336,18 +337,25 @@ def test_a_service_without_pods_gets_an_empty_ranking(ending):
     assert (after.routing.weights, plan.holds) == ({}, ())
 
 
-@pytest.mark.parametrize(
-    ("instances", "fields", "reason"),
-    [
-        pytest.param([], {"instances_complete": False}, "", id="not known"),
-        pytest.param([instance("a", ready=False)], {}, "no instance is ready", id="none is ready"),
-    ],
-)
-def test_last_ranking_is_kept_when_no_instance_can_be_ranked(instances, fields, reason):
-    plan, after = decide(ROUTED, snapshot(instances, **fields), remember(weights={"a": 1.0}))
+def test_last_ranking_is_kept_when_no_instance_is_known():
+    plan, after = decide(ROUTED, snapshot([], instances_complete=False), remember(weights={"a": 1.0}))
     assert plan.publish.endpoints is None
-    assert reason in hold(plan, "weights").reason
+    assert hold(plan, "weights") is not None
     assert after.routing.weights == {"a": 1.0}
+
+
+def test_the_ranking_is_empty_when_no_instance_is_ready():
+    plan, after = decide(ROUTED, snapshot([instance("a", ready=False)]), remember(weights={"a": 1.0}))
+    assert plan.publish.endpoints == ()
+    assert "no instance is ready" in hold(plan, "weights").reason
+    assert after.routing.weights == {}
+
+
+def test_an_ejected_instance_serves_again_when_the_others_are_gone():
+    ejected = OutlierRecord("uid-a", InstanceFault.SLOW, 0.9, since=900.0, until=1100.0, ejections=1)
+    memory = remember(weights={"a": 0.0, "b": 1.0}, records={"a": ejected})
+    plan, _ = decide(ROUTED, snapshot([instance("a", **SLOW)]), memory)
+    assert weights(plan) == {"a": 1.0}
 
 
 def test_omitted_policy_section_publishes_nothing():

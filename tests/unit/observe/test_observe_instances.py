@@ -3,9 +3,9 @@
 import pytest
 
 from trimtab_controller.model.snapshot import Known, Unknown
-from trimtab_controller.observe.canary_pods import find_canary_pods, scaled_workloads
+from trimtab_controller.observe.instance_warnings import warn_disallowed_addresses, warn_unrouted_pods
 from trimtab_controller.observe.kubernetes import KubeView
-from trimtab_controller.observe.observer import build_instances, warn_disallowed_addresses, warn_unrouted_pods
+from trimtab_controller.observe.observer import build_instances
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.promql import ScrapeInfo
 from trimtab_controller.observe.series_matching import PolicyMetrics
@@ -84,58 +84,3 @@ def test_pods_that_may_belong_to_another_service_are_reported(policy, age, spec,
     said = warn_unrouted_pods(policy(**spec), metrics, KubeView(pods=PODS, selected=True), AT)
     assert (said is not None) == told
     assert not told or "canary-1: they are not of Deployment embed" in said
-
-
-def found_beside(policy, own, pods, *more, **models):
-    """Find a policy's canary pods from their series' model labels. `more` belongs to policies that are not due."""
-    made, *others = policy("a", **SCALED), *(policy(f"other{n}", **SCALED) for n, _ in enumerate(more))
-    view, *views = (
-        KubeView(pods=Known(tuple(pod(name, "10.0.0.1") for name in names)), selected=True) for names in (own, *more)
-    )
-    labels = {name: {"model_name": model} if model else {} for name, model in models.items()}
-    metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: dict.fromkeys(models, AT)}, labels=labels)
-    scaled = frozenset().union(*map(scaled_workloads, (made, *others), (view, *views)))
-    found = find_canary_pods([made], {made.key: metrics}, {made.key: view}, scaled, lambda _: {"models": pods})
-    named = found.get("models/a", ())
-    return named if named is None else [each.name for each in named]
-
-
-def test_scale_target_is_remembered_while_kubernetes_is_down(policy):
-    made, silent = policy("a", **SCALED), KubeView(pods=Unknown("timed out"), selected=True)
-    named = {("models", "Deployment/embed")}
-    assert scaled_workloads(made, silent) == named
-    told = scaled_workloads(made, KubeView(pods=PODS, selected=True))
-    assert (
-        scaled_workloads(made, silent, told)
-        == told
-        == named | {("models", "Deployment/p1"), ("models", "Deployment/p2")}
-    )
-
-
-THREE = Known((pod("main", "10.0.0.1"), pod("canary", "10.0.0.2"), pod("job", "10.0.0.3")))
-
-
-def test_canary_is_also_matched_by_address(policy):
-    made = policy("a", key="instance", **SCALED)
-    metrics = PolicyMetrics(values={ScrapeInfo.NEWEST: {"10.0.0.1:8000": AT, "10.0.0.2:8000": AT}})
-    view = KubeView(pods=Known((pod("main", "10.0.0.1"),)), selected=True)
-    found = find_canary_pods(
-        [made], {made.key: metrics}, {made.key: view}, scaled_workloads(made, view), lambda _: {"models": THREE}
-    )
-    assert [each.name for each in found[made.key]] == ["canary"]
-
-
-@pytest.mark.parametrize(
-    ("pods", "others", "models", "expected"),
-    [
-        pytest.param(THREE, (), {"main": "m", "canary": "m"}, ["canary"], id="a canary"),
-        pytest.param(THREE, (), {"main": "", "canary": ""}, ["canary"], id="without names of models"),
-        pytest.param(THREE, (), {"canary": "m"}, [], id="main not seen yet: perhaps another model"),
-        pytest.param(THREE, (), {"main": "m", "canary": "n"}, [], id="another model"),
-        pytest.param(THREE, (["canary"],), {"main": "", "canary": ""}, [], id="another policy's workload"),
-        pytest.param(THREE, (), {"main": "m", "gone": "m"}, [], id="a pod that is gone"),
-        pytest.param(Unknown("403"), (), {"main": "m", "canary": "m"}, None, id="Kubernetes does not say"),
-    ],
-)
-def test_canary_pods_are_found_behind_the_same_service(policy, pods, others, models, expected):
-    assert found_beside(policy, ["main"], pods, *others, **models) == expected

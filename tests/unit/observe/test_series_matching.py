@@ -9,15 +9,13 @@ import pytest
 from trimtab_controller.model.sample import Absent, Fresh, Invalid, Signal, Stale
 from trimtab_controller.model.snapshot import Known, NotAsked, Unknown
 from trimtab_controller.observe.endpoints import render_endpoint
+from trimtab_controller.observe.instance_warnings import warn_multiple_addresses
 from trimtab_controller.observe.kubernetes import KubeView
-from trimtab_controller.observe.observer import (
-    build_instances,
-    is_instance_list_complete,
-    warn_multiple_addresses,
-)
+from trimtab_controller.observe.observer import build_instances, is_instance_list_complete
 from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.prometheus_response import QueryResult, Series
 from trimtab_controller.observe.promql import ScrapeInfo, batch_queries, required_metrics_queries, signal_queries_for
+from trimtab_controller.observe.roster import Roster, collect_evidence, update_roster
 from trimtab_controller.observe.series_matching import (
     PolicyMetrics,
     classify_samples,
@@ -254,11 +252,17 @@ def test_requirements_are_found_by_policy(policy):
 
 
 def pod(name, ip="10.0.0.1", **more):
-    return Pod(**{"name": name, "uid": f"u-{name}", "ip": ip, "ready": True, "terminating": False} | more)
+    return Pod(
+        **{"name": name, "uid": f"u-{name}", "ip": ip, "ready": True, "terminating": False, "workload": name} | more
+    )
 
 
 def seen(*names):
     return PolicyMetrics(values={ScrapeInfo.NEWEST: dict.fromkeys(names, AT)})
+
+
+def roster_of(made, metrics, kube):
+    return update_roster(made, kube, collect_evidence(made, metrics, None, AT), Roster())
 
 
 @pytest.mark.parametrize(
@@ -281,7 +285,8 @@ def seen(*names):
 )
 def test_instances_are_built_from_series_and_pods(policy, key, names, kube, expected):
     made = policy(key=key, signals=RATE)
-    found = build_instances(made, signal_queries_for(made, None), seen(*names), kube, AT)
+    roster = roster_of(made, seen(*names), kube)
+    found = build_instances(made, signal_queries_for(made, None), seen(*names), kube, AT, roster=roster)
     assert [instance.name for instance in found] == expected
 
 
@@ -297,7 +302,8 @@ def test_pods_supply_fields_that_series_lack(policy):
         ),
         selected=True,
     )
-    a, b, c = build_instances(made, signal_queries_for(made, None), PolicyMetrics(), kube, AT)
+    roster = roster_of(made, PolicyMetrics(), kube)
+    a, b, c = build_instances(made, signal_queries_for(made, None), PolicyMetrics(), kube, AT, roster=roster)
     assert (a.endpoint, a.ready, a.terminating, a.uid) == (
         "http://10.0.0.1:8000",
         False,
@@ -329,7 +335,7 @@ def test_by_address_matches_the_whole_address(policy):
 def test_instance_list_is_complete_only_when_its_sources_answered(policy, kube, problem, expected):
     metrics = seen("p1")
     metrics.problem = problem
-    assert is_instance_list_complete(policy(signals=RATE), metrics, kube) is expected
+    assert is_instance_list_complete(metrics, kube, roster_of(policy(signals=RATE), metrics, kube)) is expected
 
 
 def test_a_service_may_have_no_instances(policy):
@@ -342,8 +348,8 @@ def test_a_service_may_have_no_instances(policy):
     )
 
 
-def test_empty_response_without_kubernetes_removes_no_instance(policy):
-    assert is_instance_list_complete(policy(signals=RATE), PolicyMetrics(), KubeView()) is False
+def test_empty_response_without_kubernetes_removes_no_instance():
+    assert is_instance_list_complete(PolicyMetrics(), KubeView(), None) is False
 
 
 def test_a_target_that_does_not_answer_is_an_instance_without_samples(policy):

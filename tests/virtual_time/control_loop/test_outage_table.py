@@ -137,7 +137,9 @@ OUTAGES = {
     "no-series": bad_series({"exports": False}, *SERIES_MISSING),
     "nan": bad_series({"overrides": math.nan}, *on_second_tick("not a number from 0 to ")),
     "inf": bad_series({"overrides": math.inf}, *on_second_tick("not a number from 0 to ")),
-    "target-dead": bad_series({"is_up": False}, *on_second_tick("no fresh sample of "), names=("chat-1", "plain-1")),
+    "ready-pod-not-scraped": bad_series(
+        {"is_up": False}, Problem("no fresh sample of ", "chat", INTERVAL), names=("chat-1",)
+    ),
     "redis-killed": Outage(
         "Redis", lambda w: w.to_redis.refuse(), restart_redis_empty, (Problem("Connection refused"),)
     ),

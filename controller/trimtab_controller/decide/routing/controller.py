@@ -8,7 +8,7 @@ from math import fsum, inf, isclose
 
 from trimtab_controller.decide.instances import UTILISATIONS, InstanceMetrics, Member, estimate_capacities
 from trimtab_controller.decide.outliers import slow_latency_seconds
-from trimtab_controller.decide.routing.ejection import Ejections, update_ejections
+from trimtab_controller.decide.routing.ejection import Ejections, ejections_in_force, update_ejections
 from trimtab_controller.decide.routing.prefix_cache import track_prefix_caches
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Breakdown, Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
@@ -38,22 +38,42 @@ def decide(view: ServiceView, state: RoutingState, plan: Plan) -> tuple[Plan, Ro
     """
     if view.policy.spec.routing is None or plan.publish is None:
         return plan, state
+    return _rank(view, state, plan, plan.publish, update_ejections(view, state.records))
+
+
+def rerank(view: ServiceView, state: RoutingState, plan: Plan, publish: Publish) -> tuple[Plan, RoutingState]:
+    """Rank a changed set of instances on the last tick's metrics, which start no ejection a second time."""
+    ejections = ejections_in_force(view, state.records, panic=publish.panic)
+    return _rank(view, state, plan, publish, ejections)
+
+
+def _rank(
+    view: ServiceView, state: RoutingState, plan: Plan, publish: Publish, ejections: Ejections
+) -> tuple[Plan, RoutingState]:
+    """Add the ranking to the plan, given the ejections, and return the new routing state."""
+    assert view.policy.spec.routing is not None  # noqa: S101  weights are decided only when the policy has the section
     current_weights = view.ranking or state.weights
-    ejections = update_ejections(view, state.records)
     state = RoutingState(current_weights, ejections.records, track_prefix_caches(view, state.caches))
-    publish = replace(plan.publish, panic=True) if ejections.panic else plan.publish
-    plan = replace(plan, publish=publish) if ejections.panic else plan
+    publish = replace(publish, panic=ejections.panic)
+    plan = replace(plan, publish=publish)
     if view.service.instances_complete and all(m.ending for m in view.fleet):
         return _with_ranking(plan, state, current_weights, replace(publish, endpoints=()))
     ready = [m for m in view.fleet if m.routable]
     without_address = [m.name for m in ready if m.memory.endpoint is None]
-    eligible = tuple(m for m in ready if m.memory.endpoint is not None and m.name not in ejections.ejected)
+    addressable = tuple(m for m in ready if m.memory.endpoint is not None)
+    if all(m.name in ejections.ejected for m in addressable):  # the servers that took their share are gone
+        ejections = replace(ejections, ejected={})
+    eligible = tuple(m for m in addressable if m.name not in ejections.ejected)
     if any(name in current_weights for name in without_address):
-        return _with_hold(plan, Code.WeightsKept(why=str(Code.NoAddress(instances=", ".join(without_address))))), state
+        kept = Code.WeightsKept(why=str(Code.NoAddress(instances=", ".join(without_address))))
+        return _keep_ranking(view, plan, kept), state
     for name in without_address:
         plan = _with_hold(plan, Code.NoAddress(instances=name), f"weight {name}")
     if not eligible:
-        return _with_hold(plan, Code.NoInstance(what="ready" if view.fleet else "known")), state
+        none_ready = Code.NoInstance(what="ready" if view.fleet else "known")
+        if not view.service.instances_complete or (ready and not current_weights):
+            return _keep_ranking(view, plan, none_ready), state
+        return _with_ranking(_with_hold(plan, none_ready), state, current_weights, replace(publish, endpoints=()))
     problem, breakdown = view.service.metrics_problem, None
     if problem is not None:
         kept, most = Code.WeightsKept(why=f"Prometheus: {problem}"), max_share(view.policy.spec.routing, len(eligible))
@@ -68,7 +88,7 @@ def decide(view: ServiceView, state: RoutingState, plan: Plan) -> tuple[Plan, Ro
     rows = _ranking_rows(view, weights, {**reasons, **ejections.ejected}, ejections, state.caches)
     fault = _find_duplicate_address(rows) if isclose(fsum(weights.values()), 1.0) else Code.NoSum()
     if fault is not None:
-        return _with_hold(plan, fault), state
+        return _keep_ranking(view, plan, fault), state
     utilisations = [m.facts.utilisation for m in eligible if m.facts.utilisation is not None]
     utilisation = round(fsum(utilisations) / len(eligible), 3) if utilisations else None
     publish = replace(publish, endpoints=rows, utilisation=utilisation)
@@ -88,6 +108,17 @@ def _find_duplicate_address(rows: tuple[RankedEndpoint, ...]) -> Reason | None:
 def _with_hold(plan: Plan, why: Reason, field: str = "weights") -> Plan:
     """Return the plan with a hold on the weights, or on one instance's weight."""
     return replace(plan, holds=(*plan.holds, Hold(field, why)))
+
+
+def _keep_ranking(view: ServiceView, plan: Plan, why: Reason) -> Plan:
+    """Return the plan with a hold on the weights. Instances that are gone or take no requests still lose their rows."""
+    listed = {m.name: m for m in view.fleet if not m.ending}
+    dropped = tuple(
+        name for name, weight in view.ranking.items() if name not in listed or (weight and not listed[name].routable)
+    )
+    if dropped and plan.publish is not None:
+        plan = replace(plan, publish=replace(plan.publish, amends_ranking=True, dropped=dropped))
+    return _with_hold(plan, why)
 
 
 def _with_ranking(
@@ -138,6 +169,9 @@ def _ranking_rows(
         why = reasons[name] if m.routable else not_ready
         if not m.routable and _last_signal_value(m, Signal.AWAKE) == 0.0:
             why = Code.ServerAsleep()
+        if m.seen is not None and m.seen.down:
+            state = EndpointState.DOWN
+            why = Code.ServerDown()
         endpoint, weight = m.memory.endpoint or "", weights.get(name, 0.0)
         row = RankedEndpoint(endpoint, name, position, weight, state, f.age, latency, cpu, memory, why)
         if cache := caches.get(name):

@@ -79,10 +79,20 @@ def update_ejections(view: ServiceView, before: Mapping[str, OutlierRecord]) -> 
                 ejected_names.add(name)
     if not panic:
         records |= _ejected_by_clients(view, fleet, records)
+    return ejections_in_force(view, records, panic=panic)
+
+
+def ejections_in_force(view: ServiceView, records: Mapping[str, OutlierRecord], *, panic: bool) -> Ejections:
+    """Return the ejections that these records amount to now, without starting any."""
+    spec = view.policy.spec
+    now = view.now
     ejected = {
         m.name: _ejection_reason(records[m.name], m, spec, now)
-        for m in fleet
-        if m.name in records and _is_ejected(records[m.name], now)
+        for m in view.fleet
+        if m.routable
+        and m.name in records
+        and _is_ejected(records[m.name], now)
+        and records[m.name].uid == m.memory.uid
     }
     return Ejections(
         ejected={} if panic else ejected,

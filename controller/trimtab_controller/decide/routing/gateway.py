@@ -23,7 +23,8 @@ def add_gateway_settings(view: ServiceView, plan: Plan) -> Plan:
         is_outdated = has_other_limit or (published.models, published.admission) != (models, admission)
     if models is None and admission is None and not is_outdated:
         return plan
-    return replace(plan, publish=replace(publish, models=models, admission=admission, amends_ranking=is_outdated))
+    amends = publish.amends_ranking or is_outdated
+    return replace(plan, publish=replace(publish, models=models, admission=admission, amends_ranking=amends))
 
 
 def admission_settings(spec: Spec) -> Admission | None:

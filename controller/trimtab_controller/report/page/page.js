@@ -85,7 +85,7 @@ function notesOf(service) {
   const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ ...note, tone: tone(note.is), is: `${NOTE_TITLES[note.is] ?? note.is}:` }));
   return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
-const tone = (word) => (["ejected", "instance", "slow", "overloaded", "no data"].includes(word) ? "bad" : "wait");
+const tone = (word) => (["ejected", "down", "instance", "slow", "overloaded", "no data"].includes(word) ? "bad" : "wait");
 const inFlight = (service) => (known(service.in_flight) ? `${service.in_flight_is_partial ? "at least " : ""}${count(service.in_flight)}` : "unknown");
 const requestRate = (service) => (known(service.rate) ? `${count(service.rate)}/s` : "unknown");
 // List the rates of failed, refused and late requests. Errors within their target are not highlighted.
