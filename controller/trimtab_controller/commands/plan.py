@@ -6,11 +6,13 @@ import json
 import sys
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.app import build
+from trimtab_controller.app import App, build
+from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_value, table
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.slo_status import slo_report
+from trimtab_controller.observe.shutdown import read_shutdown_warnings
 from trimtab_controller.policy.schema import Mode
 from trimtab_controller.report.logs import configure
 from trimtab_controller.settings import Settings
@@ -22,9 +24,9 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     configure("console", "critical", sys.stderr)  # the plan itself is the output
     with build(settings, dry_run=True, daemon=False, clock=clock) as app:
         report = app.once(app.store.policies)
+        warnings = [*map(str, app.store.current.warnings), *_warnings_about_pods(app)]
     problems = (*(f"rejected: {fault}" for fault in app.store.current.faults), *report.snapshot.problems)
     if as_json:
-        warnings = list(map(str, app.store.current.warnings))
         document = {
             "at": report.at,
             "problems": problems,
@@ -35,9 +37,19 @@ def plan(settings: Settings, *, as_json: bool, clock: Clock = SYSTEM_CLOCK) -> i
     else:
         modes = {policy.key: policy.spec.mode for policy in app.store.policies}
         print_safe("\n\n".join(_format_plan(p, modes[p.policy]) for p in report.plans))
-    for problem in (*app.store.current.warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
+    for problem in (*warnings, *problems, *(f"a bug in Trimtab: {bug!r}" for bug in report.bugs)):
         print_safe(f"trimtab: {problem}", sys.stderr)
     return 1 if problems or report.bugs else 0
+
+
+def _warnings_about_pods(app: App) -> list[str]:
+    """Return the warnings about pods that get no requests, or that will cut streams when they stop."""
+    if app.kube is None:
+        return []
+    observer = app.loop.observer
+    deadline = Deadline.after(2.0 * app.settings.kubernetes_timeout_seconds, app.clock)
+    shutdown = read_shutdown_warnings(app.kube, app.store.policies, observer.membership.rosters, deadline)
+    return [*observer.notices.values(), *shutdown]
 
 
 def _format_plan(plan: Plan, mode: Mode) -> str:

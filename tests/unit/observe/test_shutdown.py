@@ -1,0 +1,56 @@
+"""`plan` warns about pods whose shutdown will cut streams, and about no others."""
+
+import pytest
+import yaml
+from support.pages import BLOCK, ROOT
+
+from trimtab_controller.observe.shutdown import describe_faults, parse_shutdown
+
+SLEEP = {"sleep": {"seconds": 5}}
+DRAINS = ["--shutdown-timeout=60"]
+
+
+def spec(pre_stop=SLEEP, args=DRAINS, grace=65, sidecars=()):
+    server = {"name": "server", "image": "vllm/vllm-openai", "args": args, "lifecycle": {"preStop": pre_stop}}
+    return {"containers": [*sidecars, server], "terminationGracePeriodSeconds": grace}
+
+
+def remedies(made, pod_spec):
+    return [fault.rpartition("; ")[2] for fault in describe_faults(made, parse_shutdown(pod_spec, made))]
+
+
+ADD_SLEEP = "set lifecycle.preStop.sleep.seconds to at least 5"
+ADD_TIMEOUT = "add --shutdown-timeout=60"
+RAISE_GRACE = "set terminationGracePeriodSeconds to at least 65"
+
+
+@pytest.mark.parametrize(
+    ("pod_spec", "expected"),
+    [
+        pytest.param(spec(), [], id="all is set"),
+        pytest.param(spec(None, [], 30), [ADD_SLEEP, ADD_TIMEOUT, RAISE_GRACE], id="the defaults"),
+        pytest.param(spec({"sleep": {"seconds": 1}}), [ADD_SLEEP], id="a short sleep"),
+        pytest.param(spec({"exec": {"command": ["/bin/sh", "-c", "sleep 2"]}}), [ADD_SLEEP], id="a shell's sleep"),
+        pytest.param(spec({"exec": {"command": ["/bin/sleep", "5"]}}), [], id="the program sleep"),
+        pytest.param(spec({"httpGet": {"path": "/drain"}}, []), [], id="a hook that may drain"),
+        pytest.param(spec({"sleep": {"seconds": 60}}, []), [], id="streams end during the sleep"),
+        pytest.param(spec(args=["--shutdown-timeout", "0"]), [ADD_TIMEOUT], id="a timeout of 0"),
+        pytest.param(spec(args=["vllm serve m --shutdown_timeout 60"]), [], id="in a shell command"),
+        pytest.param(spec(args=["--shutdown-timeout=$(SECONDS)"]), [], id="from a variable"),
+        pytest.param(spec(args=["--config", "vllm.yaml"]), [], id="perhaps in a file"),
+        pytest.param(spec(grace=64), [RAISE_GRACE], id="killed too early"),
+        pytest.param(spec(sidecars=[{"name": "istio-proxy"}]), [], id="a sidecar comes first"),
+    ],
+)
+def test_each_setting_that_cuts_streams_gets_its_remedy(policy, pod_spec, expected):
+    assert remedies(policy(signals={"preset": "vllm"}), pod_spec) == expected
+
+
+def test_other_servers_are_not_told_to_use_a_flag_of_vllm(policy):
+    assert remedies(policy(signals={"preset": "sglang"}), spec(None, [])) == [ADD_SLEEP]
+
+
+def test_the_example_in_the_manual_gets_no_warning(policy):
+    blocks = BLOCK.findall((ROOT / "docs" / "operate.md").read_text())
+    (deployment,) = [yaml.safe_load(text) for _, text in blocks if "kind: Deployment" in text]
+    assert remedies(policy(signals={"preset": "vllm"}), deployment["spec"]["template"]["spec"]) == []
