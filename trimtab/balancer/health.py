@@ -131,7 +131,20 @@ class Endpoint:
         failing.
         """
         ratio = (self.expected_seconds(now, base) + NOISE_SECONDS) / (base + NOISE_SECONDS)
-        return ratio * FAILURE_FACTOR ** self.recent_failures(now) if self.failures else ratio
+        return ratio * self.failure_penalty(now) if self.failures else ratio
+
+    def failure_penalty(self, now: float) -> float:
+        """Return the cost multiplier for this client's recent failures."""
+        penalty: float = FAILURE_FACTOR ** self.recent_failures(now)
+        return penalty
+
+    def fleet_failures(self, now: float) -> float:
+        """Return the failure score of all clients together."""
+        return min(self.recent_failures(now) + self.failed, FAILURES_MAX)
+
+    def fleet_requests(self) -> float:
+        """Return all clients' requests in flight."""
+        return self.in_flight + self.shared - self.failed
 
     def observe(self, seconds: float, ok: bool | None, now: float, base: float) -> None:
         """Update the latency and failure estimates with one finished request.

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from trimtab import contract
 from trimtab.balancer.affinity import rendezvous_order
-from trimtab.balancer.health import FAILURE_FACTOR, FAILURES_MAX, Endpoint
+from trimtab.balancer.health import FAILURE_FACTOR, Endpoint
 from trimtab.balancer.prefix_index import PrefixIndex
 from trimtab.balancer.prompt import BLOCK_ENDS, Prompt
 from trimtab.balancer.weighted_table import WeightedTable
@@ -180,29 +180,14 @@ class PrefixRouter:
 
     def choose(self, fleet: Sequence[Endpoint], prompt: Prompt, session: str | None, now: float) -> Endpoint:
         """Return the server with the lowest cost for a prompt. A session key only breaks ties."""
-        fewest = min((_requests(e) for e in fleet if _failures(e, now) < MIN_FAILURES), default=inf)
-        candidates = [e for e in fleet if _requests(e) + 1 <= MAX_IMBALANCE * (fewest + 1)]
-        costs = [self._cost(endpoint, fleet, prompt, now) for endpoint in candidates]
+        most_requests = request_bound(fleet, now)
+        candidates = [endpoint for endpoint in fleet if endpoint.fleet_requests() <= most_requests]
+        costs = [prompt_cost(e, prompt.size_bytes, self.cached_bytes(e, prompt), fleet, now) for e in candidates]
         lowest = min(costs)
         cheapest = [endpoint for endpoint, cost in zip(candidates, costs, strict=True) if cost == lowest]
         if session and len(cheapest) > 1:
             return rendezvous_order(session, cheapest)[0]
         return cheapest[int(self._random() * len(cheapest))]
-
-    def _cost(self, endpoint: Endpoint, fleet: Sequence[Endpoint], prompt: Prompt, now: float) -> float:
-        """Return the cost of sending a prompt to one server of a fleet."""
-        uncached_bytes = max(prompt.size_bytes - self.cached_bytes(endpoint, prompt), 1)
-        work = endpoint.work + endpoint.shared_work
-        requests = _requests(endpoint)
-        failures = _failures(endpoint, now)
-        if failures < MIN_FAILURES:
-            return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1)
-        # A failing server is idle and may still have the prompt cached, but neither must make it the cheapest.
-        work = max(work, _mean(other.work + other.shared_work for other in fleet))
-        requests = max(requests, _mean(map(_requests, fleet)))
-        uncached_bytes = max(uncached_bytes, prompt.size_bytes // CACHED_WORK_DIVISOR)
-        penalty: float = FAILURE_FACTOR**failures
-        return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1) * penalty
 
     def place(self, endpoint: Endpoint, prompt: Prompt, *, is_pinned: bool) -> Placement:
         """Record that a prompt goes to this server, and return what that is expected to cost."""
@@ -236,14 +221,26 @@ class PrefixRouter:
             index.add(record.hashes)
 
 
-def _requests(endpoint: Endpoint) -> float:
-    """Return all clients' requests in flight on a server."""
-    return endpoint.in_flight + endpoint.shared - endpoint.failed
+def request_bound(fleet: Sequence[Endpoint], now: float) -> float:
+    """Return the most requests in flight with which a server may still get a prompt. See `MAX_IMBALANCE`."""
+    fewest = min((e.fleet_requests() for e in fleet if e.fleet_failures(now) < MIN_FAILURES), default=inf)
+    return MAX_IMBALANCE * (fewest + 1) - 1
 
 
-def _failures(endpoint: Endpoint, now: float) -> float:
-    """Return all clients' recent failures on a server."""
-    return min(endpoint.recent_failures(now) + endpoint.failed, FAILURES_MAX)
+def prompt_cost(endpoint: Endpoint, size_bytes: int, cached_bytes: int, fleet: Sequence[Endpoint], now: float) -> float:
+    """Return the cost of sending a prompt to one server of a fleet, which has `cached_bytes` of it cached."""
+    uncached_bytes = max(size_bytes - cached_bytes, 1)
+    work = endpoint.work + endpoint.shared_work
+    requests = endpoint.fleet_requests()
+    failures = endpoint.fleet_failures(now)
+    penalty = 1.0
+    if failures >= MIN_FAILURES:
+        # A failing server is idle and may still have the prompt cached, but neither must make it the cheapest.
+        work = max(work, _mean(other.work + other.shared_work for other in fleet))
+        requests = max(requests, _mean(other.fleet_requests() for other in fleet))
+        uncached_bytes = max(uncached_bytes, size_bytes // CACHED_WORK_DIVISOR)
+        penalty = FAILURE_FACTOR**failures
+    return (work + MISS_WEIGHT * uncached_bytes) * sqrt(requests + 1) * penalty
 
 
 def _mean(values: Iterable[float]) -> float:

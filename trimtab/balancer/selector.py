@@ -38,7 +38,7 @@ from threading import RLock
 
 from trimtab.balancer import service_time
 from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvous_order
-from trimtab.balancer.health import FAILURE_FACTOR, SAMPLE_WEIGHT, Endpoint
+from trimtab.balancer.health import SAMPLE_WEIGHT, Endpoint
 from trimtab.balancer.outliers import implausibly_fast, is_rejection_outlier
 from trimtab.balancer.peer_load import DEFAULT_AGE_SECONDS, PeerLoad
 from trimtab.balancer.prefix_router import PrefixRouter, Record
@@ -288,7 +288,6 @@ class Selector:
     def choose(self, now: float, exclude: Collection[str] = ()) -> Endpoint:
         """Choose an endpoint by weighted power-of-d-choices, without counting a request on it."""
         table = self._table
-        base = self._median_latency
         draw = self._random
         confidence = self._peer_load.confidence
         use_peer_load = confidence > 0.0 and draw() < confidence
@@ -296,57 +295,41 @@ class Selector:
         if exclude or not serving:
             excluded = frozenset((exclude,) if isinstance(exclude, str) else exclude)
             return self._choose_excluding(excluded, now, use_peer_load)
+        if not use_peer_load or self.is_idle():
+            best = serving[bisect(cumulative, draw() * total)]
+            if self.needs_no_comparison(best, now, use_peer_load):
+                return best
         if use_peer_load:
-            return self._choose_with_peer_load(now)
-        best = serving[bisect(cumulative, draw() * total)]
-        load = best.in_flight + best.failed
-        penalty = best.penalty(now, base)
-        if load < _IDLE_IN_FLIGHT and (penalty <= HEALTHY_PENALTY or self._accepts_idle(best, now)):
-            return best
-        cost = (load + 1) * penalty * best.inverse_weight
+            serving, cumulative, total = table.by_cost
+            best = serving[bisect(cumulative, draw() * total)]
+        cost_of = self.cost
+        cost = cost_of(best, now, use_peer_load)
         for _ in self._more_draws:
             other = serving[bisect(cumulative, draw() * total)]
-            if other is best:
-                continue
-            other_penalty = other.penalty(now, base)
-            other_cost = (other.in_flight + other.failed + 1) * other_penalty * other.inverse_weight
-            if other_cost < cost:
-                best, cost, penalty = other, other_cost, other_penalty
-        if penalty > UNHEALTHY_PENALTY:
-            return self._cheapest(
-                [best, *table.sample_excluding(_NO_EXCLUSIONS, draw, WIDE_SEARCH_SIZE)], now, use_peer_load=False
-            )
+            if other is not best and (other_cost := cost_of(other, now, use_peer_load)) < cost:
+                best = other
+                cost = other_cost
+        if self.is_heavily_penalized(best, now, use_peer_load):
+            wider = table.sample_excluding(_NO_EXCLUSIONS, draw, WIDE_SEARCH_SIZE)
+            return self._cheapest([best, *wider], now, use_peer_load=use_peer_load)
         return best
 
-    def _choose_with_peer_load(self, now: float) -> Endpoint:
-        """Choose an endpoint by power-of-d-choices, using the in-flight counts of all clients."""
-        table = self._table
-        draw = self._random
-        if self.held + self._peer_load.in_flight < _IDLE_IN_FLIGHT:
-            serving, cumulative, total = table.by_weight
-            best = serving[bisect(cumulative, draw() * total)]
-            if not best.failures:
-                return best
-        serving, cumulative, total = table.by_cost
-        best = serving[bisect(cumulative, draw() * total)]
-        queue_offset = table.queue_offset
-        cost = (best.in_flight + best.shared + queue_offset) * best.scale
-        if best.failures:
-            cost *= FAILURE_FACTOR ** best.recent_failures(now)
-        for _ in self._more_draws:
-            other = serving[bisect(cumulative, draw() * total)]
-            if other is best:
-                continue
-            other_cost = (other.in_flight + other.shared + queue_offset) * other.scale
-            if other.failures:
-                other_cost *= FAILURE_FACTOR ** other.recent_failures(now)
-            if other_cost < cost:
-                best, cost = other, other_cost
-        if best.failures and FAILURE_FACTOR ** best.recent_failures(now) > UNHEALTHY_PENALTY:
-            return self._cheapest(
-                [best, *table.sample_excluding(_NO_EXCLUSIONS, draw, WIDE_SEARCH_SIZE)], now, use_peer_load=True
-            )
-        return best
+    def is_idle(self) -> bool:
+        """Return whether no client has a request in flight on any endpoint."""
+        return self.held + self._peer_load.in_flight < _IDLE_IN_FLIGHT
+
+    def needs_no_comparison(self, first: Endpoint, now: float, use_peer_load: bool) -> bool:
+        """Return whether to take the first draw because it is idle and healthy."""
+        if use_peer_load:
+            return self.is_idle() and not first.failures
+        if first.in_flight + first.failed >= _IDLE_IN_FLIGHT:
+            return False
+        return first.penalty(now, self._median_latency) <= HEALTHY_PENALTY or self._accepts_idle(first, now)
+
+    def is_heavily_penalized(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> bool:
+        """Return whether an endpoint is so slow or failing that more endpoints should be considered."""
+        penalty = endpoint.failure_penalty(now) if use_peer_load else endpoint.penalty(now, self._median_latency)
+        return penalty > UNHEALTHY_PENALTY
 
     def _accepts_idle(self, idle: Endpoint, now: float) -> bool:
         """Decide at random whether to take an idle endpoint without comparison. Slower ones are less likely to pass."""
@@ -357,11 +340,8 @@ class Selector:
     def _choose_by_affinity(self, key: str, exclude: Collection[str], cost: float, now: float) -> Endpoint | None:
         """Return the endpoint for a session affinity key, or None if all are excluded, ejected or recently failed."""
         excluded = (exclude,) if isinstance(exclude, str) else exclude
-        healthy = [
-            e
-            for e in self._table.serving
-            if e.name not in excluded and FAILURE_FACTOR ** e.recent_failures(now) <= HEALTHY_PENALTY
-        ]
+        allowed = [endpoint for endpoint in self._table.serving if endpoint.name not in excluded]
+        healthy = [endpoint for endpoint in allowed if endpoint.failure_penalty(now) <= HEALTHY_PENALTY]
         return endpoint_for_key(key, healthy, cost)
 
     def _choose_excluding(self, excluded: frozenset[str], now: float, use_peer_load: bool) -> Endpoint:
@@ -391,18 +371,15 @@ class Selector:
         """Return the endpoint with the lowest cost for one more request, breaking ties at random."""
         draw = self._random
         # The draw breaks ties: without it, the first of equals would take every request.
-        return min(endpoints, key=lambda e: (self._cost(e, now, use_peer_load), draw()))
+        return min(endpoints, key=lambda e: (self.cost(e, now, use_peer_load), draw()))
 
-    def _cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
+    def cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
         """Return the relative cost of sending one more request to an endpoint, from its load, speed and failures."""
         if use_peer_load:
-            failing: float = FAILURE_FACTOR ** endpoint.recent_failures(now)
-            return (endpoint.in_flight + endpoint.shared + self._table.queue_offset) * endpoint.scale * failing
-        return (
-            (endpoint.in_flight + endpoint.failed + 1)
-            * endpoint.penalty(now, self._median_latency)
-            * endpoint.inverse_weight
-        )
+            cost = (endpoint.in_flight + endpoint.shared + self._table.queue_offset) * endpoint.scale
+            return cost * endpoint.failure_penalty(now) if endpoint.failures else cost
+        load = endpoint.in_flight + endpoint.failed + 1
+        return load * endpoint.penalty(now, self._median_latency) * endpoint.inverse_weight
 
     def release(self, ticket: Ticket, ok: bool | None, seconds: float | None) -> None:
         """Stop counting a ticket as in flight, and record its latency and outcome. Repeated calls do nothing."""
