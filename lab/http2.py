@@ -9,8 +9,8 @@ from typing import Any
 
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
-from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.balancer.shared_state import SharedState
 from trimtab_gateway.envoy import eds, ext_proc, first_token, health
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import GrpcServer
@@ -76,9 +76,9 @@ class Peer:
     """
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, shared: Shared | None = None) -> None:
-        self.balancer = AsyncBalancer("models/fuzz", fallback=["http://10.0.0.1:8000", "http://10.0.0.2:8000"])
-        self.balancer._selector.clock = clock.monotonic  # noqa: SLF001 - the public constructor takes no clock
+        self.balancer = SharedState("models/fuzz", clock=clock)
         shared = shared or Shared(clock=clock)
+        shared.fallback = ["http://10.0.0.1:8000", "http://10.0.0.2:8000"]
         self.followers = shared.watches
         self.directory = Directory(shared)
         self.service = Service(self.balancer, None, shared)

@@ -323,6 +323,16 @@ class Admission:
 
 
 @dataclass(frozen=True, slots=True)
+class GatewaySettings:
+    """What a policy says about the routing and admission of its requests. `Ranking` describes each field."""
+
+    llm: bool = False
+    prefix_aware: bool = False
+    models: tuple[str, ...] | None = None
+    admission: Admission | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Ranking:
     """One ranking document: best endpoint first, weights sum to 1. `published_at` is seconds since the epoch."""
 
@@ -349,6 +359,11 @@ class Ranking:
     """The model names that the policy lists; None if gateways should ask the servers."""
     admission: Admission | None = None
     """None unless gateways should hold requests while the fleet is full."""
+
+    @property
+    def gateway_settings(self) -> GatewaySettings:
+        """The fields that come from the policy, and not from measurements."""
+        return GatewaySettings(self.llm, self.prefix_aware, self.models, self.admission)
 
 
 def _as_json(document: Any) -> str:

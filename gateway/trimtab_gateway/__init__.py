@@ -1,12 +1,14 @@
-"""The endpoint picker for Envoy, which puts `trimtab.AsyncBalancer` behind one URL.
+"""The endpoint picker for Envoy, which puts the servers of one or more policies behind one URL.
 
 It runs as a separate process and imports nothing from the controller.
 
     server      serves all gRPC services on one port
     shutdown    drains connections on SIGTERM
     request/    parses a request's headers and collects its prompt
-    admission/  holds requests while a service is scaled to zero
-    scheduling/ filters, scores and picks a server, tracks the outcome, and exports metrics
-    envoy/      the services: external processing, endpoint discovery, access log and health
+    services/   starts a service for each policy, and finds the one for a request
+    pool/       the servers of a service: membership, the ranking's advice, health and models
+    admission/  holds requests during a cold start and while the servers are full
+    scheduling/ filters and scores the servers, picks one, and tracks the outcome
+    envoy/      the gRPC services: external processing, endpoint discovery, access log and health
     grpc/       a small gRPC server over HTTP/2
 """

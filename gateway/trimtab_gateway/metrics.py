@@ -10,7 +10,6 @@ from typing import Any
 from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from trimtab.balancer.base import selector_of
 from trimtab_gateway.scheduling.metrics import Histogram
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
@@ -49,7 +48,7 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     text = "Prompts routed by load because the body was malformed, compressed, too large or withheld."
     yield _counter("unread_prompts", text, services, lambda s: s.scheduler.metrics.unread_prompts)
     text = "Blocks in the prefix index."
-    yield _gauge("index_blocks", text, services, lambda s: selector_of(s.balancer).prefixes.block_count())
+    yield _gauge("index_blocks", text, services, lambda s: s.pool.state.index_blocks())
     text = "Time spent hashing a prompt and choosing a server."
     yield _histogram("pick_seconds", text, services, lambda s: s.scheduler.metrics.pick_seconds)
 

@@ -18,7 +18,7 @@ from trimtab.balancer.selector import Selector
 from trimtab.balancer.session import Session
 from trimtab.balancer.ticket import Ticket
 from trimtab.balancer.waiting import ServerWaiters
-from trimtab.contract import Keys, Ranking
+from trimtab.contract import Keys
 from trimtab.errors import NoEndpoints
 
 log = logging.getLogger("trimtab.balancer")
@@ -257,19 +257,9 @@ def has_untried_endpoint(balancer: BalancerBase, tried: Collection[str] = ()) ->
     return len(balancer._selector.names()) > len(tried) + 1  # noqa: SLF001 - the same module
 
 
-def has_alternative(balancer: BalancerBase) -> bool:
-    """Return whether more than one endpoint takes requests, so that a retry can go elsewhere."""
-    return balancer._selector.serving_count() > 1  # noqa: SLF001 - the same module
-
-
 def selector_of(balancer: BalancerBase) -> Selector:
-    """Return the balancer's selector, for the gateway and the integrations."""
+    """Return the balancer's selector, for the integrations."""
     return balancer._selector  # noqa: SLF001 - the same module
-
-
-def ranking_of(balancer: BalancerBase) -> Ranking | None:
-    """Return the last ranking that the balancer has read, for the gateway."""
-    return balancer._ranking_cache.ranking  # noqa: SLF001 - the same module
 
 
 def awaits_response_record(balancer: BalancerBase, prompt: Prompt | None) -> bool:

@@ -109,6 +109,10 @@ class Endpoint:
         self.failed_requests = max(0.0, self.failed_requests - self.rejections_counted)
         self.rejections_counted = 0.0
 
+    def forgive_failures(self) -> None:
+        """Forget all failures, because the server is known to have come back."""
+        self.failures = self.failed_requests = self.rejections_counted = 0.0
+
     def forget_latency(self) -> None:
         """Discard the latency estimate, so that the endpoint counts as typical."""
         self.latency = None

@@ -11,7 +11,7 @@ A ranking with a lower sequence number is rejected unless it was published later
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from threading import RLock
 
@@ -54,6 +54,8 @@ class RankingCache:
         self.fault = ""
         """Why the last document was rejected, in one line; empty if it was accepted."""
         self.state = State.FALLBACK if self._fallback else State.NONE
+        self.on_change: Callable[[], None] | None = None
+        """If set, it is called instead of installing anything, and installs the endpoints itself."""
         self._install()
 
     def offer(self, document: str | bytes | None, server_now: float) -> bool:
@@ -85,7 +87,6 @@ class RankingCache:
             if current is not None and ranking.seq == current.seq:
                 return True
             self.ranking = ranking
-            self._selector.configure_for(ranking)
             self._published_at = published_at
             age = max(0.0, server_now - ranking.published_at)
             if previous_read_at is not None:
@@ -137,9 +138,13 @@ class RankingCache:
 
     def _install(self) -> None:
         """Install the endpoints and normalized weights for the current state in the selector."""
+        if self.on_change is not None:
+            self.on_change()
+            return
         if self.ranking is None:
             rows = [(name, 1.0) for name in self._fallback]
         else:
+            self._selector.configure_for(self.ranking)
             uniform = self.state is State.UNIFORM
             ranked = sorted(self.ranking.endpoints, key=lambda row: row.rank)
             rows = [(row.endpoint, 1.0 if uniform else row.weight) for row in ranked]

@@ -36,6 +36,7 @@ from math import inf
 from statistics import median_low
 from threading import RLock
 
+from trimtab import contract
 from trimtab.balancer import service_time
 from trimtab.balancer.affinity import endpoint_for_key, quantize_cost, rendezvous_order
 from trimtab.balancer.health import SAMPLE_WEIGHT, Endpoint
@@ -50,6 +51,8 @@ from trimtab.balancer.weighted_table import WeightedTable
 from trimtab.contract import FAILURE_REPORT_SECONDS, Ranking
 from trimtab.errors import NoEndpoints
 
+DEFAULT_CHOICES = 8
+"""Endpoints that are drawn for a pick. More find a better one, and make clients with stale counts herd."""
 HEALTHY_PENALTY = 2.0
 """The penalty up to which an idle endpoint is taken without comparison; latencies within 2x are noise.
 
@@ -84,7 +87,7 @@ class Selector:
     def __init__(
         self,
         *,
-        choices: int = 8,
+        choices: int = DEFAULT_CHOICES,
         clock: Callable[[], float] = time.monotonic,
         random: Callable[[], float] = _random.random,
         prefix_key: bytes = b"",
@@ -96,11 +99,13 @@ class Selector:
         self._random = random
         self._lock = RLock()
         self._known: dict[str, Endpoint] = {}
-        self._table = WeightedTable(())
+        self.table = WeightedTable(())
         self._median_latency = 1.0
         self._refresh_at = 0.0
         self._peer_load = PeerLoad()
-        self._too_fast: tuple[Endpoint, ...] = ()
+        self.too_fast: tuple[Endpoint, ...] = ()
+        self.neighbours: tuple[Endpoint, ...] = ()
+        """The endpoints of other policies that serve the same model, and so also count when outliers are detected."""
         self.prefixes = PrefixRouter(random, prefix_key)
         self.retry_budget = RetryBudget()
         self.held = 0.0
@@ -114,14 +119,12 @@ class Selector:
         """Called a few times a second with the time, while endpoints are being picked."""
         self.on_prompt: Callable[[], None] | None = None
         """Called after each pick by prompt."""
-        self.on_install: Callable[[], None] | None = None
-        """Called after the endpoints or their weights were replaced."""
 
     def install(self, weights: Iterable[tuple[str, float]], utilisation: float | None = None) -> None:
         """Replace the endpoint table with (endpoint, weight) pairs, best first, keeping each endpoint's statistics."""
         now = self.clock()
         with self._lock:
-            for endpoint in self._table.endpoints:
+            for endpoint in self.table.endpoints:
                 endpoint.seen_at = now
             members = []
             for name, weight in weights:
@@ -133,21 +136,23 @@ class Selector:
                 members.append(endpoint)
             kept = {e.name: e for e in self._known.values() if e.in_flight or now - e.seen_at < FORGET_SECONDS}
             self._known = kept
-            self._table = WeightedTable(members, utilisation)
+            self.table = WeightedTable(members, utilisation)
             self._refresh_at = 0.0
-            self._too_fast = ()
-            self._peer_load.recompute(self._table, now)
-        if self.on_install is not None:
-            self.on_install()
+            self.too_fast = ()
+            self._peer_load.recompute(self.table, now)
         if members:
             self.waiting.arrived()
 
     def configure_for(self, ranking: Ranking) -> None:
-        """Apply what a ranking says about LLM servers: ignore their latency, and size their prefix indexes."""
+        """Apply what a ranking says about LLM servers."""
+        self.configure(ranking.endpoints, ranking.gateway_settings)
+
+    def configure(self, rows: Sequence[contract.Endpoint], settings: contract.GatewaySettings) -> None:
+        """Ignore the latency of LLM servers, and size their prefix indexes."""
         with self._lock:
-            self._peer_load.uses_latency = not ranking.llm
-            self.prefixes.install(ranking.endpoints, enabled=ranking.prefix_aware)
-            if ranking.llm:
+            self._peer_load.uses_latency = not settings.llm
+            self.prefixes.install(rows, enabled=settings.prefix_aware)
+            if settings.llm:
                 for endpoint in self._known.values():
                     endpoint.forget_latency()
 
@@ -156,25 +161,30 @@ class Selector:
         """Whether the endpoints are LLM servers."""
         return not self._peer_load.uses_latency
 
+    @property
+    def peer_load_confidence(self) -> float:
+        """The probability that a pick uses the other clients' load."""
+        return self._peer_load.confidence
+
     def names(self) -> tuple[str, ...]:
         """Return the addresses of all endpoints, best first."""
-        return tuple(e.name for e in self._table.endpoints)
+        return tuple(e.name for e in self.table.endpoints)
 
     def is_empty(self) -> bool:
         """Return whether there are no endpoints."""
-        return not self._table.endpoints
+        return not self.table.endpoints
 
     def serving(self) -> tuple[str, ...]:
         """Return the endpoints that receive requests, best first: those with weight, or all if none has any."""
-        return tuple(e.name for e in self._table.serving or self._table.unweighted)
+        return tuple(e.name for e in self.table.serving or self.table.unweighted)
 
     def serving_count(self) -> int:
         """Return how many endpoints requests go to."""
-        return len(self._table.serving or self._table.unweighted)
+        return len(self.table.serving or self.table.unweighted)
 
     def best(self) -> str:
         """Return the top-ranked endpoint, preferring those with weight. Raise `NoEndpoints` if there is none."""
-        table = self._table
+        table = self.table
         for endpoint in table.serving or table.unweighted:
             return endpoint.name
         raise NoEndpoints
@@ -190,19 +200,16 @@ class Selector:
         if cost != 1:
             cost = quantize_cost(cost)
         now = self.clock()
-        if now >= self._refresh_at:
-            self._refresh(now)
-        if self._dropped:
-            self.release_dropped()
+        self.refresh_if_due(now)
         if prompt is not None and (hashed := self.read_prompt(prompt)):
             return self._take_for_prompt(hashed, {exclude} if isinstance(exclude, str) else exclude, key, cost, now)
-        if self._too_fast:
+        if self.too_fast:
             endpoint = self._choose_limiting_fast(exclude, key, cost, now)
         else:
             endpoint = (self._choose_by_affinity(key, exclude, cost, now) if key else None) or self.choose(now, exclude)
-        return self._open_ticket(endpoint, cost, now)
+        return self.open_ticket(endpoint, cost, now)
 
-    def _open_ticket(self, endpoint: Endpoint, cost: float, now: float) -> Ticket:
+    def open_ticket(self, endpoint: Endpoint, cost: float, now: float) -> Ticket:
         """Count a request as in flight on an endpoint, and return its ticket."""
         ticket = Ticket(self, endpoint, now, cost)
         with self._lock:
@@ -222,8 +229,15 @@ class Selector:
         """Choose an endpoint by its prefix cache and work in flight, and charge it the request's work."""
         with self._lock:
             endpoint, is_pinned = self._choose_for_prompt(prompt, exclude, key, now)
+            return self.open_ticket_for_prompt(endpoint, prompt, cost, now, is_pinned=is_pinned)
+
+    def open_ticket_for_prompt(
+        self, endpoint: Endpoint, prompt: Prompt, cost: float, now: float, *, is_pinned: bool
+    ) -> Ticket:
+        """Count a request as in flight on an endpoint, charge that the prompt's work, and return the ticket."""
+        with self._lock:
             placement = self.prefixes.place(endpoint, prompt, is_pinned=is_pinned)
-            ticket = self._open_ticket(endpoint, cost, now)
+            ticket = self.open_ticket(endpoint, cost, now)
             ticket.placement = placement
             endpoint.work += placement.work
         if self.on_prompt is not None:
@@ -234,8 +248,8 @@ class Selector:
         self, prompt: Prompt, exclude: Collection[str], key: str | None, now: float
     ) -> tuple[Endpoint, bool]:
         """Return the best endpoint for a prompt, and whether it is the only one that can answer."""
-        pinned = self.prefixes.pinned_server(self._table, prompt, exclude)
-        candidates = pinned or self.prefixes.candidates(self._table, prompt, exclude, self._too_fast)
+        pinned = self.prefixes.pinned_server(self.table, prompt, exclude)
+        candidates = pinned or self.prefixes.candidates(self.table, prompt, exclude, self.too_fast)
         return self.prefixes.choose(candidates, prompt, key, now), bool(pinned)
 
     def preview(self, exclude: Collection[str], key: str | None, prompt: Prompt | None) -> tuple[str, int]:
@@ -271,8 +285,8 @@ class Selector:
     def _choose_limiting_fast(self, exclude: Collection[str], key: str | None, cost: float, now: float) -> Endpoint:
         """Choose an endpoint while limiting each implausibly fast one to its weight's share, or to its own keys."""
         excluded = {exclude} if isinstance(exclude, str) else set(exclude)
-        too_fast = [endpoint for endpoint in self._too_fast if not endpoint.failures]
-        candidates = [endpoint for endpoint in self._table.serving if endpoint.name not in excluded]
+        too_fast = [endpoint for endpoint in self.too_fast if not endpoint.failures]
+        candidates = [endpoint for endpoint in self.table.serving if endpoint.name not in excluded]
         if candidates:
             first = rendezvous_order(key, candidates)[0] if key else self._draw_by_weight(candidates)
             if first in too_fast:
@@ -287,7 +301,7 @@ class Selector:
 
     def choose(self, now: float, exclude: Collection[str] = ()) -> Endpoint:
         """Choose an endpoint by weighted power-of-d-choices, without counting a request on it."""
-        table = self._table
+        table = self.table
         draw = self._random
         confidence = self._peer_load.confidence
         use_peer_load = confidence > 0.0 and draw() < confidence
@@ -340,7 +354,7 @@ class Selector:
     def _choose_by_affinity(self, key: str, exclude: Collection[str], cost: float, now: float) -> Endpoint | None:
         """Return the endpoint for a session affinity key, or None if all are excluded, ejected or recently failed."""
         excluded = (exclude,) if isinstance(exclude, str) else exclude
-        allowed = [endpoint for endpoint in self._table.serving if endpoint.name not in excluded]
+        allowed = [endpoint for endpoint in self.table.serving if endpoint.name not in excluded]
         healthy = [endpoint for endpoint in allowed if endpoint.failure_penalty(now) <= HEALTHY_PENALTY]
         return endpoint_for_key(key, healthy, cost)
 
@@ -348,7 +362,7 @@ class Selector:
         """Choose an endpoint outside `excluded`, with weight 0 as a last resort. Raise `NoEndpoints` if none is
         left.
         """
-        table = self._table
+        table = self.table
         serving, cumulative, total = table.by_cost if use_peer_load else table.by_weight
         wanted = len(self._more_draws) + 1
         drawn: list[Endpoint] = []
@@ -376,7 +390,7 @@ class Selector:
     def cost(self, endpoint: Endpoint, now: float, use_peer_load: bool) -> float:
         """Return the relative cost of sending one more request to an endpoint, from its load, speed and failures."""
         if use_peer_load:
-            cost = (endpoint.in_flight + endpoint.shared + self._table.queue_offset) * endpoint.scale
+            cost = (endpoint.in_flight + endpoint.shared + self.table.queue_offset) * endpoint.scale
             return cost * endpoint.failure_penalty(now) if endpoint.failures else cost
         load = endpoint.in_flight + endpoint.failed + 1
         return load * endpoint.penalty(now, self._median_latency) * endpoint.inverse_weight
@@ -424,7 +438,7 @@ class Selector:
             endpoint.rejection_ratio += SAMPLE_WEIGHT * (is_rejection - endpoint.rejection_ratio)
             if not is_rejection:
                 self.release(ticket, True, None)
-            elif is_rejection_outlier(endpoint, self._table.serving):
+            elif is_rejection_outlier(endpoint, self.table.serving + self.neighbours):
                 endpoint.rejections_counted += 1.0
                 self.release(ticket, False, None)
             else:
@@ -463,20 +477,29 @@ class Selector:
         elif first and endpoint.latency is not None:
             self._refresh_at = 0.0
 
+    def refresh_if_due(self, now: float) -> bool:
+        """Release dropped tickets, recompute the fleet-wide statistics if that is due, and return whether it was."""
+        is_due = now >= self._refresh_at
+        if is_due:
+            self._refresh(now)
+        if self._dropped:
+            self.release_dropped()
+        return is_due
+
     def _refresh(self, now: float) -> None:
         """Recompute the fleet's median latency, the confidence in peer load, and the outliers."""
         if self.on_refresh is not None:
             self.on_refresh(now)
         with self._lock:
             self._refresh_at = now + REFRESH_SECONDS
-            table = self._table
-            latencies = [
-                e.expected_seconds(now, self._median_latency) for e in table.endpoints if e.latency is not None
-            ]
+            table = self.table
+            measured = [endpoint for endpoint in table.endpoints + self.neighbours if endpoint.latency is not None]
+            latencies = [endpoint.expected_seconds(now, self._median_latency) for endpoint in measured]
             self._peer_load.decay(table, now)
-            self._too_fast = implausibly_fast(table.serving)
+            fleet = table.serving + self.neighbours
+            self.too_fast = implausibly_fast(fleet)
             for endpoint in table.serving:
-                if endpoint.rejections_counted and not is_rejection_outlier(endpoint, table.serving):
+                if endpoint.rejections_counted and not is_rejection_outlier(endpoint, fleet):
                     endpoint.forgive_rejections(now)
             if latencies:
                 # Use the low median, so that with two endpoints the faster one sets the baseline.
@@ -551,7 +574,7 @@ class Selector:
                 endpoint.shared = counts.get(endpoint.name, 0.0)
                 endpoint.failed = min(endpoint.shared, (failed or {}).get(endpoint.name, 0.0))
                 endpoint.shared_work = work.get(endpoint.name, 0.0) if work else 0.0
-            self._peer_load.update(self._table, served or {}, age_seconds, self.clock())
+            self._peer_load.update(self.table, served or {}, age_seconds, self.clock())
 
     def clear_peer_load(self) -> None:
         """Discard the other clients' load, so that picks use local data only."""

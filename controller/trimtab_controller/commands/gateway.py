@@ -5,18 +5,18 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Iterable
-from typing import Any
+from functools import partial
 
 import uvloop
 
-from trimtab import AsyncBalancer
+from trimtab.balancer.shared_state import SharedState
 from trimtab_controller.clients.redis import asyncio_connector
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.report.logs import configure
 from trimtab_controller.settings import Settings, read_secret
 from trimtab_gateway.grpc.tls import certificate
+from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.server import ListenError, serve
-from trimtab_gateway.services.model_client import ModelClient
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources
 
@@ -46,14 +46,14 @@ def run(arguments: argparse.Namespace) -> None:
     configure(settings.log_format, settings.log_level)
     prefix_key = _read_key(arguments.prefix_key_file, "prefix_key_file")
     model_client = ModelClient(_read_api_key(arguments.models_key_file))
-
-    def create_balancer(policy: str, redis: Any) -> AsyncBalancer:
-        """Create the balancer for one policy."""
-        return AsyncBalancer(policy, redis, fallback=arguments.fallback, prefix_key=prefix_key)
-
-    sources = Sources(policies, namespaces, asyncio_connector(settings), create_balancer)
+    sources = Sources(policies, namespaces, asyncio_connector(settings), partial(SharedState, prefix_key=prefix_key))
     shared = Shared(
-        routes_by_model, arguments.wait_seconds, arguments.wait_requests, model_client, settings.redis_timeout_seconds
+        routes_by_model=routes_by_model,
+        wait_seconds=arguments.wait_seconds,
+        wait_requests=arguments.wait_requests,
+        model_client=model_client,
+        redis_timeout_seconds=settings.redis_timeout_seconds,
+        fallback=arguments.fallback,
     )
     options = {"metrics_listen": arguments.metrics_listen, "names_server": arguments.server_header}
     try:

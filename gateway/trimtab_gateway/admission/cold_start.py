@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import ceil
 
-from trimtab import AsyncBalancer
-from trimtab.balancer.base import ranking_of, selector_of
+from trimtab_gateway.pool.pool import Pool
 
 ACK_TIMEOUT_SECONDS = 5.0
 """Wait for proxies to acknowledge new servers. A longer wait lets one stuck proxy delay all held requests."""
@@ -23,8 +22,8 @@ class ColdStart:
         are_servers_usable: returns whether the proxies know the current servers, and their models have been read.
     """
 
-    def __init__(self, balancer: AsyncBalancer, are_servers_usable: Callable[[], bool]) -> None:
-        self._balancer = balancer
+    def __init__(self, pool: Pool, are_servers_usable: Callable[[], bool]) -> None:
+        self._pool = pool
         self._are_servers_usable = are_servers_usable
         self._is_holding = self._proxy_may_hold_requests = False
         self._requested_at: float | None = None
@@ -33,15 +32,15 @@ class ColdStart:
     @property
     def is_active(self) -> bool:
         """Whether new requests must wait, because there is no server or the proxy does not know it yet."""
-        return self._is_holding or self._balancer.asleep
+        return self._is_holding or self._pool.is_asleep
 
     def request(self, now: float) -> None:
         """Ask for a scale-up on behalf of a request that has just arrived."""
         self._is_holding = True
         if self._requested_at is None:
             self._requested_at = now
-        if selector_of(self._balancer).is_empty():
-            self._balancer.ask_for_servers()
+        if not self._pool.members:
+            self._pool.state.ask_for_servers()
 
     def await_proxies(self) -> None:
         """Hold requests until the proxies know the servers of a service that has just been added."""
@@ -56,11 +55,11 @@ class ColdStart:
         self._is_holding = self.is_active
         if not self._is_holding:
             return
-        balancer = self._balancer
-        if balancer.asleep or (ranking_of(balancer) is None and selector_of(balancer).is_empty()):
+        pool = self._pool
+        if pool.is_asleep or (pool.state.ranking is None and not pool.members):
             self._servers_ready_at = None
             if has_requests or self._proxy_may_hold_requests:
-                balancer.ask_for_servers()
+                pool.state.ask_for_servers()
             return
         if self._servers_ready_at is None:
             self._servers_ready_at = now
@@ -70,7 +69,7 @@ class ColdStart:
 
     def retry_after(self, now: float) -> int:
         """Estimate the seconds until the cold start ends, for a Retry-After header."""
-        cold_start_seconds = self._balancer.status().wake_seconds
+        cold_start_seconds = self._pool.state.status().wake_seconds
         if cold_start_seconds is None:
             return DEFAULT_RETRY_AFTER_SECONDS
         elapsed_seconds = 0.0 if self._requested_at is None else now - self._requested_at

@@ -16,11 +16,10 @@ from math import inf
 from typing import Any
 from uuid import uuid4
 
-from trimtab import AsyncBalancer
 from trimtab._clock import Clock
 from trimtab._redis_topology import describe_error
 from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
-from trimtab.balancer.base import ranking_of, selector_of
+from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
 from trimtab_gateway.admission.permits import Claim
@@ -50,14 +49,14 @@ class PermitExchange:
     """
 
     def __init__(
-        self, queue: HoldQueue, balancer: AsyncBalancer, redis: Any, redis_timeout_seconds: float, clock: Clock
+        self, queue: HoldQueue, state: SharedState, redis: Any, redis_timeout_seconds: float, clock: Clock
     ) -> None:
         self._call_seconds = TIMEOUT_SHARE * redis_timeout_seconds
         self._queue = queue
-        self._balancer = balancer
+        self._state = state
         self._redis = redis
         self._clock = clock
-        self._keys = Keys(balancer.policy)
+        self._keys = Keys(state.policy)
         self._script = None if redis is None else redis.register_script(SCRIPT)
         self._id = uuid4().hex
         self._wake = asyncio.Event()
@@ -109,7 +108,7 @@ class PermitExchange:
         deadline = self._queue.next_deadline()
         if deadline < inf:
             return min(RECHECK_SECONDS, max(deadline - self._clock.monotonic(), 0.0))
-        is_in_use = len(self._queue) or len(self._queue.ledger) or selector_of(self._balancer).held
+        is_in_use = len(self._queue) or len(self._queue.ledger) or self._state.own_in_flight
         return RENEW_SECONDS if is_in_use and self._queue.rules is not None else None
 
     async def _call(self, claims: Sequence[Claim], *, is_leaving: bool = False) -> list[bool] | None:
@@ -155,14 +154,14 @@ class PermitExchange:
             "claims": [(claim.resource, claim.weight, round(1000 * (claim.rank - now))) for claim in claims],
             "stalled": sorted(queue.ledger.stalled(now)),
             "waiting": len(queue),
-            "in_flight": round(selector_of(self._balancer).held),
+            "in_flight": round(self._state.own_in_flight),
             "counts": counts,
         }
         return json.dumps(row, separators=(",", ":"))
 
     def _last_limit(self) -> int | None:
         """Return the concurrency limit of the last ranking."""
-        ranking = ranking_of(self._balancer)
+        ranking = self._state.ranking
         return None if ranking is None else ranking.limit
 
     def _on_failure(self, error: Exception) -> None:

@@ -12,7 +12,6 @@ from math import inf
 from operator import attrgetter
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.balancer.base import ranking_of, selector_of
 from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
@@ -63,6 +62,7 @@ class HoldQueue:
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self._scheduler = scheduler
+        self._pool = scheduler.pool
         self._clock = clock
         self._max_requests = requests
         self._planner = WaitPlanner()
@@ -81,14 +81,13 @@ class HoldQueue:
     @property
     def rules(self) -> Admission | None:
         """The policy's admission settings; None if it has no admission control."""
-        ranking = ranking_of(self._scheduler.balancer)
-        return None if ranking is None else ranking.admission
+        return self._pool.settings.admission
 
     # A request's steps
 
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
         """Register a new request. The caller must call `leave` when it ends."""
-        is_counted = self.rules is not None and (request.method == "POST" or not self._scheduler.is_llm)
+        is_counted = self.rules is not None and (request.method == "POST" or not self._pool.settings.llm)
         self.counters.arrived += is_counted and not request.is_retry
         return Waiter(held, request, self._clock.monotonic(), is_counted)
 
@@ -109,7 +108,7 @@ class HoldQueue:
         request = waiter.request
         if rules is None or not waiter.is_counted:
             return Need.NOTHING
-        if self._scheduler.is_llm and request.is_streaming and request.calls_generation_api and sees_first_token:
+        if self._pool.settings.llm and request.is_streaming and request.calls_generation_api and sees_first_token:
             return Need.PREFILL
         return Need.NOTHING if rules.queue is None else Need.SLOT
 
@@ -212,11 +211,11 @@ class HoldQueue:
         for_slots = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.SLOT), key=_BY_RANK)
         for_prefill = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.PREFILL), key=_BY_RANK)
         bids = [(waiter, Claim(SLOTS, 1.0, waiter.rank)) for waiter in for_slots]
-        stalled = self.ledger.stalled(now) | self.ledger.stalled_elsewhere
+        self._pool.record_stalls(self.ledger.stalled(now) | self.ledger.stalled_elsewhere, now)
         # In a fleet that is mostly busy, filling every gap between prefills would slow down all running responses.
         busy = set() if is_shedding or self._is_full(now) else self.ledger.busy(now)
         for waiter in for_prefill:
-            choice = self._choose_server(waiter, stalled, busy)
+            choice = self._choose_server(waiter, busy)
             if choice is None:
                 self._release(waiter, "")  # to be answered like any request that has no server
                 continue
@@ -251,19 +250,19 @@ class HoldQueue:
 
     def _is_full(self, now: float) -> bool:
         """Return whether most LLM servers have a request without a first token."""
-        return len(self.ledger.busy(now)) > ROOM_SHARE * selector_of(self._scheduler.balancer).serving_count()
+        return len(self.ledger.busy(now)) > ROOM_SHARE * len(self._pool.serving())
 
     def _record_outcome(self, *, missed_slo: bool) -> None:
         """Count an LLM request. A miss in a fleet with room is no sign of overload."""
         now = self._clock.monotonic()
         self._planner.record_outcome(missed_slo=missed_slo and self._is_full(now), now=now)
 
-    def _choose_server(self, waiter: Waiter, stalled: set[str], busy: set[str]) -> tuple[str, int] | None:
+    def _choose_server(self, waiter: Waiter, busy: set[str]) -> tuple[str, int] | None:
         """Return a request's server and its uncached bytes there, leaving a busy one if that loses little cache."""
-        best = self._scheduler.preview(waiter.request, waiter.prompt, avoid=stalled)
+        best = self._scheduler.preview(waiter.request, waiter.prompt)
         if best is None or best[0] not in busy:
             return best
-        free = self._scheduler.preview(waiter.request, waiter.prompt, avoid=stalled | busy)
+        free = self._scheduler.preview(waiter.request, waiter.prompt, full=busy)
         return free if free is not None and free[1] <= MAX_DETOUR_FACTOR * best[1] else best
 
     def _shed_excess(self) -> None:

@@ -41,7 +41,7 @@ class ServerList:
         if self._built_from != directory.version:
             self._built_from = directory.version
             only = directory.only()
-            if only is not None and only.balancer.asleep:
+            if only is not None and only.pool.is_asleep:
                 self.pools = {WAKING: [ANY_POOL]}
                 self._version = SCALED_TO_ZERO_VERSION
             else:

@@ -11,8 +11,8 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any
 
-from trimtab.balancer.base import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
 from trimtab.balancer.prompt import Prompt
+from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
@@ -24,7 +24,8 @@ from trimtab_gateway.envoy.response import ResponseTracker, as_integer
 from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
-from trimtab_gateway.scheduling.scheduler import Assignment, NoRanking
+from trimtab_gateway.scheduling.assignment import Assignment
+from trimtab_gateway.scheduling.scheduler import UnknownServers
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.service import Service
 
@@ -198,7 +199,7 @@ class ExtProcStream(BodyReader):
         """Seek admission, after a short wait if the request refers to a response that no gateway has reported yet."""
         queue = self._service.hold_queue
         need = queue.need_of(self._waiter, sees_first_token=not self.picker.has_outdated_envoy)
-        if remaining_seconds > 0.0 and self._service.scheduler.should_wait_for(self._prompt):
+        if remaining_seconds > 0.0 and self._service.pool.state.awaits_response_record(self._prompt):
             self.wait(queue.longest_wait_seconds(self._waiter, need))
             remaining_seconds -= RESPONSE_RECORD_POLL_SECONDS
             self.resume_after(RESPONSE_RECORD_POLL_SECONDS, partial(self._await_stored_response, remaining_seconds))
@@ -249,20 +250,20 @@ class ExtProcStream(BodyReader):
         """Send the proxy a server for the request, or a 503 if there is none.
 
         Raises:
-            GrpcError: no ranking is known yet. The proxy then picks a server itself, or holds the request.
+            GrpcError: the servers are not known yet. The proxy then picks a server itself, or holds the request.
         """
         service = self._service
         assignment = self._assign(endpoint)
         if assignment is None:
             self.discard_body()
-            if service.balancer.asleep:  # since the request arrived
+            if service.pool.is_asleep:  # since the request arrived
                 now = self.picker.directory.shared.clock.monotonic()
                 self.send(replies.retry_later(service.hold_queue.cold_start.retry_after(now)))
             else:
                 self.send(replies.NO_SERVER)
             return
-        is_llm = service.scheduler.is_llm
-        tracks_id = service.scheduler.is_prefix_aware and self._request.creates_response
+        is_llm = service.pool.settings.llm
+        tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
         if self._waiter.need is Need.PREFILL:
             marker = self._request.first_token_marker
@@ -281,9 +282,10 @@ class ExtProcStream(BodyReader):
 
     def _assign(self, endpoint: str) -> Assignment | None:
         """Count the request as in flight on a server. Raise `GrpcError` to let the proxy choose one."""
+        prompts = {} if self._prompt is None else {self._service.pool: self._prompt}
         try:
-            return self._service.scheduler.assign(self._request, self._prompt, self._parse_seconds, endpoint)
-        except NoRanking as error:
+            return self._service.scheduler.assign(self._request, prompts, self._parse_seconds, endpoint)
+        except UnknownServers as error:
             if self.picker.directory.shared.routes_by_model:
                 return None
             raise GrpcError(UNAVAILABLE, str(error)) from error

@@ -40,6 +40,7 @@ class Picker:
         self.directory.refresh()
         self.directory.shared.watches.push_updates()
         for service in self.directory:
+            service.pool.check_sleep()
             service.hold_queue.poll()
         self.model_search.poll()
 

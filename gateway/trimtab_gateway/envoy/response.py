@@ -10,8 +10,8 @@ from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
+from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
-from trimtab_gateway.scheduling.scheduler import Assignment, failure_of
 
 LOG_GRACE_SECONDS = 0.02
 """Time for which a finished request stays in flight if its access log entry may arrive just after."""

@@ -32,6 +32,7 @@ class Request:
         model: the model that the request names; empty if there is none, or it is not known yet.
         is_streaming: whether the body asks for the response as an event stream.
         body_bytes: the body's size, once it has been read.
+        has_several_services: whether it is routed by its model, and more than one service has that.
     """
 
     headers: Mapping[str, str]
@@ -40,6 +41,7 @@ class Request:
     model: str = ""
     is_streaming: bool = False
     body_bytes: int = 0
+    has_several_services: bool = False
 
     @property
     def method(self) -> str:

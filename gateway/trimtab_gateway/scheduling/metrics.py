@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
 
-from trimtab.balancer import Ticket
+from trimtab.balancer.shared_state import Ticket
 
 PICK_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.05)
 PICK_METHODS = ("prefix", "pinned", "load")

@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-from trimtab.balancer.base import selector_of
+from trimtab_gateway.pool.models import ModelCard
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.scheduling.models import ModelCard
 from trimtab_gateway.services.service import Service, Shared
 
 PATH_PREFIX = "/services/"
@@ -36,8 +35,8 @@ class _Listing:
 
     cards: dict[str, ModelCard]
     pools: dict[str, tuple[str, ...]]
-    has_ranking: bool
-    asleep: bool
+    knows_servers: bool
+    is_asleep: bool
 
 
 class Directory:
@@ -104,7 +103,7 @@ class Directory:
         """Whether enough is known to route. Until then, the proxy keeps the servers that it has."""
         if not self._has_been_ready and self.is_complete:
             services = self._services.values()
-            has_servers = not services or any(service.has_ranking for service in services)
+            has_servers = not services or any(service.pool.source is not None for service in services)
             self._has_been_ready = has_servers and all(service.is_discovered for service in services)
         return self._has_been_ready
 
@@ -138,7 +137,7 @@ class Directory:
 
     def by_stored_response(self, response_id: str) -> Service | None:
         """Return the service on one of whose servers a response is stored."""
-        return next((service for service in self if service.scheduler.stores_response(response_id)), None)
+        return next((service for service in self if service.pool.state.stores_response(response_id)), None)
 
     def cards(self) -> list[dict[str, Any]]:
         """Return the entries of `GET /v1/models`, sorted by name."""
@@ -159,16 +158,16 @@ class Directory:
 
     def pool_for(self, service: Service, request: Request) -> str:
         """Return the group of servers to which Envoy must keep a request, if it retries or the picker fails."""
-        if request.model and service.scheduler.models.is_partial(request.model):
+        if request.model and service.pool.models.is_partial(request.model):
             return f"model:{request.model}"
         return f"service:{service.policy}" if self.shared.routes_by_model else ANY_POOL
 
     def _list(self, service: Service) -> _Listing:
         """Build a service's listing."""
-        scheduler = service.scheduler
-        cards = dict(scheduler.models.cards())
-        serving = set(selector_of(service.balancer).serving())
-        names = scheduler.models.names_by_endpoint(cards)
+        pool = service.pool
+        cards = dict(pool.models.cards())
+        serving = {server.endpoint for server in pool.serving()}
+        names = pool.models.names_by_endpoint(cards)
         served = {name for endpoint in serving for name in names.get(endpoint, ())}
         whole = [ANY_POOL]
         if self.shared.routes_by_model:
@@ -179,9 +178,9 @@ class Directory:
             is_serving = endpoint in serving
             own_pools = [f"model:{name}" for name in own_names if is_serving or name not in served]
             own_pools += whole if is_serving else ()
-            if own_pools and (address := scheduler.addresses.address(endpoint)):
+            if own_pools and (address := pool.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))
-        return _Listing(cards, pools, service.has_ranking, service.balancer.asleep)
+        return _Listing(cards, pools, pool.source is not None, pool.is_asleep)
 
     def _rebuild(self) -> None:
         """Index the services by model, and divide the memory for prefix indexes by their numbers of servers."""
@@ -190,14 +189,13 @@ class Directory:
         for service, listing in self._listings.items():
             for name in listing.cards:
                 self._by_model.setdefault(name, []).append(service)
-        sizes = {s: max(len(listing.pools), 1) for s, listing in self._listings.items() if s.scheduler.is_prefix_aware}
+        sizes = {s: max(len(listing.pools), 1) for s, listing in self._listings.items() if s.pool.settings.prefix_aware}
         total = sum(sizes.values())
         for service, size in sizes.items():
-            selector_of(service.balancer).prefixes.memory_share = size / total
+            service.pool.state.limit_index_memory(size / total)
 
 
 def _load_per_server(service: Service) -> tuple[bool, float]:
     """Return a sort key that puts services without servers last, and the others by this gateway's requests on them."""
-    selector = selector_of(service.balancer)
-    server_count = selector.serving_count()
-    return not server_count, (selector.held + len(service.hold_queue) + 1) / max(server_count, 1)
+    server_count = len(service.pool.serving())
+    return not server_count, (service.pool.state.own_in_flight + len(service.hold_queue) + 1) / max(server_count, 1)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
+from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS
+from trimtab_gateway.pool.model_client import TIMEOUT_SECONDS
 from trimtab_gateway.services.directory import Directory
-from trimtab_gateway.services.discovery import MIN_REFRESH_SECONDS
-from trimtab_gateway.services.model_client import TIMEOUT_SECONDS
 from trimtab_gateway.services.service import Service
 
 SEARCH_SECONDS = MIN_REFRESH_SECONDS + TIMEOUT_SECONDS
@@ -71,8 +71,8 @@ class ModelSearch:
         services = list(self._directory)
         unseen = [service for service in services if _must_be_started(service)]
         for service in unseen:
-            if service.balancer.asleep:
-                service.balancer.ask_for_servers()
+            if service.pool.is_asleep:
+                service.pool.state.ask_for_servers()
         refreshed_at = min((service.discovery.refreshed_at for service in services), default=now)
         for searcher, search in list(self._searches.items()):
             found = self._directory.by_model(search.model)
@@ -86,5 +86,5 @@ class ModelSearch:
 
 def _must_be_started(service: Service) -> bool:
     """Return whether an LLM service's models can only be learned by scaling it up from zero."""
-    scheduler = service.scheduler
-    return scheduler.is_llm and scheduler.models.is_blank() and service.hold_queue.cold_start.is_active
+    pool = service.pool
+    return pool.settings.llm and pool.models.is_blank() and service.hold_queue.cold_start.is_active

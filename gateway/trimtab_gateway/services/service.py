@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from random import Random
 from typing import Any
 
-from trimtab import AsyncBalancer
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab.balancer.base import ranking_of, selector_of
+from trimtab.balancer.shared_state import SharedState
 from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.grpc.stream import WatchRegistry
-from trimtab_gateway.scheduling.scheduler import Assignment, Scheduler
-from trimtab_gateway.services.discovery import REFRESH_SECONDS, Discovery
-from trimtab_gateway.services.model_client import ModelClient
+from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
+from trimtab_gateway.pool.membership import RankingMembership, StaticMembership
+from trimtab_gateway.pool.model_client import ModelClient
+from trimtab_gateway.pool.model_store import ModelStore
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.scheduling.assignment import Assignment
+from trimtab_gateway.scheduling.scheduler import Scheduler
 
 
 @dataclass(slots=True)
@@ -27,6 +31,7 @@ class Shared:
         routes_by_model: whether the gateway chooses between services. If not, it has one, which gets every request.
         wait_seconds: how long a request is held during a cold start.
         wait_requests: the capacity of each service's hold queue.
+        fallback: the servers to use until any others are known.
         assignments: the requests in flight, by the id under which the proxy reports them.
     """
 
@@ -35,7 +40,9 @@ class Shared:
     wait_requests: int = WAIT_REQUESTS
     model_client: ModelClient = field(default_factory=ModelClient)
     redis_timeout_seconds: float = 1.0
+    fallback: Sequence[str] = ()
     clock: Clock = SYSTEM_CLOCK
+    random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
 
@@ -44,87 +51,91 @@ class Service:
     """One policy behind the gateway.
 
     Args:
-        redis: the asyncio client that the balancer uses; None if it has none.
+        redis: the asyncio client that `state` uses; None if it has none.
 
     Attributes:
         on_change: called when the servers or their models may have changed.
     """
 
-    def __init__(self, balancer: AsyncBalancer, redis: Any, shared: Shared) -> None:
+    def __init__(self, state: SharedState, redis: Any, shared: Shared) -> None:
         clock = shared.clock
         self._shared = shared
-        self.balancer = balancer
-        self.policy = balancer.policy
+        self.policy = state.policy
         self.on_change: Callable[[], None] = lambda: None
-        self.scheduler = Scheduler(balancer, shared.assignments, clock)
-        cold_start = ColdStart(balancer, self._are_servers_usable)
+        self.pool = pool = Pool(state, clock)
+        self.scheduler = Scheduler(pool, shared.assignments, shared.random, clock)
+        cold_start = ColdStart(pool, self._are_servers_usable)
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
-        self.exchange = PermitExchange(self.hold_queue, balancer, redis, shared.redis_timeout_seconds, clock)
-        model_store = redis if shared.routes_by_model else None
-        self.discovery = Discovery(self.scheduler, shared.model_client, model_store, self._report_change, clock)
-        selector_of(balancer).on_install = self._on_ranking
-        self._on_ranking()
-
-    @property
-    def has_ranking(self) -> bool:
-        """Whether the servers are known, even if there are none."""
-        return ranking_of(self.balancer) is not None or not selector_of(self.balancer).is_empty()
+        self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
+        self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
+        self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
+        pool.sources = (RankingMembership(), StaticMembership(shared.fallback))
+        pool.on_update = self._on_pool_update
+        pool.on_availability = self._report_change
+        pool.update()
 
     @property
     def is_discovered(self) -> bool:
         """Whether every server has been looked up, and asked for its models if routing depends on them."""
-        scheduler = self.scheduler
-        lacks_models = self._shared.routes_by_model and (scheduler.models.unasked() or not self.discovery.has_loaded)
-        return not (lacks_models or scheduler.addresses.unresolved())
+        pool = self.pool
+        lacks_models = self._shared.routes_by_model and (pool.models.unasked() or not self._model_store.has_loaded)
+        return not (lacks_models or pool.addresses.unresolved())
 
     @property
     def reads_prompts(self) -> bool:
         """Whether routing or admission needs the bodies of generation requests."""
-        needs_model_or_stream = self._shared.routes_by_model or self.hold_queue.rules is not None
-        return self.scheduler.is_prefix_aware or (self.scheduler.is_llm and needs_model_or_stream)
+        settings = self.pool.settings
+        needs_model_or_stream = self._shared.routes_by_model or settings.admission is not None
+        return settings.prefix_aware or (settings.llm and needs_model_or_stream)
 
     def refresh_models_if_old(self) -> None:
         """Have the servers' models read again if that is due, because clients are using the gateway."""
-        if self.scheduler.models.is_enabled:
+        if self.pool.models.is_enabled:
             self.discovery.refresh(REFRESH_SECONDS)
 
     async def run(self) -> None:
         """Follow the ranking, discover the servers and admit requests, until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self.balancer.start())
+                tasks.create_task(self.pool.state.start())
                 tasks.create_task(self.discovery.run())
+                tasks.create_task(self._model_store.run())
                 tasks.create_task(self.exchange.run())
         finally:
-            await self.balancer.close()
+            await self.pool.state.close()
 
     def describe(self) -> tuple[str, list[str]]:
         """Return the service's state in one line, and its current problems."""
-        status = self.balancer.status()
+        pool = self.pool
+        status = pool.state.status()
         problems = [status.fault] if status.fault else []
         problems += self.discovery.problems()
-        routing = f"requests go to {len(status.serving)} servers"
-        if status.asleep:
+        if self._model_store.error:
+            problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")
+        routing = f"requests go to {len(pool.serving())} servers"
+        if pool.is_asleep:
             routing = "the service sleeps, and requests wait"
-        elif self.scheduler.is_prefix_aware:
+        elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
         summary = f"ranking {status.state}, {routing}"
-        if not self._shared.routes_by_model or not self.is_discovered:
-            return summary, problems
-        model_count = len(self.scheduler.models.cards())
-        if not model_count and self.scheduler.is_llm and self.has_ranking:
-            problems.append("no model name is known; list the names in the policy's routing.models")
-        return f"{summary}, {model_count} models", problems
+        if self._shared.routes_by_model and self.is_discovered:
+            model_count = len(pool.models.cards())
+            summary += f", {model_count} models"
+            if not model_count and pool.settings.llm and pool.source is not None:
+                problems.append("no model name is known; list the names in the policy's routing.models")
+        if pool.source is not None:
+            summary += f", servers from {pool.source.name}"
+        return summary, problems
 
-    def _on_ranking(self) -> None:
-        """Pass the new endpoints to the scheduler and to discovery."""
-        ranking = ranking_of(self.balancer)
-        endpoints = selector_of(self.balancer).names()
-        scheduler = self.scheduler
-        scheduler.addresses.set_endpoints(endpoints)
-        scheduler.models.is_enabled = self._shared.routes_by_model or scheduler.is_prefix_aware
-        scheduler.models.set_endpoints(endpoints, None if ranking is None else ranking.models)
-        self.discovery.on_ranking()
+    def _on_pool_update(self) -> None:
+        """Have any new servers discovered."""
+        self.pool.models.is_enabled = self._shared.routes_by_model or self.pool.settings.prefix_aware
+        self.discovery.on_members()
+        self._report_change()
+
+    def _on_discovery(self) -> None:
+        """Pass on what discovery has found."""
+        self._model_store.sync_soon()
         self._report_change()
 
     def _report_change(self) -> None:

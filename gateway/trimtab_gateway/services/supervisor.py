@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Self
 
-from trimtab import AsyncBalancer
+from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys, policy_index_key
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.policy_index import PolicyIndex
@@ -29,13 +29,13 @@ class Sources:
         policies: each as `namespace/name`.
         namespaces: all of whose policies are served.
         connect: returns an asyncio Redis client for the shard of a key.
-        create_balancer: returns the balancer for a policy and its Redis client.
+        create_state: returns the shared state of a policy, given its Redis client.
     """
 
     policies: Sequence[str]
     namespaces: Sequence[str]
     connect: Callable[[str], Any]
-    create_balancer: Callable[[str, Any], AsyncBalancer]
+    create_state: Callable[[str, Any], SharedState]
 
 
 class Supervisor:
@@ -91,7 +91,7 @@ class Supervisor:
         wanted = set(self._sources.policies).union(*(index.policies or () for index in self._indexes))
         for policy in sorted(wanted - self._running.keys()):
             redis = self._sources.connect(Keys(policy).ranking)
-            service = Service(self._sources.create_balancer(policy, redis), redis, self._directory.shared)
+            service = Service(self._sources.create_state(policy, redis), redis, self._directory.shared)
             self._directory.add(service)
             self._running[policy] = service, self._start(service.run, redis)
         for policy in self._running.keys() - wanted:

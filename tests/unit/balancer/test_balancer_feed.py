@@ -50,7 +50,7 @@ class World:
 
     @property
     def weights(self):
-        return {e.name: round(e.weight, 3) for e in self.core._table.endpoints}
+        return {e.name: round(e.weight, 3) for e in self.core.table.endpoints}
 
 
 @pytest.mark.parametrize(
@@ -115,9 +115,9 @@ def test_invalid_ranking_leaves_the_current_one_in_place(text, words):
 def test_rereading_the_same_ranking_changes_nothing():
     world = World()
     world.offer(document(1))
-    table = world.core._table
+    table = world.core.table
     assert world.offer(document(1))
-    assert world.core._table is table
+    assert world.core.table is table
 
 
 @pytest.mark.parametrize("published_at", [NOW, NOW + 1e9], ids=["now", "in the future"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from trimtab_gateway.scheduling.address import AddressBook
+from trimtab_gateway.pool.address import AddressBook
 
 NAMED = "http://llm-0.llm:8000"
 

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trimtab_controller.cli import main
+from trimtab_gateway.pool.models import ModelCatalog, parse_cards
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import Request
-from trimtab_gateway.scheduling.models import ModelCatalog, parse_cards
 from trimtab_gateway.services.policy_index import MAX_POLICIES, UNLISTED_SECONDS, PolicyIndex
 
 UNASKED = "unasked"

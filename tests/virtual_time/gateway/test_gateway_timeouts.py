@@ -15,7 +15,7 @@ from cryptography import x509
 
 from lab.clock import VirtualEventLoop
 from lab.http2 import encode_request_headers, grpc_message
-from trimtab import AsyncBalancer
+from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import ranking_document
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
 from trimtab_gateway.envoy.ext_proc import PATH
@@ -97,16 +97,15 @@ class Gateway:
         self.task = None
 
     def start(self, fallback=(), certificate=None, **options):
-        balancer = AsyncBalancer(POLICY, fallback=fallback)
-        balancer._selector.clock = self._clock.monotonic
+        balancer = SharedState(POLICY, clock=self._clock)
         now = self._clock.time()
         ranking = ranking_document(
             policy=POLICY, seq=1, published_at=now, valid_for=3600, limit=None, panic=False, endpoints=[], asleep=True
         )
         if not fallback:
             assert balancer._ranking_cache.offer(ranking, now)
-        sources = Sources([POLICY], [], connect=lambda _: None, create_balancer=lambda *_: balancer)
-        shared = Shared(clock=self._clock, **options)
+        sources = Sources([POLICY], [], connect=lambda _: None, create_state=lambda *_: balancer)
+        shared = Shared(clock=self._clock, fallback=fallback, **options)
         self.task = self._runner.get_loop().create_task(serve(sources, shared, "127.0.0.1:0", certificate))
 
     def run(self, coroutine):

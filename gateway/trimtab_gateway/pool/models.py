@@ -47,6 +47,7 @@ class ModelCatalog:
         self._declared: tuple[str, ...] | None = None
         self._lists: dict[str, Mapping[str, ModelCard] | None] = {}  # None: asked, but it gave no list
         self._has_had_reply = False
+        self._lacking: dict[str, set[str]] = {}  # caches `endpoints_without`
 
     def set_endpoints(self, endpoints: Sequence[str], declared: tuple[str, ...] | None) -> None:
         """Replace the servers, and the names that the policy lists in place of the discovered ones."""
@@ -64,6 +65,7 @@ class ModelCatalog:
 
     def _remember(self) -> None:
         """Update `remembered` from the servers' lists, if there are any."""
+        self._lacking = {}
         lists = [cards for cards in self._lists.values() if cards is not None]
         if lists:
             self.remembered = {name: card for cards in lists for name, card in cards.items()}
@@ -88,6 +90,14 @@ class ModelCatalog:
         A model that no server lists may go to any of them, because servers can accept names that they do not list. A
         server that gives no list is assumed to have the models that all the others have.
         """
+        if model not in self.remembered:
+            return set()
+        if model not in self._lacking:
+            self._lacking[model] = self._find_lacking(model)
+        return self._lacking[model]
+
+    def _find_lacking(self, model: str) -> set[str]:
+        """Compute `endpoints_without`."""
         having = set()
         is_partial = False
         for endpoint, cards in self._lists.items():
@@ -107,6 +117,6 @@ class ModelCatalog:
         """Return, for each server, those of these models that it may get requests for."""
         found: dict[str, list[str]] = {endpoint: [] for endpoint in self._endpoints}
         for name in names:
-            for endpoint in found.keys() - self.endpoints_without(name):
+            for endpoint in found.keys() - self._find_lacking(name):
                 found[endpoint].append(name)
         return found

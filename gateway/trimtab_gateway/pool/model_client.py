@@ -9,7 +9,7 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import BadStatusLine, HTTPConnection, HTTPException, RemoteDisconnected
 
-from trimtab_gateway.scheduling.models import ModelCard, parse_cards
+from trimtab_gateway.pool.models import ModelCard, parse_cards
 
 TIMEOUT_SECONDS = 2.0
 """Time for a server to answer. Requests for an unknown model, and the end of a cold start, wait this long at most."""

@@ -1,0 +1,47 @@
+"""Applies the ranking's advice, such as weights and cache sizes, to the servers that exist. This module is pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+
+from trimtab.contract import Endpoint, Ranking
+from trimtab_gateway.pool.membership import Member
+
+OBSERVATION_LAG_SECONDS = 5.0
+"""A ranking that is published this soon after a pod became ready may still describe it as it was before.
+
+A longer lag tolerates more clock skew, and delays the controller's verdict on a new pod.
+"""
+RESTART_AFTER_SECONDS = 60.0
+"""A start that the controller dates this long after the pod became ready is a restart of the server within the pod.
+
+An earlier one is the same start, noticed late, and must not empty the prefix index again.
+"""
+
+
+def advise(members: Sequence[Member], ranking: Ranking | None, *, have_weights_expired: bool) -> list[Endpoint]:
+    """Return a row with the weight and the cache of each member. One that is not ranked gets the mean weight."""
+    ranked = {} if ranking is None else {row.endpoint: row for row in ranking.endpoints}
+    published_at = 0.0 if ranking is None else ranking.published_at
+    weights = [row.weight for row in ranked.values() if row.weight > 0.0 and not have_weights_expired]
+    mean_weight = fmean(weights) if weights else 1.0
+    rows = []
+    for member in members:
+        row = ranked.get(member.endpoint) or Endpoint(member.endpoint, "", 0, mean_weight, "")
+        predates_readiness = member.ready_at is not None and published_at < member.ready_at + OBSERVATION_LAG_SECONDS
+        weight = row.weight
+        if member.is_terminating:
+            weight = 0.0
+        elif have_weights_expired or (not weight and predates_readiness):
+            weight = mean_weight
+        rows.append(replace(row, weight=weight, serving_since=_serving_since(member, row)))
+    return rows
+
+
+def _serving_since(member: Member, row: Endpoint) -> float | None:
+    """Return the Unix time at which a server last started with an empty cache."""
+    if member.ready_at is None or (row.serving_since or 0.0) > member.ready_at + RESTART_AFTER_SECONDS:
+        return row.serving_since
+    return member.ready_at

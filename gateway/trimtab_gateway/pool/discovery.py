@@ -1,0 +1,184 @@
+"""The task that finds out about one service's servers: the addresses of their host names, and their models.
+
+A server is asked for its models when it appears. After that it is asked only while requests arrive, because some
+servers count the call as a request, which would keep an idle service from scaling to zero.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.tasks import is_cancelled, wait_for_event
+
+REFRESH_SECONDS = 10.0
+"""Age at which a list of models is read again while requests arrive, and the interval of DNS lookups."""
+MIN_REFRESH_SECONDS = 1.0
+"""The least time between two calls to a server, however many requests name unknown models."""
+MAX_RETRY_SECONDS = 60.0
+"""Once the backoff after failed calls has reached this, only requests prompt another call."""
+LOOKUP_SECONDS = 2.0
+"""Timeout of a DNS lookup."""
+CALLS_PER_SERVICE = 4
+"""New servers of one service that are asked at once, and as many known ones. One that hangs thus leaves threads for
+the other services.
+"""
+
+
+@dataclass(slots=True)
+class _ServerState:
+    """When a server was last asked for its models, and how that went."""
+
+    asked_at: float = -inf
+    has_list: bool = True
+    error: str = ""
+    failures: int = 0
+
+    @property
+    def retry_at(self) -> float:
+        """When to ask again after a failure."""
+        delay_seconds = MIN_REFRESH_SECONDS * 2.0 ** (self.failures - 1)
+        return self.asked_at + delay_seconds if self.failures and delay_seconds < MAX_RETRY_SECONDS else inf
+
+
+class Discovery:
+    """Keeps a pool's address book and model catalog current.
+
+    Args:
+        on_change: called after each lookup or answer.
+
+    Attributes:
+        refreshed_at: the monotonic time at which the last completed pass over all servers began.
+    """
+
+    def __init__(
+        self, pool: Pool, client: ModelClient, on_change: Callable[[], None], clock: Clock = SYSTEM_CLOCK
+    ) -> None:
+        self._pool = pool
+        self._client = client
+        self._on_change = on_change
+        self._clock = clock
+        self._servers: dict[str, _ServerState] = {}
+        self._has_new_members = asyncio.Event()
+        self._may_be_due = asyncio.Event()
+        self._first_calls = asyncio.Semaphore(CALLS_PER_SERVICE)
+        self._repeated_calls = asyncio.Semaphore(CALLS_PER_SERVICE)
+        self._is_refresh_wanted = False
+        self._resolved_at = -inf
+        self.refreshed_at = -inf
+
+    def on_members(self) -> None:
+        """Forget the servers that have left, and look at any new ones."""
+        members = self._pool.members if self._pool.models.is_enabled else {}
+        self._servers = {endpoint: server for endpoint, server in self._servers.items() if endpoint in members}
+        self._has_new_members.set()
+
+    def refresh(self, max_age_seconds: float = 0.0) -> None:
+        """Read the servers' models again soon, unless that was done within `max_age_seconds`."""
+        if not self._is_refresh_wanted and self._clock.monotonic() - self.refreshed_at >= max_age_seconds:
+            self._is_refresh_wanted = True
+            self._may_be_due.set()
+
+    def problems(self) -> list[str]:
+        """Describe what could not be found out, for the log."""
+        unusable = self._pool.addresses.unusable
+        problems = [f"{endpoint} is left out: {reason}" for endpoint, reason in unusable.items()]
+        failed = [(endpoint, server.error) for endpoint, server in self._servers.items() if server.error]
+        if failed:
+            endpoint, error = failed[0]
+            more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
+            problems.append(f"cannot read the models of {endpoint}{more}: {error}")
+        return problems
+
+    async def run(self) -> None:
+        """Discover servers until cancelled. A new one never waits for a call to a known one that hangs."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._ask_known_servers())
+            while not is_cancelled():
+                await self._resolve_host_names()
+                new = {endpoint: _ServerState() for endpoint in self._pool.models.unasked()}
+                new = {endpoint: server for endpoint, server in new.items() if endpoint not in self._servers}
+                if new:
+                    self._servers |= new
+                    tasks.create_task(self._ask_new_servers(new))
+                self._on_change()
+                lookup_at = self._resolved_at + REFRESH_SECONDS if self._pool.addresses.host_names else inf
+                await wait_for_event(self._has_new_members, self._seconds_until(lookup_at))
+
+    def _seconds_until(self, due_at: float) -> float | None:
+        """Return how long to wait for an event at most; None if nothing is due."""
+        return None if due_at == inf else max(due_at - self._clock.monotonic(), 0.0)
+
+    async def _resolve_host_names(self) -> None:
+        """Look up the host names that are new, or all of them if that is due."""
+        addresses = self._pool.addresses
+        hosts = addresses.unresolved()
+        if self._clock.monotonic() - self._resolved_at >= REFRESH_SECONDS:
+            self._resolved_at = self._clock.monotonic()
+            hosts = addresses.host_names
+        await asyncio.gather(*map(self._resolve, hosts))
+
+    async def _resolve(self, host: str) -> None:
+        """Look up one host name."""
+        addresses = self._pool.addresses
+        try:
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                entries = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        except (OSError, ValueError) as error:
+            addresses.record_lookup_error(host, str(error) or f"no answer within {LOOKUP_SECONDS:g} s")
+        else:
+            addresses.record_lookup(host, {str(entry[4][0]) for entry in entries})
+        self._pool.apply_addresses()
+
+    async def _ask_new_servers(self, new: dict[str, _ServerState]) -> None:
+        """Ask servers for the first time."""
+        started_at = self._clock.monotonic()
+        await asyncio.gather(*(self._ask(endpoint, server, self._first_calls) for endpoint, server in new.items()))
+        if new.keys() == self._servers.keys():
+            self.refreshed_at = max(self.refreshed_at, started_at)
+        self._may_be_due.set()  # a failed call is retried
+
+    async def _ask_known_servers(self) -> None:
+        """Ask the servers that are due for a retry, or all that have a list if a refresh is wanted, until cancelled."""
+        while not is_cancelled():
+            now = self._clock.monotonic()
+            is_refresh = self._is_refresh_wanted and now - self.refreshed_at >= MIN_REFRESH_SECONDS
+            if is_refresh:
+                self._is_refresh_wanted = False
+            calls = [
+                self._ask(endpoint, server, self._repeated_calls)
+                for endpoint, server in self._servers.items()
+                if now >= server.retry_at or (is_refresh and server.has_list)
+            ]
+            await asyncio.gather(*calls)
+            if is_refresh:
+                self.refreshed_at = now
+                self._on_change()
+            due_times = [server.retry_at for server in self._servers.values()]
+            if self._is_refresh_wanted:
+                due_times.append(self.refreshed_at + MIN_REFRESH_SECONDS)
+            await wait_for_event(self._may_be_due, self._seconds_until(min(due_times, default=inf)))
+
+    async def _ask(self, endpoint: str, server: _ServerState, calls: asyncio.Semaphore) -> None:
+        """Read one server's models into the catalog."""
+        cards = None
+        error = ""
+        try:
+            async with calls:
+                address = self._pool.addresses.address(endpoint)  # empty if it has left in the meantime
+                cards = await self._client.fetch(address) if address else None
+        except NoModelList:
+            server.has_list = False
+        except ModelListError as failure:
+            error = str(failure)
+        server.asked_at = self._clock.monotonic()
+        server.error = error
+        server.failures = min(server.failures + 1, 10) if error or not address else 0
+        self._pool.models.record(endpoint, cards)
+        self._on_change()

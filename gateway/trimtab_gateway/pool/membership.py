@@ -1,0 +1,68 @@
+"""The interface of a membership source, which says which servers a service has, and the two simple sources."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Protocol
+
+from trimtab.contract import Ranking
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A server that exists.
+
+    Attributes:
+        endpoint: its address in the form of the ranking, such as `http://10.0.0.7:8000`.
+        ready_at: the Unix time at which its pod became ready; None if the source does not know about pods.
+        is_terminating: whether it is shutting down, which makes it a last resort.
+    """
+
+    endpoint: str
+    ready_at: float | None = None
+    is_terminating: bool = False
+
+
+class MembershipSource(Protocol):
+    """Knows the servers of one service. A source whose servers change by themselves then calls `Pool.update`."""
+
+    @property
+    def name(self) -> str:
+        """The source's name in the log."""
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether its first answer is still outstanding, so that a gateway that is starting should wait."""
+
+    def members(self, ranking: Ranking | None) -> Sequence[Member] | None:
+        """Return the servers, or None if the next source should be asked."""
+
+
+class RankingMembership:
+    """The servers that the controller has published."""
+
+    name = "the ranking"
+    is_loading = False
+
+    def members(self, ranking: Ranking | None) -> Sequence[Member] | None:
+        """Return the ranking's servers, best first."""
+        if ranking is None:
+            return None
+        rows = () if ranking.asleep else ranking.endpoints  # those of a cold start do not serve yet
+        return [Member(row.endpoint) for row in sorted(rows, key=attrgetter("rank"))]
+
+
+class StaticMembership:
+    """A fixed list of servers."""
+
+    name = "the command line"
+    is_loading = False
+
+    def __init__(self, endpoints: Iterable[str]) -> None:
+        self._members = [Member(endpoint) for endpoint in dict.fromkeys(endpoints)]
+
+    def members(self, ranking: Ranking | None) -> Sequence[Member] | None:  # noqa: ARG002 - part of the interface
+        """Return the servers, unless the list is empty."""
+        return self._members or None

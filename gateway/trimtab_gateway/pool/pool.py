@@ -1,0 +1,222 @@
+"""The pool of one service's servers, which joins their membership, the ranking's advice and their health.
+
+This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.balancer.shared_state import EndpointStats, SharedState
+from trimtab.contract import GatewaySettings
+from trimtab_gateway.pool.address import AddressBook
+from trimtab_gateway.pool.advice import advise
+from trimtab_gateway.pool.health import Health, HealthState
+from trimtab_gateway.pool.membership import Member, MembershipSource
+from trimtab_gateway.pool.models import ModelCatalog
+
+SLEEP_SECONDS = 60.0
+"""How long the pods that were running at a scale to zero get no requests.
+
+The controller announces it first, and then removes them. If they are still there after this time, it has failed to.
+"""
+
+
+class Tier(IntEnum):
+    """The order in which servers are used. A request goes to the lowest tier that can answer it."""
+
+    NORMAL = 0
+    STALLED = 1
+    UNWEIGHTED = 2
+    """Ejected by the controller, or terminating."""
+    DOWN = 3
+
+
+@dataclass(slots=True, eq=False)
+class Server:
+    """Everything that the gateway knows about one server.
+
+    Attributes:
+        endpoint: its name in the ranking and in Redis.
+        stats: its weight, load, latency and failures.
+        address: its IP:PORT; empty if it has none.
+    """
+
+    pool: Pool
+    endpoint: str
+    ready_at: float | None
+    stats: EndpointStats
+    health: Health
+    address: str = ""
+    tier: Tier = Tier.NORMAL
+
+
+class Pool:
+    """The servers of one policy.
+
+    Args:
+        state: keeps the servers' statistics, and reads the ranking.
+
+    Attributes:
+        sources: the membership sources. The first one that knows the servers decides.
+        source: that source; None while none does.
+        settings: those of the ranking, or else `policy_settings`.
+        policy_settings: the settings in the policy's file.
+        members: all servers by endpoint.
+        servers: those that have an address, and so can get requests.
+        neighbours: the pools of other services that have one of this service's models.
+        is_asleep: whether the service is scaled to zero, and will scale up for a request.
+        on_update: called after `update`.
+        on_availability: called when a server has gone down or come back.
+        on_suspicion: called when a server needs a probe.
+    """
+
+    def __init__(self, state: SharedState, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
+        self._by_address: dict[str, Server] = {}
+        self._stalled: Collection[str] = ()
+        self._sleep_started_at: float | None = None
+        self._put_to_sleep: frozenset[tuple[str, float | None]] = frozenset()
+        self.state = state
+        self.policy = state.policy
+        self.sources: Sequence[MembershipSource] = ()
+        self.source: MembershipSource | None = None
+        self.settings = self.policy_settings = GatewaySettings()
+        self.members: dict[str, Server] = {}
+        self.servers: list[Server] = []
+        self.neighbours: Sequence[Pool] = ()
+        self.addresses = AddressBook()
+        self.models = ModelCatalog()
+        self.is_asleep = False
+        self.on_update: Callable[[], None] = lambda: None
+        self.on_availability: Callable[[], None] = lambda: None
+        self.on_suspicion: Callable[[Server], None] = lambda _: None
+        state.follow_ranking(self.update)
+
+    # Membership and advice
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether a source or Redis has yet to give its first answer, which may change the servers."""
+        awaits_ranking = not (self.members or self.state.has_tried_redis)
+        return awaits_ranking or any(source.is_loading for source in self.sources)
+
+    def update(self) -> None:
+        """Rebuild the pool from its membership source and the ranking."""
+        ranking = self.state.ranking
+        self.settings = self.policy_settings if ranking is None else ranking.gateway_settings
+        members = self._without_sleeping(self._read_members())
+        rows = advise(members, ranking, have_weights_expired=self.state.have_weights_expired)
+        all_stats = self.state.install(rows, self.settings)
+        self.members = {m.endpoint: self._server_for(m, stats) for m, stats in zip(members, all_stats, strict=True)}
+        self.addresses.set_endpoints(self.members)
+        self.models.set_endpoints(list(self.members), self.settings.models)
+        self.apply_addresses()
+        self.on_update()
+
+    def apply_addresses(self) -> None:
+        """Give each server its current address from the address book."""
+        now = self._clock.monotonic()
+        for server in self.members.values():
+            server.address = self.addresses.address(server.endpoint)
+            self.update_health(server, now)
+        self.servers = [server for server in self.members.values() if server.address]
+        self._by_address = {server.address: server for server in self.servers}
+        for server in self.servers:
+            if server.health.needs_probe:
+                self.on_suspicion(server)
+
+    def check_sleep(self) -> None:
+        """Return to the pods that a scale to zero should have removed by now. Call this regularly."""
+        started_at = self._sleep_started_at
+        if self._put_to_sleep and started_at is not None and self._clock.monotonic() - started_at >= SLEEP_SECONDS:
+            self._put_to_sleep = frozenset()
+            self.update()
+
+    def _read_members(self) -> Sequence[Member]:
+        """Return the servers according to the first source that knows them."""
+        for source in self.sources:
+            members = source.members(self.state.ranking)
+            if members is not None:
+                self.source = source
+                return members
+        self.source = None
+        return ()
+
+    def _without_sleeping(self, members: Sequence[Member]) -> Sequence[Member]:
+        """Leave out the servers that a scale to zero is removing. Any other server ends the sleep."""
+        if not self.state.asleep:
+            self._sleep_started_at = None
+            self.is_asleep = False
+            return members
+        if self._sleep_started_at is None:
+            self._sleep_started_at = self._clock.monotonic()
+            self._put_to_sleep = frozenset((member.endpoint, member.ready_at) for member in members)
+        awake = [m for m in members if not m.is_terminating and (m.endpoint, m.ready_at) not in self._put_to_sleep]
+        self.is_asleep = not awake
+        return awake
+
+    def _server_for(self, member: Member, stats: EndpointStats) -> Server:
+        """Return a member's record. A pod that has become ready again, or has another's address, gets a new one."""
+        server = self.members.get(member.endpoint)
+        if server is not None and server.ready_at == member.ready_at:
+            return server
+        # A ready pod may not listen at all, like the workers of a multi-node replica.
+        is_proven = member.ready_at is None
+        return Server(self, member.endpoint, member.ready_at, stats, Health(stats, is_proven=is_proven))
+
+    # Health
+
+    def refresh(self, now: float) -> None:
+        """Bring the statistics and the health of all servers up to date, if that is due."""
+        if self.state.refresh_if_due(now):
+            for server in self.servers:
+                self.update_health(server, now)
+
+    def update_health(self, server: Server, now: float) -> None:
+        """Derive a server's health state and tier from the latest evidence."""
+        health = server.health
+        health.update(now, is_implausibly_fast=self.state.is_implausibly_fast(server.stats))
+        if health.state is HealthState.DOWN:
+            server.tier = Tier.DOWN
+        elif not server.stats.weight:
+            server.tier = Tier.UNWEIGHTED
+        else:
+            server.tier = Tier.STALLED if health.state is HealthState.STALLED else Tier.NORMAL
+
+    def suspect(self, server: Server) -> None:
+        """Have a server probed, because a request has failed in a way that a dead server would cause."""
+        server.health.needs_probe = True
+        self.on_suspicion(server)
+
+    def record_probe(self, server: Server, error: str) -> None:
+        """Apply a probe's result, where an empty error means that the server is up."""
+        has_changed = error != server.health.probe_error
+        server.health.record_probe(error)
+        self.update_health(server, self._clock.monotonic())
+        if has_changed:
+            self.on_availability()
+
+    def record_stalls(self, endpoints: Collection[str], now: float) -> None:
+        """Set the servers on which a first token is overdue."""
+        for endpoint in {*endpoints, *self._stalled}:
+            if server := self.members.get(endpoint):
+                server.health.record_stall(is_stalled=endpoint in endpoints, now=now)
+                self.update_health(server, now)
+                if endpoint not in self._stalled:
+                    self.suspect(server)
+        self._stalled = endpoints
+
+    # Lookups
+
+    def serving(self) -> list[Server]:
+        """Return the servers that requests go to: those that are up and have a weight, or else the last resorts."""
+        worst_tier = max(min((server.tier for server in self.servers), default=Tier.NORMAL), Tier.STALLED)
+        return [server for server in self.servers if server.tier <= worst_tier]
+
+    def server_at(self, address: str) -> Server | None:
+        """Return the server with this IP:PORT."""
+        return self._by_address.get(address)

@@ -1,0 +1,143 @@
+"""A request in flight on a server, whose outcome feeds that server's health."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from trimtab._clock import Clock
+from trimtab.balancer.shared_state import REFUSAL_STATUSES
+from trimtab_gateway.pool.pool import Pool, Server, Tier
+from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.metrics import Failure, PickerMetrics
+
+ABORTED_STATUS = 499
+"""Status recorded for a response that ends early for an unknown reason. Like any 4xx, it only blames outliers."""
+
+
+class Assignment:
+    """One request that is in flight on a server, until `finish` is called.
+
+    Attributes:
+        address: the server's IP:PORT.
+        may_retry: whether the proxy may send the request elsewhere if this server refuses it.
+        status: of the server's response; 0 before it arrives, or if the proxy made the response itself.
+    """
+
+    __slots__ = (
+        "_assignments",
+        "_clock",
+        "_metrics",
+        "_prompts",
+        "_server",
+        "address",
+        "id",
+        "may_retry",
+        "status",
+        "ticket",
+    )
+
+    def __init__(
+        self,
+        request_id: str,
+        server: Server,
+        prompts: Prompts,
+        *,
+        has_alternative: bool,
+        assignments: dict[str, Assignment],
+        metrics: PickerMetrics,
+        clock: Clock,
+    ) -> None:
+        self._assignments = assignments
+        self._clock = clock
+        self._metrics = metrics
+        self._prompts = prompts
+        self._start_on(server)
+        self.status = 0
+        budget = server.pool.state.retry_budget
+        budget.deposit()
+        is_pinned = self.ticket.placement is not None and self.ticket.placement.is_pinned
+        self.may_retry = has_alternative and budget.allows_retry() and not is_pinned
+        self.id = request_id
+        assignments[request_id] = self
+
+    def _start_on(self, server: Server) -> None:
+        """Count the request as in flight on a server."""
+        self._server = server
+        self.address = server.address
+        prompt = self._prompts.get(server.pool)
+        self.ticket = server.pool.state.open_ticket(server.stats, prompt, self._clock.monotonic())
+
+    def on_response(self, status: int, served_by: str, attempts: int) -> None:
+        """Record the response's status and any retry, and move the request if a different server has answered.
+
+        Args:
+            served_by: that server's IP:PORT; empty if the proxy does not say.
+        """
+        chosen = self._server
+        self.status = status
+        if attempts > 1:
+            self._metrics.failures[Failure.RETRIED] += 1
+            if self.may_retry:
+                chosen.pool.state.retry_budget.withdraw()
+        if status >= HTTPStatus.BAD_REQUEST:
+            self._metrics.failures[failure_of(status)] += 1
+        if attempts > 1 or not status or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            chosen.pool.suspect(chosen)
+        if served_by in ("", self.address):
+            if chosen.tier is Tier.DOWN and HTTPStatus.OK <= status < HTTPStatus.BAD_REQUEST:
+                chosen.pool.record_probe(chosen, "")  # a response proves more than a probe
+            return
+        # The chosen server refused or was unreachable, or the proxy does not know it yet.
+        self.ticket.release(ok=False if attempts > 1 else None)
+        self._update_health()
+        self.address = served_by
+        if server := _find_server(chosen.pool, served_by):
+            self._start_on(server)
+
+    def on_stream_failure(self, status: int, failure: Failure) -> None:
+        """Record `status` as the outcome of a response that failed after its headers reported success."""
+        if self.status and self.ticket.open:
+            self._metrics.failures[failure] += 1
+            self.ticket.release_with_status(status)
+            if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                self._server.pool.suspect(self._server)
+
+    def on_unanswered(self) -> None:
+        """Record that the client left before the first byte of the response's body."""
+        if self.ticket.open:
+            self._metrics.failures[Failure.UNANSWERED] += 1
+            self._server.pool.state.release_unanswered(self.ticket)
+            if self._server.stats.last_success_at < self.ticket.started:
+                self._server.pool.suspect(self._server)
+
+    def on_response_id(self, response_id: str) -> None:
+        """Record that the server has stored this response."""
+        self.ticket.record_response(response_id)
+
+    def finish(self, *, is_complete: bool = True) -> None:
+        """Stop counting the request as in flight, and report its outcome unless that has been done."""
+        self._assignments.pop(self.id, None)
+        if not is_complete:
+            self.ticket.release_with_status(ABORTED_STATUS)
+        elif self.status:
+            self.ticket.release_with_status(self.status)
+        else:
+            self.ticket.release(None)
+        if self._server.stats.failures:
+            self._update_health()
+
+    def _update_health(self) -> None:
+        """Let the server's health reflect the outcome at once."""
+        self._server.pool.update_health(self._server, self._clock.monotonic())
+
+
+def _find_server(pool: Pool, address: str) -> Server | None:
+    """Return the server with this IP:PORT, in a pool or in another that has one of its models."""
+    return next(filter(None, (candidate.server_at(address) for candidate in (pool, *pool.neighbours))), None)
+
+
+def failure_of(status: int) -> Failure:
+    """Classify an HTTP error status."""
+    if status in REFUSAL_STATUSES:
+        return Failure.REFUSED
+    return Failure.SERVER_ERROR if status >= HTTPStatus.INTERNAL_SERVER_ERROR else Failure.CLIENT_ERROR

@@ -1,0 +1,45 @@
+"""What filters and cost terms know about the request that is being scheduled."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from random import Random
+
+from trimtab.balancer.prompt import Prompt
+from trimtab_gateway.pool.pool import Pool, Server
+from trimtab_gateway.request.headers import Request
+
+Prompts = Mapping[Pool, Prompt]
+"""A request's prompt for each pool with cache-aware routing. Each policy hashes prompts with its own key."""
+
+
+@dataclass(slots=True)
+class Context:
+    """One choice of a server.
+
+    Attributes:
+        is_by_prompt: whether all pools have the request's prompt, so that it is routed by cached prefixes.
+        now: the monotonic time.
+        full: the endpoints at which admission control would hold the request.
+        waiting: the requests in each pool's hold queue, if the choice is between several services.
+        peer_load_draw: a random number from 0 to 1 that decides whether to use other clients' load.
+    """
+
+    request: Request
+    prompts: Prompts
+    is_by_prompt: bool
+    now: float
+    random: Random
+    full: Collection[str]
+    waiting: Mapping[Pool, int]
+    peer_load_draw: float
+
+    def uses_peer_load(self, server: Server) -> bool:
+        """Return whether other clients' load on a server is fresh enough to count."""
+        return self.peer_load_draw < server.pool.state.peer_load_confidence
+
+    def cached_bytes(self, server: Server) -> int:
+        """Return how much of the prompt a server is expected to have cached."""
+        prompt = self.prompts.get(server.pool)
+        return 0 if prompt is None else server.pool.state.cached_bytes(server.stats, prompt)

@@ -1,0 +1,15 @@
+"""The cost of waiting behind the requests that a service holds, in a choice between several services."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.scheduling.context import Context
+
+
+def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None:
+    """Return a factor that grows with the requests that wait for each server's service."""
+    if not any(context.waiting.values()):
+        return None
+    return [1 + context.waiting[server.pool] / len(server.pool.servers) for server in servers]

@@ -1,0 +1,22 @@
+"""The cost of a request without a prompt: requests in flight, weight, latency and failures."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.scheduling.context import Context
+
+IDLE_DISCOUNT = 0.99
+"""Makes an idle first draw just cheaper than any other server, so that the other cost terms still have a say."""
+
+
+def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None:
+    """Return each server's cost. The first draw wins if it is idle, so that shares at low load equal the weights."""
+    if context.is_by_prompt:
+        return None
+    loads = [s.pool.state.load_cost(s.stats, context.now, context.uses_peer_load(s)) for s in servers]
+    first = servers[0]
+    if first.pool.state.needs_no_comparison(first.stats, context.now, context.uses_peer_load(first)):
+        loads[0] = IDLE_DISCOUNT * min(loads)
+    return loads

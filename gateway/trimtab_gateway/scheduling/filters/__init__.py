@@ -1,0 +1,1 @@
+"""The filters of `pipeline`. Each gets at least one server, and changes nothing."""

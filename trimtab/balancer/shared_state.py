@@ -1,0 +1,183 @@
+"""The gateway's interface to the balancer. It is internal to Trimtab, and may change in any release.
+
+The gateway decides for itself which servers exist and which one gets a request. It uses the balancer to read the
+ranking, to keep each server's load, failures and cached prefixes, and to share those with other clients through Redis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any
+
+from trimtab import contract
+from trimtab._clock import SYSTEM_CLOCK, Clock
+from trimtab.balancer.affinity import endpoint_for_key, rendezvous_order
+from trimtab.balancer.asynchronous import AsyncBalancer
+from trimtab.balancer.base import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS, awaits_response_record
+from trimtab.balancer.health import Endpoint as EndpointStats
+from trimtab.balancer.prefix_router import MIN_FAILURES, prompt_cost, request_bound
+from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
+from trimtab.balancer.ranking_cache import State
+from trimtab.balancer.retries import REFUSAL_STATUSES, RetryBudget
+from trimtab.balancer.selector import DEFAULT_CHOICES
+from trimtab.balancer.ticket import Ticket
+
+__all__ = [
+    "DEFAULT_CHOICES",
+    "MIN_FAILURES",
+    "REFUSAL_STATUSES",
+    "RESPONSE_RECORD_POLL_SECONDS",
+    "RESPONSE_RECORD_WAIT_SECONDS",
+    "EndpointStats",
+    "SharedState",
+    "Ticket",
+    "endpoint_for_key",
+    "prompt_cost",
+    "rendezvous_order",
+    "request_bound",
+]
+
+
+class SharedState(AsyncBalancer):
+    """The ranking and the per-server statistics of one policy. Use it from one event loop.
+
+    Args:
+        redis: an asyncio client; None to share nothing.
+        prefix_key: a secret that is mixed into the hashes of prompts.
+    """
+
+    def __init__(self, policy: str, redis: Any = None, *, prefix_key: str = "", clock: Clock = SYSTEM_CLOCK) -> None:
+        super().__init__(policy, redis, prefix_key=prefix_key)
+        self._selector.clock = clock.monotonic
+
+    # The ranking
+
+    def follow_ranking(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` for each new ranking and when its weights expire, instead of installing its endpoints."""
+        self._ranking_cache.on_change = on_change
+
+    @property
+    def ranking(self) -> contract.Ranking | None:
+        """The last ranking that was read."""
+        return self._ranking_cache.ranking
+
+    @property
+    def have_weights_expired(self) -> bool:
+        """Whether the ranking is too old for its weights to apply."""
+        return self._ranking_cache.state is State.UNIFORM
+
+    @property
+    def has_tried_redis(self) -> bool:
+        """Whether the first attempt to read the ranking has ended, with any result."""
+        has_read = self._ranking_cache.unread_seconds(self._selector.clock()) < inf
+        return has_read or bool(self._session.error) or self._redis is None
+
+    # The servers
+
+    def install(self, rows: Sequence[contract.Endpoint], settings: contract.GatewaySettings) -> Sequence[EndpointStats]:
+        """Replace the servers, and return their statistics in the same order. Known servers keep theirs."""
+        self._selector.configure(rows, settings)
+        total = sum(row.weight for row in rows) or 1.0
+        utilisation = None if self.ranking is None else self.ranking.utilisation
+        self._selector.install(((row.endpoint, row.weight / total) for row in rows), utilisation)
+        return self._selector.table.endpoints
+
+    def compare_with(self, neighbours: Sequence[EndpointStats]) -> None:
+        """Set the servers of other policies that also count when outliers are detected."""
+        self._selector.neighbours = tuple(neighbours)
+
+    def refresh_if_due(self, now: float) -> bool:
+        """Recompute the fleet-wide statistics if they are old, and return whether that was done."""
+        return self._selector.refresh_if_due(now)
+
+    def is_implausibly_fast(self, stats: EndpointStats) -> bool:
+        """Return whether a server ends its requests far sooner than the others, without a recognized failure."""
+        return stats in self._selector.too_fast
+
+    # Load
+
+    @property
+    def own_in_flight(self) -> float:
+        """This process's requests in flight."""
+        return self._selector.held
+
+    @property
+    def retry_budget(self) -> RetryBudget:
+        """The budget for retrying requests that a server has refused."""
+        return self._selector.retry_budget
+
+    @property
+    def peer_load_confidence(self) -> float:
+        """The probability with which a choice should use the other clients' load, which falls as that ages."""
+        return self._selector.peer_load_confidence
+
+    def draw_weight(self, stats: EndpointStats, use_peer_load: bool) -> float:
+        """Return how often to draw a server for comparison, where 1 is an average server of any policy."""
+        if use_peer_load and not self._selector.is_idle():
+            return self._average_scale(use_peer_load) / stats.scale
+        return self._average_scale(use_peer_load=False) / stats.inverse_weight
+
+    def load_cost(self, stats: EndpointStats, now: float, use_peer_load: bool) -> float:
+        """Return the cost of one more request on a server, in units that are comparable between policies."""
+        return self._selector.cost(stats, now, use_peer_load) / self._average_scale(use_peer_load)
+
+    def _average_scale(self, use_peer_load: bool) -> float:
+        """Return the factor by which the weight of an average server enters its cost."""
+        table = self._selector.table
+        count = len(table.serving) or 1
+        return float(count**table.weight_exponent if use_peer_load else count)
+
+    def needs_no_comparison(self, stats: EndpointStats, now: float, use_peer_load: bool) -> bool:
+        """Return whether a server that was drawn first should be taken, because it is idle and healthy."""
+        return self._selector.needs_no_comparison(stats, now, use_peer_load)
+
+    def is_heavily_penalized(self, stats: EndpointStats, now: float, use_peer_load: bool) -> bool:
+        """Return whether a server is so slow or failing that more servers should be considered."""
+        return self._selector.is_heavily_penalized(stats, now, use_peer_load)
+
+    def open_ticket(self, stats: EndpointStats, prompt: Prompt | None, now: float) -> Ticket:
+        """Count a request as in flight on a server, and its prompt as cached there."""
+        if prompt is None or not self._selector.prefixes.enabled:
+            return self._selector.open_ticket(stats, 1, now)
+        is_pinned = self.server_of_previous_response(prompt) == stats.name
+        return self._selector.open_ticket_for_prompt(stats, prompt, 1, now, is_pinned=is_pinned)
+
+    def release_unanswered(self, ticket: Ticket) -> None:
+        """Release the ticket of a request whose client gave up before the first byte of the response."""
+        self._selector.release_unanswered(ticket)
+
+    # Prompts and stored responses
+
+    def read_prompt(self, source: PromptSource) -> Prompt | None:
+        """Hash a request's prompt. Return None if it is unreadable, or if cache-aware routing is off."""
+        return self._selector.read_prompt(source)
+
+    def cached_bytes(self, stats: EndpointStats, prompt: Prompt) -> int:
+        """Return how much of a prompt a server is expected to have cached."""
+        return self._selector.prefixes.cached_bytes(stats, prompt)
+
+    def index_blocks(self) -> int:
+        """Return the number of blocks in the prefix index."""
+        return self._selector.prefixes.block_count()
+
+    def limit_index_memory(self, share: float) -> None:
+        """Limit the prefix index to a share of the process's budget, from the next `install`."""
+        self._selector.prefixes.memory_share = share
+
+    def record_response(self, endpoint: str, response_id: str) -> None:
+        """Remember which server has stored a response, and tell the other clients."""
+        self._selector.record_response(endpoint, response_id)
+
+    def stores_response(self, response_id: str) -> bool:
+        """Return whether one of the servers is known to have stored this response."""
+        prefixes = self._selector.prefixes
+        return prefixes.server_of_response(hash_response_id(response_id, prefixes.key)) is not None
+
+    def server_of_previous_response(self, prompt: Prompt) -> str | None:
+        """Return the endpoint that has stored the response that a prompt refers to, if there is one and it is known."""
+        return self._selector.prefixes.server_of_response(prompt.previous_response)
+
+    def awaits_response_record(self, prompt: Prompt | None) -> bool:
+        """Return whether another client may be about to report the stored response that a prompt refers to."""
+        return awaits_response_record(self, prompt)
