@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
@@ -10,6 +11,7 @@ from typing import Any
 from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
+from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.scheduling.metrics import Histogram
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
@@ -49,8 +51,19 @@ def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
     yield _counter("unread_prompts", text, services, lambda s: s.scheduler.metrics.unread_prompts)
     text = "Blocks in the prefix index."
     yield _gauge("index_blocks", text, services, lambda s: s.pool.state.index_blocks())
+    yield _servers_by_health(services)
     text = "Time spent hashing a prompt and choosing a server."
     yield _histogram("pick_seconds", text, services, lambda s: s.scheduler.metrics.pick_seconds)
+
+
+def _servers_by_health(services: Sequence[Service]) -> Metric:
+    """Build the gauge of each service's servers by their health state."""
+    family = GaugeMetricFamily(f"{PREFIX}servers", "Servers, by health.", labels=["policy", "health"])
+    for service in services:
+        counts = Counter(server.health.state for server in service.pool.servers)
+        for state in HealthState:
+            family.add_metric([service.policy, state], counts[state])
+    return family
 
 
 def _admission_metrics(services: Sequence[Service]) -> Iterator[Metric]:

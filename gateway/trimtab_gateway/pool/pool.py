@@ -14,7 +14,7 @@ from trimtab.balancer.shared_state import EndpointStats, SharedState
 from trimtab.contract import GatewaySettings
 from trimtab_gateway.pool.address import AddressBook
 from trimtab_gateway.pool.advice import advise
-from trimtab_gateway.pool.health import Health, HealthState
+from trimtab_gateway.pool.health import NOT_PROBED, Health, HealthState
 from trimtab_gateway.pool.membership import Member, MembershipSource
 from trimtab_gateway.pool.models import ModelCatalog
 
@@ -209,6 +209,14 @@ class Pool:
                 if endpoint not in self._stalled:
                     self.suspect(server)
         self._stalled = endpoints
+
+    def problems(self) -> list[str]:
+        """Describe the servers that are down, for the log."""
+        down = [server for server in self.servers if server.health.probe_error not in ("", NOT_PROBED)]
+        if not down:
+            return []
+        more = f", and so are {len(down) - 1} more" if len(down) > 1 else ""
+        return [f"{down[0].endpoint} is down ({down[0].health.probe_error}){more}"]
 
     # Lookups
 

@@ -19,6 +19,7 @@ from trimtab_gateway.pool.membership import RankingMembership, StaticMembership
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.model_store import ModelStore
 from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.probe import Probe, Prober, probe
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
@@ -42,6 +43,7 @@ class Shared:
     redis_timeout_seconds: float = 1.0
     fallback: Sequence[str] = ()
     clock: Clock = SYSTEM_CLOCK
+    send_probe: Probe = probe
     random: Random = field(default_factory=Random)
     watches: WatchRegistry = field(default_factory=WatchRegistry)
     assignments: dict[str, Assignment] = field(default_factory=dict)
@@ -69,6 +71,7 @@ class Service:
         self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
         self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
+        self.prober = Prober(pool, shared.send_probe)
         pool.sources = (RankingMembership(), StaticMembership(shared.fallback))
         pool.on_update = self._on_pool_update
         pool.on_availability = self._report_change
@@ -94,11 +97,12 @@ class Service:
             self.discovery.refresh(REFRESH_SECONDS)
 
     async def run(self) -> None:
-        """Follow the ranking, discover the servers and admit requests, until cancelled."""
+        """Follow the ranking, discover and probe the servers, and admit requests, until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.pool.state.start())
                 tasks.create_task(self.discovery.run())
+                tasks.create_task(self.prober.run())
                 tasks.create_task(self._model_store.run())
                 tasks.create_task(self.exchange.run())
         finally:
@@ -109,6 +113,7 @@ class Service:
         pool = self.pool
         status = pool.state.status()
         problems = [status.fault] if status.fault else []
+        problems += pool.problems()
         problems += self.discovery.problems()
         if self._model_store.error:
             problems.append(f"cannot keep the model names in Redis: {self._model_store.error}")

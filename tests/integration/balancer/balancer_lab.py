@@ -160,7 +160,8 @@ class Model(BaseHTTPRequestHandler):
 
     def _answer(self):
         body = self._read_body()
-        self.server.seen.append((self.command, self.path, self.headers["Host"], body))
+        if self.path != "/health":  # the gateway's probe
+            self.server.seen.append((self.command, self.path, self.headers["Host"], body))
         path = self.path.partition("?")[0]
         if path.endswith("/break") or self.server.broken:
             self.close_connection = True

@@ -26,7 +26,9 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def do_GET(self):
-        if self.path != "/v1/models":
+        if self.path == "/health":
+            self.reply(self.server.health_status, {})
+        elif self.path != "/v1/models":
             self.do_POST()
         elif self.server.models is None:
             self.reply(404, {})
@@ -86,7 +88,8 @@ class Server(ThreadingHTTPServer):
     def __init__(self, fleet, name, models):
         super().__init__(("127.0.0.1", 0), Handler)
         self.fleet, self.name, self.models = fleet, name, models
-        self.status, self.api_key = 200, ""
+        self.status = self.health_status = 200
+        self.api_key = ""
         self.first_tokens = threading.Semaphore(0)
         self.url = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
