@@ -104,9 +104,20 @@ class HoldQueue:
 
     def need_of(self, waiter: Waiter, *, sees_first_token: bool) -> Need:
         """Return what a request has to wait for, given whether the proxy will report its first token."""
+        return self._need_of(waiter.request, sees_first_token=sees_first_token) if waiter.is_counted else Need.NOTHING
+
+    def is_at_limit(self, request: Request) -> bool:
+        """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
+        ranking = self._pool.state.ranking
+        if ranking is None or ranking.limit is None or self._need_of(request, sees_first_token=True) is not Need.SLOT:
+            return False
+        in_flight = sum(server.stats.fleet_requests() for server in self._pool.servers)
+        return in_flight + len(self) >= ranking.limit or (self.is_backed_up and bool(self._awaiting_permits))
+
+    def _need_of(self, request: Request, *, sees_first_token: bool) -> Need:
+        """Return what a request that is subject to admission control has to wait for."""
         rules = self.rules
-        request = waiter.request
-        if rules is None or not waiter.is_counted:
+        if rules is None:
             return Need.NOTHING
         if self._pool.settings.llm and request.is_streaming and request.calls_generation_api and sees_first_token:
             return Need.PREFILL

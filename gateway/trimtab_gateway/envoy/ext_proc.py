@@ -6,14 +6,15 @@ admit it (`admission`), and pick a server (`scheduling`). The body is obtained w
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
+from types import MappingProxyType
 from typing import Any
 
-from trimtab.balancer.prompt import Prompt
 from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
 from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.admission.hold_queue import MAX_WAIT_SECONDS
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.envoy import replies
@@ -25,8 +26,10 @@ from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
 from trimtab_gateway.scheduling.assignment import Assignment
+from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.scheduler import UnknownServers
 from trimtab_gateway.services import lookup
+from trimtab_gateway.services.fleet import choose_service
 from trimtab_gateway.services.service import Service
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
@@ -41,7 +44,8 @@ class ExtProcStream(BodyReader):
 
     _request = _NO_REQUEST
     _new_target = ""  # replaces the path and query
-    _prompt: Prompt | None = None
+    _prompts: Prompts = MappingProxyType({})
+    _response_wait_seconds = RESPONSE_RECORD_WAIT_SECONDS  # what is left of the wait for a stored response
     _parse_seconds = 0.0
     _response: ResponseTracker | None = None
     _has_service = False
@@ -76,7 +80,7 @@ class ExtProcStream(BodyReader):
         self._request = request = Request(headers, not message.request_headers.end_of_stream, subset)
         directory = self.picker.directory
         if (service := directory.only()) is not None:
-            self._enter(service, None)
+            self._enter(service)
             return
         if not directory.is_ready:
             raise GrpcError(UNAVAILABLE, "the services are not known yet")
@@ -86,7 +90,7 @@ class ExtProcStream(BodyReader):
         elif found is not None:
             self._new_target = found.target
             headers[":path"] = found.target or request.target
-            self._enter(found.service, None)
+            self._enter(found.service)
         elif not request.model and request.may_name_model and self._can_get_body():
             self.get_body(replies.Route())
         else:
@@ -120,45 +124,75 @@ class ExtProcStream(BodyReader):
             self._request.model = next(known, scanner.candidates[0])
         self._parse_seconds = clock.monotonic() - started_at
         if self._has_service:
-            self._read_prompt(document)
-            self._await_stored_response(RESPONSE_RECORD_WAIT_SECONDS)
+            self._read_prompts([self._service], document)
+            self._seek_admission()
         else:
             self._find_model(document)
 
     def _find_model(self, document: Mapping[str, Any] | None) -> None:
-        """Continue with the service that has the request's model, after a search if none is known to."""
+        """Continue with the services that have the request's model, after a search if none is known to."""
         directory = self.picker.directory
         model = self._request.model
         if not model:
             self._answer(lookup.no_model(directory, self._request))
-        elif (service := directory.by_model(model)) is not None:
-            self._enter(service, document)
+        elif services := directory.by_model(model):
+            self._choose_service(services, document)
         elif self.picker.model_search.start(self, model):
             self.wait(directory.shared.wait_seconds)
         else:
             self._answer(lookup.unknown_model(directory, model))
 
-    def on_search_done(self, service: Service | None) -> None:
-        """Continue with the service that has the model, or answer 404. The prompt was not kept, to save memory."""
-        if service is None:
-            self.proceed(partial(self._answer, lookup.unknown_model(self.picker.directory, self._request.model)))
+    def on_search_done(self, services: Sequence[Service]) -> None:
+        """Continue with the services that have the model, or answer 404. The prompt was not kept, to save memory."""
+        if services:
+            self.proceed(partial(self._choose_service, services, None))
         else:
-            self.proceed(partial(self._enter, service, None))
+            self.proceed(partial(self._answer, lookup.unknown_model(self.picker.directory, self._request.model)))
 
     def on_search_aborted(self) -> None:
         """Answer with 503, so that the client asks another gateway."""
         self.on_refused(Refusal.COLD_START, 1)
 
-    def _read_prompt(self, document: Mapping[str, Any] | None) -> None:
+    def _choose_service(self, services: Sequence[Service], document: Mapping[str, Any] | None) -> None:
+        """Enter the one of these services that has the best server for the request."""
+        if self.has_read_body:
+            self._read_prompts(services, document)
+        if len(services) == 1:
+            self._enter(services[0])
+        else:
+            self._request.has_several_services = True
+            self._enter_best_service()
+
+    def _enter_best_service(self) -> None:
+        """Choose between the services that have the model, once it is known where any previous response is stored."""
+        directory = self.picker.directory
+        if self._delay_for_stored_response(self._enter_best_service):
+            self.wait(MAX_WAIT_SECONDS)  # the proxy accepts one extension, and the service's own limit is not known yet
+        elif services := directory.by_model(self._request.model):
+            self._enter(choose_service(services, self._request, self._prompts, directory.shared))
+        else:  # their policies were removed during the wait
+            self._answer(lookup.unknown_model(directory, self._request.model))
+
+    def _read_prompts(self, services: Sequence[Service], document: Mapping[str, Any] | None) -> None:
         """Hash the prompt in the parsed body, or the id of the stored response that the path names."""
         clock = self.picker.directory.shared.clock
         started_at = clock.monotonic()
-        self._prompt = self._service.scheduler.read_prompt(self._request, document)
+        prompts = ((service.pool, service.scheduler.read_prompt(self._request, document)) for service in services)
+        self._prompts = {pool: prompt for pool, prompt in prompts if prompt is not None}
         self._parse_seconds += clock.monotonic() - started_at
+
+    def _delay_for_stored_response(self, retry: Callable[[], None]) -> bool:
+        """Schedule `retry` and return True if another gateway may be about to report the previous response."""
+        is_awaited = self._prompts and all(pool.state.awaits_response_record(p) for pool, p in self._prompts.items())
+        if not is_awaited or self._response_wait_seconds <= 0.0:
+            return False
+        self._response_wait_seconds -= RESPONSE_RECORD_POLL_SECONDS
+        self.resume_after(RESPONSE_RECORD_POLL_SECONDS, retry)
+        return True
 
     # Admission
 
-    def _enter(self, service: Service, document: Mapping[str, Any] | None) -> None:
+    def _enter(self, service: Service) -> None:
         """Register the request with its service, and hold it if that is in a cold start."""
         queue = service.hold_queue
         if queue.rules is not None and self._request.priority is None:
@@ -169,8 +203,6 @@ class ExtProcStream(BodyReader):
         self._waiter = queue.arrive(self, self._request)
         self._has_service = True
         service.refresh_models_if_old()
-        if self.has_read_body:
-            self._read_prompt(document)
         if not queue.cold_start.is_active:
             self._get_prompt()
         elif self._is_out_of_memory():
@@ -192,21 +224,19 @@ class ExtProcStream(BodyReader):
             if wants_body and request.is_body_readable and (fallback := self._service.scheduler.suggest(request)):
                 self.get_body(self._route_to(fallback))
                 return
-            self._read_prompt(None)
-        self._await_stored_response(RESPONSE_RECORD_WAIT_SECONDS)
+            self._read_prompts([self._service], None)
+        self._seek_admission()
 
-    def _await_stored_response(self, remaining_seconds: float) -> None:
+    def _seek_admission(self) -> None:
         """Seek admission, after a short wait if the request refers to a response that no gateway has reported yet."""
         queue = self._service.hold_queue
         need = queue.need_of(self._waiter, sees_first_token=not self.picker.has_outdated_envoy)
-        if remaining_seconds > 0.0 and self._service.pool.state.awaits_response_record(self._prompt):
+        if self._delay_for_stored_response(self._seek_admission):
             self.wait(queue.longest_wait_seconds(self._waiter, need))
-            remaining_seconds -= RESPONSE_RECORD_POLL_SECONDS
-            self.resume_after(RESPONSE_RECORD_POLL_SECONDS, partial(self._await_stored_response, remaining_seconds))
         elif need is not Need.NOTHING and queue.is_backed_up and self._is_out_of_memory():
             queue.refuse(self._waiter, Refusal.QUEUE_FULL)
         else:
-            queue.admit(self._waiter, need, self._prompt)
+            queue.admit(self._waiter, need, self._prompts.get(self._service.pool))
             if not self._waiter.is_decided:
                 self.wait(queue.longest_wait_seconds(self._waiter, need))
 
@@ -282,9 +312,8 @@ class ExtProcStream(BodyReader):
 
     def _assign(self, endpoint: str) -> Assignment | None:
         """Count the request as in flight on a server. Raise `GrpcError` to let the proxy choose one."""
-        prompts = {} if self._prompt is None else {self._service.pool: self._prompt}
         try:
-            return self._service.scheduler.assign(self._request, prompts, self._parse_seconds, endpoint)
+            return self._service.scheduler.assign(self._request, self._prompts, self._parse_seconds, endpoint)
         except UnknownServers as error:
             if self.picker.directory.shared.routes_by_model:
                 return None

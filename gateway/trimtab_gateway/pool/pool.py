@@ -170,6 +170,11 @@ class Pool:
 
     # Health
 
+    def set_neighbours(self, pools: Sequence[Pool]) -> None:
+        """Set the pools with whose servers these are compared to find outliers, such as one that answers only 404."""
+        self.neighbours = pools
+        self.state.compare_with([server.stats for pool in pools for server in pool.serving()])
+
     def refresh(self, now: float) -> None:
         """Bring the statistics and the health of all servers up to date, if that is due."""
         if self.state.refresh_if_due(now):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
@@ -127,13 +127,10 @@ class Directory:
                 return service, "/" + "/".join(segments[length:]) + separator + query
         return None
 
-    def by_model(self, model: str) -> Service | None:
-        """Return the service for a model. Of several, take the one with the fewest requests per server."""
+    def by_model(self, model: str) -> Sequence[Service]:
+        """Return the services that have a model."""
         self.refresh()
-        services = self._by_model.get(model)
-        if not services:
-            return None
-        return services[0] if len(services) == 1 else min(services, key=_load_per_server)
+        return self._by_model.get(model, ())
 
     def by_stored_response(self, response_id: str) -> Service | None:
         """Return the service on one of whose servers a response is stored."""
@@ -158,7 +155,7 @@ class Directory:
 
     def pool_for(self, service: Service, request: Request) -> str:
         """Return the group of servers to which Envoy must keep a request, if it retries or the picker fails."""
-        if request.model and service.pool.models.is_partial(request.model):
+        if request.has_several_services or (request.model and service.pool.models.is_partial(request.model)):
             return f"model:{request.model}"
         return f"service:{service.policy}" if self.shared.routes_by_model else ANY_POOL
 
@@ -193,9 +190,13 @@ class Directory:
         total = sum(sizes.values())
         for service, size in sizes.items():
             service.pool.state.limit_index_memory(size / total)
+        self._link_neighbours()
 
-
-def _load_per_server(service: Service) -> tuple[bool, float]:
-    """Return a sort key that puts services without servers last, and the others by this gateway's requests on them."""
-    server_count = len(service.pool.serving())
-    return not server_count, (service.pool.state.own_in_flight + len(service.hold_queue) + 1) / max(server_count, 1)
+    def _link_neighbours(self) -> None:
+        """Tell each pool about the others that have one of its models, whose servers it is compared with."""
+        neighbours: dict[Service, set[Service]] = {service: set() for service in self._listings}
+        for services in {tuple(services) for services in self._by_model.values() if len(services) > 1}:
+            for service in services:
+                neighbours[service].update(services)
+        for service, others in neighbours.items():
+            service.pool.set_neighbours([other.pool for other in others if other is not service])

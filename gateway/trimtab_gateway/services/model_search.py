@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -17,8 +18,8 @@ SEARCH_SECONDS = MIN_REFRESH_SECONDS + TIMEOUT_SECONDS
 class Searcher(Protocol):
     """A request whose model is being searched for."""
 
-    def on_search_done(self, service: Service | None) -> None:
-        """Continue with the service that has the model, or answer that there is none."""
+    def on_search_done(self, services: Sequence[Service]) -> None:
+        """Continue with the services that have the model, or answer that there are none."""
 
     def on_search_aborted(self) -> None:
         """Tell the client to try again."""
@@ -79,7 +80,7 @@ class ModelSearch:
             elapsed_seconds = now - search.started_at
             is_refreshing = refreshed_at < search.started_at and elapsed_seconds < SEARCH_SECONDS
             is_starting = bool(unseen) and elapsed_seconds < self._shared.wait_seconds
-            if found is not None or not (is_refreshing or is_starting):
+            if found or not (is_refreshing or is_starting):
                 self._searches.pop(searcher, None)
                 searcher.on_search_done(found)
 

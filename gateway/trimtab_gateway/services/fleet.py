@@ -1,0 +1,31 @@
+"""The choice between the services that have the same model, such as a canary or a second GPU type.
+
+Their servers are compared as one fleet. The request then belongs to the service of the best server, and counts towards
+that service's limit and demand. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from trimtab_gateway.request.headers import Request
+from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.pipeline import choose_server
+from trimtab_gateway.services.service import Service, Shared
+
+
+def choose_service(services: Sequence[Service], request: Request, prompts: Prompts, shared: Shared) -> Service:
+    """Return the service with the best server for a request. If none has a server, prefer one that can start one."""
+    running = {service.pool: service for service in services if not service.hold_queue.cold_start.is_active}
+    full = {
+        endpoint
+        for pool, service in running.items()
+        if service.hold_queue.is_at_limit(request)
+        for endpoint in pool.members
+    }
+    waiting = {pool: len(service.hold_queue) for pool, service in running.items()}
+    now = shared.clock.monotonic()
+    server = choose_server(list(running), request, prompts, now=now, random=shared.random, full=full, waiting=waiting)
+    if server is not None:
+        return running[server.pool]
+    return next((service for service in services if service.pool not in running), services[0])
