@@ -39,7 +39,7 @@ SETTINGS_IN_HELP = {
     "uninstall": ("redis_", "kube"),
 }
 """The prefixes of the settings that each command uses. It accepts the others too, so one set of flags works for all."""
-GATEWAY_SETTINGS = ("redis_", "log_")
+GATEWAY_SETTINGS = ("redis_", "kube", "log_")
 """The prefixes of the only settings that `gateway` accepts."""
 VERSION_TEXT = f"trimtab {__version__}"
 
@@ -185,9 +185,9 @@ def _uninstall(arguments: argparse.Namespace) -> int:
 def _gateway(arguments: argparse.Namespace) -> int:
     """Handle `trimtab gateway`: serve Envoy's endpoint picker until stopped."""
     try:
-        from trimtab_controller.commands import gateway
+        from trimtab_controller.commands.gateway import command
 
-        gateway.run(arguments)
+        command.run(arguments)
     except ImportError as error:
         raise ConfigError(f"{error.name} is missing; in a clone of Trimtab, run: pip install '.[gateway]'") from error
     return EXIT_OK
@@ -297,13 +297,18 @@ def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         default=[],
         help="serve all policies of this namespace, and route by model; may be repeated",
     )
+    gateway.add_argument(
+        "--policies",
+        metavar="DIR",
+        help="the policy files, with which the gateway needs no ranking [TRIMTAB_POLICIES]; default: none",
+    )
     gateway.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
     gateway.add_argument(
         "--fallback",
         metavar="URL",
         action="append",
         default=[],
-        help="a server to use until the first weights are read; may be repeated",
+        help="a server to use until any others are known; may be repeated",
     )
     gateway.add_argument(
         "--wait-seconds",

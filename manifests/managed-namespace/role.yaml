@@ -41,3 +41,23 @@ subjects:
   - kind: ServiceAccount
     name: trimtab
     namespace: trimtab # the controller's namespace; change it if yours differs
+---
+# Lets the gateway, if it is installed, follow the pods in this namespace.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: trimtab-gateway
+rules:
+  - apiGroups: [""]
+    resources: [pods, services]
+    verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: trimtab-gateway
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: trimtab-gateway }
+subjects:
+  - kind: ServiceAccount
+    name: trimtab-gateway
+    namespace: trimtab # the gateway's namespace; change it if yours differs

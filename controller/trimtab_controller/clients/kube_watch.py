@@ -44,6 +44,15 @@ class Watch:
         self._version = 0
         """The highest resource version of the last watch if that ended normally, and otherwise 0."""
 
+    def resume_from(self, version: int) -> None:
+        """Let the next `events(resume=True)` continue from the resource version of a list."""
+        self._version = version
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the next `events(resume=True)` will miss no change."""
+        return bool(self._version)
+
     def objects(self) -> Iterator[dict[str, Any]]:
         """Yield each existing object, then each added or changed one, until the watch ends or is stopped.
 
@@ -52,11 +61,12 @@ class Watch:
         """
         return (event.object for event in self.events() if not event.is_deleted)
 
-    def events(self, *, resume: bool = False) -> Iterator[WatchEvent]:
+    def events(self, *, resume: bool = False, on_open: Callable[[], None] | None = None) -> Iterator[WatchEvent]:
         """Yield each existing object, then each change or deletion, until the watch ends or is stopped.
 
         Args:
             resume: skip the existing objects if the server can continue from where the last call ended.
+            on_open: called when the server has accepted the watch.
 
         Raises:
             DependencyError: the watch was refused, or its connection failed.
@@ -87,6 +97,8 @@ class Watch:
                 # The headers must come promptly, but there may be no event for the whole watch.
                 if sock := getattr(response.connection, "sock", None):
                     sock.settimeout(WATCH_SECONDS + self._timeout_seconds)
+                if on_open is not None:
+                    on_open()
                 if not self._is_stopped:
                     yield from self._parse_events(response, start)
         except (HTTPError, OSError, ValueError) as error:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from sys import intern
-from typing import Any
 from urllib.parse import urlsplit
 
-from trimtab_controller.observe.pods import Pod, parse_pod
+from trimtab_controller.observe.pods import Pod
 from trimtab_controller.observe.promql import is_keyed_by_pod, template_labels
 from trimtab_controller.policy.address import host_matches
 from trimtab_controller.policy.schema import LoadPolicy
@@ -30,25 +29,12 @@ def service_name(policy: LoadPolicy) -> str | None:
     return selector.get(SERVICE_LABEL) if is_local and selector.keys() <= SERVICE_WIDE_LABELS else None
 
 
-def pod_endpoint(raw_pod: Mapping[str, Any], policy: LoadPolicy, pod_selector: Mapping[str, str]) -> str | None:
-    """Return the endpoint of a pod that is selected, ready and not terminating, and otherwise None.
-
-    It is also None if `instances.allow` forbids it, or if its template needs a label that only Prometheus has.
-
-    Args:
-        raw_pod: the pod as the API server returns it.
-        pod_selector: the labels that the pod must have, such as the `spec.selector` of the Service `service_name`.
-            `instances.selector` is of no use here, because it selects series and not pods.
-
-    Raises:
-        Rejected: the object is not a pod.
-    """
-    pod = parse_pod(raw_pod)
-    if pod is None or not pod.is_serving or not pod.has_labels(pod_selector):
-        return None
+def render_pod_endpoint(policy: LoadPolicy, name: str, ip: str) -> str | None:
+    """Return a pod's endpoint; None if `instances.allow` forbids it, or it needs a label that only Prometheus has."""
     rules = policy.spec.instances
-    labels = {**rules.selector, rules.key: pod.name} if is_keyed_by_pod(policy) else rules.selector
-    endpoint = render_endpoint(rules.endpoint, labels, pod.ip)
+    labels = {**rules.selector, rules.key: name} if is_keyed_by_pod(policy) else rules.selector
+    endpoint = render_endpoint(rules.endpoint, labels, ip)
+    pod = Pod(name, "", ip, ready=True, terminating=False)
     return endpoint if endpoint and is_endpoint_allowed(policy, endpoint, labels, pod) else None
 
 

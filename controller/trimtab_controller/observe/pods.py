@@ -24,6 +24,8 @@ class Pod:
 
     Args:
         workload: the owning workload, such as `Deployment/chat`; the pod's own name if it has no owner.
+        ready_at: when it became ready after its start; None if it is not ready, or has restarted.
+        last_ready_at: when it last became ready, also after a restart.
         kserve: the KServe InferenceService that the pod serves, if any.
     """
 
@@ -37,6 +39,7 @@ class Pod:
     workload: str = ""
     kserve: str = ""
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    last_ready_at: float | None = None
 
     @property
     def is_serving(self) -> bool:
@@ -94,6 +97,7 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
     is_ready = ready is not None and ready.status == "True"
     # After a container restart, the Ready transition no longer measures the pod's startup time.
     restarted = any(c.restartCount for c in (*(status.containerStatuses or ()), *(status.initContainerStatuses or ())))
+    last_ready_at = _parse_timestamp(ready.lastTransitionTime) if ready and is_ready else None
     return Pod(
         name=metadata.name,
         uid=metadata.uid,
@@ -101,10 +105,11 @@ def parse_pod(document: Mapping[str, Any]) -> Pod | None:
         ready=is_ready,
         terminating=metadata.deletionTimestamp is not None,
         created_at=_parse_timestamp(metadata.creationTimestamp),
-        ready_at=_parse_timestamp(ready.lastTransitionTime) if ready and is_ready and not restarted else None,
+        ready_at=None if restarted else last_ready_at,
         workload=_owning_workload(raw),
         kserve=(metadata.labels or {}).get("serving.kserve.io/inferenceservice", ""),
         labels=metadata.labels or {},
+        last_ready_at=last_ready_at,
     )
 
 

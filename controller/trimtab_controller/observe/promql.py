@@ -27,6 +27,8 @@ LOOKBACK_SECONDS = 300.0
 MATCHERS_MAX_CHARS = 4000
 """Batched queries longer than this are split. A higher limit means fewer queries, but proxies reject long URLs."""
 
+INSTANCE_KEY_LABELS = ("pod", "kubernetes_pod_name", "instance")
+"""The labels by which Prometheus may identify a target, in order of preference."""
 MODEL_LABEL = "model_name"
 """The label that names the model in the metrics of LLM servers."""
 

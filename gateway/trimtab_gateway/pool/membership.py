@@ -33,6 +33,10 @@ class MembershipSource(Protocol):
         """The source's name in the log."""
 
     @property
+    def problem(self) -> str:
+        """Why it does not know the servers although it should, with the next step; empty otherwise."""
+
+    @property
     def is_loading(self) -> bool:
         """Whether its first answer is still outstanding, so that a gateway that is starting should wait."""
 
@@ -44,6 +48,7 @@ class RankingMembership:
     """The servers that the controller has published."""
 
     name = "the ranking"
+    problem = ""
     is_loading = False
 
     def members(self, ranking: Ranking | None) -> Sequence[Member] | None:
@@ -57,7 +62,8 @@ class RankingMembership:
 class StaticMembership:
     """A fixed list of servers."""
 
-    name = "the command line"
+    name = "--fallback"
+    problem = ""
     is_loading = False
 
     def __init__(self, endpoints: Iterable[str]) -> None:

@@ -216,12 +216,13 @@ class Pool:
         self._stalled = endpoints
 
     def problems(self) -> list[str]:
-        """Describe the servers that are down, for the log."""
+        """Describe what is wrong with the membership sources and the servers, for the log."""
+        problems = [source.problem for source in self.sources if source.problem]
         down = [server for server in self.servers if server.health.probe_error not in ("", NOT_PROBED)]
-        if not down:
-            return []
-        more = f", and so are {len(down) - 1} more" if len(down) > 1 else ""
-        return [f"{down[0].endpoint} is down ({down[0].health.probe_error}){more}"]
+        if down:
+            more = f", and so are {len(down) - 1} more" if len(down) > 1 else ""
+            problems.append(f"{down[0].endpoint} is down ({down[0].health.probe_error}){more}")
+        return problems
 
     # Lookups
 

@@ -104,7 +104,7 @@ class Directory:
         if not self._has_been_ready and self.is_complete:
             services = self._services.values()
             has_servers = not services or any(service.pool.source is not None for service in services)
-            self._has_been_ready = has_servers and all(service.is_discovered for service in services)
+            self._has_been_ready = has_servers and all(s.is_discovered and not s.pool.is_loading for s in services)
         return self._has_been_ready
 
     def only(self) -> Service | None:

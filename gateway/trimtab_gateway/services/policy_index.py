@@ -32,10 +32,11 @@ class PolicyIndex:
 
     Args:
         redis: an asyncio client for the shard of the namespace's index.
-        on_change: called after each successful read.
+        on_change: called after each attempt to read the list.
 
     Attributes:
         policies: each as `namespace/name`; None until the list has been read.
+        has_failed: whether any attempt to read it has failed.
     """
 
     def __init__(self, namespace: str, redis: Any, on_change: Callable[[], None], clock: Clock = SYSTEM_CLOCK) -> None:
@@ -46,6 +47,7 @@ class PolicyIndex:
         self._unlisted_since: dict[str, float] = {}
         self._last_problem = ""
         self.policies: set[str] | None = None
+        self.has_failed = False
 
     async def run(self) -> None:
         """Read the list until cancelled. While Redis fails, the last one stays in force."""
@@ -56,9 +58,10 @@ class PolicyIndex:
                     rows = await self._redis.zrevrange(key, 0, MAX_POLICIES - 1, withscores=True)
             except Exception as error:  # noqa: BLE001 - the gateway goes on without Redis
                 self._report(f"cannot read {key}: {describe_error(error) or 'no reply'}")
+                self.has_failed = True
             else:
                 self.update(dict(rows))
-                self._on_change()
+            self._on_change()
             await asyncio.sleep(POLL_SECONDS)
 
     def update(self, expiry_by_name: Mapping[str, float]) -> None:

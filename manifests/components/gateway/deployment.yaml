@@ -17,7 +17,8 @@ spec:
         prometheus.io/port: "9901"
         prometheus.io/path: /stats/prometheus
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: trimtab-gateway
+      automountServiceAccountToken: false # only the picker gets the token, and not Envoy
       enableServiceLinks: false
       terminationGracePeriodSeconds: 375 # up to a minute for gateways to reconnect, then 5 minutes for responses that stream through the picker
       topologySpreadConstraints:
@@ -37,6 +38,7 @@ spec:
           # To serve all policies of a namespace, routed by model, replace models/model-service with --namespace=models.
           args: [gateway, models/model-service, "--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", --tls]
           env:
+            - { name: TRIMTAB_POLICIES, value: /etc/trimtab/policies }
             - { name: TRIMTAB_REDIS_URL, value: "redis://redis:6379/0" }
             - { name: TRIMTAB_LOG_FORMAT, value: json }
           ports:
@@ -53,6 +55,9 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: policies, mountPath: /etc/trimtab/policies, readOnly: true }
+            - { name: api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
       containers:
         - name: envoy
           image: envoyproxy/envoy:distroless-v1.40.0
@@ -79,3 +84,10 @@ spec:
       volumes:
         - name: config
           configMap: { name: trimtab-gateway }
+        - name: policies
+          configMap: { name: trimtab-policies, optional: true }
+        - name: api-access
+          projected:
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }

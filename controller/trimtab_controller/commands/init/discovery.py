@@ -13,14 +13,12 @@ from trimtab_controller.errors import Rejected
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
 from trimtab_controller.observe.prometheus_response import Labels, QueryResult
-from trimtab_controller.observe.promql import MODEL_LABEL, matcher, matchers
+from trimtab_controller.observe.promql import INSTANCE_KEY_LABELS, MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.spelling import respelled_preset, spellings_of
 from trimtab_controller.policy.presets import Preset, load_preset, preset_names
 from trimtab_controller.policy.signals import fill_placeholders
 
 RunQuery = Callable[[str], QueryResult[Labels]]
-INSTANCE_KEY_LABELS = ("pod", "kubernetes_pod_name", "instance")
-"""Labels that may identify an instance, in order of preference."""
 GROUPING_LABELS = ("app_kubernetes_io_instance", "app_kubernetes_io_name", "app", "container")
 """Labels that distinguish services within one job if there is no `service` label, as with a PodMonitor."""
 METRICS_ONLY_PORTS = frozenset({8002, 9088, 9090, 9091, 15020, 15090})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from trimtab.contract import Admission
+from trimtab.contract import Admission, GatewaySettings
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.policy.schema import Spec
@@ -25,6 +25,17 @@ def add_gateway_settings(view: ServiceView, plan: Plan) -> Plan:
         return plan
     amends = publish.amends_ranking or is_outdated
     return replace(plan, publish=replace(publish, models=models, admission=admission, amends_ranking=amends))
+
+
+def gateway_settings(spec: Spec) -> GatewaySettings:
+    """Return what the policy says about the routing and admission of its requests."""
+    names = None if spec.routing is None else spec.routing.models
+    return GatewaySettings(
+        llm=spec.is_llm,
+        prefix_aware=spec.is_prefix_aware,
+        models=None if names is None else tuple(dict.fromkeys(names)),
+        admission=admission_settings(spec),
+    )
 
 
 def admission_settings(spec: Spec) -> Admission | None:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 from collections.abc import Iterable
 from functools import partial
+from pathlib import Path
 
 import uvloop
 
 from trimtab.balancer.shared_state import SharedState
 from trimtab_controller.clients.redis import asyncio_connector
+from trimtab_controller.commands.gateway.cluster import find_cluster
+from trimtab_controller.commands.gateway.policies import PolicyFolder
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.report.logs import configure
-from trimtab_controller.settings import Settings, read_secret
+from trimtab_controller.settings import Settings, env_var_name, read_secret
 from trimtab_gateway.grpc.tls import certificate
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.server import ListenError, serve
@@ -46,7 +50,16 @@ def run(arguments: argparse.Namespace) -> None:
     configure(settings.log_format, settings.log_level)
     prefix_key = _read_key(arguments.prefix_key_file, "prefix_key_file")
     model_client = ModelClient(_read_api_key(arguments.models_key_file))
-    sources = Sources(policies, namespaces, asyncio_connector(settings), partial(SharedState, prefix_key=prefix_key))
+    cluster = find_cluster(settings)
+    has_policy_files = arguments.policies is not None or env_var_name("policies") in os.environ
+    sources = Sources(
+        policies,
+        namespaces,
+        connect=asyncio_connector(settings),
+        create_state=partial(SharedState, prefix_key=prefix_key),
+        read_files=PolicyFolder(Path(settings.policies)).read if has_policy_files else None,
+        watch=None if cluster is None else cluster.watch,
+    )
     shared = Shared(
         routes_by_model=routes_by_model,
         wait_seconds=arguments.wait_seconds,

@@ -1,0 +1,130 @@
+"""The gateway's copy of the pods and Services of one Kubernetes namespace. This module does no I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import Generic, NamedTuple, TypeVar
+
+from trimtab._clock import SYSTEM_CLOCK, Clock
+
+LOAD_SECONDS = 5.0
+"""How long a starting gateway waits for Kubernetes. Longer is safer with a stale ranking, and delays readiness."""
+
+_IDENTICAL_PODS = ("Deployment/", "ReplicaSet/", "DaemonSet/")
+"""Workloads whose pods all do the same. A StatefulSet or a RayCluster may consist of a leader and workers."""
+
+T = TypeVar("T")
+Labels = Mapping[str, str]
+
+log = logging.getLogger("gateway")
+
+
+class Pod(NamedTuple):
+    """A pod that is ready.
+
+    Attributes:
+        ready_at: the Unix time at which it last became ready.
+        workload: its owner, such as `Deployment/chat`.
+    """
+
+    name: str
+    ip: str
+    ready_at: float
+    is_terminating: bool
+    workload: str
+    labels: Labels
+
+    @property
+    def role(self) -> str:
+        """A name that it shares with the pods that are interchangeable with it, and with those that replace it."""
+        return self.workload if self.workload.startswith(_IDENTICAL_PODS) else self.name
+
+
+class Mirror(Generic[T]):
+    """The objects of one kind by name, as a watch reports them. They are kept while the watch fails.
+
+    Args:
+        description: names the objects in the log.
+        on_change: called with the old and new versions of an object that has changed, or None if any may have.
+
+    Attributes:
+        items: None until they have been listed.
+        failed_at: the Unix time since which the watch has been failing; infinity while it works.
+    """
+
+    def __init__(self, description: str, on_change: Callable[[list[T] | None], None], clock: Clock) -> None:
+        self._description = description
+        self._on_change = on_change
+        self._clock = clock
+        self.items: dict[str, T] | None = None
+        self.failed_at = inf
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether the first attempt to list the objects has ended."""
+        return self.items is not None or self.failed_at < inf
+
+    def replace(self, items: dict[str, T]) -> None:
+        """Apply a complete list."""
+        if self.failed_at < inf:
+            log.info("watching %s again", self._description)
+        self.items = items
+        self.failed_at = inf
+        self._on_change(None)
+
+    def update(self, name: str, item: T | None) -> None:
+        """Apply a change of one object, where None means that it is gone or has become irrelevant."""
+        before = None if self.items is None else self.items.get(name)
+        if self.items is None or item == before:
+            return
+        if item is None:
+            del self.items[name]
+        else:
+            self.items[name] = item
+        self._on_change([version for version in (before, item) if version is not None])
+
+    def fail(self, error: str) -> None:
+        """Note that the watch has failed, and say so once."""
+        if self.failed_at < inf:
+            return
+        self.failed_at = self._clock.time()
+        effect = "the servers come from the ranking" if self.items is None else "the last known ones stay in use"
+        log.warning("cannot watch %s, so %s: %s", self._description, effect, error)
+        self._on_change(None)
+
+
+class Namespace:
+    """The ready pods of a namespace, and the pod selectors of its Services.
+
+    Attributes:
+        listeners: each is called with the old and new versions of a pod that has changed, or None after other changes.
+    """
+
+    def __init__(self, name: str, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
+        self._created_at = clock.monotonic()
+        self.name = name
+        self.pods: Mirror[Pod] = Mirror(f"the pods of namespace {name}", self._notify, clock)
+        self.services: Mirror[Labels] = Mirror(f"the Services of namespace {name}", self._on_services, clock)
+        self.listeners: dict[str, Callable[[list[Pod] | None], None]] = {}
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether the first attempts to list the pods and the Services have both ended."""
+        return self.pods.has_answered and self.services.has_answered
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the first lists are still worth waiting for."""
+        return not self.has_answered and self._clock.monotonic() - self._created_at < LOAD_SECONDS
+
+    def _on_services(self, _: object) -> None:
+        """Report that any pod may have joined or left a Service."""
+        self._notify(None)
+
+    def _notify(self, pods: list[Pod] | None) -> None:
+        """Call all listeners."""
+        for listener in self.listeners.values():
+            listener(pods)

@@ -1,0 +1,139 @@
+"""The gateway follows the pods of a real control plane, with the permissions that its manifests grant."""
+
+import json
+import threading
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+import requests
+from acceptance_world import ROOT
+from integration.gateway.model_fleet import Fleet, be_patient
+from support.eventually import PATIENCE_SECONDS, eventually
+from support.objects import Paths
+
+from lab.gateway import Gateway
+from lab.ports import free_port
+from trimtab.contract import Endpoint, Keys, ranking_document
+
+RBAC = ROOT / "manifests" / "components" / "gateway" / "rbac.yaml"
+
+
+class NamedServer(BaseHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = json.dumps({"data": [{"id": "m"}], "pod": self.server.pod}).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_POST = do_GET
+
+
+class Site(ExitStack):
+    """A Service and its policy. Each pod's server outlives it, as if another pod had taken the address."""
+
+    def __init__(self, cluster, namespace, folder):
+        super().__init__()
+        self.cluster = cluster
+        self.namespace = namespace
+        self.folder = folder
+        self.pods = Paths(namespace).pods
+        self.port = free_port()
+        service = {"metadata": {"name": "llm"}, "spec": {"selector": {"app": "llm"}, "ports": [{"port": self.port}]}}
+        cluster.api().post(f"/api/v1/namespaces/{namespace}/services", service)
+        cluster.kubectl("-n", namespace, "apply", "-f", str(RBAC))
+        instances = {"selector": {"service": "llm"}, "endpoint": f"http://{{pod_ip}}:{self.port}"}
+        spec = {"instances": instances, "signals": {"preset": "vllm"}, "routing": {}}
+        metadata = {"name": "llm", "namespace": namespace}
+        policy = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": metadata, "spec": spec}
+        (folder / "policies").mkdir()
+        (folder / "policies" / "llm.yaml").write_text(json.dumps(policy))
+
+    def add_pod(self, name):
+        api = self.cluster.api()
+        spec = {"containers": [{"name": "main", "image": "none"}]}
+        api.post(self.pods, {"metadata": {"name": name, "labels": {"app": "llm"}}, "spec": spec})
+        ip = eventually(lambda: api.get(f"{self.pods}/{name}")["status"].get("podIP"))
+        server = ThreadingHTTPServer((ip, self.port), NamedServer)
+        server.pod = name
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        self.callback(server.server_close)
+        self.callback(server.shutdown)
+
+    def start_gateway(self, target, redis_url=None, account="trimtab-gateway"):
+        """Start a gateway, by default without any Redis."""
+        kubeconfig = self.cluster.kubeconfig_for(self.namespace, account)
+        flags = [f"--policies={self.folder / 'policies'}", f"--kubeconfig={kubeconfig}"]
+        redis_url = redis_url or f"redis://127.0.0.1:{free_port()}"
+        gateway = Gateway(self.folder / "gateway", target, redis_url, change=be_patient, flags=flags)
+        self.url = self.enter_context(gateway).url
+
+    def serving(self):
+        """Return the pods that answer 40 requests, with None for any that fails."""
+        with requests.Session() as session:
+            replies = [
+                session.post(f"{self.url}/v1/x", json={"model": "m"}, timeout=PATIENCE_SECONDS) for _ in range(40)
+            ]
+        return {reply.json()["pod"] if reply.ok else None for reply in replies}
+
+    def log(self):
+        return (self.folder / "gateway" / "picker.log").read_text()
+
+
+@pytest.fixture
+def site(scaling_cluster, namespace, tmp_path):
+    with Site(scaling_cluster, namespace, tmp_path) as made:
+        yield made
+
+
+@pytest.mark.parametrize("target", ["--namespace={}", "{}/llm"], ids=["a namespace", "one policy"])
+def test_a_gateway_without_controller_and_redis_follows_the_ready_pods(site, target):
+    site.add_pod("first")
+    site.start_gateway(target.format(site.namespace))
+    eventually(lambda: site.serving() == {"first"})
+    site.add_pod("second")
+    eventually(lambda: site.serving() == {"first", "second"})
+    site.cluster.kubelet.set_ready(site.namespace, "second", False)
+    eventually(lambda: site.serving() == {"first"})
+    site.cluster.api().delete(f"{site.pods}/first")
+    eventually(lambda: site.serving() == {None})
+    site.cluster.kubelet.set_ready(site.namespace, "second", None)
+    eventually(lambda: site.serving() == {"second"})
+
+
+def test_a_gateway_without_permission_uses_the_ranking_and_says_so_once(site, tmp_path):
+    site.add_pod("unranked")
+    site.cluster.kubectl("-n", site.namespace, "create", "serviceaccount", "powerless")
+    fleet = site.enter_context(Fleet(tmp_path))
+    server = fleet.server("ranked", ["m"])
+    keys = Keys(f"{site.namespace}/llm")
+    rows = [Endpoint(server.url, "ranked", 1, 1.0, "serving")]
+    fields = {"seq": 1, "published_at": 0.0, "valid_for": 900, "limit": None, "panic": False}
+    fleet.redis.set(keys.ranking, ranking_document(policy=keys.policy, endpoints=rows, **fields))
+    site.start_gateway(keys.policy, fleet.redis_server.url, account="powerless")
+    assert requests.post(f"{site.url}/v1/x", json={}, timeout=PATIENCE_SECONDS).json()["server"] == "ranked"
+    eventually(lambda: "cannot watch the pods" in site.log())
+    assert site.log().count("cannot watch the pods") == 1
+    assert "gateway/rbac.yaml" in site.log()
+
+
+@pytest.mark.fault
+@pytest.mark.realtime
+def test_a_gateway_keeps_its_pods_while_the_api_server_is_down_and_catches_up(site):
+    site.add_pod("first")
+    site.start_gateway(f"{site.namespace}/llm")
+    eventually(lambda: site.serving() == {"first"})
+    site.cluster.kill()
+    try:
+        eventually(lambda: "the last known ones stay in use" in site.log())
+        assert site.serving() == {"first"}
+    finally:
+        site.cluster.restart()
+    site.add_pod("second")
+    site.cluster.api().delete(f"{site.pods}/first")
+    eventually(lambda: site.serving() == {"second"})
