@@ -5,7 +5,8 @@ a session header. The fleets run side by side, each in its own process; `fleet.p
 
 Environment variables, where lists are separated by commas:
     AGENTS_TRACE, CHATS_TRACE: trace files in the formats of `traces.py`. The defaults are synthetic.
-    BENCH_ROUTERS: some of trimtab, envoy, vllm-router, smg and smg-mesh, whose instances share their state.
+    BENCH_ROUTERS: some of trimtab, previous (its previous release), envoy, vllm-router, smg and smg-mesh, whose
+        instances share their state.
     BENCH_WORKLOADS: some of agents, chats, system-prompts, unshared and hot.
     BENCH_SEEDS: 1,2,3 by default.
     BENCH_GATEWAYS: the numbers of router instances to try, 1,3 by default.
@@ -30,8 +31,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.llm_routing.fleet import Fleet
-from bench.llm_routing.results import Comparison, RunResult, Setup
-from bench.llm_routing.routers import PEER_VERSIONS, ROUTERS, SMG, SMG_MESH, VLLM_ROUTER, Site, install_peer
+from bench.llm_routing.results import PREVIOUS, Comparison, RunResult, Setup
+from bench.llm_routing.routers import (
+    PEER_VERSIONS,
+    ROUTERS,
+    SMG,
+    SMG_MESH,
+    VLLM_ROUTER,
+    Site,
+    extract_previous_release,
+    install_peer,
+)
 from bench.llm_routing.settings import read_names, read_numbers, read_trace_paths
 from bench.llm_routing.workloads import WORKLOADS, Run
 from bench.report import Report
@@ -83,6 +93,8 @@ def main() -> int:
         setups = [setup for setup in setups if setup != Setup(SMG_MESH, 1)]
     for peer in PEER_VERSIONS.keys() & {router.replace(SMG_MESH, SMG) for router in routers}:
         install_peer(peer)
+    if PREVIOUS in routers:
+        extract_previous_release()
 
     report = Report(f"LLM routing (agents: {paths.agents or 'synthetic'}, chats: {paths.chats or 'synthetic'})")
     with (

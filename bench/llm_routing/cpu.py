@@ -4,7 +4,7 @@ Requests are sent one at a time to eight servers that answer at once. Every seco
 the others are new. The routers take turns in short rounds, so that a change in the machine's load affects all alike.
 
 Trimtab's figure covers Envoy and the picker, including the picker's exchange with Redis but not Redis itself.
-vllm-router's does not cover the tokenization that it asks of the servers.
+vllm-router's does not cover the tokenization that it asks of the servers. BENCH_ROUTERS selects some of the routers.
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from bench.llm_routing.results import TRIMTAB
+from bench.llm_routing.results import PREVIOUS, TRIMTAB
 from bench.llm_routing.routers import ENVOY, ROUTERS, SMG, VLLM_ROUTER, Instance, Site
 from bench.llm_routing.servers import FLEET_SIZE, HttpServer
+from bench.llm_routing.settings import read_names
 from bench.report import Report
 from lab.connections import Client
 from lab.llm.api import CHAT_PATH, ResponseStream
 from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
-from lab.process import LabError
+from lab.process import LabError, Process
 from lab.throttle import process_tree
 
-COMPARED = (TRIMTAB, ENVOY, VLLM_ROUTER, SMG)
+COMPARED = read_names("BENCH_ROUTERS", (TRIMTAB, PREVIOUS, ENVOY, VLLM_ROUTER, SMG))
+PICKERS = {TRIMTAB: "picker", PREVIOUS: "previous picker"}
+MAX_PICKER_RATIO = 1.1
 REQUESTS_PER_ROUND = {2: 300, 30: 200, 400: 40}
 """By prompt size in kB."""
 ROUNDS = 7
@@ -54,27 +57,28 @@ def make_bodies(size_kb: int, round_number: int) -> list[bytes]:
     return bodies
 
 
-def cpu_seconds(instance: Instance) -> float:
-    """Return the CPU time of a router's processes so far, including that of threads which have exited."""
-    pids = [pid for process in instance.processes for pid in process_tree(process.pid)]
+def cpu_seconds(process: Process) -> float:
+    """Return the CPU time of a process and its children so far, including that of threads which have exited."""
+    pids = process_tree(process.pid)
     # This is the ID that clock_getcpuclockid(3) returns on Linux. Python has no wrapper for it.
     return sum(time.clock_gettime((~pid << 3) | 2) for pid in pids)
 
 
-async def measure_round(router: str, instance: Instance, bodies: list[bytes]) -> float:
-    """Send the requests, and return the router's CPU time for each in milliseconds.
+async def measure_round(router: str, instance: Instance, bodies: list[bytes]) -> list[float]:
+    """Send the requests, and return the CPU time per request of each of the router's processes, in milliseconds.
 
     Raises:
         LabError: a request failed.
     """
     client = Client(CHAT_PATH)
-    before = cpu_seconds(instance)
+    before = [cpu_seconds(process) for process in instance.processes]
     for body in bodies:
         if (status := await client.post(instance.url, body)) != 200:
             raise LabError(f"{router} answered with status {status}")
     await asyncio.sleep(0.1)  # includes the work that a router defers
     client.close()
-    return 1000 * (cpu_seconds(instance) - before) / len(bodies)
+    after = [cpu_seconds(process) for process in instance.processes]
+    return [1000 * (end - start) / len(bodies) for start, end in zip(before, after, strict=True)]
 
 
 async def measure_routers(folder: Path, stack: ExitStack) -> dict[tuple[str, int], list[float]]:
@@ -91,7 +95,9 @@ async def measure_routers(folder: Path, stack: ExitStack) -> dict[tuple[str, int
             for router, instance in instances.items():
                 cpu_ms = await measure_round(router, instance, bodies)
                 if round_number:  # the first round is a warm-up
-                    samples[router, size_kb].append(cpu_ms)
+                    samples[router, size_kb].append(sum(cpu_ms))
+                    if router in PICKERS:
+                        samples[PICKERS[router], size_kb].append(cpu_ms[-1])
     return samples
 
 
@@ -99,13 +105,16 @@ def main() -> int:
     report = Report("router CPU time per request, median of the rounds")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
         samples = asyncio.run(measure_routers(Path(folder), stack))
-    for router in COMPARED:
+    for router in dict.fromkeys(router for router, _ in samples):
         report.row(router=router, **{f"{size} kB, ms": median(samples[router, size]) for size in REQUESTS_PER_ROUND})
-    for peer, limit in MAX_CPU_RATIO.items():
-        for size_kb in CHECKED_SIZES_KB:
-            rounds = zip(samples[TRIMTAB, size_kb], samples[peer, size_kb], strict=True)
-            ratio = median(ours / theirs for ours, theirs in rounds)
-            report.check(f"{size_kb} kB: Envoy and picker / {peer}", ratio, f"<= {limit}", ratio <= limit)
+    checks = [(TRIMTAB, peer, limit, CHECKED_SIZES_KB) for peer, limit in MAX_CPU_RATIO.items()]
+    checks.append((PICKERS[TRIMTAB], PICKERS[PREVIOUS], MAX_PICKER_RATIO, tuple(REQUESTS_PER_ROUND)))
+    for router, other, limit, sizes_kb in checks:
+        for size_kb in sizes_kb:
+            rounds = list(zip(samples[router, size_kb], samples[other, size_kb], strict=False))
+            if rounds:  # both were selected
+                ratio = median(ours / theirs for ours, theirs in rounds)
+                report.check(f"{size_kb} kB: {router} / {other}", ratio, f"<= {limit}", ratio <= limit)
     return report.finish()
 
 

@@ -15,6 +15,9 @@ from bench.report import Report
 from lab.llm.profile import PROFILE
 
 TRIMTAB = "trimtab"
+PREVIOUS = "previous"
+"""The previous release of Trimtab."""
+MIN_RATIO_TO_PREVIOUS = 0.97
 MIN_RATIO_TO_BEST_PEER = 0.95
 MIN_RATIO_TO_ONE_GATEWAY = 0.9
 MIN_OVERALL_RATIO = {1: 1.1, 3: 1.25}
@@ -129,6 +132,7 @@ class Comparison:
                 self._check_against_best_peers(report, setup)
             else:
                 self._check_against_one_gateway(report, setup)
+            self._check_against_previous_release(report, setup)
             self._check_hot_prefix_balance(report, setup)
             self._check_geometric_mean(report, setup)
 
@@ -136,7 +140,9 @@ class Comparison:
         return fmean(run.goodput_rps for run in self._runs[setup, workload])
 
     def _peers(self, gateways: int) -> list[Setup]:
-        return [setup for setup in self._setups if setup.router != TRIMTAB and setup.gateways == gateways]
+        return [
+            setup for setup in self._setups if setup.router not in (TRIMTAB, PREVIOUS) and setup.gateways == gateways
+        ]
 
     def _check_against_best_peers(self, report: Report, setup: Setup) -> None:
         if not (peers := self._peers(setup.gateways)):
@@ -154,6 +160,13 @@ class Comparison:
             name = f"{workload}: goodput with {setup.gateways} gateways / with one"
             baseline = self._goodput(single, workload)
             _check_ratio(report, name, self._goodput(setup, workload), baseline, MIN_RATIO_TO_ONE_GATEWAY)
+
+    def _check_against_previous_release(self, report: Report, setup: Setup) -> None:
+        previous = Setup(PREVIOUS, setup.gateways)
+        for workload in self._workloads if previous in self._setups else ():
+            name = f"{workload}, {setup.gateways} gateway(s): goodput / previous release's"
+            baseline = self._goodput(previous, workload)
+            _check_ratio(report, name, self._goodput(setup, workload), baseline, MIN_RATIO_TO_PREVIOUS)
 
     def _check_hot_prefix_balance(self, report: Report, setup: Setup) -> None:
         if HOT_PREFIX not in self._workloads:

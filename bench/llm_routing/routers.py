@@ -11,17 +11,17 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
 
-from bench.llm_routing.results import TRIMTAB
+from bench.llm_routing.results import PREVIOUS, TRIMTAB
 from bench.real.__main__ import load_shipped_policy
 from bench.real.servers import ENVIRONMENTS
-from lab.gateway import Gateway, start_plain_envoy, write_servers
+from lab.gateway import ROOT, Gateway, environment_for, start_plain_envoy, write_servers
 from lab.llm.profile import PROFILE
 from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
@@ -35,6 +35,8 @@ SMG = "smg"
 SMG_MESH = "smg-mesh"
 PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
 PEER_PATH_VARIABLES = {VLLM_ROUTER: "BENCH_VLLM_ROUTER", SMG: "BENCH_SMG"}
+PREVIOUS_REVISION = "8760708"
+"""Release 0.3.0."""
 RANKING_TIMEOUT_SECONDS = 180.0
 DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m)")
 UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
@@ -85,8 +87,28 @@ def install_peer(name: str) -> Path:
     return program
 
 
+def extract_previous_release() -> Path:
+    """Return the source tree of the previous release, extracting it from Git's history if necessary.
+
+    Raises:
+        CalledProcessError: the clone lacks that revision.
+    """
+    folder = ENVIRONMENTS.resolve() / f"trimtab-{PREVIOUS_REVISION}"
+    if not folder.exists():
+        archive = subprocess.run(["git", "archive", PREVIOUS_REVISION], cwd=ROOT, capture_output=True, check=True)
+        folder.mkdir(parents=True)
+        subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
+def start_previous_release(site: Site, count: int, **options: Any) -> list[Instance]:
+    """Start the previous release as `start_trimtab` starts this one."""
+    beside = replace(site, folder=site.folder / PREVIOUS)
+    return start_trimtab(beside, count, source=extract_previous_release(), **options)
+
+
 def start_trimtab(
-    site: Site, count: int, *, flags: Sequence[str] = (), spec: Mapping[str, Any] | None = None
+    site: Site, count: int, *, flags: Sequence[str] = (), spec: Mapping[str, Any] | None = None, source: Path = ROOT
 ) -> list[Instance]:
     """Start Prometheus, Redis, the controller with the shipped vLLM policy, and the gateways.
 
@@ -114,7 +136,10 @@ def start_trimtab(
     command = [sys.executable, "-m", "controller", "run", f"--policies={policies}", f"--listen={listen}"]
     command += [f"--prometheus-url={prometheus.url}", f"--redis-url={redis.url}", "--kubernetes=off"]
     ready = http_ready(f"http://{listen}/healthz")
-    site.stack.enter_context(Process.start("the controller", command, log=site.folder / "controller.log", ready=ready))
+    log = site.folder / "controller.log"
+    site.stack.enter_context(
+        Process.start("the controller", command, log=log, env=environment_for(source), ready=ready)
+    )
 
     with redis.client() as client:
 
@@ -125,7 +150,7 @@ def start_trimtab(
 
         wait_until(all_servers_ranked, RANKING_TIMEOUT_SECONDS, "a ranking of all servers")
     gateways = [
-        site.stack.enter_context(Gateway(site.folder / f"gateway-{number}", key, redis.url, flags=flags))
+        site.stack.enter_context(Gateway(site.folder / f"gateway-{number}", key, redis.url, flags=flags, source=source))
         for number in range(count)
     ]
     return [Instance(gateway.url, (gateway.envoy, gateway.picker)) for gateway in gateways]
@@ -205,6 +230,7 @@ def _start_peer(site: Site, name: str, command: Sequence[object]) -> Instance:
 
 ROUTERS: dict[str, Callable[[Site, int], list[Instance]]] = {
     TRIMTAB: start_trimtab,
+    PREVIOUS: start_previous_release,
     ENVOY: start_envoys,
     VLLM_ROUTER: start_vllm_routers,
     SMG: start_smgs,

@@ -45,11 +45,15 @@ class SharedState(AsyncBalancer):
     Args:
         redis: an asyncio client; None to share nothing.
         prefix_key: a secret that is mixed into the hashes of prompts.
+
+    Attributes:
+        cached_bytes: returns how much of a prompt a server is expected to have cached.
     """
 
     def __init__(self, policy: str, redis: Any = None, *, prefix_key: str = "", clock: Clock = SYSTEM_CLOCK) -> None:
         super().__init__(policy, redis, prefix_key=prefix_key)
         self._selector.clock = clock.monotonic
+        self.cached_bytes = self._selector.prefixes.cached_bytes
 
     # The ranking
 
@@ -112,11 +116,11 @@ class SharedState(AsyncBalancer):
         """The probability with which a choice should use the other clients' load, which falls as that ages."""
         return self._selector.peer_load_confidence
 
-    def draw_weight(self, stats: EndpointStats, use_peer_load: bool) -> float:
-        """Return how often to draw a server for comparison, where 1 is an average server of any policy."""
-        if use_peer_load and not self._selector.is_idle():
-            return self._average_scale(use_peer_load) / stats.scale
-        return self._average_scale(use_peer_load=False) / stats.inverse_weight
+    def draw_weigher(self, use_peer_load: bool) -> Callable[[EndpointStats], float]:
+        """Return a function for how often to draw a server for comparison, where 1 is average in any policy."""
+        by_cost = use_peer_load and not self._selector.is_idle()
+        average = self._average_scale(by_cost)
+        return (lambda stats: average / stats.scale) if by_cost else (lambda stats: average / stats.inverse_weight)
 
     def load_cost(self, stats: EndpointStats, now: float, use_peer_load: bool) -> float:
         """Return the cost of one more request on a server, in units that are comparable between policies."""
@@ -152,10 +156,6 @@ class SharedState(AsyncBalancer):
     def read_prompt(self, source: PromptSource) -> Prompt | None:
         """Hash a request's prompt. Return None if it is unreadable, or if cache-aware routing is off."""
         return self._selector.read_prompt(source)
-
-    def cached_bytes(self, stats: EndpointStats, prompt: Prompt) -> int:
-        """Return how much of a prompt a server is expected to have cached."""
-        return self._selector.prefixes.cached_bytes(stats, prompt)
 
     def index_blocks(self) -> int:
         """Return the number of blocks in the prefix index."""

@@ -77,6 +77,7 @@ class Pool:
     def __init__(self, state: SharedState, clock: Clock = SYSTEM_CLOCK) -> None:
         self._clock = clock
         self._by_address: dict[str, Server] = {}
+        self._serving: list[Server] | None = None  # caches `serving`
         self._stalled: Collection[str] = ()
         self._sleep_started_at: float | None = None
         self._put_to_sleep: frozenset[tuple[str, float | None]] = frozenset()
@@ -124,6 +125,7 @@ class Pool:
             server.address = self.addresses.address(server.endpoint)
             self.update_health(server, now)
         self.servers = [server for server in self.members.values() if server.address]
+        self._serving = None
         self._by_address = {server.address: server for server in self.servers}
         for server in self.servers:
             if server.health.needs_probe:
@@ -186,11 +188,14 @@ class Pool:
         health = server.health
         health.update(now, is_implausibly_fast=self.state.is_implausibly_fast(server.stats))
         if health.state is HealthState.DOWN:
-            server.tier = Tier.DOWN
+            tier = Tier.DOWN
         elif not server.stats.weight:
-            server.tier = Tier.UNWEIGHTED
+            tier = Tier.UNWEIGHTED
         else:
-            server.tier = Tier.STALLED if health.state is HealthState.STALLED else Tier.NORMAL
+            tier = Tier.STALLED if health.state is HealthState.STALLED else Tier.NORMAL
+        if tier is not server.tier:
+            server.tier = tier
+            self._serving = None
 
     def suspect(self, server: Server) -> None:
         """Have a server probed, because a request has failed in a way that a dead server would cause."""
@@ -228,8 +233,10 @@ class Pool:
 
     def serving(self) -> list[Server]:
         """Return the servers that requests go to: those that are up and have a weight, or else the last resorts."""
-        worst_tier = max(min((server.tier for server in self.servers), default=Tier.NORMAL), Tier.STALLED)
-        return [server for server in self.servers if server.tier <= worst_tier]
+        if self._serving is None:
+            worst_tier = max(min((server.tier for server in self.servers), default=Tier.NORMAL), Tier.STALLED)
+            self._serving = [server for server in self.servers if server.tier <= worst_tier]
+        return self._serving
 
     def server_at(self, address: str) -> Server | None:
         """Return the server with this IP:PORT."""

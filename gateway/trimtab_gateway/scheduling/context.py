@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -19,6 +19,7 @@ class Context:
     """One choice of a server.
 
     Attributes:
+        pools: those whose servers are the candidates.
         is_by_prompt: whether all pools have the request's prompt, so that it is routed by cached prefixes.
         now: the monotonic time.
         full: the endpoints at which admission control would hold the request.
@@ -27,6 +28,7 @@ class Context:
     """
 
     request: Request
+    pools: Sequence[Pool]
     prompts: Prompts
     is_by_prompt: bool
     now: float
@@ -35,9 +37,9 @@ class Context:
     waiting: Mapping[Pool, int]
     peer_load_draw: float
 
-    def uses_peer_load(self, server: Server) -> bool:
-        """Return whether other clients' load on a server is fresh enough to count."""
-        return self.peer_load_draw < server.pool.state.peer_load_confidence
+    def uses_peer_load(self, pool: Pool) -> bool:
+        """Return whether other clients' load on a pool's servers is fresh enough to count."""
+        return self.peer_load_draw < pool.state.peer_load_confidence
 
     def cached_bytes(self, server: Server) -> int:
         """Return how much of the prompt a server is expected to have cached."""

@@ -1,6 +1,6 @@
 """Chooses a server: filters narrow the candidates, and the one with the lowest product of all cost terms wins.
 
-To add a filter or a cost term, write a module in `filters/` or `costs/`, and add its name to the list below.
+To add a filter or a cost term, write a module in `filters/` or `costs/`, and add its name to a list below.
 """
 
 from __future__ import annotations
@@ -12,22 +12,26 @@ from random import Random
 from types import MappingProxyType
 
 from trimtab.balancer.shared_state import rendezvous_order
+from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.pool.pool import Pool, Server
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Context, Prompts
 
-FILTERS = (
+REQUIREMENTS = (
     "model",
     "subset",
     "stored_response",
     "health",
+)
+"""The filters that drop the servers that cannot answer, in order. Each module has `keep(servers, context)`."""
+PREFERENCES = (
     "capacity",
     "session",
     "implausibly_fast",
     "imbalance",
     "sample",
 )
-"""In order. Each module has `keep(servers, context)`, which returns the servers that remain."""
+"""The filters that run after those, and never drop all servers."""
 COST_TERMS = (
     "load",
     "prefix_cache",
@@ -38,7 +42,8 @@ COST_TERMS = (
 Filter = Callable[[Sequence[Server], Context], Sequence[Server]]
 CostTerm = Callable[[Sequence[Server], Context], Sequence[float] | None]
 
-_filters: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in FILTERS]
+_requirements: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in REQUIREMENTS]
+_preferences: list[Filter] = [import_module(f"{__package__}.filters.{name}").keep for name in PREFERENCES]
 _cost_terms: list[CostTerm] = [import_module(f"{__package__}.costs.{name}").costs for name in COST_TERMS]
 _NONE_WAITING: Mapping[Pool, int] = MappingProxyType({})
 
@@ -54,21 +59,32 @@ def choose_server(
     waiting: Mapping[Pool, int] = _NONE_WAITING,
 ) -> Server | None:
     """Return the best server of these pools for a request, or None if none can answer it. See `Context`."""
-    candidates: list[Server] = []
-    is_by_prompt = True
-    for pool in pools:
-        pool.refresh(now)
-        candidates += pool.servers
-        is_by_prompt = is_by_prompt and pool in prompts
-    context = Context(request, prompts, is_by_prompt, now, random, full, waiting, random.random())
-    servers: Sequence[Server] = candidates
-    for keep in _filters:
-        if not servers:
-            break
+    is_by_prompt = bool(prompts) and all(map(prompts.__contains__, pools))
+    context = Context(request, pools, prompts, is_by_prompt, now, random, full, waiting, random.random())
+    servers = _eligible(context)
+    for keep in _preferences if servers else ():
         servers = keep(servers, context)
     if len(servers) <= 1:
         return servers[0] if servers else None
     return _break_tie(_cheapest(servers, context), context)
+
+
+def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random) -> Server | None:
+    """Return the less loaded of two servers that can answer. This is cheap, for a choice that rarely applies."""
+    servers = _eligible(Context(request, (pool,), {}, False, now, random, (), _NONE_WAITING, 1.0))
+    healthy = [server for server in servers if server.health.state is HealthState.HEALTHY] or servers
+    return min(random.choices(healthy, k=2), key=lambda server: server.stats.fleet_requests()) if servers else None
+
+
+def _eligible(context: Context) -> Sequence[Server]:
+    """Return the servers that meet all requirements."""
+    servers: Sequence[Server] = ()
+    for pool in context.pools:
+        pool.refresh(context.now)
+        servers = [*servers, *pool.servers]
+    for keep in _requirements:
+        servers = servers and keep(servers, context)
+    return servers
 
 
 def _cheapest(servers: Sequence[Server], context: Context) -> list[Server]:

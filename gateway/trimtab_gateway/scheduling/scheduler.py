@@ -15,7 +15,7 @@ from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.metrics import Failure, PickerMetrics
-from trimtab_gateway.scheduling.pipeline import choose_server
+from trimtab_gateway.scheduling.pipeline import choose_fallback, choose_server
 
 
 class UnknownServers(Exception):
@@ -51,7 +51,7 @@ class Scheduler:
 
     def suggest(self, request: Request) -> str | None:
         """Return a lightly loaded server's address without counting a request on it, or None if there is none."""
-        server = self._choose(request, None)
+        server = choose_fallback(self.pool, request, now=self._clock.monotonic(), random=self._random)
         return None if server is None else server.address
 
     def preview(self, request: Request, prompt: Prompt | None, full: Collection[str] = ()) -> tuple[str, int] | None:

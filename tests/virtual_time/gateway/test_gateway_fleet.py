@@ -108,7 +108,7 @@ def test_a_new_cost_term_and_a_new_filter_steer_requests(pools, monkeypatch, kin
         return [server for server in servers if number_of(server.address) != 3]
 
     monkeypatch.setattr(pipeline, "_cost_terms", [*pipeline._cost_terms, prefer_second])
-    monkeypatch.setattr(pipeline, "_filters", [drop_third, *pipeline._filters])
+    monkeypatch.setattr(pipeline, "_requirements", [*pipeline._requirements, drop_third])
     pools.add("llm", [1, 2, 3], **kind)
     counts = Counter(pools.play(200, lambda _: (200, 0.01), new_prompt))
     assert counts[2] >= 195  # without a prompt, 1 in 256 samples lacks it

@@ -15,8 +15,8 @@ def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None
     """Return each server's cost. The first draw wins if it is idle, so that shares at low load equal the weights."""
     if context.is_by_prompt:
         return None
-    loads = [s.pool.state.load_cost(s.stats, context.now, context.uses_peer_load(s)) for s in servers]
+    loads = [s.pool.state.load_cost(s.stats, context.now, context.uses_peer_load(s.pool)) for s in servers]
     first = servers[0]
-    if first.pool.state.needs_no_comparison(first.stats, context.now, context.uses_peer_load(first)):
+    if first.pool.state.needs_no_comparison(first.stats, context.now, context.uses_peer_load(first.pool)):
         loads[0] = IDLE_DISCOUNT * min(loads)
     return loads

@@ -14,5 +14,9 @@ def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None
     if not context.is_by_prompt:
         return None
     fleet = [server.stats for server in servers]
-    size_bytes = context.prompts[servers[0].pool].size_bytes
-    return [prompt_cost(s.stats, size_bytes, context.cached_bytes(s), fleet, context.now) for s in servers]
+    factors = []
+    for server in servers:
+        prompt = context.prompts[server.pool]
+        cached_bytes = server.pool.state.cached_bytes(server.stats, prompt)
+        factors.append(prompt_cost(server.stats, prompt.size_bytes, cached_bytes, fleet, context.now))
+    return factors

@@ -11,6 +11,7 @@ from trimtab_gateway.scheduling.context import Context
 def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
     """Drop the servers that are known to lack the model, or have yet to list their models."""
     model = context.request.model
-    if not model:
-        return servers
-    return [server for server in servers if server.endpoint not in server.pool.models.endpoints_without(model)]
+    for pool in context.pools if model else ():
+        if lacking := pool.models.endpoints_without(model):
+            servers = [server for server in servers if server.pool is not pool or server.endpoint not in lacking]
+    return servers
