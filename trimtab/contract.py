@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 DOCUMENT_VERSION = 1
@@ -331,6 +331,13 @@ class GatewaySettings:
     models: tuple[str, ...] | None = None
     admission: Admission | None = None
 
+    def as_document(self) -> dict[str, Any]:
+        """Return the fields of a ranking document. Those that are off or unset are left out."""
+        return {name: value for name, value in asdict(self).items() if value is not None and value is not False}
+
+
+_SETTING_NAMES = tuple(field.name for field in fields(GatewaySettings))
+
 
 @dataclass(frozen=True, slots=True)
 class Ranking:
@@ -363,7 +370,7 @@ class Ranking:
     @property
     def gateway_settings(self) -> GatewaySettings:
         """The fields that come from the policy, and not from measurements."""
-        return GatewaySettings(self.llm, self.prefix_aware, self.models, self.admission)
+        return GatewaySettings(*(getattr(self, name) for name in _SETTING_NAMES))
 
 
 def _as_json(document: Any) -> str:
@@ -388,16 +395,19 @@ def ranking_document(
     prefix_aware: bool = False,
     models: Iterable[str] | None = None,
     admission: Admission | None = None,
+    settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
     """Serialize a ranking document. Equal arguments produce identical text.
 
     Args:
+        settings: takes the place of the four arguments before it.
         write: the JSON serializer.
 
     Raises:
         ValueError: a number is not finite.
     """
+    settings = settings or GatewaySettings(llm, prefix_aware, None if models is None else tuple(models), admission)
     document = {
         "v": DOCUMENT_VERSION,
         "policy": policy,
@@ -410,10 +420,7 @@ def ranking_document(
         **({"asleep": True} if asleep else {}),
         **({} if wake_seconds is None else {"wake_seconds": wake_seconds}),
         **({} if utilisation is None else {"utilisation": utilisation}),
-        **({"llm": True} if llm else {}),
-        **({"prefix_aware": True} if prefix_aware else {}),
-        **({} if models is None else {"models": list(models)}),
-        **({} if admission is None else {"admission": asdict(admission)}),
+        **settings.as_document(),
         "endpoints": [
             {
                 "endpoint": row.endpoint,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from hashlib import sha1
 from importlib.resources import files
 from typing import Any, NamedTuple, cast
@@ -215,10 +215,7 @@ def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
         asleep=publish.asleep,
         wake_seconds=publish.wake_seconds,
         utilisation=publish.utilisation,
-        llm=publish.llm,
-        prefix_aware=publish.prefix_aware,
-        models=publish.models,
-        admission=publish.admission,
+        settings=publish.settings,
         write=_as_json,
     )
 
@@ -226,17 +223,13 @@ def _ranking_json(policy: str, publish: Publish, seq: int, at: float) -> str:
 def _amended_json(stored: str, publish: Publish, seq: int) -> str:
     """Return a stored ranking with the publish's settings and without its dropped rows; empty if it is invalid."""
     try:
-        parse_ranking(stored)
+        old_settings = parse_ranking(stored).gateway_settings.as_document()
     except InvalidDocument:
         return ""
-    document = {name: value for name, value in json.loads(stored).items() if name not in {"models", "admission"}}
-    document |= {"seq": seq, "limit": publish.limit}
+    document = {name: value for name, value in json.loads(stored).items() if name not in old_settings}
+    document |= {"seq": seq, "limit": publish.limit, **publish.settings.as_document()}
     if publish.dropped:
         document["endpoints"] = _without_rows(document["endpoints"], publish.dropped)
-    if publish.models is not None:
-        document["models"] = publish.models
-    if publish.admission is not None:
-        document["admission"] = asdict(publish.admission)
     return _as_json(document)
 
 

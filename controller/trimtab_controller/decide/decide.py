@@ -14,7 +14,7 @@ from trimtab_controller.decide.concurrency import controller as concurrency
 from trimtab_controller.decide.instances import build_members
 from trimtab_controller.decide.replicas import scale_to_zero
 from trimtab_controller.decide.routing import controller as routing
-from trimtab_controller.decide.routing.gateway import add_gateway_settings
+from trimtab_controller.decide.routing.gateway import amend_outdated_settings, gateway_settings
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import ServiceView, build_view
 from trimtab_controller.model.plan import Hold, Plan, Publish
@@ -52,7 +52,7 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     spec, view = policy.spec, build_view(policy, service, memory)
     publish = None
     if spec.routing is not None or spec.concurrency is not None:
-        publish = Publish(None, None, False, spec.valid_for, llm=spec.is_llm, prefix_aware=spec.is_prefix_aware)
+        publish = Publish(None, None, False, spec.valid_for, settings=gateway_settings(spec))
     promises = unmeasurable_objectives(spec.slo, service).items()
     plan = Plan(
         policy.key,
@@ -65,7 +65,7 @@ def decide(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) ->
     for name, controller in CONTROLLERS.items():
         plan, states[name] = controller(view, getattr(memory, name), plan)
     plan = concurrency.report_stopped_queue(view, plan)
-    plan = add_gateway_settings(view, plan)
+    plan = amend_outdated_settings(view, plan)
     begun = service.instances_complete or (memory.at is not None and memory.begun)
     return plan, PolicyState(service.at, read_only({m.name: m.memory for m in view.fleet}), begun=begun, **states)
 

@@ -8,7 +8,7 @@ from dataclasses import field as field_
 from enum import StrEnum
 from typing import Any, Protocol
 
-from trimtab.contract import Admission
+from trimtab.contract import GatewaySettings
 from trimtab_controller.model.objective import LATENCY, Objective
 from trimtab_controller.model.reason import Code, Reason, to_json_types
 from trimtab_controller.model.replicas_state import SleepRecord
@@ -89,13 +89,7 @@ class Publish:
     wake_seconds: float | None = None
     utilisation: float | None = None
     """The instances' mean utilisation, if they report it."""
-    llm: bool = False
-    """Whether the servers generate text, so that clients must not take their latency for their speed."""
-    prefix_aware: bool = False
-    """Whether clients should route each request by its prompt."""
-    models: tuple[str, ...] | None = None
-    """The model names that the policy lists for gateways."""
-    admission: Admission | None = None
+    settings: GatewaySettings = field_(default_factory=GatewaySettings)
     amends_ranking: bool = False
     """Whether the published ranking keeps its rows, but gets this publish's models, admission settings and limit."""
     dropped: tuple[str, ...] = ()

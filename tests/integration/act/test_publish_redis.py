@@ -11,7 +11,7 @@ from support.eventually import PATIENCE_SECONDS
 from support.redis_lab import oldest_redis
 
 from lab.proxy import FaultProxy
-from trimtab.contract import Admission, Keys, parse_ranking
+from trimtab.contract import Admission, GatewaySettings, Keys, parse_ranking
 from trimtab_controller.act.publish import Publisher
 from trimtab_controller.clients.redis import connect
 from trimtab_controller.errors import LostLease, Rejected, Unreachable
@@ -347,9 +347,11 @@ def test_an_amended_ranking_keeps_its_rows_and_is_not_taken_for_a_foreign_one(re
     publisher = Publisher(redis)
     publisher.publish(POLICY, make_publish(0.7, 0.3), at=1000.0, fence=leads())
     before = parse_ranking(redis.get(KEYS.ranking))
-    kept = Publish(None, 12, panic=False, valid_for_seconds=60.0, models=("a",), admission=Admission(2.0))
+    kept = Publish(
+        None, 12, panic=False, valid_for_seconds=60.0, settings=GatewaySettings(models=("a",), admission=Admission(2.0))
+    )
     publisher.publish(POLICY, replace(kept, amends_ranking=True), at=1015.0, fence=leads())
     publisher.publish(POLICY, kept, at=1030.0, fence=leads())
-    amended = replace(before, seq=2, limit=12, models=("a",), admission=Admission(2.0))
+    amended = replace(before, seq=2, limit=12, settings=GatewaySettings(models=("a",), admission=Admission(2.0)))
     assert parse_ranking(redis.get(KEYS.ranking)) == amended
     assert not publisher.foreign[POLICY]

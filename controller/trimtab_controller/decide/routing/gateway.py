@@ -1,4 +1,4 @@
-"""Add the policy's settings for gateways to the ranking: its model names and its admission control."""
+"""The policy's settings for gateways, which the ranking carries."""
 
 from __future__ import annotations
 
@@ -10,21 +10,19 @@ from trimtab_controller.model.plan import Plan
 from trimtab_controller.policy.schema import Spec
 
 
-def add_gateway_settings(view: ServiceView, plan: Plan) -> Plan:
-    """Add the model names and admission settings to the publish, amending a kept ranking that has other ones."""
-    spec, publish, published = view.policy.spec, plan.publish, view.published
-    if spec.routing is None or publish is None:
+def amend_outdated_settings(view: ServiceView, plan: Plan) -> Plan:
+    """Have a kept ranking amended if it has other model names or admission settings than the policy."""
+    publish = plan.publish
+    published = view.published
+    if view.policy.spec.routing is None or publish is None or publish.endpoints is not None:
         return plan
-    models = None if spec.routing.models is None else tuple(dict.fromkeys(spec.routing.models))
-    admission = admission_settings(spec)
-    is_outdated = False
-    if publish.endpoints is None and published is not None and published.published_at:
-        has_other_limit = admission is not None and published.admission_limit != publish.limit
-        is_outdated = has_other_limit or (published.models, published.admission) != (models, admission)
-    if models is None and admission is None and not is_outdated:
+    if published is None or not published.published_at:
         return plan
-    amends = publish.amends_ranking or is_outdated
-    return replace(plan, publish=replace(publish, models=models, admission=admission, amends_ranking=amends))
+    settings = publish.settings
+    has_other_limit = settings.admission is not None and published.admission_limit != publish.limit
+    if has_other_limit or (published.models, published.admission) != (settings.models, settings.admission):
+        return replace(plan, publish=replace(publish, amends_ranking=True))
+    return plan
 
 
 def gateway_settings(spec: Spec) -> GatewaySettings:
