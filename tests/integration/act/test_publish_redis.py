@@ -352,6 +352,6 @@ def test_an_amended_ranking_keeps_its_rows_and_is_not_taken_for_a_foreign_one(re
     )
     publisher.publish(POLICY, replace(kept, amends_ranking=True), at=1015.0, fence=leads())
     publisher.publish(POLICY, kept, at=1030.0, fence=leads())
-    amended = replace(before, seq=2, limit=12, settings=GatewaySettings(models=("a",), admission=Admission(2.0)))
+    amended = replace(before, seq=2, limit=12, models=("a",), admission=Admission(2.0))
     assert parse_ranking(redis.get(KEYS.ranking)) == amended
     assert not publisher.foreign[POLICY]
