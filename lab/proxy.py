@@ -263,15 +263,15 @@ async def _read_and_match(answer: Answer, request: bytes, reader: asyncio.Stream
     request = head
     head, _, body = head.partition(b"\r\n\r\n")
     method, target, *_ = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ")
-    if answer.when is not None and not answer.when(method, target):
-        return request, None
     length = 0
     for line in head.split(b"\r\n")[1:]:
         name, _, value = line.partition(b":")
         if name.strip().lower() == b"content-length":
             length = int(value)
     if length > len(body):
-        await reader.readexactly(length - len(body))
+        request += await reader.readexactly(length - len(body))
+    if answer.when is not None and not answer.when(method, target):
+        return request, None
     headers = {"Content-Type": "application/json", **answer.headers, "Content-Length": str(len(answer.body))}
     lines = [f"HTTP/1.1 {answer.status} Fault"] + [f"{name}: {value}" for name, value in headers.items()]
     return request, ("\r\n".join(lines) + "\r\n\r\n").encode() + answer.body
