@@ -107,6 +107,22 @@ def start_plain_envoy(
     return start_envoy(folder, port=port, change=remove_picker)
 
 
+def set_picker_timeouts(config: Any, seconds: float) -> None:
+    """Make Envoy wait this long before it takes a silent picker for hung."""
+    timeout = f"{seconds:g}s"
+    resources = config["static_resources"]
+    for chain in resources["listeners"][0]["filter_chains"]:
+        for entry in chain["filters"][0]["typed_config"]["http_filters"]:
+            settings = entry["typed_config"]
+            if "message_timeout" in settings and float(settings["message_timeout"].removesuffix("s")) < seconds:
+                settings["message_timeout"] = timeout
+    picker = resources["clusters"][1]
+    for check in picker.get("health_checks", ()):  # the configurations of earlier releases have neither
+        check["timeout"] = timeout
+        (options,) = picker["typed_extension_protocol_options"].values()
+        options["explicit_http_config"]["http2_protocol_options"]["connection_keepalive"]["timeout"] = timeout
+
+
 def write_servers(path: Path, endpoints: Sequence[str]) -> None:
     """Atomically replace the endpoint file that a plain Envoy watches."""
     addresses = [endpoint.removeprefix("http://").split(":") for endpoint in endpoints]

@@ -140,6 +140,7 @@ class Peer:
             "waiting": sum(len(service.hold_queue) for service in self.directory) + len(self.picker.model_search),
             "permits": sum(len(service.hold_queue.ledger) for service in self.directory),
             "first tokens": self.picker.awaiting_first_token,
+            "deadlines": self.picker.wait_deadlines,
             "connections": self.peers.connections,
         }
         return {name: value for name, value in resources.items() if value}

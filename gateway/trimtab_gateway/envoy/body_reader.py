@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from math import ceil
 from typing import Final
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES
@@ -21,8 +20,10 @@ from trimtab_gateway.grpc.stream import GrpcStream
 from trimtab_gateway.request.body import BodyCollector
 from trimtab_gateway.request.document import ModelScanner
 
-PROXY_TIMEOUT_MARGIN_SECONDS = 10
-"""Added to the proxy's timeout for a held request, so that the picker's answer comes first."""
+PROXY_TIMEOUT_SECONDS = 3600
+"""How long the proxy is asked to wait for a held request. Envoy ignores more than its `max_message_timeout`."""
+MAX_TOTAL_WAIT_SECONDS = PROXY_TIMEOUT_SECONDS - 30
+"""Limit on all waits of a request together. The margin lets even a busy picker refuse it before the proxy sends it."""
 UPLOAD_SECONDS = 10.0
 """How long a streamed body may take to arrive. A slower one is routed by load, which frees its memory."""
 UNANNOUNCED_BODY_SECONDS = 0.15
@@ -95,7 +96,7 @@ class BodyReader(GrpcStream):
     def scan_oversized_body(self) -> None:
         """Let a body that is too large pass without keeping it, and then call `on_body`."""
         self._scanner = ModelScanner()
-        self.extend_timeout(self.picker.directory.shared.wait_seconds)
+        self._extend_timeout()
 
     def on_skipped_bytes(self, data: bytes, *, is_last: bool) -> None:
         """Scan a part of the message that holds a body that is too large."""
@@ -161,10 +162,14 @@ class BodyReader(GrpcStream):
 
     # Waiting
 
-    def wait(self, seconds: float) -> None:
-        """Buffer the proxy's further messages until `proceed`, which must come within about this time."""
+    def wait(self) -> None:
+        """Buffer the proxy's further messages until `proceed`, or until `on_wait_expired` is called."""
         self.paused = True
-        self.extend_timeout(seconds)
+        self._extend_timeout()
+
+    def on_wait_expired(self) -> None:
+        """Refuse the request if it still waits, because the proxy is about to give up. Subclasses override this."""
+        raise NotImplementedError
 
     def proceed(self, action: Callable[[], None]) -> None:
         """Run `action`, and end the wait if there is one."""
@@ -173,11 +178,13 @@ class BodyReader(GrpcStream):
         else:
             action()
 
-    def extend_timeout(self, seconds: float) -> None:
-        """Ask the proxy to wait this long for the answer. Envoy accepts that only once for each message."""
+    def _extend_timeout(self) -> None:
+        """Ask the proxy for the longest wait, because Envoy accepts only one extension for each message."""
         if self._extended_phase != self.phase:
             self._extended_phase = self.phase
-            self.send(replies.extend_timeout(ceil(seconds) + PROXY_TIMEOUT_MARGIN_SECONDS))
+            deadline = self.picker.directory.shared.clock.monotonic() + MAX_TOTAL_WAIT_SECONDS
+            self.picker.wait_deadlines.setdefault(self.on_wait_expired, deadline)
+            self.send(replies.extend_timeout(PROXY_TIMEOUT_SECONDS))
 
     def resume_after(self, seconds: float, action: Callable[[], None]) -> None:
         """Run `action` on this stream after a delay, unless the stream closes first."""

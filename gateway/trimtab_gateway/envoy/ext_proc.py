@@ -14,7 +14,6 @@ from typing import Any
 
 from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
 from trimtab_gateway.admission.counters import Refusal
-from trimtab_gateway.admission.hold_queue import MAX_WAIT_SECONDS
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
 from trimtab_gateway.envoy import replies
@@ -138,7 +137,7 @@ class ExtProcStream(BodyReader):
         elif services := directory.by_model(model):
             self._choose_service(services, document)
         elif self.picker.model_search.start(self, model):
-            self.wait(directory.shared.wait_seconds)
+            self.wait()
         else:
             self._answer(lookup.unknown_model(directory, model))
 
@@ -167,7 +166,7 @@ class ExtProcStream(BodyReader):
         """Choose between the services that have the model, once it is known where any previous response is stored."""
         directory = self.picker.directory
         if self._delay_for_stored_response(self._enter_best_service):
-            self.wait(MAX_WAIT_SECONDS)  # the proxy accepts one extension, and the service's own limit is not known yet
+            self.wait()
         elif services := directory.by_model(self._request.model):
             self._enter(choose_service(services, self._request, self._prompts, directory.shared))
         else:  # their policies were removed during the wait
@@ -210,7 +209,7 @@ class ExtProcStream(BodyReader):
         else:
             queue.await_cold_start(self._waiter)
             if not self._waiter.is_decided:
-                self.wait(queue.cold_start_seconds)
+                self.wait()
 
     def on_cold_start_over(self) -> None:
         """Resume a held request."""
@@ -232,13 +231,13 @@ class ExtProcStream(BodyReader):
         queue = self._service.hold_queue
         need = queue.need_of(self._waiter, sees_first_token=not self.picker.has_outdated_envoy)
         if self._delay_for_stored_response(self._seek_admission):
-            self.wait(queue.longest_wait_seconds(self._waiter, need))
+            self.wait()
         elif need is not Need.NOTHING and queue.is_backed_up and self._is_out_of_memory():
             queue.refuse(self._waiter, Refusal.QUEUE_FULL)
         else:
             queue.admit(self._waiter, need, self._prompts.get(self._service.pool))
             if not self._waiter.is_decided:
-                self.wait(queue.longest_wait_seconds(self._waiter, need))
+                self.wait()
 
     def _is_out_of_memory(self) -> bool:
         """Return whether this request's body, if it waited, would take memory that other requests need."""
@@ -259,6 +258,15 @@ class ExtProcStream(BodyReader):
             answer = lookup.error(HTTPStatus.TOO_MANY_REQUESTS, message, str(reason))
             reply = replies.json_response(answer.status, answer.document, retry_after_seconds)
         self.proceed(partial(self.send, reply))
+
+    def on_wait_expired(self) -> None:
+        """Refuse the request if it still waits. Each stage has a shorter limit, but their sum may be longer."""
+        if self.paused and self._has_service:
+            queue = self._service.hold_queue
+            queue.refuse(self._waiter, Refusal.COLD_START if queue.cold_start.is_active else Refusal.TIMEOUT)
+        elif self.paused:
+            self.picker.model_search.cancel(self)
+            self.on_search_aborted()
 
     def shed(self, reason: str) -> None:
         """Refuse the request if it is waiting. A failed call would become a 500."""
@@ -353,6 +361,7 @@ class ExtProcStream(BodyReader):
         """Free what the request holds, wherever it is."""
         self.discard_body()
         self.picker.model_search.cancel(self)
+        self.picker.wait_deadlines.pop(self.on_wait_expired, None)
         response = self._response
         if response is not None:
             self.picker.awaiting_first_token.pop(response.assignment.id, None)

@@ -19,6 +19,7 @@ class Picker:
     Attributes:
         names_server: whether responses get a header that names their server.
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
+        wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
         reporting_servers: the connections whose proxy has been seen to report which server answered.
         withholding_bodies: the connections whose proxy has ignored a request for a body.
         has_outdated_envoy: whether the bundled Envoy runs with the configuration of an earlier release.
@@ -30,6 +31,7 @@ class Picker:
         self.names_server = names_server
         self.body_budget = BodyBudget()
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
+        self.wait_deadlines: dict[Callable[[], None], float] = {}
         self.reporting_servers: WeakSet[object] = WeakSet()
         self.withholding_bodies: WeakSet[object] = WeakSet()
         self.has_outdated_envoy = False
@@ -43,6 +45,17 @@ class Picker:
             service.pool.check_sleep()
             service.hold_queue.poll()
         self.model_search.poll()
+        self._expire_waits()
+
+    def _expire_waits(self) -> None:
+        """Refuse the requests whose waits in several stages add up to the proxy's timeout."""
+        now = self.directory.shared.clock.monotonic()
+        while self.wait_deadlines:
+            expire, deadline = next(iter(self.wait_deadlines.items()))
+            if now < deadline:
+                return
+            del self.wait_deadlines[expire]
+            expire()
 
     def refuse_all(self) -> None:
         """Answer every waiting request with an error."""

@@ -76,6 +76,7 @@ def _immediate_response(status: int, body: bytes, headers: dict[str, str]) -> by
     return response.SerializeToString()
 
 
+@lru_cache(maxsize=1)
 def extend_timeout(seconds: int) -> bytes:
     """Ask the proxy to wait this long for the answer to its last message."""
     response = ProcessingResponse()

@@ -49,7 +49,7 @@ spec:
             initialDelaySeconds: 10
             timeoutSeconds: 3
           resources:
-            requests: { cpu: 100m, memory: 96Mi }
+            requests: { cpu: 500m, memory: 96Mi } # every request waits for the picker, which can use one core at most
             limits: { memory: 256Mi }
           securityContext: &restricted
             allowPrivilegeEscalation: false

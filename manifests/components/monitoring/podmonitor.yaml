@@ -24,3 +24,7 @@ spec:
     - port: picker-metrics
       path: /metrics
       interval: 15s
+    - port: admin # Envoy, which alone can count the requests that bypass the picker
+      path: /stats/prometheus
+      params: { filter: ['^(http\.gateway\.(ext_proc|downstream_rq)|server\.memory|overload)'] }
+      interval: 15s

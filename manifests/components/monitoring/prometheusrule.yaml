@@ -128,3 +128,9 @@ spec:
           annotations:
             runbook_url: docs/alerts.md#trimtabadmissionnotshared
             summary: The gateway {{ $labels.pod }} cannot use Redis for admission control, so the fleet-wide limit is only approximate.
+        - alert: TrimtabGatewayBypassed
+          expr: sum by (namespace, pod) (increase(envoy_http_ext_proc_failure_mode_allowed{container="envoy", pod=~"trimtab-gateway-.*"}[5m])) > 0
+          labels: { severity: warning }
+          annotations:
+            runbook_url: docs/alerts.md#trimtabgatewaybypassed
+            summary: The gateway {{ $labels.pod }} has passed requests on without its picker, so without admission control or cache-aware routing.

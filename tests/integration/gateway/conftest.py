@@ -8,7 +8,7 @@ from envoy.service.ext_proc.v3.external_processor_pb2_grpc import ExternalProces
 from integration.balancer.balancer_lab import POLICY, ModelServer, RedisLab, eventually, free_port
 from support.eventually import PATIENCE_SECONDS
 
-from lab.gateway import Gateway
+from lab.gateway import Gateway, set_picker_timeouts
 
 
 class Stage:
@@ -60,12 +60,9 @@ class Stage:
 
     def extend_timeouts(self, config):
         """Keep Envoy from bypassing the picker or giving up on a connection just because the machine is slow."""
-        patience = f"{PATIENCE_SECONDS:g}s"
-        resources = config["static_resources"]
-        for chain in resources["listeners"][0]["filter_chains"]:
-            chain["filters"][0]["typed_config"]["http_filters"][0]["typed_config"]["message_timeout"] = patience
-        for cluster in resources["clusters"]:
-            cluster["connect_timeout"] = patience
+        set_picker_timeouts(config, PATIENCE_SECONDS)
+        for cluster in config["static_resources"]["clusters"]:
+            cluster["connect_timeout"] = f"{PATIENCE_SECONDS:g}s"
 
     def _configure_envoy(self, config):
         self.extend_timeouts(config)

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import requests
 from support.eventually import PATIENCE_SECONDS, eventually
 
-from lab.gateway import Gateway
+from lab.gateway import Gateway, set_picker_timeouts
 from lab.ports import free_port
 from lab.redis import RedisServer
 from trimtab.contract import Endpoint, Keys, policy_index_key, ranking_document
@@ -147,11 +147,12 @@ class Fleet(ExitStack):
         self.redis.publish(keys.changed, self._seq)
         self.redis.zadd(policy_index_key(NAMESPACE), {name: time.time() + 3600})
 
-    def gateway(self, target=f"--namespace={NAMESPACE}", *flags, redis_timeout_seconds=PATIENCE_SECONDS):
+    def gateway(self, target=f"--namespace={NAMESPACE}", *flags, redis_timeout_seconds=PATIENCE_SECONDS, change=None):
         port = free_port()
         flags = [*flags, f"--redis-timeout-seconds={redis_timeout_seconds}", f"--metrics-listen=127.0.0.1:{port}"]
         folder = self.folder / f"gateway-{port}"
-        gateway = self.enter_context(Gateway(folder, target, self.redis_server.url, change=be_patient, flags=flags))
+        change = change or be_patient
+        gateway = self.enter_context(Gateway(folder, target, self.redis_server.url, change=change, flags=flags))
         self.metrics_ports[gateway] = port
         return gateway
 
@@ -167,8 +168,7 @@ class Fleet(ExitStack):
 
 def be_patient(config):
     """Keep Envoy from bypassing the picker just because the machine is slow."""
-    chain = config["static_resources"]["listeners"][0]["filter_chains"][0]
-    chain["filters"][0]["typed_config"]["http_filters"][0]["typed_config"]["message_timeout"] = f"{PATIENCE_SECONDS:g}s"
+    set_picker_timeouts(config, PATIENCE_SECONDS)
 
 
 def post(gateway, path="/v1/chat/completions", headers=None, **body):

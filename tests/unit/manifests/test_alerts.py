@@ -26,6 +26,10 @@ def gateway(metric, **labels):
     return f"trimtab_gateway_{metric}{{" + ",".join(f'{name}="{value}"' for name, value in labels.items()) + "}"
 
 
+def bypassed(pod):
+    return f'envoy_http_ext_proc_failure_mode_allowed{{namespace="ops",container="envoy",pod="{pod}"}}'
+
+
 # By alert: the series that make it fire, those that keep it silent, when it fires, and its labels beside severity.
 CASES = {
     "TrimtabAbsent": ({}, {"trimtab_build_info{" + POD + "}": "1x60"}, "6m", {}),
@@ -146,6 +150,12 @@ CASES = {
         {gateway("admission_shared"): "0x3 1x60"},
         "6m",
         {"namespace": "ops", "pod": "g-0"},
+    ),
+    "TrimtabGatewayBypassed": (
+        {bypassed("trimtab-gateway-0"): "0x8 1x50"},
+        {bypassed("trimtab-gateway-0"): "0 7x60", bypassed("another-envoy"): "0+1x60"},
+        "10m",
+        {"namespace": "ops", "pod": "trimtab-gateway-0"},
     ),
 }
 

@@ -9,9 +9,11 @@ from google.protobuf.json_format import MessageToDict
 
 from lab.http2 import Peer, grpc_message
 from trimtab.contract import Endpoint, ranking_document
+from trimtab_gateway.admission.hold_queue import MAX_WAIT_SECONDS
 from trimtab_gateway.envoy.ext_proc import PATH
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.grpc.frames import FrameKind, frame
+from trimtab_gateway.services.service import Shared
 
 EDS = b"/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints"
 HEADERS = ProcessingRequest(request_headers={}).SerializeToString()
@@ -23,8 +25,8 @@ INSTANT = 2**-10
 class Service(Peer):
     """A gateway's connection to a picker, and the ranking that this reads."""
 
-    def __init__(self, clock, requests=1000):
-        super().__init__(clock)
+    def __init__(self, clock, requests=1000, **settings):
+        super().__init__(clock, Shared(clock=clock, **settings))
         self._clock = clock
         self.waiting._max_requests = requests
         self._seq = 0
@@ -67,7 +69,7 @@ def test_requests_wait_for_the_first_server_in_their_order(clock):
     service.publish(asleep=True)
     for number in (1, 3, 5):
         service.start_call(number, PATH, HEADERS, ends=False)
-        assert service.said(number) == [{"override_message_timeout": "610s"}]
+        assert service.said(number) == [{"override_message_timeout": "3600s"}]
     service.look()
     service.publish("http://10.0.0.1:8000")
     service.look()
@@ -141,6 +143,18 @@ def test_each_held_request_is_refused_exactly_ten_minutes_after_it_arrived(clock
     service.look_after(INSTANT)
     assert refused() == [1, 3]
     assert len(service.waiting) == 0
+
+
+def test_a_request_is_refused_before_the_proxy_gives_up_whatever_its_stages_allow(clock):
+    service = Service(clock, wait_seconds=2 * MAX_WAIT_SECONDS)  # as a model search and a hold queue in a row
+    service.publish(asleep=True)
+    service.start_call(1, PATH, HEADERS, ends=False)
+    service.look_after(MAX_WAIT_SECONDS)
+    assert service.said(1) == [{"override_message_timeout": "3600s"}]
+    service.look_after(3590 - MAX_WAIT_SECONDS)
+    assert service.said(1)[-1]["immediate_response"]["status"] == {"code": "ServiceUnavailable"}
+    service.disconnect()
+    assert not service.leaked_resources()
 
 
 @pytest.mark.parametrize("step_seconds", [-3600, 3600])
