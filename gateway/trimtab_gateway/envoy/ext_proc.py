@@ -21,6 +21,7 @@ from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.body_reader import BodyReader
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map, metadata_string, namespace_of, parse_message
 from trimtab_gateway.envoy.response import ResponseTracker, as_integer
+from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
@@ -304,10 +305,10 @@ class ExtProcStream(BodyReader):
         tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
         if self._waiter.need is Need.PREFILL:
-            marker = self._request.first_token_marker
+            marker = marker_for(self._request.path)
             self.picker.awaiting_first_token[assignment.id] = partial(service.hold_queue.on_first_token, self._waiter)
         self._response = ResponseTracker(
-            assignment, self.modes, is_llm=is_llm, tracks_id=tracks_id, first_token_marker=marker
+            assignment, self.modes, is_llm=is_llm, tracks_id=tracks_id, awaits_token=bool(marker)
         )
         report: replies.Report = "response-id" if tracks_id else "hang-up" if is_llm else ""
         route = self._route_to(assignment.address)

@@ -19,7 +19,7 @@ POOL = "trimtab-pool"
 REPORT = "report"
 """Metadata that asks Envoy to log a client that hangs up (`hang-up`), and also the response's id (`response-id`)."""
 FIRST_TOKEN = "first_token"  # noqa: S105 - not a secret
-"""Metadata that asks Envoy to report the first chunk of the response that contains this text."""
+"""Metadata that asks Envoy to report the response's first token. For its value, see `marker_for`."""
 BUFFERED_PARTIAL = 3
 """The body mode in which the proxy sends the body in one message. Unlike BUFFERED, it never answers 413."""
 ECHO_CHUNK_BYTES = 1 << 16

@@ -10,6 +10,7 @@ from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
+from trimtab_gateway.envoy.token_events import FirstTokenScanner
 from trimtab_gateway.scheduling.assignment import Assignment, failure_of
 from trimtab_gateway.scheduling.metrics import Failure
 
@@ -24,17 +25,17 @@ class ResponseTracker:
 
     Args:
         tracks_id: whether later requests may refer to the response.
-        first_token_marker: the text by which the first token is recognized in an event stream.
+        awaits_token: whether admission needs to know when the first token passes.
     """
 
     def __init__(
-        self, assignment: Assignment, modes: BodyModes, *, is_llm: bool, tracks_id: bool, first_token_marker: str
+        self, assignment: Assignment, modes: BodyModes, *, is_llm: bool, tracks_id: bool, awaits_token: bool
     ) -> None:
         self.assignment = assignment
         self._modes = modes
         self._is_llm = is_llm
         self._tracks_id = tracks_id
-        self._first_token_marker = first_token_marker.encode()
+        self._token_scanner = FirstTokenScanner() if awaits_token else None
         self._error_scanner: ErrorEventScanner | None = None
         self._id_scanner: ResponseIdScanner | None = None
         self._has_events = self._awaits_body_end = self._has_bytes = self._may_be_logged = False
@@ -59,7 +60,7 @@ class ResponseTracker:
         self._has_bytes = not (self._awaits_body_end or self._may_be_logged)
 
     def on_body_or_trailers(self, message: ProcessingRequest) -> bool:
-        """Scan a part of the response for errors and its id, and return whether it has a token."""
+        """Scan a part of the response for errors and its id, and return whether it has the awaited first token."""
         chunk = message.response_body
         self._has_bytes = True
         if message.HasField("response_trailers"):
@@ -70,7 +71,12 @@ class ResponseTracker:
             self.assignment.on_stream_failure(status, Failure.ERROR_EVENT)
         if self._id_scanner is not None and (response_id := self._id_scanner.scan(chunk.body)):
             self.assignment.on_response_id(response_id)
-        return self.is_success and (not self._has_events or self._first_token_marker in chunk.body)
+        if self._token_scanner is None or not self.is_success:
+            return False
+        if self._has_events and not self._token_scanner.scan(chunk.body):
+            return False
+        self._token_scanner = None
+        return True
 
     def on_closed(self) -> None:
         """Stop counting the request, after a short grace period for its access log entry."""

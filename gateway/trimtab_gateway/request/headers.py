@@ -91,12 +91,6 @@ class Request:
         return self.has_body and carries_prompt(self.method, self.target)
 
     @property
-    def first_token_marker(self) -> str:
-        """The text by which the first token is recognized in the response's event stream."""
-        # These APIs send events about the response before the server has processed the prompt.
-        return "delta" if self.path.endswith(("/responses", "/messages")) else "data:"
-
-    @property
     def is_body_readable(self) -> bool:
         """Whether the body is uncompressed, and not announced to be over the size limit."""
         if self._is_compressed:
