@@ -11,7 +11,7 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.shared_state import SharedState
-from trimtab_gateway.envoy import eds, ext_proc, first_token, health
+from trimtab_gateway.envoy import eds, ext_proc, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.frames import (
@@ -31,7 +31,7 @@ from trimtab_gateway.server import grpc_methods
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service, Shared
 
-PATHS = (ext_proc.PATH, eds.PATH, first_token.PATH, health.CHECK, health.WATCH, b"/nothing")
+PATHS = (ext_proc.PATH, eds.PATH, first_token.PATH, upload_size.PATH, health.CHECK, health.WATCH, b"/nothing")
 
 
 @lru_cache
@@ -140,6 +140,8 @@ class Peer:
             "waiting": sum(len(service.hold_queue) for service in self.directory) + len(self.picker.model_search),
             "permits": sum(len(service.hold_queue.ledger) for service in self.directory),
             "first tokens": self.picker.awaiting_first_token,
+            "proxy bytes": self.directory.proxy_buffers.used_bytes,
+            "uploads": self.picker.uploads,
             "deadlines": self.picker.wait_deadlines,
             "connections": self.peers.connections,
         }

@@ -49,9 +49,9 @@ async def stream_events(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 def without_scanning(config: Any) -> None:
     """Remove from Envoy's configuration everything that recognizes a failed stream."""
     manager = config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0]["typed_config"]
-    manager["http_filters"] = [part for part in manager["http_filters"] if not part["name"].endswith(".lua")]
+    manager["http_filters"] = [part for part in manager["http_filters"] if not part["name"].endswith("http.lua")]
     del manager["access_log"]
-    manager["http_filters"][0]["typed_config"]["forward_rules"]["allowed_headers"]["patterns"].remove(
+    manager["http_filters"][1]["typed_config"]["forward_rules"]["allowed_headers"]["patterns"].remove(
         {"exact": "content-type"}
     )
 

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector, start_http_se
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from trimtab_gateway.pool.health import HealthState
+from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
@@ -28,8 +29,10 @@ class Collector:
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics. The metrics server calls this from its own thread."""
         services = list(self._directory)
+        buffers = self._directory.proxy_buffers
         yield from _routing_metrics(services)
-        yield from _admission_metrics(services)
+        yield from _admission_metrics(services, buffers)
+        yield _buffered_bytes(services, buffers)
         unrouted = CounterMetricFamily(f"{PREFIX}unrouted_total", "Requests for no known service.", labels=["reason"])
         for reason, count in self._directory.unrouted.items():
             unrouted.add_metric([str(reason)], count)
@@ -66,11 +69,23 @@ def _servers_by_health(services: Sequence[Service]) -> Metric:
     return family
 
 
-def _admission_metrics(services: Sequence[Service]) -> Iterator[Metric]:
+def _buffered_bytes(services: Sequence[Service], buffers: ProxyBuffers) -> Metric:
+    """Build the gauge of each service's request bodies in the proxy's memory."""
+    family = GaugeMetricFamily(f"{PREFIX}buffered_bytes", "Request bodies in Envoy's memory.", labels=["policy"])
+    sizes = buffers.bytes_by_policy()
+    for policy in (UNKNOWN_SERVICE, *(service.policy for service in services)):
+        family.add_metric([policy], sizes[policy])
+    return family
+
+
+def _admission_metrics(services: Sequence[Service], buffers: ProxyBuffers) -> Iterator[Metric]:
     """Yield the metrics about the hold queues. Most exist only for policies with admission control."""
     yield _gauge("waiting_requests", "Requests in the hold queue.", services, lambda s: len(s.hold_queue))
-    text = "Requests that left the hold queue without a server."
-    yield _labelled("refused", text, "reason", services, lambda s: s.hold_queue.counters.refused)
+    text = "Requests that were refused, or left the hold queue without a server."
+    refused = _labelled("refused", text, "reason", services, lambda s: s.hold_queue.counters.refused)
+    for policy in (UNKNOWN_SERVICE, *(service.policy for service in services)):
+        refused.add_metric([policy, "buffer_full"], buffers.refused[policy])
+    yield refused
     admitting = [service for service in services if service.hold_queue.rules is not None]
     text = "Requests, without the retries that clients mark as such."
     yield _counter("arrivals", text, admitting, lambda s: s.hold_queue.counters.arrived)
@@ -100,7 +115,7 @@ def _gauge(name: str, text: str, services: Sequence[Service], read: Callable[[Se
 
 def _labelled(
     name: str, text: str, label: str, services: Sequence[Service], read: Callable[[Service], Mapping[Any, int]]
-) -> Metric:
+) -> CounterMetricFamily:
     """Build a counter with one series for each service and value of another label."""
     family = CounterMetricFamily(f"{PREFIX}{name}_total", text, labels=["policy", label])
     for service in services:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 
-from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health
+from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.grpc.connection import GrpcServer
 from trimtab_gateway.grpc.listener import Listener
@@ -43,6 +43,7 @@ def grpc_methods(picker: Picker) -> dict[bytes, Callable[[], GrpcStream]]:
     return {
         ext_proc.PATH: partial(ext_proc.ExtProcStream, picker),
         first_token.PATH: partial(first_token.FirstTokenStream, picker),
+        upload_size.PATH: partial(upload_size.UploadSizeStream, picker),
         access_log.PATH: partial(access_log.AccessLogStream, directory),
         eds.PATH: partial(eds.EdsStream, picker, eds.ServerList(directory)),
         health.CHECK: partial(health.HealthCheckStream, directory),

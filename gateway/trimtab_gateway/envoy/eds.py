@@ -9,6 +9,7 @@ from hashlib import sha256
 from trimtab_gateway.envoy.picker import Picker
 from trimtab_gateway.envoy.protos import ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse, parse_message
 from trimtab_gateway.envoy.replies import POOL
+from trimtab_gateway.envoy.response import as_integer
 from trimtab_gateway.grpc.stream import WatchStream
 from trimtab_gateway.services.directory import ANY_POOL, Directory
 
@@ -21,6 +22,8 @@ UNREACHABLE_ADDRESS = "127.0.0.1:1"
 SCALED_TO_ZERO_VERSION = f"servers: {WAKING}"
 CONFIG_VERSION = "trimtab-config"
 """Key in Envoy's node metadata. The configurations of earlier releases lack it."""
+BUFFER_MIB = "trimtab-buffer-mib"
+"""Key in Envoy's node metadata: the memory that request bodies may take."""
 
 
 class ServerList:
@@ -64,11 +67,19 @@ class EdsStream(WatchStream):
         self._request = request = parse_message(DiscoveryRequest, message)
         directory = self._picker.directory
         if request.HasField("node"):
-            self._picker.has_outdated_envoy = all(field.key != CONFIG_VERSION for field in request.node.metadata.fields)
+            self._read_node_metadata({field.key: field.value.string_value for field in request.node.metadata.fields})
         only = directory.only()
         if only is not None and not request.response_nonce and request.version_info == SCALED_TO_ZERO_VERSION:
             only.hold_queue.cold_start.adopt_proxy_held_requests()  # a previous picker sent this version
         directory.on_change()  # held requests may have been waiting for this acknowledgement
+
+    def _read_node_metadata(self, metadata: Mapping[str, str]) -> None:
+        """Note what Envoy says about its configuration."""
+        self._picker.has_outdated_envoy = CONFIG_VERSION not in metadata
+        if mebibytes := as_integer(metadata.get(BUFFER_MIB, "")):
+            self._picker.directory.proxy_buffers.capacity_bytes = mebibytes << 20
+        elif BUFFER_MIB in metadata:
+            self._picker.warn_about_proxy(f'{BUFFER_MIB} is ignored; expected a quoted positive integer such as "448"')
 
     def push_updates(self) -> None:
         """Send the endpoint list if Envoy has a request pending and its own list is out of date."""

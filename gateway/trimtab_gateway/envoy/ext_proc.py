@@ -25,6 +25,7 @@ from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
+from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.scheduler import UnknownServers
@@ -34,6 +35,8 @@ from trimtab_gateway.services.service import Service
 
 PATH = b"/envoy.service.ext_proc.v3.ExternalProcessor/Process"
 SERVED = "x-gateway-destination-endpoint-served"
+UPLOAD_NAMESPACE = "trimtab.upload"
+"""Metadata in which the bundled Envoy names a body that has no length, for its reports of the size."""
 SUBSET = "x-gateway-destination-endpoint-subset"
 
 _NO_REQUEST = Request({}, has_body=False)
@@ -48,6 +51,9 @@ class ExtProcStream(BodyReader):
     _response_wait_seconds = RESPONSE_RECORD_WAIT_SECONDS  # what is left of the wait for a stored response
     _parse_seconds = 0.0
     _response: ResponseTracker | None = None
+    _upload_id = ""
+    _body_bytes = 0  # as announced or reported
+    _policy = UNKNOWN_SERVICE  # whose share of the proxy's memory the body takes
     _has_service = False
     _service: Service  # these two are set once `_has_service` is true
     _waiter: Waiter
@@ -78,6 +84,10 @@ class ExtProcStream(BodyReader):
         subset = None if hint is None else frozenset(value.string_value for value in hint.list_value.values)
         headers = header_map(message.request_headers.headers)
         self._request = request = Request(headers, not message.request_headers.end_of_stream, subset)
+        self._body_bytes = request.content_length
+        if not self._body_bytes and (upload_id := metadata_string(message.metadata_context, UPLOAD_NAMESPACE, "id")):
+            self._upload_id = upload_id
+            self.picker.uploads[upload_id] = self._on_upload_size
         directory = self.picker.directory
         if (service := directory.only()) is not None:
             self._enter(service)
@@ -92,7 +102,7 @@ class ExtProcStream(BodyReader):
             headers[":path"] = found.target or request.target
             self._enter(found.service)
         elif not request.model and request.may_name_model and self._can_get_body():
-            self.get_body(replies.Route())
+            self._ask_for_body(replies.Route())
         else:
             self._find_model(None)
 
@@ -107,12 +117,8 @@ class ExtProcStream(BodyReader):
         return False
 
     def on_oversized_message(self) -> None:
-        """Scan a body that is too large for its model, or leave the request to the fallback server if that is all."""
-        if self._has_service and not self._waiter.is_counted:
-            self._service.scheduler.metrics.unread_prompts += 1
-            self.finish()
-        else:
-            self.scan_oversized_body()
+        """Scan a body that is too large to parse for its model."""
+        self.scan_oversized_body()
 
     def on_body(self, body: bytes | None, scanner: ModelScanner) -> None:
         """Read the model and the prompt from the body, and go on to the stage that was waiting for it."""
@@ -124,6 +130,7 @@ class ExtProcStream(BodyReader):
             self._request.model = next(known, scanner.candidates[0])
         self._parse_seconds = clock.monotonic() - started_at
         if self._has_service:
+            self._reserve_buffer()  # frees the copy that was sent here
             self._read_prompts([self._service], document)
             self._seek_admission()
         else:
@@ -190,6 +197,33 @@ class ExtProcStream(BodyReader):
         self.resume_after(RESPONSE_RECORD_POLL_SECONDS, retry)
         return True
 
+    # The proxy's memory
+
+    def _reserve_buffer(self, *, is_copied: bool = False) -> bool:
+        """Count the body towards its service's share of the proxy's memory. If it does not fit, refuse the request.
+
+        Args:
+            is_copied: whether the proxy also holds a copy, in a message to the picker.
+        """
+        directory = self.picker.directory
+        if self.modes.must_echo("request_body") or directory.proxy_buffers.reserve(
+            self, self._policy, self._body_bytes, copies=1 + is_copied, is_shared=directory.shared.routes_by_model
+        ):
+            return True
+        self.send(replies.no_room_for_body())
+        self.finish()
+        return False
+
+    def _ask_for_body(self, fallback: replies.Route) -> None:
+        """Get the body, if the proxy has room for it."""
+        if self._reserve_buffer(is_copied=True):
+            self.get_body(fallback)
+
+    def _on_upload_size(self, size_bytes: int) -> None:
+        """Grow the reservation of a body that has no length. Envoy accepts a refusal at any stage."""
+        self._body_bytes = max(self._body_bytes, size_bytes)
+        self._reserve_buffer(is_copied=self.has_asked_for_body)
+
     # Admission
 
     def _enter(self, service: Service) -> None:
@@ -198,6 +232,11 @@ class ExtProcStream(BodyReader):
         if queue.rules is not None and self._request.priority is None:
             message = f"Invalid {PRIORITY_HEADER}; expected high, normal, low or an integer."
             self._answer(lookup.error(HTTPStatus.BAD_REQUEST, message, "invalid_priority"))
+            return
+        self._policy = service.policy
+        # The copy is reserved now, so that no request is refused for it after a cold start.
+        will_be_copied = service.reads_prompts and self._has_unread_prompt()
+        if not self._reserve_buffer(is_copied=will_be_copied):
             return
         self._service = service
         self._waiter = queue.arrive(self, self._request)
@@ -212,6 +251,10 @@ class ExtProcStream(BodyReader):
             if not self._waiter.is_decided:
                 self.wait()
 
+    def _has_unread_prompt(self) -> bool:
+        """Return whether the body holds a prompt that can be read, and has not been."""
+        return not self.has_read_body and self._request.calls_generation_api and self._request.is_body_readable
+
     def on_cold_start_over(self) -> None:
         """Resume a held request."""
         self.proceed(self._get_prompt)
@@ -219,10 +262,9 @@ class ExtProcStream(BodyReader):
     def _get_prompt(self) -> None:
         """Get the request's body if its service needs it and the proxy can deliver it; otherwise go on at once."""
         if not self.has_read_body:
-            request = self._request
-            wants_body = self._service.reads_prompts and self._can_get_body() and request.calls_generation_api
-            if wants_body and request.is_body_readable and (fallback := self._service.scheduler.suggest(request)):
-                self.get_body(self._route_to(fallback))
+            wants_body = self._service.reads_prompts and self._can_get_body() and self._has_unread_prompt()
+            if wants_body and (fallback := self._service.scheduler.suggest(self._request)):
+                self._ask_for_body(self._route_to(fallback))
                 return
             self._read_prompts([self._service], None)
         self._seek_admission()
@@ -362,6 +404,8 @@ class ExtProcStream(BodyReader):
         """Free what the request holds, wherever it is."""
         self.discard_body()
         self.picker.model_search.cancel(self)
+        self.picker.uploads.pop(self._upload_id, None)
+        self.picker.directory.proxy_buffers.release(self)
         self.picker.wait_deadlines.pop(self.on_wait_expired, None)
         response = self._response
         if response is not None:

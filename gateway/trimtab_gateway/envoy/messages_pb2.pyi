@@ -890,6 +890,26 @@ class FirstToken(google.protobuf.message.Message):
 global___FirstToken = FirstToken
 
 @typing.final
+class UploadSize(google.protobuf.message.Message):
+    """Sent by the bundled Envoy while it receives a request body that has no Content-Length."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    UPLOAD_ID_FIELD_NUMBER: builtins.int
+    KIBIBYTES_FIELD_NUMBER: builtins.int
+    upload_id: builtins.str
+    kibibytes: builtins.int
+    def __init__(
+        self,
+        *,
+        upload_id: builtins.str = ...,
+        kibibytes: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["kibibytes", b"kibibytes", "upload_id", b"upload_id"]) -> None: ...
+
+global___UploadSize = UploadSize
+
+@typing.final
 class HealthCheckRequest(google.protobuf.message.Message):
     """gRPC health checking."""
 

@@ -19,6 +19,7 @@ class Picker:
     Attributes:
         names_server: whether responses get a header that names their server.
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
+        uploads: what to call when Envoy reports the size of a body that has no length, by upload id.
         wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
         reporting_servers: the connections whose proxy has been seen to report which server answered.
         withholding_bodies: the connections whose proxy has ignored a request for a body.
@@ -31,6 +32,7 @@ class Picker:
         self.names_server = names_server
         self.body_budget = BodyBudget()
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
+        self.uploads: dict[str, Callable[[int], None]] = {}
         self.wait_deadlines: dict[Callable[[], None], float] = {}
         self.reporting_servers: WeakSet[object] = WeakSet()
         self.withholding_bodies: WeakSet[object] = WeakSet()

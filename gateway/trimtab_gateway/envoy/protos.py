@@ -24,6 +24,7 @@ from trimtab_gateway.envoy.messages_pb2 import (
     ProcessingResponse,
     ProtocolConfiguration,
     StreamAccessLogsMessage,
+    UploadSize,
     Value,
 )
 from trimtab_gateway.grpc.stream import INTERNAL, GrpcError
@@ -45,6 +46,7 @@ __all__ = [
     "ProcessingResponse",
     "ProtocolConfiguration",
     "StreamAccessLogsMessage",
+    "UploadSize",
     "Value",
     "header_map",
     "metadata_string",

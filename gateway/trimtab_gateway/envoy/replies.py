@@ -58,6 +58,13 @@ def retry_later(seconds: int) -> bytes:
     return _immediate_response(503, body, {"retry-after": str(seconds)})
 
 
+def no_room_for_body() -> bytes:
+    """Reject the request with 503, because the proxy's memory for its service's bodies is used up."""
+    message = "The gateway has no memory left for this request's body. Try again in 1 s."
+    error = {"message": message, "type": "server_error", "param": None, "code": "buffer_full"}
+    return json_response(503, {"error": error}, retry_after_seconds=1)
+
+
 def json_response(status: int, document: Any, retry_after_seconds: int | None = None) -> bytes:
     """Answer the request with a JSON document."""
     headers = {"content-type": "application/json"}

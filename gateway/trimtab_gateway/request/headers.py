@@ -91,6 +91,12 @@ class Request:
         return self.has_body and carries_prompt(self.method, self.target)
 
     @property
+    def content_length(self) -> int:
+        """The announced size of the body; 0 if there is none."""
+        length = self.headers.get("content-length", "")
+        return int(length) if _CONTENT_LENGTH.fullmatch(length) else 0
+
+    @property
     def is_body_readable(self) -> bool:
         """Whether the body is uncompressed, and not announced to be over the size limit."""
         if self._is_compressed:

@@ -22,7 +22,7 @@ CONVERSATIONS = count()
 
 def ext_proc_filters(config):
     for chain in config["static_resources"]["listeners"][0]["filter_chains"]:
-        yield chain["filters"][0]["typed_config"]["http_filters"][0]["typed_config"]
+        yield chain["filters"][0]["typed_config"]["http_filters"][1]["typed_config"]
 
 
 def stream_bodies(config):

@@ -157,7 +157,7 @@ def test_gateway_can_connect_to_the_picker_with_tls(stage, tmp_path):
         }
         parts["clusters"][1]["transport_socket"] = {"name": "envoy.transport_sockets.tls", "typed_config": tls}
         for chain in parts["listeners"][0]["filter_chains"]:
-            chain["filters"][0]["typed_config"]["http_filters"][0]["typed_config"]["failure_mode_allow"] = False
+            chain["filters"][0]["typed_config"]["http_filters"][1]["typed_config"]["failure_mode_allow"] = False
 
     port = free_port()
     envoy = start_envoy(tmp_path, port=port, picker_port=stage.gateway.picker_port, change=demand)

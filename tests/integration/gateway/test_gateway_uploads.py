@@ -1,0 +1,100 @@
+"""Stalled uploads time out, and a service's bodies take only its share of Envoy's memory."""
+
+import socket
+import time
+
+import pytest
+from integration.gateway.model_fleet import Fleet, be_patient, post
+from support.eventually import PATIENCE_SECONDS, eventually
+
+MIB = 1 << 20
+UPLOAD_IDLE_SECONDS = 1.0
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    with Fleet(tmp_path_factory.mktemp("uploads")) as fleet:
+        fleet.publish("audio", [fleet.server("audio", ["whisper"])])
+        fleet.publish("chat", [fleet.server("chat", ["m"])], llm=True, prefix_aware=True)
+        yield fleet
+
+
+@pytest.fixture(scope="module")
+def small_gateway(fleet):
+    def shrink(config):
+        be_patient(config)
+        config["node"]["metadata"]["trimtab-buffer-mib"] = "10"
+
+    return fleet.gateway(change=shrink)
+
+
+@pytest.fixture(scope="module")
+def impatient_gateway(fleet):
+    def shorten(config):
+        be_patient(config)
+        manager = config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0]["typed_config"]
+        (route,) = [each for each in manager["route_config"]["virtual_hosts"][0]["routes"] if "45s" in str(each)]
+        route["route"]["idle_timeout"] = f"{UPLOAD_IDLE_SECONDS}s"
+
+    return fleet.gateway(change=shorten)
+
+
+def begin(gateway, path, *headers):
+    client = socket.create_connection(("127.0.0.1", gateway.port), PATIENCE_SECONDS)
+    client.sendall("\r\n".join([f"POST {path} HTTP/1.1", "Host: a", *headers, "", ""]).encode())
+    return client
+
+
+def status_of(client):
+    return int(client.recv(4096).split()[1])
+
+
+@pytest.mark.parametrize(
+    ("path", "policy", "size"), [("/services/audio/a", "models/audio", 6 * MIB), ("/v1/audio", "unknown", 3 * MIB)]
+)
+def test_uploads_beyond_their_share_are_refused_and_others_are_served(fleet, small_gateway, path, policy, size):
+    labels = f'{policy}",reason="buffer_full'
+    refused_before = fleet.metric(small_gateway, "refused_total", labels)
+    with begin(small_gateway, path, f"Content-Length: {size}"):
+        eventually(lambda: fleet.metric(small_gateway, "buffered_bytes", policy) == 6 * MIB)
+        with begin(small_gateway, path, f"Content-Length: {size}") as second:
+            assert status_of(second) == 503
+        assert post(small_gateway, model="m", input="x" * 100_000).ok
+    eventually(lambda: fleet.metric(small_gateway, "buffered_bytes") == 0)
+    assert fleet.metric(small_gateway, "refused_total", labels) == refused_before + 1
+
+
+def test_a_body_without_a_length_is_refused_once_it_outgrows_its_share(fleet, small_gateway):
+    chunk = b"%x\r\n%s\r\n" % (MIB, bytes(MIB))
+    with begin(small_gateway, "/v1/audio", "Transfer-Encoding: chunked") as client:
+        client.sendall(chunk)
+        eventually(lambda: fleet.metric(small_gateway, "buffered_bytes") >= 2 * MIB)
+        client.sendall(4 * chunk)
+        assert status_of(client) == 503
+    eventually(lambda: fleet.metric(small_gateway, "buffered_bytes") == 0)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("path", ["/services/audio/a", "/services/chat/v1/completions"], ids=["routed", "buffered"])
+def test_only_an_upload_that_stalls_times_out(fleet, impatient_gateway, path):
+    fleet.gate.clear()
+    with (
+        begin(impatient_gateway, path, "Content-Length: 8") as stalled,
+        begin(impatient_gateway, path, "Content-Length: 8") as slow,
+    ):
+        stalled.sendall(b"x")
+        for _ in range(8):
+            time.sleep(UPLOAD_IDLE_SECONDS / 5)
+            slow.sendall(b"x")
+        time.sleep(1.5 * UPLOAD_IDLE_SECONDS)  # a silent response
+        fleet.gate.set()
+        assert (status_of(stalled), status_of(slow)) == (408, 200)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("header", ["Content-Type: application/grpc-web", "Content-Type: application/connect+json"])
+def test_a_streaming_call_may_pause_between_its_messages(impatient_gateway, header):
+    with begin(impatient_gateway, "/services/audio/a", header, "Content-Length: 1") as client:
+        time.sleep(1.5 * UPLOAD_IDLE_SECONDS)
+        client.sendall(b"x")
+        assert status_of(client) == 200
