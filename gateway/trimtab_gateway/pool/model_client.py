@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from hashlib import sha256
 from http import HTTPStatus
 from http.client import BadStatusLine, HTTPConnection, HTTPException, RemoteDisconnected
+from weakref import WeakValueDictionary
 
 from trimtab_gateway.pool.models import ModelCard, parse_cards
 
@@ -17,6 +21,12 @@ MAX_RESPONSE_BYTES = 8 << 20
 """Bounds the memory that one faulty server's reply can take."""
 THREADS = 16
 """Servers that are asked at once, over all services."""
+_CHANGING_FIELDS = re.compile(rb'"(?:created": ?[0-9]+|id": ?"modelperm-[0-9a-f]+")')
+"""What vLLM and SGLang generate anew for each reply."""
+
+
+class _ModelList(dict[str, ModelCard]):
+    """A parsed list. Unlike a plain dict, it can be cached for as long as a catalog refers to it."""
 
 
 class NoModelList(Exception):
@@ -37,8 +47,9 @@ class ModelClient:
     def __init__(self, api_key: str = "") -> None:
         self._headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="models")
+        self._parsed: WeakValueDictionary[bytes, _ModelList] = WeakValueDictionary()  # by the digest of the reply
 
-    async def fetch(self, address: str) -> dict[str, ModelCard]:
+    async def fetch(self, address: str) -> Mapping[str, ModelCard]:
         """Return the models of the server at this IP:PORT.
 
         Raises:
@@ -57,7 +68,7 @@ class ModelClient:
         except HTTPException as error:
             raise ModelListError(f"invalid HTTP response ({type(error).__name__})") from error
 
-    def _fetch(self, address: str) -> dict[str, ModelCard]:
+    def _fetch(self, address: str) -> Mapping[str, ModelCard]:
         """Make the call, in a worker thread."""
         with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
             connection.request("GET", "/v1/models", headers=self._headers)
@@ -69,10 +80,25 @@ class ModelClient:
         is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
         if is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
             raise ModelListError(f"status {status}")
-        try:
-            document = json.loads(body) if status == HTTPStatus.OK else None
-        except (ValueError, RecursionError):
-            document = None
-        if not isinstance(document, dict) or not isinstance(document.get("data"), list):
+        if status != HTTPStatus.OK:
             raise NoModelList
-        return parse_cards(document["data"])
+        return self._parse(body)
+
+    def _parse(self, body: bytes) -> Mapping[str, ModelCard]:
+        """Return the models in a reply. Equal lists are parsed once, and share their memory."""
+        digest = sha256(_CHANGING_FIELDS.sub(b"", body)).digest()
+        cards = self._parsed.get(digest)
+        if cards is None:
+            cards = self._parsed[digest] = _ModelList(parse_cards(_entries_of(body)))
+        return cards
+
+
+def _entries_of(body: bytes) -> object:
+    """Return the entries of a reply. Raise `NoModelList` if it is not a list of models."""
+    try:
+        document = json.loads(body)
+    except (ValueError, RecursionError):
+        document = None
+    if not isinstance(document, dict) or not isinstance(document.get("data"), list):
+        raise NoModelList
+    return document["data"]

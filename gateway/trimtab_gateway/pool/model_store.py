@@ -43,7 +43,7 @@ class ModelStore:
         self._on_load = on_load
         self._clock = clock
         self._wake = asyncio.Event()
-        self._stored = ""
+        self._stored_version = -1
         self._stored_at = -inf
         self.has_loaded = redis is None
         self.error = ""
@@ -73,14 +73,15 @@ class ModelStore:
         text = await self._redis.get(self._key)
         with suppress(ValueError, RecursionError):
             if text and self._catalog.is_blank():
-                self._catalog.remembered = parse_cards(json.loads(text))
+                self._catalog.restore(parse_cards(json.loads(text)))
 
     async def _store(self) -> None:
         """Write the models if they have changed, or a rewrite is due."""
         cards = self._catalog.remembered
-        text = json.dumps([cards[name] for name in sorted(cards)])
+        version = self._catalog.version
         now = self._clock.monotonic()
-        if cards and (text != self._stored or now - self._stored_at >= REWRITE_SECONDS):
+        if cards and (version != self._stored_version or now - self._stored_at >= REWRITE_SECONDS):
+            text = json.dumps([cards[name] for name in sorted(cards)])
             await self._redis.set(self._key, text, ex=REMEMBER_SECONDS)
-            self._stored = text
+            self._stored_version = version
             self._stored_at = now

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -37,38 +38,76 @@ class ModelCatalog:
 
     Attributes:
         is_enabled: whether the servers are asked for their models. If not, any server may get any model.
-        remembered: the models that the servers last had, which stand in while there is no server.
+        version: grows whenever the servers or their lists have changed.
     """
 
     def __init__(self) -> None:
         self.is_enabled = False
-        self.remembered: dict[str, ModelCard] = {}
+        self.version = 0
+        self._remembered: dict[str, ModelCard] | None = {}  # None: to be merged from the lists
         self._endpoints: tuple[str, ...] = ()
         self._declared: tuple[str, ...] | None = None
         self._lists: dict[str, Mapping[str, ModelCard] | None] = {}  # None: asked, but it gave no list
+        self._listing_counts: Counter[str] = Counter()  # by model, the servers that list it
+        self._list_count = 0
         self._has_had_reply = False
         self._lacking: dict[str, set[str]] = {}  # caches `endpoints_without`
 
     def set_endpoints(self, endpoints: Sequence[str], declared: tuple[str, ...] | None) -> None:
         """Replace the servers, and the names that the policy lists in place of the discovered ones."""
+        if (tuple(endpoints), declared) == (self._endpoints, self._declared):
+            return
+        last_models = self._merge_lists()
         self._endpoints = tuple(endpoints)
         self._declared = declared
-        self._lists = {endpoint: self._lists[endpoint] for endpoint in endpoints if endpoint in self._lists}
-        self._remember()
+        for endpoint in self._lists.keys() - set(endpoints):
+            self._count_list(self._lists.pop(endpoint), -1)
+        self._mark_changed(None if self._list_count else last_models)
 
     def record(self, endpoint: str, cards: Mapping[str, ModelCard] | None) -> None:
         """Store a server's list. None stands for a failed attempt, after which any earlier list stays in force."""
-        if endpoint in self._endpoints:
-            self._has_had_reply = True
-            self._lists[endpoint] = self._lists.get(endpoint) if cards is None else cards
-            self._remember()
+        known = self._lists.get(endpoint)
+        is_unchanged = endpoint in self._lists and (cards is None or cards is known or cards == known)
+        if is_unchanged or endpoint not in self._endpoints:
+            return
+        self._has_had_reply = True
+        self._count_list(known, -1)
+        self._count_list(cards, 1)
+        self._lists[endpoint] = cards
+        self._mark_changed(self._remembered if cards is None else None)
 
-    def _remember(self) -> None:
-        """Update `remembered` from the servers' lists, if there are any."""
+    def restore(self, cards: dict[str, ModelCard]) -> None:
+        """Take the models that another gateway has stored, until a server lists its own."""
+        self._mark_changed(cards)
+
+    def _count_list(self, cards: Mapping[str, ModelCard] | None, sign: int) -> None:
+        """Add a server's list to the counts, or subtract it if `sign` is -1."""
+        if cards is None:
+            return
+        self._list_count += sign
+        if sign > 0:
+            self._listing_counts.update(cards.keys())
+        else:
+            self._listing_counts -= Counter(cards.keys())
+
+    def _mark_changed(self, remembered: dict[str, ModelCard] | None) -> None:
+        """Drop what was derived from the lists."""
+        self.version += 1
         self._lacking = {}
-        lists = [cards for cards in self._lists.values() if cards is not None]
-        if lists:
-            self.remembered = {name: card for cards in lists for name, card in cards.items()}
+        self._remembered = remembered
+
+    @property
+    def remembered(self) -> Mapping[str, ModelCard]:
+        """The models that the servers last had, which stand in while there is no server."""
+        return self._merge_lists()
+
+    def _merge_lists(self) -> dict[str, ModelCard]:
+        """Return `remembered`, which is built at most once for each version."""
+        if self._remembered is None:
+            self._remembered = {}
+            for cards in self._lists.values():
+                self._remembered.update(cards or {})
+        return self._remembered
 
     def cards(self) -> Mapping[str, ModelCard]:
         """Return the models that clients may ask this service for, by name."""
@@ -78,7 +117,7 @@ class ModelCatalog:
 
     def is_blank(self) -> bool:
         """Return whether nothing is known about the models, because no server has ever been asked."""
-        return self._declared is None and not self.remembered and not self._has_had_reply
+        return self._declared is None and not self._has_had_reply and not self.remembered
 
     def unasked(self) -> list[str]:
         """Return the servers whose first reply is still outstanding."""
@@ -98,20 +137,15 @@ class ModelCatalog:
 
     def _find_lacking(self, model: str) -> set[str]:
         """Compute `endpoints_without`."""
-        having = set()
-        is_partial = False
-        for endpoint, cards in self._lists.items():
-            if cards is not None and model in cards:
-                having.add(endpoint)
-            elif cards is not None:
-                is_partial = True
-        if not having:
+        if model not in self._listing_counts:
             return set()
-        return set(self._endpoints).difference(having if is_partial else self._lists)
+        if not self.is_partial(model):
+            return set(self._endpoints).difference(self._lists)
+        return {endpoint for endpoint in self._endpoints if model not in (self._lists.get(endpoint) or ())}
 
     def is_partial(self, model: str) -> bool:
         """Return whether some servers list a model and others do not, as is common with adapters."""
-        return len({model in cards for cards in self._lists.values() if cards is not None}) > 1
+        return 0 < self._listing_counts[model] < self._list_count
 
     def names_by_endpoint(self, names: Iterable[str]) -> dict[str, list[str]]:
         """Return, for each server, those of these models that it may get requests for."""

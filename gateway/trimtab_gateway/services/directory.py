@@ -10,6 +10,7 @@ from typing import Any
 
 from trimtab_gateway.pool.models import ModelCard
 from trimtab_gateway.request.headers import Request
+from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.service import Service, Shared
 
 PATH_PREFIX = "/services/"
@@ -39,12 +40,21 @@ class _Listing:
     is_asleep: bool
 
 
+def _sources_of(service: Service) -> object:
+    """Return all that a service's listing depends on, at a cost that does not grow with its models."""
+    pool = service.pool
+    addresses = {endpoint: pool.addresses.address(endpoint) for endpoint in pool.members}
+    serving = {server.endpoint for server in pool.serving()}
+    return pool.models.version, addresses, serving, pool.source is not None, pool.is_asleep
+
+
 class Directory:
     """Finds the service for a request.
 
     Attributes:
         version: grows whenever the servers or the models have changed.
         is_complete: whether it is known which services there are. It starts false if they are read from Redis.
+        proxy_buffers: the services' shares of the proxy's memory.
         on_change: called when a service has news, and `refresh` should be called soon.
     """
 
@@ -53,9 +63,11 @@ class Directory:
         self.version = 0
         self.is_complete = True
         self.unrouted = Counter(dict.fromkeys(Unrouted, 0))
+        self.proxy_buffers = ProxyBuffers()
         self.on_change: Callable[[], None] = lambda: None
         self._services: dict[str, Service] = {}
         self._listings: dict[Service, _Listing] = {}
+        self._sources: dict[Service, object] = {}  # what each listing was built from
         self._changed: set[Service] = set()
         self._by_model: dict[str, list[Service]] = {}
         self._has_been_ready = False
@@ -84,6 +96,7 @@ class Directory:
         service.hold_queue.refuse_all()
         self._changed.discard(service)
         self._listings.pop(service, None)
+        self._sources.pop(service, None)
         self._rebuild()
         self.on_change()
 
@@ -92,6 +105,10 @@ class Directory:
         has_news = False
         while self._changed:
             service = self._changed.pop()
+            sources = _sources_of(service)
+            if sources == self._sources.get(service):
+                continue
+            self._sources[service] = sources
             listing = self._list(service)
             has_news = has_news or listing != self._listings.get(service)
             self._listings[service] = listing

@@ -5,8 +5,10 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.gateway_pools import MODEL, Pools
 
 from trimtab_controller.cli import main
+from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.models import ModelCatalog, parse_cards
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import Request
@@ -117,3 +119,29 @@ def test_reaching_the_limit_of_policies_is_logged_once(clock, caplog, count, war
 def test_invalid_gateway_arguments_name_their_cause(capsys, arguments, message):
     assert main(["gateway", *arguments]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_an_unchanged_list_of_models_is_not_indexed_again(clock, monkeypatch):
+    pools = Pools(clock)
+    service = pools.add("llm", [1, 2])
+    first, _ = service.pool.members
+    assert pools.directory.by_model(MODEL) == [service]
+    with monkeypatch.context() as patch:
+        patch.delattr(ModelCatalog, "names_by_endpoint")
+        pools.publish(service, [1, 2])
+        pools.directory.refresh()
+    service.pool.models.record(first, parse_cards([{"id": "adapter"}]))
+    service.on_change()
+    assert pools.directory.by_model("adapter") == [service]
+    assert service.pool.models.endpoints_without(MODEL) == {first}
+
+
+def test_replies_that_differ_only_in_generated_fields_are_parsed_once():
+    def reply(name, number):
+        entry = {"id": name, "created": number, "permission": [{"id": f"modelperm-{number:x}"}]}
+        return json.dumps({"data": [entry]}).encode()
+
+    client = ModelClient()
+    cards = client._parse(reply("m", 1))
+    assert client._parse(reply("m", 2)) is cards
+    assert list(client._parse(reply("other", 1))) == ["other"]
