@@ -210,9 +210,13 @@ class ExtProcStream(BodyReader):
             self, self._policy, self._body_bytes, copies=1 + is_copied, is_shared=directory.shared.routes_by_model
         ):
             return True
+        self._refuse_body()
+        return False
+
+    def _refuse_body(self) -> None:
+        """Answer with 503, and end the call."""
         self.send(replies.no_room_for_body())
         self.finish()
-        return False
 
     def _ask_for_body(self, fallback: replies.Route) -> None:
         """Get the body, if the proxy has room for it."""
@@ -312,7 +316,11 @@ class ExtProcStream(BodyReader):
             self.on_search_aborted()
 
     def shed(self, reason: str) -> None:
-        """Refuse the request if it is waiting. A failed call would become a 500."""
+        """Refuse the request if it is not decided yet. A failed call would become a 500, or bypass admission."""
+        if self.has_asked_for_body:
+            self.picker.directory.proxy_buffers.refused[self._policy] += 1
+            self._refuse_body()
+            return
         if not (self.paused and self._has_service):
             super().shed(reason)
             return

@@ -6,12 +6,37 @@ from trimtab_gateway.grpc.stream import GrpcStream
 
 BUDGET_BYTES = 16 << 20
 """Total size of the large messages that are received at once. More adds concurrency and costs memory."""
+LARGE_MESSAGE_BYTES = 1 << 17
+"""A larger message takes over a millisecond to handle, so it gives way to smaller ones."""
 
 
 class ReceiveBudget:
-    """Reserves room for whole messages, in arrival order. Partial reservations could deadlock each other."""
+    """Reserves room for whole messages. Those of ordinary size never wait behind large ones."""
 
     def __init__(self) -> None:
+        self._ordinary = _Lane(BUDGET_BYTES // 4)
+        self._large = _Lane(BUDGET_BYTES)
+
+    @property
+    def reserved_bytes(self) -> int:
+        """The total size of the messages that are being received."""
+        return self._ordinary.reserved_bytes + self._large.reserved_bytes
+
+    def reserve(self, stream: GrpcStream, size_bytes: int) -> bool:
+        """Return whether the call may receive its current message. If not, queue it until `release` admits it."""
+        lane = self._large if size_bytes > LARGE_MESSAGE_BYTES else self._ordinary
+        return lane.reserve(stream, size_bytes)
+
+    def release(self, stream: GrpcStream) -> list[GrpcStream]:
+        """Drop a call's reservation or place in the queue, and return the calls that are admitted as a result."""
+        return self._ordinary.release(stream) + self._large.release(stream)
+
+
+class _Lane:
+    """Reserves room for whole messages, in arrival order. Partial reservations could deadlock each other."""
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self._capacity_bytes = capacity_bytes
         self.reserved_bytes = 0
         self._reservations: dict[GrpcStream, int] = {}
         self._queue: dict[GrpcStream, int] = {}
@@ -43,7 +68,7 @@ class ReceiveBudget:
     def _fits(self, size_bytes: int) -> bool:
         """Return whether a message of this size fits into the remaining budget."""
         # A message that exceeds the whole budget is received alone.
-        return not self._reservations or self.reserved_bytes + size_bytes <= BUDGET_BYTES
+        return not self._reservations or self.reserved_bytes + size_bytes <= self._capacity_bytes
 
     def _admit(self, stream: GrpcStream, size_bytes: int) -> None:
         """Reserve `size_bytes` of the budget for a stream."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import cast
 
-from trimtab_gateway.grpc.budget import ReceiveBudget
+from trimtab_gateway.grpc.budget import LARGE_MESSAGE_BYTES, ReceiveBudget
 from trimtab_gateway.grpc.frames import (
     DEFAULT_WINDOW_BYTES,
     FRAME_HEADER,
@@ -68,6 +68,20 @@ class GrpcServer:
         self.connections: set[Connection] = set()
         self.buffered_bytes = 0
         self.budget = ReceiveBudget()
+        self._turns: dict[GrpcStream, Callable[[], None]] = {}
+
+    def await_turn(self, stream: GrpcStream, deliver: Callable[[], None]) -> None:
+        """Have a large message delivered later. The event loop serves all other calls between two such messages."""
+        if not self._turns:
+            asyncio.get_running_loop().call_soon(self._take_turn)
+        self._turns.setdefault(stream, deliver)
+
+    def _take_turn(self) -> None:
+        """Deliver the large message that has waited longest."""
+        deliver = self._turns.pop(next(iter(self._turns)))
+        if self._turns:
+            asyncio.get_running_loop().call_soon(self._take_turn)
+        deliver()
 
     def create_connection(self) -> Connection:
         """Create the asyncio protocol for a newly accepted connection."""
@@ -231,7 +245,7 @@ class Connection(ConnectionWriter):
         else:
             self._replenish_window(stream)
 
-    def _reassemble_messages(self, stream: GrpcStream, payload: bytes) -> None:
+    def _reassemble_messages(self, stream: GrpcStream, payload: bytes, *, has_turn: bool = False) -> None:
         """Append `payload` to a stream's receive buffer, and deliver each complete gRPC message unless it is paused."""
         stream.receive_buffer += payload
         self._server.buffered_bytes += len(payload)
@@ -250,15 +264,24 @@ class Connection(ConnectionWriter):
                 self._run_handler(stream, stream.on_oversized_message)
             elif size > MAX_BUFFERED_BYTES:
                 stream.finish(RESOURCE_EXHAUSTED, f"a message is larger than {MAX_BUFFERED_BYTES >> 20} MiB")
-            elif len(stream.receive_buffer) >= end:
-                message = bytes(stream.receive_buffer[MESSAGE_PREFIX.size : end])
+            elif len(stream.receive_buffer) < end:
+                break
+            elif size > LARGE_MESSAGE_BYTES and stream.max_message_bytes is not None and not has_turn:
+                self._server.await_turn(stream, partial(self._deliver_large_message, stream))
+                break
+            else:
+                message = bytes(memoryview(stream.receive_buffer)[MESSAGE_PREFIX.size : end])
                 del stream.receive_buffer[:end]
                 self._server.buffered_bytes -= end
                 self._release_budget(stream)
                 self._run_handler(stream, stream.on_message, message)
-            else:
-                break
         self._shed_if_over_limit(stream)
+
+    def _deliver_large_message(self, stream: GrpcStream) -> None:
+        """Deliver a message whose turn has come, unless its call has ended."""
+        if stream.stream_id in self._streams:
+            self._reassemble_messages(stream, b"", has_turn=True)
+            self._flush()
 
     def _skip_buffered(self, stream: GrpcStream) -> None:
         """Show the stream the buffered part of an oversized message, and discard it."""
@@ -281,6 +304,8 @@ class Connection(ConnectionWriter):
     def _half_close(self, stream: GrpcStream) -> None:
         """Record that the peer has finished sending on a stream, and notify the stream's handler."""
         stream.half_closed = True
+        if stream.receive_buffer:  # the handler may end the call, so a large message cannot wait for its turn
+            self._reassemble_messages(stream, b"", has_turn=True)
         if stream.trailers is None:
             self._run_handler(stream, stream.on_half_close)
 

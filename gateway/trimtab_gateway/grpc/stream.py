@@ -44,7 +44,7 @@ class GrpcStream:
     connection: StreamTransport
     stream_id: int
     send_window: int  # bytes that flow control allows us to send
-    max_message_bytes: int | None = None  # a limit of this call's own; see `on_oversized_message`
+    max_message_bytes: int | None = None  # set while the call expects a body; see `on_oversized_message`
 
     def __init__(self) -> None:
         self.headers_sent = False

@@ -173,6 +173,8 @@ class ConnectionWriter(asyncio.Protocol):
         free.
         """
         # Paused calls all resume together after a cold start, so they go through the budget message by message.
+        if stream.max_message_bytes is not None and not stream.bytes_to_skip:
+            return False  # so do the bodies that were asked for, which all arrive together in a burst
         committed_bytes = self._memory.buffered_bytes + self._memory.budget.reserved_bytes
         return stream.headers_sent and not stream.was_paused and committed_bytes < WIDEN_BELOW_BYTES
 

@@ -15,7 +15,8 @@ from trimtab.contract import Endpoint, ranking_document
 from trimtab_gateway.envoy import body_modes, body_reader, ext_proc
 from trimtab_gateway.envoy.protos import ProcessingRequest
 from trimtab_gateway.envoy.replies import DESTINATION
-from trimtab_gateway.grpc.frames import FrameKind, frame
+from trimtab_gateway.grpc import budget, writer
+from trimtab_gateway.grpc.frames import MAX_FRAME_BYTES, Flag, FrameKind, frame
 from trimtab_gateway.request import body as request_body
 
 SERVERS = ("http://10.0.0.1:8000", "http://10.0.0.2:8000")
@@ -52,7 +53,9 @@ class Proxy(Peer):
         self.start_call(stream, ext_proc.PATH, message.SerializeToString(), ends=False)
 
     def send(self, message, stream=1):
-        self.send_bytes(frame(FrameKind.DATA, 0, stream, grpc_message(message.SerializeToString())))
+        data = grpc_message(message.SerializeToString())
+        for start in range(0, len(data), MAX_FRAME_BYTES):
+            self.send_bytes(frame(FrameKind.DATA, 0, stream, data[start : start + MAX_FRAME_BYTES]))
 
     def replies(self, stream=1):
         data, replies = self.answers[stream].body if stream in self.answers else b"", []
@@ -165,6 +168,53 @@ def test_a_follow_up_to_an_unknown_response_waits_briefly(is_reported):
         assert proxy.kinds()[-1] == "request_body"
         metadata = proxy.replies()[-1].dynamic_metadata["envoy.lb"]
         assert not is_reported or (metadata[DESTINATION], metadata["trimtab-may-retry"]) == ("10.0.0.2:8000", "no")
+
+    run(scenario)
+
+
+LARGE_BODY = json.dumps({"prompt": "x" * budget.LARGE_MESSAGE_BYTES}).encode()
+
+
+def test_large_prompts_give_way_to_other_requests_and_to_each_other():
+    async def scenario(proxy, _):
+        def routed():
+            return [stream for stream in (1, 3, 5, 7) if "request_body" in proxy.kinds(stream)]
+
+        for stream, body in {1: LARGE_BODY, 3: LARGE_BODY, 5: LARGE_BODY, 7: BODY}.items():
+            proxy.open(headers(BUNDLED), stream)
+            proxy.send(chunk(body, last=True), stream)
+        proxy.send_bytes(frame(FrameKind.RST_STREAM, 0, 3, bytes(4)))
+        for expected in ([7], [1, 7], [1, 7], [1, 5, 7]):
+            assert routed() == expected
+            await asyncio.sleep(0)
+
+    run(scenario)
+
+
+def test_a_large_prompt_is_answered_even_if_the_proxy_stops_sending_after_it():
+    async def scenario(proxy, _):
+        proxy.open(headers(BUNDLED))
+        proxy.send(chunk(LARGE_BODY, last=True))
+        proxy.send_bytes(frame(FrameKind.DATA, Flag.END_STREAM, 1))
+        assert proxy.kinds() == ["request_headers", "request_body"]
+
+    run(scenario)
+
+
+def test_an_ordinary_message_does_not_wait_for_the_budget_of_large_ones():
+    receiving = budget.ReceiveBudget()
+    sizes = [budget.BUDGET_BYTES, budget.BUDGET_BYTES, 30_000]
+    assert [receiving.reserve(object(), size) for size in sizes] == [True, False, True]
+
+
+def test_a_prompt_that_the_picker_has_no_memory_for_is_refused_and_not_passed_on(monkeypatch):
+    monkeypatch.setattr(writer, "MAX_BUFFERED_BYTES", MAX_FRAME_BYTES)
+
+    async def scenario(proxy, _):
+        proxy.open(headers(BUNDLED))
+        proxy.send(chunk(LARGE_BODY, last=True))
+        assert proxy.replies()[-1].immediate_response.status.code == 503
+        assert proxy.answers[1].headers["grpc-status"] == "0"
 
     run(scenario)
 
