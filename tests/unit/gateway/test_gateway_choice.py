@@ -87,7 +87,7 @@ def test_protobuf_fields_match_envoys_definitions():
                 assert field.type in (real.type, field.TYPE_INT32 if real.type == field.TYPE_ENUM else None)
             elif field.message_type.name not in checked:
                 left.append((field.message_type, real.message_type))
-    assert checked == set(declared) - {"FirstToken"}  # which is our own
+    assert checked == set(declared) - {"FirstToken", "UploadSize"}  # which are our own
 
 
 def test_eds_response_parses_with_envoys_definitions():
