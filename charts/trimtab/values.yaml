@@ -8,7 +8,7 @@ env: {}
 # `kubectl create configmap trimtab-policies --from-file=FOLDER`.
 policies: {}
 
-# Components from manifests/components: dashboard, gateway, known-names, leader-election, monitoring, network-policy, redis-password, shares.
+# Components from manifests/components: dashboard, gateway, gateway-autoscaling, known-names, leader-election, monitoring, network-policy, redis-password, shares.
 components: []
 
 # One gateway for all services, at http://trimtab-gateway.NAMESPACE (docs/gateway.md).
@@ -20,6 +20,8 @@ gateway:
   policies: []
   # The number of pods; 2 if unset.
   replicas: null
+  # Autoscale by CPU use, from `replicas` up to this many pods. It needs the metrics server.
+  maxReplicas: null
   # More flags for `trimtab gateway` (docs/commands.md), such as "--wait-requests=200".
   extraArgs: []
 

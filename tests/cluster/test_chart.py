@@ -116,6 +116,15 @@ def test_the_chart_and_kustomize_give_the_same_objects(helm, kustomize, kustomiz
     assert chart == objects(kustomize(**kustomization))
 
 
+def test_an_autoscaled_gateway_leaves_its_replicas_to_the_hpa(helm):
+    gateway = {"enabled": True, "replicas": 3, "maxReplicas": 7}
+    chart = objects(helm("template", "trimtab", CHART, gateway=gateway))
+    bounds = chart["HorizontalPodAutoscaler", None, "trimtab-gateway"]["spec"]
+    assert (bounds["minReplicas"], bounds["maxReplicas"]) == (3, 7)
+    assert "replicas" not in chart["Deployment", None, "trimtab-gateway"]["spec"]
+    assert "at least" in helm("template", "trimtab", CHART, gateway=gateway | {"maxReplicas": 2}, fails=True)
+
+
 def test_gateway_uses_the_controllers_redis(helm):
     url = "redis://controller@redis.models:6379/0"
     values = {"components": ["redis-password", "gateway"], "env": {"TRIMTAB_REDIS_URL": url}}

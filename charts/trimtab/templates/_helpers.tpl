@@ -1,4 +1,4 @@
-{{- /* Puts a patch into an object: maps are merged, lists of things with a name by that name, all else is replaced. */}}
+{{- /* Puts a patch into an object: maps are merged, lists of things with a name by that name, null removes a field, all else is replaced. */}}
 {{- define "patch" }}
   {{- $object := first . }}
   {{- range $key, $new := last . }}
@@ -17,6 +17,8 @@
         {{- if not $found }}{{ $old = append $old $item }}{{ end }}
       {{- end }}
       {{- $_ := set $object $key $old }}
+    {{- else if kindIs "invalid" $new }}
+      {{- $_ := unset $object $key }}
     {{- else }}
       {{- $_ := set $object $key $new }}
     {{- end }}

@@ -6,6 +6,7 @@
 {{- $gateway := .Values.gateway | default dict }}{{/* absent when a release without it is upgraded with --reuse-values */}}
 {{- $components := .Values.components }}
 {{- if $gateway.enabled }}{{ $components = append $components "gateway" | uniq }}{{ end }}
+{{- if and $gateway.maxReplicas (has "gateway" $components) }}{{ $components = append $components "gateway-autoscaling" | uniq }}{{ end }}
 
 {{- range $folder := prepend $components "../base" }}
   {{- $folder = printf "manifests/components/%s" $folder | clean }}
@@ -54,6 +55,10 @@
 {{- range $object := $objects }}
   {{- if and (eq $object.kind "Deployment") (eq $object.metadata.name "trimtab-gateway") }}
     {{- include "configureGateway" (list $object $gateway (prepend $.Values.namespaces $.Release.Namespace)) }}
+  {{- else if and (eq $object.kind "HorizontalPodAutoscaler") (eq $object.metadata.name "trimtab-gateway") }}
+    {{- with $gateway.replicas }}{{ $_ := set $object.spec "minReplicas" . }}{{ end }}
+    {{- with $gateway.maxReplicas }}{{ $_ := set $object.spec "maxReplicas" . }}{{ end }}
+    {{- if gt (int $object.spec.minReplicas) (int $object.spec.maxReplicas) }}{{ fail "gateway.maxReplicas must be at least gateway.replicas" }}{{ end }}
   {{- end }}
 {{- end }}
 
