@@ -187,12 +187,14 @@ def test_the_documented_kustomize_patch_gives_the_same_gateway_as_the_chart(helm
     assert chart == objects(kustomize(components=["../components/gateway"], patches=patches))
 
 
-def test_the_pod_monitor_scrapes_the_pickers_metrics_port(helm):
+def test_the_pod_monitor_scrapes_the_picker_and_envoy(helm):
     chart = objects(helm("template", "trimtab", CHART, components=["monitoring"], gateway={"enabled": True}))
     monitor = chart["PodMonitor", None, "trimtab-gateway"]["spec"]
     labels = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["metadata"]["labels"]
     assert monitor["selector"]["matchLabels"].items() <= labels.items()
-    (endpoint,) = monitor["podMetricsEndpoints"]
+    endpoint, envoy_endpoint = monitor["podMetricsEndpoints"]
+    (envoy,) = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": envoy_endpoint["port"], "containerPort": 9901} in envoy["ports"]
     ports = {port["name"]: port["containerPort"] for port in picker_of(chart)["ports"]}
     assert f"--metrics-listen=0.0.0.0:{ports[endpoint['port']]}" in picker_of(chart)["args"]
 
