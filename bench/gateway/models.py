@@ -3,6 +3,9 @@
 One picker and a real Envoy serve a namespace of 100 policies with two stub servers each. The rankings are republished
 every 15 s with new weights, as the controller would, and every second policy has admission control. Each model gets a
 request first, so that whatever is created on first use is counted, and Prometheus' scrapes are imitated.
+
+With `--pods 10`, each model instead has ten pods and a Service on a real control plane (`make cluster`), and a policy
+file. The picker watches them.
 """
 
 from __future__ import annotations
@@ -14,17 +17,20 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from selectors import EVENT_READ, DefaultSelector
+from socketserver import TCPServer
+from urllib.parse import urlsplit
 
 import requests
 from redis import Redis
 
-from bench.gateway.memory import megabytes
+from bench.gateway.memory import CONTAINER_LIMIT_MB, megabytes
 from bench.idle import cpu_seconds
 from bench.report import Report
+from lab.cluster.control_plane import Cluster
 from lab.gateway import Gateway
 from lab.ports import free_port
 from lab.process import wait_until
@@ -39,17 +45,23 @@ VALID_SECONDS = 900
 TIMEOUT_SECONDS = 30.0
 MAX_MEGABYTES = 150
 MAX_CPU_PERCENT = 5
+POD_PADDING = "x" * 10_000
+"""Makes each pod as large as that of a real model server."""
 
 Fleet = dict[str, list[str]]
 """The endpoints of each model. A model's policy has the same name."""
 
 
 class StubServer(ThreadingHTTPServer):
-    """An OpenAI-compatible server for one model, on a free loopback port."""
+    """An OpenAI-compatible server for one model, on loopback."""
 
-    def __init__(self, model: str) -> None:
-        super().__init__(("127.0.0.1", 0), StubHandler)
+    def __init__(self, model: str, address: tuple[str, int]) -> None:
+        super().__init__(address, StubHandler)
         self.model = model
+
+    def server_bind(self) -> None:
+        """Bind without looking up the address's name."""
+        TCPServer.server_bind(self)
 
 
 class StubHandler(BaseHTTPRequestHandler):
@@ -81,9 +93,14 @@ class StubHandler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def stub_fleet(models: int) -> Iterator[Fleet]:
+def stub_fleet(models: int, pods: int) -> Iterator[Fleet]:
     """Run the stub servers of this many models, with one thread that accepts the connections of all."""
-    servers = [StubServer(f"model-{number}") for number in range(models) for _ in range(SERVERS_PER_MODEL)]
+    port = free_port()
+    servers = [
+        StubServer(f"model-{model}", (f"127.2.{model}.{server + 1}", port))
+        for model in range(models)
+        for server in range(pods or SERVERS_PER_MODEL)
+    ]
     stopping = threading.Event()
 
     def accept() -> None:
@@ -96,7 +113,7 @@ def stub_fleet(models: int) -> Iterator[Fleet]:
 
     fleet: Fleet = {}
     for server in servers:
-        fleet.setdefault(server.model, []).append(f"http://127.0.0.1:{server.server_port}")
+        fleet.setdefault(server.model, []).append("http://{}:{}".format(*server.server_address))
     thread = threading.Thread(target=accept)
     thread.start()
     try:
@@ -114,9 +131,12 @@ def publish_rankings(client: Redis, fleet: Fleet, seq: int) -> None:
     first_weight = 0.5 + 0.01 * (seq % 2)
     for number, (model, endpoints) in enumerate(fleet.items()):
         keys = Keys(f"{NAMESPACE}/{model}")
+        other_weight = (1 - first_weight) / (len(endpoints) - 1)
         rows = [
-            Endpoint(endpoint, endpoint, rank, weight, "serving", cache_tokens=500_000)
-            for rank, (endpoint, weight) in enumerate(zip(endpoints, (first_weight, 1 - first_weight), strict=True), 1)
+            Endpoint(
+                endpoint, f"{model}-{n}", n + 1, other_weight if n else first_weight, "serving", cache_tokens=500_000
+            )
+            for n, endpoint in enumerate(endpoints)
         ]
         has_admission = number % 2 == 0
         limit = 16 if has_admission else None
@@ -140,6 +160,35 @@ def publish_rankings(client: Redis, fleet: Fleet, seq: int) -> None:
         client.publish(keys.changed, seq)
 
 
+@contextmanager
+def fleet_in_kubernetes(folder: Path, fleet: Fleet) -> Iterator[list[str]]:
+    """Give each model a Service, ready pods and a policy file, and yield the picker's flags for them."""
+    policies = folder / "policies"
+    policies.mkdir()
+    root = f"/api/v1/namespaces/{NAMESPACE}"
+    with Cluster.start(folder / "cluster") as cluster:
+        cluster.kubelet.stop()  # it would poll all pods five times a second
+        api = cluster.api()
+        api.post("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
+        wait_until(lambda: api.get(f"{root}/serviceaccounts")["items"], 60.0, "the default ServiceAccount")
+        for model, endpoints in fleet.items():
+            port = urlsplit(endpoints[0]).port
+            service = {"selector": {"app": model}, "ports": [{"port": port}], "clusterIP": "None"}
+            api.post(f"{root}/services", {"metadata": {"name": model}, "spec": service})
+            for number, endpoint in enumerate(endpoints):
+                metadata = {"name": f"{model}-{number}", "labels": {"app": model}, "annotations": {"a": POD_PADDING}}
+                api.post(f"{root}/pods", {"metadata": metadata, "spec": {"containers": [{"name": "a", "image": "a"}]}})
+                ready = [{"type": "Ready", "status": "True"}]
+                status = {"phase": "Running", "podIP": urlsplit(endpoint).hostname, "conditions": ready}
+                api.merge(f"{root}/pods/{model}-{number}/status", {"status": status})
+            instances = {"selector": {"service": model}, "endpoint": f"http://{{pod_ip}}:{port}"}
+            spec = {"instances": instances, "signals": {"preset": "vllm"}, "routing": {}}
+            header = {"apiVersion": "trimtab/v1", "kind": "LoadPolicy"}
+            policy = {**header, "metadata": {"name": model, "namespace": NAMESPACE}, "spec": spec}
+            (policies / f"{model}.yaml").write_text(json.dumps(policy))
+        yield [f"--policies={policies}", f"--kubeconfig={cluster.kubeconfig}"]
+
+
 def count_listed_models(url: str) -> int:
     """Return the number of models that the gateway lists."""
     response = requests.get(f"{url}/v1/models", timeout=TIMEOUT_SECONDS)
@@ -156,10 +205,12 @@ def count_served_models(url: str, fleet: Fleet) -> int:
     return served
 
 
-def measure(report: Report, folder: Path, redis: RedisServer, fleet: Fleet, intervals: int) -> None:
+def measure(
+    report: Report, folder: Path, redis: RedisServer, fleet: Fleet, intervals: int, *, flags: Sequence[str]
+) -> None:
     """Leave a gateway idle for this many intervals, and report the resources that it used."""
     metrics_address = f"127.0.0.1:{free_port()}"
-    flags = [f"--metrics-listen={metrics_address}"]
+    flags = [*flags, f"--metrics-listen={metrics_address}"]
     with redis.client() as client:
         publish_rankings(client, fleet, seq=1)
         with Gateway(folder, f"--namespace={NAMESPACE}", redis.url, flags=flags) as gateway:
@@ -178,7 +229,8 @@ def measure(report: Report, folder: Path, redis: RedisServer, fleet: Fleet, inte
             elapsed = time.monotonic() - started
             for name, pid in pids.items():
                 cpu_percent = 100 * (cpu_seconds(pid) - cpu_before[name]) / elapsed
-                report.row(process=name, memory_mb=megabytes(pid, "VmRSS"), cpu_percent=cpu_percent)
+                memory = {"memory_mb": megabytes(pid, "VmRSS"), "peak_mb": megabytes(pid, "VmHWM")}
+                report.row(process=name, **memory, cpu_percent=cpu_percent)
             stats = client.info()
             commands = stats["total_commands_processed"] - commands_before
             report.row(process="redis", commands_per_second=commands / elapsed, clients=stats["connected_clients"])
@@ -191,14 +243,21 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--models", type=int, default=100, help="default: 100")
     parser.add_argument("--intervals", type=int, default=4, help="how many 15 s intervals to measure; default: 4")
+    parser.add_argument("--pods", type=int, default=0, help="pods of each model in Kubernetes; default: no Kubernetes")
     arguments = parser.parse_args(argv)
     report = Report("gateway.models")
     with (
         tempfile.TemporaryDirectory(prefix="trimtab-bench-") as name,
         RedisServer.start(Path(name) / "redis") as redis,
-        stub_fleet(arguments.models) as fleet,
+        stub_fleet(arguments.models, arguments.pods) as fleet,
+        fleet_in_kubernetes(Path(name), fleet) if arguments.pods else nullcontext([]) as flags,
     ):
-        measure(report, Path(name), redis, fleet, arguments.intervals)
+        measure(report, Path(name), redis, fleet, arguments.intervals, flags=flags)
+    if arguments.pods:
+        picker = report.rows[0]
+        for column, limit in (("peak_mb", CONTAINER_LIMIT_MB), ("cpu_percent", MAX_CPU_PERCENT)):
+            report.check(f"{column} of the picker", picker[column], f"<= {limit:.0f}", picker[column] <= limit)
+        return report.finish()
     for column, limit in (("memory_mb", MAX_MEGABYTES), ("cpu_percent", MAX_CPU_PERCENT)):
         total = sum(float(row.get(column) or 0) for row in report.rows)
         report.check(f"{column} of the picker and Envoy together", total, f"<= {limit}", total <= limit)
