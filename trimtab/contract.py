@@ -320,6 +320,8 @@ class Admission:
     """How long a request may wait; None to derive that from the SLO."""
     queue: str | None = None
     """The request queue whose workers share the concurrency limit; None if the policy has no limit."""
+    inter_token_seconds: float | None = None
+    """The SLO for the inter-token latency."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -499,6 +501,7 @@ def _parse_admission(section: Any) -> Admission | None:
         response_seconds=_number_field(section, "response_seconds", optional=True),
         max_wait_seconds=_number_field(section, "max_wait_seconds", optional=True),
         queue=None if section.get("queue") is None else _string_field(section, "queue"),
+        inter_token_seconds=_number_field(section, "inter_token_seconds", optional=True),
     )
 
 

@@ -26,10 +26,8 @@ def gateway_errors(spec: Spec) -> Iterator[tuple[Path, str]]:
 def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
     """Yield the field and message of each limitation that the policy would meet behind a gateway."""
     if spec.admission is not None and spec.concurrency is None:
-        yield (
-            _ADMISSION,
-            "only streaming requests are limited; to limit non-streaming ones too, add `concurrency: {perInstance: N}`",
-        )
+        fix = "to limit those too, add `concurrency: {perInstance: N}`"
+        yield _ADMISSION, f"embeddings and the number of running non-streaming requests are not limited; {fix}"
     if spec.routing is not None and (problem := _endpoint_problem(spec.instances.endpoint)):
         yield _ENDPOINT, f"{problem}, or use the Python client, which supports this endpoint"
 

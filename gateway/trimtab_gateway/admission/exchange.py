@@ -22,7 +22,7 @@ from trimtab._subscription import PROBE_AFTER_SECONDS, AsyncSubscription
 from trimtab.balancer.shared_state import SharedState
 from trimtab.contract import Keys
 from trimtab_gateway.admission.hold_queue import HoldQueue
-from trimtab_gateway.admission.permits import Claim
+from trimtab_gateway.admission.permits import SLOTS, Claim
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
 SCRIPT = files("trimtab_gateway.admission").joinpath("permits.lua").read_text(encoding="utf-8")
@@ -97,8 +97,8 @@ class PermitExchange:
             if granted is None:
                 granted = queue.ledger.grant_locally(claims, self._last_limit(), self._clock.monotonic())
             queue.settle(bids, granted, started_at)
-            if any(granted) and queue.next_deadline() < inf:
-                self._wake.set()  # the others may now prefer another server, or have not had their turn
+            if queue.needs_another_round:
+                self._wake.set()
             if queue.is_backed_up:
                 self._has_waited.set()
             await asyncio.sleep(0)  # local rounds never block, and must not starve other services
@@ -123,9 +123,10 @@ class PermitExchange:
         ledger = self._queue.ledger
         try:
             async with asyncio.timeout(self._call_seconds):
-                flags, own_slots, stalled, busy = await self._script(keys=[self._keys.admission], args=arguments)
+                flags, own_slots, stalled, held = await self._script(keys=[self._keys.admission], args=arguments)
         except Exception as error:  # noqa: BLE001 - requests must be decided whatever the client raises
-            ledger.stalled_elsewhere = ledger.busy_elsewhere = frozenset()
+            ledger.stalled_elsewhere = frozenset()
+            ledger.held_elsewhere = {}
             self._on_failure(error)
             return None
         if self.error:
@@ -134,9 +135,10 @@ class PermitExchange:
         self._has_row = True
         ledger.own_slots = None if own_slots < 0 else own_slots
         ledger.stalled_elsewhere = frozenset(stalled)
-        if "0" in flags and ledger.busy_elsewhere != frozenset(busy):
+        held_elsewhere = {name: share for name, share in dict(json.loads(held)).items() if name != SLOTS}
+        if "0" in flags and ledger.held_elsewhere != held_elsewhere:
             self._wake.set()  # a denied request may prefer a free server
-        ledger.busy_elsewhere = frozenset(busy)
+        ledger.held_elsewhere = held_elsewhere
         return [flag == "1" for flag in flags]
 
     def _row(self, claims: Sequence[Claim]) -> str:

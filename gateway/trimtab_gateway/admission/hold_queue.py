@@ -5,9 +5,8 @@ This module does no I/O. `exchange` submits the waiting requests' claims to Redi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from heapq import nsmallest
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from math import inf
 from operator import attrgetter
 
@@ -16,7 +15,10 @@ from trimtab.balancer.prompt import Prompt
 from trimtab.contract import Admission
 from trimtab_gateway.admission.cold_start import ColdStart, as_retry_after
 from trimtab_gateway.admission.counters import AdmissionCounters, Refusal
-from trimtab_gateway.admission.permits import SLOTS, Claim, Permit, PermitLedger, prefill_weight
+from trimtab_gateway.admission.permits import HIDDEN_SUFFIX, SLOTS, Claim, Permit, PermitLedger
+from trimtab_gateway.admission.routes import is_inference
+from trimtab_gateway.admission.server_queues import CLAIMS_PER_ROUND, ServerQueues
+from trimtab_gateway.admission.server_windows import ServerWindows
 from trimtab_gateway.admission.timing import MEMORY_SECONDS, Need, WaitPlanner, longest_wait_seconds, slo_for
 from trimtab_gateway.admission.waiter import HeldRequest, Waiter
 from trimtab_gateway.request.headers import Request
@@ -28,14 +30,8 @@ WAIT_SECONDS = 600.0
 """Default time for which a request is held during a cold start. It equals the default timeout of OpenAI's client."""
 MAX_WAIT_SECONDS = 3500.0
 """Upper limit of the hold time, because Envoy's message timeout cannot exceed one hour."""
-CLAIMS_PER_ROUND = 32
-"""Requests of each kind that bid in one round. More let a request pass those that wait for other servers, at a cost."""
 ROOM_SHARE = 0.5
-"""While at most this share of the servers is prefilling, a request takes a free server instead of waiting."""
-MAX_DETOUR_FACTOR = 1.25
-"""It does so only if its uncached text grows by at most this factor. More would spread prefixes over all caches."""
-PATIENCE_SHARE = 0.3
-"""The part of the SLO by which a first token may be overdue. The requests behind it need the rest to go elsewhere."""
+"""The fleet is full while more than this share of its servers have no room in their windows."""
 
 _BY_RANK = attrgetter("rank")
 
@@ -48,6 +44,7 @@ class HoldQueue:
     Attributes:
         cold_start_seconds: the longest time for which a request is held during a cold start.
         is_backed_up: whether a request had to stay in the queue after the last round of claims.
+        needs_another_round: whether the last round has left requests that may get a permit at once.
         on_change: called when a request starts to wait for a permit, leaves, or gives one up, with whether others may
             benefit.
     """
@@ -66,13 +63,16 @@ class HoldQueue:
         self._clock = clock
         self._max_requests = requests
         self._planner = WaitPlanner()
+        self._has_unclaimed_slots = False
         self._awaiting_servers: dict[Waiter, None] = {}
         self._awaiting_permits: dict[Waiter, None] = {}
         self.cold_start = cold_start
         self.cold_start_seconds = seconds
         self.ledger = PermitLedger()
+        self._server_queues = ServerQueues(scheduler)
+        self._windows = ServerWindows(self._planner)
         self.counters = AdmissionCounters()
-        self.is_backed_up = False
+        self.is_backed_up = self.needs_another_round = False
         self.on_change: Callable[[bool], None] = lambda _: None
 
     def __len__(self) -> int:
@@ -87,7 +87,7 @@ class HoldQueue:
 
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
         """Register a new request. The caller must call `leave` when it ends."""
-        is_counted = self.rules is not None and (request.method == "POST" or not self._pool.settings.llm)
+        is_counted = self.rules is not None and is_inference(request, is_llm=self._pool.settings.llm)
         self.counters.arrived += is_counted and not request.is_retry
         return Waiter(held, request, self._clock.monotonic(), is_counted)
 
@@ -109,7 +109,9 @@ class HoldQueue:
     def is_at_limit(self, request: Request) -> bool:
         """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
         ranking = self._pool.state.ranking
-        if ranking is None or ranking.limit is None or self._need_of(request, sees_first_token=True) is not Need.SLOT:
+        if ranking is None or ranking.limit is None:
+            return False
+        if not self._takes_slot(self._need_of(request, sees_first_token=True)):
             return False
         in_flight = sum(server.stats.fleet_requests() for server in self._pool.servers)
         return in_flight + len(self) >= ranking.limit or (self.is_backed_up and bool(self._awaiting_permits))
@@ -119,16 +121,9 @@ class HoldQueue:
         rules = self.rules
         if rules is None:
             return Need.NOTHING
-        if self._pool.settings.llm and request.is_streaming and request.calls_generation_api and sees_first_token:
-            return Need.PREFILL
+        if self._pool.settings.llm and request.calls_generation_api and sees_first_token:
+            return Need.PREFILL if request.is_streaming else Need.HIDDEN_PREFILL
         return Need.NOTHING if rules.queue is None else Need.SLOT
-
-    def longest_wait_seconds(self, waiter: Waiter, need: Need) -> float:
-        """Return an upper bound of how long `admit` may hold a request."""
-        rules = self.rules
-        if rules is None or need is Need.NOTHING:
-            return 0.0
-        return max(longest_wait_seconds(rules, need), self.cold_start_seconds * waiter.had_cold_start)
 
     def admit(self, waiter: Waiter, need: Need, prompt: Prompt | None) -> None:
         """Let a request go on once it has a permit, or refuse it when it has waited too long."""
@@ -138,10 +133,12 @@ class HoldQueue:
             return
         waiter.need = need
         waiter.prompt = prompt
-        if need is Need.PREFILL and (choice := self._scheduler.preview(waiter.request, prompt)):
-            waiter.uncached_bytes = choice[1]
         now = self._clock.monotonic()
-        has_room = need is Need.PREFILL and not (self._is_full(now) or self._planner.is_overloaded(now))
+        taken = self.ledger.taken(now)
+        if not self._takes_slot(need) and not self._server_queues.enqueue(waiter, taken):
+            self._release(waiter, "")  # to be answered like any request that has no server
+            return
+        has_room = not self._takes_slot(need) and not (self._is_full(taken) or self._planner.is_overloaded(now))
         priority = waiter.request.priority or 0
         plan = self._planner.plan(rules, need, waiter.uncached_bytes, priority, now, has_room=has_room)
         waiter.rank = waiter.arrived_at + plan.handicap_seconds
@@ -150,6 +147,7 @@ class HoldQueue:
             waiter.deadline = max(waiter.deadline, waiter.arrived_at + self.cold_start_seconds)
         else:
             waiter.exceeds_slo = plan.exceeds_slo
+        waiter.deadline = min(waiter.deadline, waiter.arrived_at + MAX_WAIT_SECONDS)
         self._awaiting_permits[waiter] = None
         self._shed_excess()
         self._notify(waiter, frees_room=False)
@@ -160,23 +158,28 @@ class HoldQueue:
         if permit is None or waiter.need is not Need.PREFILL:
             return
         now = self._clock.monotonic()
-        self._planner.record_first_token(now - permit.granted_at, waiter.uncached_bytes, now)
+        if not (permit.is_hidden and now > permit.expires_at):  # such a token was probably withheld
+            self._planner.record_first_token(now - permit.granted_at, waiter.uncached_bytes, now)
+        self._windows.record_first_token(waiter, permit, self.rules or Admission(), now, has_waiters=self.is_backed_up)
+        self.ledger.remove_hidden_before(permit)
         missed_slo = self._count_if_late(waiter, permit, now)
         if not (waiter.exceeds_slo or waiter.had_cold_start):
             self._record_outcome(missed_slo=missed_slo)
-        self._give_up_permit(waiter, permit)
+        self._give_up_permits(waiter)
 
     def leave(self, waiter: Waiter, *, succeeded: bool) -> None:
         """Remove a request whose response has ended or whose client has hung up, and free its permit."""
-        permit = waiter.permit
         if not waiter.is_decided:
             self._drop(waiter, Refusal.ABANDONED)
-        elif permit is not None:
-            if succeeded and waiter.need is Need.SLOT:
-                now = self._clock.monotonic()
-                self._planner.record_response(now - permit.granted_at, now)
-                self._count_if_late(waiter, permit, now)
-            self._give_up_permit(waiter, permit)
+            return
+        admission = waiter.permit or waiter.slot
+        if succeeded and admission is not None and waiter.need is not Need.PREFILL:
+            now = self._clock.monotonic()
+            self._planner.record_response(now - admission.granted_at, now)
+            self._count_if_late(waiter, admission, now)
+            if waiter.permit is not None:
+                self.ledger.remove_hidden_before(waiter.permit)
+        self._give_up_permits(waiter)
 
     def refuse(self, waiter: Waiter, reason: Refusal) -> None:
         """Answer a request with an error and a time to retry, unless it has been decided."""
@@ -211,30 +214,32 @@ class HoldQueue:
         return min((waiter.deadline for waiter in self._awaiting_permits), default=inf)
 
     def claims(self) -> Round:
-        """Return the claims of the first requests, best first. Each LLM request chooses its server now."""
+        """Return the claims of the requests that may have room, best first."""
         if self.rules is None:  # admission control was turned off
             for waiter in list(self._awaiting_permits):
                 self._release(waiter, "")
         now = self._clock.monotonic()
+        self._pool.record_stalls(self.ledger.stalled(now) | self.ledger.stalled_elsewhere, now)
         # Under overload, such a prompt would delay others and evict their caches, only to miss the SLO itself.
         is_shedding = self._planner.is_shedding(now)
-        eligible = [waiter for waiter in self._awaiting_permits if not (is_shedding and waiter.exceeds_slo)]
-        for_slots = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.SLOT), key=_BY_RANK)
-        for_prefill = nsmallest(CLAIMS_PER_ROUND, (w for w in eligible if w.need is Need.PREFILL), key=_BY_RANK)
-        bids = [(waiter, Claim(SLOTS, 1.0, waiter.rank)) for waiter in for_slots]
-        self._pool.record_stalls(self.ledger.stalled(now) | self.ledger.stalled_elsewhere, now)
-        # In a fleet that is mostly busy, filling every gap between prefills would slow down all running responses.
-        busy = set() if is_shedding or self._is_full(now) else self.ledger.busy(now)
-        for waiter in for_prefill:
-            choice = self._choose_server(waiter, busy)
-            if choice is None:
-                self._release(waiter, "")  # to be answered like any request that has no server
+        taken = self.ledger.taken(now)
+        for_slots = []
+        for_servers = []
+        for waiter in sorted(self._awaiting_permits, key=_BY_RANK):
+            if is_shedding and waiter.exceeds_slo:
                 continue
-            endpoint, waiter.uncached_bytes = choice
-            expected_seconds = self._planner.expected_seconds(Need.PREFILL, waiter.uncached_bytes)
-            weight = prefill_weight(waiter.uncached_bytes, expected_seconds / self._first_token_slo_seconds())
-            bids.append((waiter, Claim(endpoint, weight, waiter.rank)))
-        return bids
+            if waiter.slot is None and self._takes_slot(waiter.need):
+                for_slots.append(waiter)
+            elif waiter.need is not Need.SLOT and self._server_queues.keep_enqueued(waiter, taken):
+                for_servers.append(waiter)
+            else:
+                self._release(waiter, "")  # the limit was turned off, or no server can answer
+        bids = [(waiter, Claim(SLOTS, 1.0, waiter.rank)) for waiter in for_slots[:CLAIMS_PER_ROUND]]
+        # In a fleet that is mostly full, filling every gap between prefills would slow down all running responses.
+        may_move = not (is_shedding or self._is_full(taken))
+        self._has_unclaimed_slots = len(for_slots) > CLAIMS_PER_ROUND
+        share_for = partial(self._windows.share_for, rules=self.rules or Admission(), now=now)
+        return bids + self._server_queues.claims(for_servers, taken, share_for, may_move=may_move)
 
     def settle(self, bids: Round, granted: Sequence[bool], started_at: float) -> None:
         """Release the requests whose claims were granted, and refuse those that were past their deadline.
@@ -243,38 +248,52 @@ class HoldQueue:
             started_at: when the claims were made. A request that was within its deadline then gets another round.
         """
         now = self._clock.monotonic()
+        taken = self.ledger.taken(now)
+        are_slots_free = True
+        next_in_line = set()
         for (waiter, claim), is_granted in zip(bids, granted, strict=True):
-            if is_granted and waiter.is_decided:  # it has left, so Redis must be told that the permit is free
+            if not is_granted:
+                are_slots_free = are_slots_free and claim.resource != SLOTS
+            elif waiter.is_decided:  # it has left, so Redis must be told that the permit is free
                 self.on_change(True)
-            elif is_granted:
-                waiter.permit = Permit(claim.resource, claim.weight, now, now + self._patience_seconds(waiter))
+            elif claim.resource != SLOTS:
+                waiter.permit = self._windows.permit_for(waiter, claim, self.rules or Admission(), taken, now)
+                taken[claim.resource] += claim.weight
                 self.ledger.add(waiter.permit)
-                self._release(waiter, claim.resource)
+                self._release(waiter, waiter.permit.endpoint)
+            else:
+                waiter.slot = Permit(SLOTS, claim.weight, now)
+                self.ledger.add(waiter.slot)
+                if waiter.need is Need.SLOT:
+                    self._release(waiter, "")
+                else:
+                    next_in_line.add(waiter)
         self.is_backed_up = not all(granted)
-        if any(granted) and not self.is_backed_up and len(bids) >= CLAIMS_PER_ROUND:
-            return  # there may be room for the requests that have not had their turn
+        has_unclaimed_room = (are_slots_free and self._has_unclaimed_slots) or self._server_queues.has_unsearched
+        self.needs_another_round = has_unclaimed_room or bool(next_in_line)
+        if has_unclaimed_room:
+            return
         for waiter in [waiter for waiter in self._awaiting_permits if waiter.deadline <= started_at]:
-            self.refuse(waiter, Refusal.TIMEOUT)
+            if waiter not in next_in_line:
+                self.refuse(waiter, Refusal.TIMEOUT)
         self._shed_excess()
 
     # Helpers
 
-    def _is_full(self, now: float) -> bool:
-        """Return whether most LLM servers have a request without a first token."""
-        return len(self.ledger.busy(now)) > ROOM_SHARE * len(self._pool.serving())
+    def _takes_slot(self, need: Need) -> bool:
+        """Return whether a request counts against the concurrency limit."""
+        has_limit = self.rules is not None and self.rules.queue is not None
+        return has_limit and need in (Need.SLOT, Need.HIDDEN_PREFILL)
+
+    def _is_full(self, taken: Mapping[str, float]) -> bool:
+        """Return whether most LLM servers have no room in their windows."""
+        full = {resource.removesuffix(HIDDEN_SUFFIX) for resource, share in taken.items() if share >= 1.0}
+        return len(full) > ROOM_SHARE * len(self._pool.serving())
 
     def _record_outcome(self, *, missed_slo: bool) -> None:
         """Count an LLM request. A miss in a fleet with room is no sign of overload."""
         now = self._clock.monotonic()
-        self._planner.record_outcome(missed_slo=missed_slo and self._is_full(now), now=now)
-
-    def _choose_server(self, waiter: Waiter, busy: set[str]) -> tuple[str, int] | None:
-        """Return a request's server and its uncached bytes there, leaving a busy one if that loses little cache."""
-        best = self._scheduler.preview(waiter.request, waiter.prompt)
-        if best is None or best[0] not in busy:
-            return best
-        free = self._scheduler.preview(waiter.request, waiter.prompt, full=busy)
-        return free if free is not None and free[1] <= MAX_DETOUR_FACTOR * best[1] else best
+        self._planner.record_outcome(missed_slo=missed_slo and self._is_full(self.ledger.taken(now)), now=now)
 
     def _shed_excess(self) -> None:
         """Refuse the lowest-ranked requests while the queue is over its capacity."""
@@ -286,6 +305,7 @@ class HoldQueue:
     def _release(self, waiter: Waiter, endpoint: str) -> None:
         """Take a request out of the queue, and let it be routed."""
         self._awaiting_permits.pop(waiter, None)
+        self._server_queues.cancel_reservation(waiter)
         waiter.is_decided = True
         if waiter.is_counted:
             self.counters.wait_seconds.observe(self._clock.monotonic() - waiter.arrived_at)
@@ -298,6 +318,8 @@ class HoldQueue:
         was_waiting = waiter in self._awaiting_servers or waiter in self._awaiting_permits
         self._awaiting_servers.pop(waiter, None)
         self._awaiting_permits.pop(waiter, None)
+        self._server_queues.cancel_reservation(waiter)
+        self._give_up_permits(waiter)
         waiter.is_decided = True
         if waiter.is_counted or was_waiting or reason is not Refusal.ABANDONED:
             self.counters.refused[reason] += 1
@@ -306,11 +328,14 @@ class HoldQueue:
             self._record_outcome(missed_slo=not waiter.exceeds_slo)
         self._notify(waiter, frees_room=False)
 
-    def _give_up_permit(self, waiter: Waiter, permit: Permit) -> None:
-        """Free a request's permit for the next one."""
-        waiter.permit = None
-        self.ledger.remove(permit)
-        self._notify(waiter, frees_room=True)
+    def _give_up_permits(self, waiter: Waiter) -> None:
+        """Free a request's slot and its share of a window for the next one."""
+        held = [permit for permit in (waiter.slot, waiter.permit) if permit is not None]
+        waiter.slot = waiter.permit = None
+        for permit in held:
+            self.ledger.remove(permit)
+        if held:
+            self._notify(waiter, frees_room=True)
 
     def _notify(self, waiter: Waiter, *, frees_room: bool) -> None:
         """Report a change, unless the request is not subject to admission control."""
@@ -324,16 +349,6 @@ class HoldQueue:
             return False
         self.counters.late += now - permit.granted_at <= slo_seconds
         return True
-
-    def _first_token_slo_seconds(self) -> float:
-        """Return the target for the first token, or what stands in for it, whatever `maxWait` is."""
-        return longest_wait_seconds(replace(self.rules or Admission(), max_wait_seconds=None), Need.PREFILL)
-
-    def _patience_seconds(self, waiter: Waiter) -> float:
-        """Return how long a request's first token may take before other requests avoid its server."""
-        longest_seconds = longest_wait_seconds(self.rules or Admission(), waiter.need)
-        margin_seconds = PATIENCE_SHARE * min(self._first_token_slo_seconds(), longest_seconds)
-        return 2 * self._planner.expected_seconds(waiter.need, waiter.uncached_bytes) + margin_seconds
 
     def _retry_after(self, waiter: Waiter, reason: Refusal) -> int:
         """Return the seconds after which a refused request has a better chance."""

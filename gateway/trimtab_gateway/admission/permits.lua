@@ -5,8 +5,8 @@
 --          and "counts": {counter: increment}, or "" to delete the row; 1 to announce that a permit is free;
 --          the limit to use if none is published, or 0 for no limit; the queue's key prefix, or ""
 -- Reply    {a digit per claim: 1 if granted; this gateway's share of the limit, or -1; the servers that are stalled
---          at other gateways; and those whose prefill the other gateways fill}
--- The resource "" is the concurrency limit. Any other is a server's prefill, with a capacity of 1.
+--          at other gateways; and what those hold, as JSON {resource: weight}}
+-- The resource "" is the concurrency limit. Any other is a server's window, with a capacity of 1.
 local call, key, gateway, queue = redis.call, KEYS[1], ARGV[1], ARGV[5]
 local PERMIT_MS = 3000 -- a silent gateway's permits are freed after this long
 local WANT_MS = 250 -- and its claims stop taking precedence
@@ -48,12 +48,7 @@ for i = 1, #rows, 2 do
   end
 end
 local others_are_waiting = #wants > 0
-local busy = {}
-for resource, weight in pairs(held) do
-  if resource ~= SLOTS and weight >= 1 then
-    busy[#busy + 1] = resource
-  end
-end
+local held_elsewhere = cjson.encode(held)
 
 local own = ARGV[2] ~= '' and cjson.decode(ARGV[2]) or {held = {}, claims = {}, counts = {}, waiting = 0, in_flight = 0}
 add_row(own)
@@ -135,4 +130,4 @@ end
 if ARGV[3] == '1' and others_are_waiting then
   call('PUBLISH', key .. ':changed', gateway)
 end
-return {table.concat(flags), limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1, stalled, busy}
+return {table.concat(flags), limit and limit > 0 and math.max(math.floor(slots / gateways), 1) or -1, stalled, held_elsewhere}

@@ -1,37 +1,25 @@
 """The permits that one gateway holds for a service. This module is pure.
 
-A permit is a share of a resource. Each LLM server's prefill is a resource with a capacity of 1, and the slots of the
+A permit is a share of a resource. Each LLM server's window is a resource with a capacity of 1, and the slots of the
 concurrency limit are another.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from math import ceil, inf
+from math import inf
 
 SLOTS = ""
 """The name of the concurrency limit as a resource. Servers are named by their endpoints."""
-PREFILL_BATCH_BYTES = 8192
-"""Uncached text that takes a whole prefill permit. It is about the 2,048 tokens that vLLM prefills in one step."""
-PREFILL_SLO_SHARE = 0.5
-"""So does a prompt whose first token is expected to take this part of the SLO."""
-MAX_PREFILLS = 8
-"""Short prompts that may await their first token on one server. With 1, they could not share an engine step."""
+HIDDEN_SUFFIX = " hidden"
+"""Names a server's second resource, for requests that are not streamed. It is as large as the server's window.
+
+In one resource they could keep out all streams, whose first tokens are the only measure of the server's queue.
+"""
 PREFILL_PERMIT_SECONDS = 60.0
 """A prefill permit ends after this long, so that one request that hangs cannot close a server for good."""
-
-
-def prefill_weight(uncached_bytes: int, expected_slo_share: float) -> float:
-    """Return the share of a server's prefill permit that a prompt takes, in steps that add up exactly.
-
-    Args:
-        expected_slo_share: its expected time to first token, relative to the SLO. On a server whose batch is full,
-            even short prompts wait for each other.
-    """
-    share = max(uncached_bytes / PREFILL_BATCH_BYTES, expected_slo_share / PREFILL_SLO_SHARE)
-    return max(ceil(min(share, 1.0) * MAX_PREFILLS), 1) / MAX_PREFILLS
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +41,25 @@ class Permit:
 
     Attributes:
         overdue_at: the monotonic time from which a missing first token suggests that the server is stalled.
+        expires_at: the time at which it is freed without a first token.
+        is_hidden: whether the end of its prefill may not be seen, so that a later request's first token also frees it.
+        was_alone: whether no other permit for the server was held when it was granted.
+        follows_hidden: whether a request that is not streamed held one then.
     """
 
     resource: str
     weight: float
     granted_at: float
     overdue_at: float = inf
+    expires_at: float = inf
+    is_hidden: bool = False
+    was_alone: bool = False
+    follows_hidden: bool = False
+
+    @property
+    def endpoint(self) -> str:
+        """The server of whose window it is a share."""
+        return self.resource.removesuffix(HIDDEN_SUFFIX)
 
 
 class PermitLedger:
@@ -66,7 +67,7 @@ class PermitLedger:
 
     Attributes:
         own_slots: the slots that this gateway may use while it cannot reach Redis; None if that is not known.
-        busy_elsewhere: the servers whose prefill permit other gateways hold.
+        held_elsewhere: the part of each server's window that other gateways hold.
         stalled_elsewhere: the servers on which other gateways have an overdue request.
     """
 
@@ -74,7 +75,7 @@ class PermitLedger:
         self._prefills: set[Permit] = set()
         self._slots: set[Permit] = set()
         self.own_slots: int | None = None
-        self.busy_elsewhere: frozenset[str] = frozenset()
+        self.held_elsewhere: Mapping[str, float] = {}
         self.stalled_elsewhere: frozenset[str] = frozenset()
 
     def __len__(self) -> int:
@@ -89,9 +90,18 @@ class PermitLedger:
         self._slots.discard(permit)
         self._prefills.discard(permit)
 
+    def remove_hidden_before(self, later: Permit) -> None:
+        """Free the hidden permits that a server got before one whose prefill has ended. It prefills them in order."""
+        self._prefills = {
+            permit
+            for permit in self._prefills
+            if not (permit.is_hidden and permit.endpoint == later.endpoint and permit.granted_at <= later.granted_at)
+        }
+
     def held(self, now: float) -> dict[str, float]:
         """Return the total weight of the permits by resource, after dropping those that have expired."""
-        self._prefills = {permit for permit in self._prefills if now - permit.granted_at < PREFILL_PERMIT_SECONDS}
+        if expired := [permit for permit in self._prefills if now >= permit.expires_at]:
+            self._drop_expired(expired)
         totals: dict[str, float] = defaultdict(float)
         for permit in self._prefills:
             totals[permit.resource] += permit.weight
@@ -99,10 +109,22 @@ class PermitLedger:
             totals[SLOTS] = len(self._slots)
         return totals
 
-    def busy(self, now: float) -> set[str]:
-        """Return the servers that are known to take no further request until a first token arrives."""
-        own = {resource for resource, weight in self.held(now).items() if resource != SLOTS and weight >= 1}
-        return own | self.busy_elsewhere
+    def _drop_expired(self, expired: Sequence[Permit]) -> None:
+        """Drop permits, except hidden ones that are known to be queued behind a stream without a first token."""
+        self._prefills -= {permit for permit in expired if not permit.is_hidden}
+        oldest_stream: dict[str, float] = {}
+        for permit in self._prefills:
+            if not permit.is_hidden:
+                oldest_stream[permit.resource] = min(oldest_stream.get(permit.resource, inf), permit.granted_at)
+        self._prefills -= {permit for permit in expired if permit.granted_at <= oldest_stream.get(permit.endpoint, inf)}
+
+    def taken(self, now: float) -> dict[str, float]:
+        """Return the part of each server's window that all gateways are known to hold."""
+        totals = self.held(now)
+        totals.pop(SLOTS, None)
+        for endpoint, share in self.held_elsewhere.items():
+            totals[endpoint] += share
+        return totals
 
     def stalled(self, now: float) -> set[str]:
         """Return the servers on which this gateway has an overdue request."""

@@ -18,6 +18,8 @@ MEMORY_SECONDS = 30.0
 """The time constant of all estimates. A shorter one follows the load sooner and is noisier."""
 OVERLOAD_RATIO = 0.1
 """The service is overloaded while this share of the requests miss an SLO that they could have met."""
+DEFAULT_ITLS_PER_TTFT = 20.0
+"""Derives a stand-in for a missing ITL target from the first-token target, as in 100 ms and 2 s."""
 PROMPT_OVERHEAD_BYTES = 2048
 """The fixed part of the time to first token, expressed as prompt text."""
 
@@ -26,7 +28,8 @@ class Need(Enum):
     """What a request waits for."""
 
     NOTHING = "nothing"
-    PREFILL = "a server without requests that await their first token"
+    PREFILL = "room in a server's window, until its first token"
+    HIDDEN_PREFILL = "a slot if there is a limit, and then room in a server's window, for the expected prefill time"
     SLOT = "a slot of the concurrency limit"
 
 
@@ -134,8 +137,18 @@ def slo_for(rules: Admission, need: Need) -> float | None:
     return rules.first_token_seconds if need is Need.PREFILL else rules.response_seconds
 
 
+def first_token_slo_seconds(rules: Admission) -> float:
+    """Return the target for the first token, or what stands in for it."""
+    return rules.first_token_seconds or rules.response_seconds or DEFAULT_SLO_SECONDS
+
+
+def itl_slo_seconds(rules: Admission) -> float:
+    """Return the target for the inter-token latency, or what stands in for it."""
+    return rules.inter_token_seconds or first_token_slo_seconds(rules) / DEFAULT_ITLS_PER_TTFT
+
+
 def longest_wait_seconds(rules: Admission, need: Need) -> float:
     """Return the upper bound of a request's wait: `maxWait`, or else the SLO."""
     if rules.max_wait_seconds is not None:
         return rules.max_wait_seconds
-    return slo_for(rules, need) or rules.first_token_seconds or rules.response_seconds or DEFAULT_SLO_SECONDS
+    return slo_for(rules, need) or first_token_slo_seconds(rules)

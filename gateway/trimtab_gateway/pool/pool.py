@@ -35,7 +35,7 @@ class Tier(IntEnum):
     DOWN = 3
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Server:
     """Everything that the gateway knows about one server.
 

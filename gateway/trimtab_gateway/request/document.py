@@ -33,6 +33,9 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
     model = document.get("model")
     request.model = model if isinstance(model, str) else request.model
     request.is_streaming = document.get("stream") is True
+    # The other APIs send an event at the end of the prefill, whatever follows it.
+    may_be_silent = bool(document.get("tools")) or document.get("include_reasoning") is False
+    request.may_withhold_output = may_be_silent and request.creates_response
     return document
 
 

@@ -31,6 +31,7 @@ class Request:
         subset: the IP:PORT addresses to which the proxy restricts the request; None if any server will do.
         model: the model that the request names; empty if there is none, or it is not known yet.
         is_streaming: whether the body asks for the response as an event stream.
+        may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
     """
@@ -40,6 +41,7 @@ class Request:
     subset: frozenset[str] | None = None
     model: str = ""
     is_streaming: bool = False
+    may_withhold_output: bool = False
     body_bytes: int = 0
     has_several_services: bool = False
 

@@ -57,11 +57,12 @@ def choose_server(
     random: Random,
     full: Collection[str] = (),
     waiting: Mapping[Pool, int] = _NONE_WAITING,
+    among: Sequence[Server] | None = None,
 ) -> Server | None:
-    """Return the best server of these pools for a request, or None if none can answer it. See `Context`."""
+    """Return the best server of these pools, or of those in `among`, or None if none can answer. See `Context`."""
     is_by_prompt = bool(prompts) and all(map(prompts.__contains__, pools))
     context = Context(request, pools, prompts, is_by_prompt, now, random, full, waiting, random.random())
-    servers = _eligible(context)
+    servers = _eligible(context, among)
     for keep in _preferences if servers else ():
         servers = keep(servers, context)
     if len(servers) <= 1:
@@ -76,10 +77,10 @@ def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random)
     return min(random.choices(healthy, k=2), key=lambda server: server.stats.fleet_requests()) if servers else None
 
 
-def _eligible(context: Context) -> Sequence[Server]:
+def _eligible(context: Context, among: Sequence[Server] | None = None) -> Sequence[Server]:
     """Return the servers that meet all requirements."""
-    servers: Sequence[Server] = ()
-    for pool in context.pools:
+    servers: Sequence[Server] = among or ()
+    for pool in context.pools if among is None else ():
         pool.refresh(context.now)
         servers = [*servers, *pool.servers]
     for keep in _requirements:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 from random import Random
 from secrets import randbits
@@ -54,18 +54,18 @@ class Scheduler:
         server = choose_fallback(self.pool, request, now=self._clock.monotonic(), random=self._random)
         return None if server is None else server.address
 
-    def preview(self, request: Request, prompt: Prompt | None, full: Collection[str] = ()) -> tuple[str, int] | None:
-        """Return the endpoint that a request would get now and its uncached bytes there, or None if there is none.
+    def choose(
+        self, request: Request, prompt: Prompt | None, among: Sequence[Server] | None = None, full: Collection[str] = ()
+    ) -> Server | None:
+        """Return the best server for a request without counting it there, or None if none can answer.
 
         Args:
+            among: the candidates; by default, the whole pool.
             full: endpoints to use only if no other can answer.
         """
-        server = self._choose(request, prompt, full)
-        if server is None:
-            return None
-        if prompt is None:
-            return server.endpoint, request.body_bytes
-        return server.endpoint, prompt.size_bytes - self.pool.state.cached_bytes(server.stats, prompt)
+        prompts = {} if prompt is None else {self.pool: prompt}
+        now = self._clock.monotonic()
+        return choose_server((self.pool,), request, prompts, now=now, random=self._random, full=full, among=among)
 
     def assign(
         self, request: Request, prompts: Prompts, parse_seconds: float = 0.0, endpoint: str = ""
@@ -84,7 +84,7 @@ class Scheduler:
         prompt = prompts.get(pool)
         server = pool.members.get(endpoint)
         if server is None or not server.address:
-            server = self._choose(request, prompt)
+            server = self.choose(request, prompt)
         if server is None:
             if pool.source is None:
                 pool.state.ask_for_servers()
@@ -115,9 +115,3 @@ class Scheduler:
             self.pool.suspect(server)
         if response_id:
             self.pool.state.record_response(server.endpoint, response_id)
-
-    def _choose(self, request: Request, prompt: Prompt | None, full: Collection[str] = ()) -> Server | None:
-        """Run the pipeline over this pool."""
-        prompts = {} if prompt is None else {self.pool: prompt}
-        now = self._clock.monotonic()
-        return choose_server((self.pool,), request, prompts, now=now, random=self._random, full=full)

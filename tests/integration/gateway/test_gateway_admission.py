@@ -11,12 +11,14 @@ from support.eventually import PATIENCE_SECONDS, eventually
 
 from trimtab import RequestQueue
 from trimtab.contract import Admission, Keys
+from trimtab_gateway.admission.window import OPEN_PERMITS, PERMIT_BYTES
 
 POLICY = f"{NAMESPACE}/web"
 KEYS = Keys(POLICY)
 PATIENT = Admission(max_wait_seconds=10 * PATIENCE_SECONDS, queue="jobs")
 LLM = {"llm": True, "prefix_aware": True}
-LONG_PROMPT_CHARACTERS = 10_000
+LONG_PROMPT_CHARACTERS = int(OPEN_PERMITS) * PERMIT_BYTES * 2
+"""Fills a server's window, even after that has grown a little."""
 
 
 @pytest.fixture
@@ -76,7 +78,7 @@ def test_gateways_and_queue_workers_share_the_limit(fleet, pool):
 
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/responses"])
-def test_an_llm_server_gets_its_next_request_after_the_first_token_of_the_last(fleet, pool, path):
+def test_an_llm_server_with_a_full_window_gets_its_next_request_after_the_first_token_of_the_last(fleet, pool, path):
     server = fleet.server("a", ["m"])
     fleet.publish("web", [server], admission=PATIENT, limit=1, **LLM)
     gateways = [fleet.gateway(POLICY) for _ in range(2)]

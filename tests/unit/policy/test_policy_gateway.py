@@ -60,7 +60,7 @@ def test_gateways_get_only_the_targets_that_apply(preset, sections, settings):
 
 def test_an_llm_without_a_limit_is_warned_about_non_streaming_requests():
     (warning,) = load("routing: {}", "admission: {}", preset="vllm").warnings
-    assert "only streaming requests are limited" in warning.message
+    assert "non-streaming requests are not limited" in warning.message
     assert not load(*LIMITED, "admission: {}", preset="vllm").warnings
 
 

@@ -13,6 +13,7 @@ from lab.clock import VirtualClock, VirtualEventLoop
 from lab.http2 import Peer, grpc_message
 from trimtab.contract import Admission, Endpoint, ranking_document
 from trimtab_gateway.admission.permits import PREFILL_PERMIT_SECONDS
+from trimtab_gateway.admission.window import OPEN_PERMITS, Window
 from trimtab_gateway.envoy import ext_proc
 from trimtab_gateway.envoy.body_modes import FULL_DUPLEX_STREAMED
 from trimtab_gateway.envoy.protos import ProcessingRequest
@@ -53,11 +54,11 @@ class Proxy(Peer):
     async def advance(self, seconds=INSTANT):
         await asyncio.get_running_loop().advance(seconds)
 
-    async def request(self, characters=10_000, priority="", path="/v1/completions", method="POST", stream=True):
+    async def request(self, characters=10_000, priority="", path="/v1/completions", method="POST", stream=True, **more):
         self._last_stream += 2
         number = self._last_stream
         headers = header_list({":method": method, ":path": path, "x-trimtab-priority": priority})
-        body = json.dumps({"prompt": f"{number} ".ljust(characters, "x"), "stream": stream}).encode()
+        body = json.dumps({"prompt": f"{number} ".ljust(characters, "x"), "stream": stream, **more}).encode()
         messages = [
             ProcessingRequest(request_headers=headers, protocol_config=STREAMING),
             ProcessingRequest(request_body={"body": body, "end_of_stream": True}),
@@ -76,6 +77,14 @@ class Proxy(Peer):
     async def first_token(self, number):
         await self.respond(number)
         await self.respond(number, b"data: {}\n\n")
+
+    def close_windows(self):
+        """Overload every server, so that it takes one long prompt at a time."""
+        for server in self.service.pool.servers:
+            window = self.waiting._windows._windows[server] = Window()
+            now = self._clock.monotonic()
+            for seconds in (0.0, 10.0):
+                window.record_first_token(now - 10.0, now - 10.0 + seconds, 1.0, 0.1, was_alone=False, has_waiters=True)
 
     async def close_stream(self, number):
         self.send_bytes(frame(FrameKind.RST_STREAM, 0, number, bytes(4)))
@@ -186,6 +195,7 @@ def test_a_request_that_misses_the_slo_only_by_waiting_is_counted_as_late():
 )
 def test_only_a_token_frees_an_llm_server_for_the_next_request(path, preamble):
     async def scenario(proxy):
+        proxy.close_windows()
         first, second = await proxy.request(path=path), await proxy.request(path=path)
         await proxy.respond(first)
         await proxy.respond(first, preamble)
@@ -201,16 +211,128 @@ def test_only_a_token_frees_an_llm_server_for_the_next_request(path, preamble):
     [
         pytest.param({"characters": 100}, 8, id="short prompts share a step"),
         pytest.param({"characters": 4000}, 2, id="medium prompts"),
-        pytest.param({"stream": False}, 12, id="no limit for non-streaming requests"),
+        pytest.param({"stream": False, "characters": 4000}, 2, id="non-streaming requests"),
+        pytest.param({"path": "/v1/messages/count_tokens"}, 12, id="a tokenizer"),
         pytest.param({"method": "GET", "path": "/health"}, 12, id="not a generation request"),
     ],
 )
-def test_how_many_requests_an_llm_server_gets_before_any_token(options, sent):
+def test_how_many_requests_an_overloaded_llm_server_gets_before_any_token(options, sent):
     async def scenario(proxy):
+        proxy.close_windows()
         numbers = [await proxy.request(**options) for _ in range(12)]
         assert proxy.state(*numbers).count("sent") == sent
 
     run(scenario, **LLM)
+
+
+def test_a_new_server_takes_a_burst_up_to_its_open_window():
+    async def scenario(proxy):
+        numbers = [await proxy.request(characters=8000) for _ in range(70)]
+        assert proxy.state(*numbers).count("sent") == OPEN_PERMITS
+
+    run(scenario, **LLM)
+
+
+@pytest.mark.parametrize(
+    ("options", "state"),
+    [
+        pytest.param({"stream": False}, "sent", id="not streamed"),
+        pytest.param({"path": "/v1/responses", "tools": [{}]}, "sent", id="a tool call may be withheld"),
+        pytest.param({"tools": [{}]}, "waits", id="a chat always shows its first token"),
+    ],
+)
+def test_a_permit_whose_end_cannot_be_seen_expires_near_the_expected_prefill_time(options, state):
+    async def scenario(proxy):
+        proxy.close_windows()
+        await proxy.request(**options)
+        second = await proxy.request(**options)
+        await proxy.advance(1.1)
+        assert proxy.state(second) == ["waits"]
+        await proxy.advance(0.2)
+        assert proxy.state(second) == [state]
+
+    run(scenario, **LLM | {"admission": Admission(first_token_seconds=4.0, max_wait_seconds=60.0)})
+
+
+def test_a_stream_passes_a_non_streaming_request_and_its_first_token_frees_that_permit():
+    async def scenario(proxy):
+        proxy.close_windows()
+        sent, held = [await proxy.request(stream=False) for _ in range(2)]
+        stream = await proxy.request()
+        assert proxy.state(sent, held, stream) == ["sent", "waits", "sent"]
+        await proxy.first_token(stream)
+        assert proxy.state(held) == ["sent"]
+
+    run(scenario, **LLM)
+
+
+def test_a_hidden_permit_does_not_expire_behind_a_stream_without_a_first_token():
+    async def scenario(proxy):
+        proxy.close_windows()
+        stream = await proxy.request()
+        _, held = [await proxy.request(stream=False) for _ in range(2)]
+        await proxy.advance(10.0)
+        assert proxy.state(held) == ["waits"]
+        await proxy.first_token(stream)
+        assert proxy.state(held) == ["sent"]
+
+    run(scenario, **LLM | {"admission": Admission(first_token_seconds=4.0, max_wait_seconds=60.0)})
+
+
+@pytest.mark.parametrize(("priority", "state"), [("low", "waits"), ("high", "sent")])
+def test_a_non_streaming_request_does_not_pass_a_stream_that_outranks_it(priority, state):
+    async def scenario(proxy):
+        proxy.close_windows()
+        for _ in range(2):
+            await proxy.request()
+        assert proxy.state(await proxy.request(stream=False, priority=priority)) == [state]
+
+    run(scenario, **LLM)
+
+
+def test_a_non_streaming_generation_needs_a_slot_as_well_and_helper_routes_need_nothing():
+    async def scenario(proxy):
+        running, held = [await proxy.request(stream=False) for _ in range(2)]
+        helpers = [
+            await proxy.request(path=path, stream=False) for path in ("/tokenize", "/v1/responses/resp_1/cancel")
+        ]
+        await proxy.advance(2.0)
+        assert proxy.state(running, held, *helpers) == ["sent", "waits", "sent", "sent"]
+        await proxy.close_stream(running)
+        assert proxy.state(held) == ["sent"]
+        assert proxy.waiting.counters.arrived == 2
+
+    run(scenario, limit=1, **LLM | {"admission": Admission(max_wait_seconds=60.0, queue="q")})
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "state"),
+    [
+        ("GET", "/predict", "waits"),
+        ("GET", "/health", "sent"),
+        ("GET", "/v2/models/a", "sent"),
+        ("OPTIONS", "/", "sent"),
+    ],
+)
+def test_only_inference_waits_for_a_service_that_is_not_an_llm(method, path, state):
+    async def scenario(proxy):
+        await proxy.request()
+        assert proxy.state(await proxy.request(method=method, path=path)) == [state]
+
+    run(scenario, **WEB)
+
+
+def test_a_backlog_for_one_server_does_not_delay_requests_for_the_others():
+    async def scenario(proxy):
+        pool = proxy.service.pool
+        for number, endpoint in enumerate(pool.members):
+            pool.models.record(endpoint, {name: {"id": name} for name in ["base", "adapter"][: 1 if number else 2]})
+        proxy.close_windows()
+        backlog = [await proxy.request(model="adapter") for _ in range(100)]
+        others = [await proxy.request(model="base") for _ in range(3)]
+        assert (proxy.state(*backlog).count("sent"), proxy.state(*others)) == (1, ["sent"] * 3)
+
+    run(scenario, servers=8, **LLM)
 
 
 def test_requests_avoid_a_server_whose_first_token_is_overdue_until_its_permit_expires():
@@ -238,6 +360,7 @@ def test_a_request_takes_a_free_server_instead_of_its_best_only_while_the_fleet_
     async def scenario(proxy):
         for _ in range(servers - 2):  # these servers are loaded, but not prefilling
             await proxy.first_token(await proxy.request(characters=200_000))
+        proxy.close_windows()
         numbers = [await proxy.request() for _ in range(3)]
         assert proxy.state(*numbers) == ["sent", "sent", state]
 
@@ -261,6 +384,7 @@ def test_a_prompt_that_cannot_meet_the_slo_is_refused_only_to_protect_others_fro
         await proxy.advance(1.0)
         await proxy.first_token(number)
         assert await is_huge_prompt_sent()
+        proxy.close_windows()
         numbers = [await proxy.request() for _ in range(5)]
         await proxy.advance(4.0)
         assert proxy.state(*numbers) == ["sent", 429, 429, 429, 429]
@@ -301,14 +425,16 @@ STEPS = st.lists(
 )
 
 
-@given(STEPS, st.sampled_from([WEB, LLM]))
+@given(STEPS, st.sampled_from([WEB, LLM, LLM | WEB]))
 def test_every_request_is_decided_exactly_once_whatever_happens(steps, ranking):
     async def scenario(proxy):
         open_requests, answered = [], set()
+        proxy.close_windows()
         for step, value in steps:
             chosen = open_requests[value % len(open_requests)] if open_requests else None
             if step == "request":
-                open_requests.append(await proxy.request(characters=10 ** (value % 5), priority=str(value - 3)))
+                options = {"characters": 10 ** (value % 5), "priority": str(value - 3), "stream": value % 3 > 0}
+                open_requests.append(await proxy.request(**options))
             elif step == "wait":
                 await proxy.advance(value / 2)
             elif step == "publish":

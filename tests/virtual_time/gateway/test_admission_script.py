@@ -75,10 +75,11 @@ def test_the_published_limit_applies_and_then_the_last_known_one(client, publish
     assert granted(client, "a", *[(SLOT, 1, 0)] * 5, fallback_limit=fallback_limit).count("1") == count
 
 
-def test_gateways_learn_their_share_and_each_others_stalled_and_busy_servers(client):
+def test_gateways_learn_their_share_and_each_others_stalled_servers_and_permits(client):
     client.set(KEYS.limit, 9)
     ask(client, "a", stalled=[SERVER], held={SERVER: 1})
-    assert ask(client, "b")[1:] == [4, [SERVER], [SERVER]]
+    _, share, stalled, held = ask(client, "b")
+    assert (share, stalled, json.loads(held)) == (4, [SERVER], {SERVER: 1})
 
 
 @pytest.mark.parametrize("row", ["", "[]", '{"at": "x"}', '{"at": 1e400, "held": 3}'])

@@ -47,4 +47,5 @@ def admission_settings(spec: Spec) -> Admission | None:
         response_seconds=spec.slo.latency if has_response_slo else None,
         max_wait_seconds=spec.admission.maxWait,
         queue=None if spec.concurrency is None else spec.concurrency.queue,
+        inter_token_seconds=spec.slo.itl,
     )
