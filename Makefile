@@ -100,7 +100,10 @@ bench-llm-routing: env tools
 bench-llm-routing.cpu: env tools
 	@$(BIN)/python -m bench.llm_routing.cpu
 
-bench-admission: env tools
+bench-admission.window: env
+	@$(BIN)/python -m bench.llm_routing.admission.window
+
+bench-admission: env tools bench-admission.window
 	@$(BIN)/python -m bench.llm_routing.admission
 
 bench-admission.capacity: env

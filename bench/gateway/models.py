@@ -59,6 +59,9 @@ class StubServer(ThreadingHTTPServer):
         super().__init__(address, StubHandler)
         self.model = model
 
+    def handle_error(self, *_args: object) -> None:
+        """Ignore a client that has given up. The gateway asks again."""
+
     def server_bind(self) -> None:
         """Bind without looking up the address's name."""
         TCPServer.server_bind(self)

@@ -5,7 +5,8 @@ The setups of a batch run side by side, each in its own process; `fleet.py` expl
 
 Environment variables, where lists are separated by commas:
     AGENTS_TRACE, CHATS_TRACE: trace files in the formats of `traces.py`. The defaults are synthetic.
-    BENCH_ROUTERS: some of trimtab (without admission control), admission (with it), smg and vllm-router.
+    BENCH_ROUTERS: some of trimtab (without admission control), admission (with it), previous (the previous release
+        with it), smg and vllm-router.
     BENCH_WORKLOADS: some of agents, chats, unshared, system-prompts, hot and short. The last two are not overloaded.
     BENCH_LOADS: multiples of each workload's capacity, 0.8,1.5 by default. The peers run only those above 1.
     BENCH_SEEDS: 1 by default.
@@ -51,7 +52,8 @@ from bench.llm_routing.admission.setups import (
     list_peer_setups,
     list_trimtab_setups,
 )
-from bench.llm_routing.routers import VLLM_ROUTER, Site, install_peer
+from bench.llm_routing.results import PREVIOUS
+from bench.llm_routing.routers import VLLM_ROUTER, Site, extract_previous_release, install_peer
 from bench.llm_routing.settings import read_names, read_numbers, read_trace_paths
 from bench.llm_routing.workloads import Run, TracePaths
 from bench.report import Report
@@ -189,6 +191,8 @@ def main() -> int:
         sys.exit("nothing to run: hot and short run only at loads up to 1, and the peers only at loads above 1")
     for peer in set(PEERS) & set(routers):
         install_peer(peer)
+    if PREVIOUS in routers:
+        extract_previous_release()
 
     report = Report(f"Admission control (agents: {paths.agents or 'synthetic'}, chats: {paths.chats or 'synthetic'})")
     results = []

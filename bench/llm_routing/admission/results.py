@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from bench.llm_routing.admission.setups import ADMISSION, Setup
-from bench.llm_routing.results import TRIMTAB, Outcome
+from bench.llm_routing.results import PREVIOUS, TRIMTAB, Outcome
 from bench.llm_routing.workloads import Workload
 from bench.report import Report
 from lab.llm.profile import PROFILE
@@ -18,6 +18,9 @@ from lab.llm.profile import PROFILE
 CHECKED_OVERLOAD = 1.5
 MIN_OVERLOAD_ATTAINMENT = 0.45
 MIN_RATIO_BELOW_CAPACITY = 0.97
+MIN_RATIO_TO_PREVIOUS = 0.95
+MIN_RATIO_TO_PREVIOUS_IN_HEAVY_OVERLOAD = 0.9
+"""Above `CHECKED_OVERLOAD`, the requests that a window admits before it closes weigh more."""
 MAX_MEDIAN_LAG_SECONDS = 0.05
 """About two engine steps. More would noticeably idle a server that is sent one prompt at a time."""
 MAX_P99_LAG_SECONDS = 0.1 * PROFILE.ttft_slo_seconds
@@ -140,6 +143,7 @@ class Comparison:
             name = f"{case.workload} at {case.load} x capacity, {case.setup.name} x {case.setup.gateways}"
             if case.load > 1:
                 self._check_overload(report, name, case)
+                self._check_against_previous_release(report, name, case)
                 self._check_against_best_peer(report, name, case)
             elif (baseline := self._without_admission(case)) is not None:
                 name += ": goodput / without admission"
@@ -168,6 +172,14 @@ class Comparison:
         if (baseline := self._without_admission(case)) is not None:
             minimum = self._attainment(baseline)
             report.check(name, attainment, f">= {minimum:.3g}, as without admission", attainment >= minimum)
+
+    def _check_against_previous_release(self, report: Report, name: str, case: Case) -> None:
+        minimum = MIN_RATIO_TO_PREVIOUS if case.load <= CHECKED_OVERLOAD else MIN_RATIO_TO_PREVIOUS_IN_HEAVY_OVERLOAD
+        for other in self._runs:
+            is_previous = (other.setup.router, other.setup.gateways) == (PREVIOUS, case.setup.gateways)
+            if is_previous and other._replace(setup=case.setup) == case:
+                text = f"{name}: goodput / previous release's"
+                _check_ratio(report, text, self._goodput(case), self._goodput(other), minimum)
 
     def _check_against_best_peer(self, report: Report, name: str, case: Case) -> None:
         peers = [other for other in self._runs if other.setup.is_peer and other._replace(setup=case.setup) == case]

@@ -1,0 +1,136 @@
+"""`make bench-real-withheld`: check on real vLLM that tool calls which its parser withholds get no other request a 429.
+
+The model is a lookup table that opens a tool call and never closes it, so vLLM's own parser holds back the whole
+answer. Two such requests run on two servers while short chats arrive. The previous release runs first, for comparison.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import requests
+
+from bench.llm_routing.routers import extract_previous_release
+from bench.real.servers import APPS, SERVERS, install
+from bench.report import Report
+from lab.gateway import ROOT, Gateway
+from lab.ports import free_port
+from lab.process import Process, http_ready, wait_until
+from lab.redis import RedisServer
+from trimtab.contract import Admission, Endpoint, Keys, ranking_document
+
+POLICY = "models/llm"
+TOOL_CALL_TOKENS = 2400
+CHATS = 24
+CHAT_GAP_SECONDS = 0.25
+TIMEOUT_SECONDS = 300.0
+LONG_PROMPT = "word " * 2000
+"""More than a permit of uncached text, like an agent's instructions and tools."""
+FLAGS = (
+    "--served-model-name=tiny --dtype=bfloat16 --enforce-eager --max-model-len=8192 --max-num-seqs=32 --block-size=32"
+    " --num-gpu-blocks-override=1024 --distributed-executor-backend=uni --enable-auto-tool-choice"
+    " --tool-call-parser=granite4 --host=127.0.0.1"
+)
+SCHEMA = {"type": "object", "properties": {}}
+TOOL_REQUESTS = {
+    "/v1/messages": lambda text: {
+        "messages": [{"role": "user", "content": text}],
+        "tools": [{"name": "write", "input_schema": SCHEMA}],
+        "max_tokens": TOOL_CALL_TOKENS,
+    },
+    "/v1/responses": lambda text: {
+        "input": text,
+        "tools": [{"type": "function", "name": "write", "parameters": SCHEMA}],
+        "max_output_tokens": TOOL_CALL_TOKENS,
+    },
+}
+
+
+def start_servers(folder: Path, stack: ExitStack) -> list[str]:
+    """Write the model, start two servers, and return their URLs."""
+    programs, _ = install("vllm")
+    env = {**os.environ, "OMP_NUM_THREADS": "1", "HOME": str(folder), **SERVERS["vllm"].env}
+    subprocess.run([programs / "python", APPS / "tool_call_model.py", folder / "model"], env=env, check=True)
+    urls = []
+    for port in (free_port(), free_port()):
+        command = [f"{programs}/python", "-m", "vllm.entrypoints.openai.api_server", f"--model={folder / 'model'}"]
+        process = Process.start(
+            "vLLM", [*command, f"--port={port}", *FLAGS.split()], log=folder / f"{port}.log", env=env
+        )
+        stack.callback(process.kill)
+        urls.append(f"http://127.0.0.1:{port}")
+    for url in urls:
+        wait_until(http_ready(f"{url}/health"), 2 * TIMEOUT_SECONDS, "vLLM to start")
+        chat(url)  # the first request is slow
+    return urls
+
+
+def chat(url: str) -> int:
+    """Stream a short chat, and return its status."""
+    body = {"model": "tiny", "messages": [{"role": "user", "content": "word"}], "max_tokens": 4, "stream": True}
+    return requests.post(f"{url}/v1/chat/completions", json=body, timeout=TIMEOUT_SECONDS).status_code
+
+
+def call_tool(url: str, path: str, number: int) -> float:
+    """Stream a tool call, and return the longest time without an event."""
+    body = {"model": "tiny", "stream": True, **TOOL_REQUESTS[path](f"{number} {LONG_PROMPT}")}
+    last_event_at = time.monotonic()
+    silences = []
+    with requests.post(url + path, json=body, timeout=TIMEOUT_SECONDS, stream=True) as response:
+        response.raise_for_status()
+        for _ in response.iter_content(None):
+            silences.append(time.monotonic() - last_event_at)
+            last_event_at = time.monotonic()
+    return max(silences)
+
+
+def measure(url: str, path: str) -> tuple[Counter[int], float]:
+    """Return the statuses of the chats beside two tool calls, and for how long those were withheld at least."""
+    with ThreadPoolExecutor(CHATS + 2) as threads:
+        calls = [threads.submit(call_tool, url, path, number) for number in range(2)]
+        time.sleep(3.0)  # their prefill ends
+        chats = []
+        for _ in range(CHATS):
+            chats.append(threads.submit(chat, url))
+            time.sleep(CHAT_GAP_SECONDS)
+        return Counter(future.result() for future in chats), min(future.result() for future in calls)
+
+
+def main() -> int:
+    report = Report("short chats beside withheld tool calls, on real vLLM")
+    with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as name, ExitStack() as stack:
+        folder = Path(name)
+        rows = [Endpoint(url, url, 1, 0.5, "serving") for url in start_servers(folder, stack)]
+        redis = stack.enter_context(RedisServer.start(folder / "redis"))
+        rules = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
+        fields = {"seq": 1, "published_at": time.time(), "valid_for": 3600, "limit": None, "panic": False}
+        document = ranking_document(
+            policy=POLICY, endpoints=rows, llm=True, prefix_aware=True, admission=rules, **fields
+        )
+        stack.enter_context(redis.client()).set(Keys(POLICY).ranking, document)
+        for release, source in (("previous", extract_previous_release()), ("this", ROOT)):
+            with Gateway(folder / release, POLICY, redis.url, source=source) as gateway:
+                for path in TOOL_REQUESTS:
+                    statuses, silent_seconds = measure(gateway.url, path)
+                    report.row(
+                        release=release,
+                        api=path,
+                        withheld_s=silent_seconds,
+                        served=statuses[200],
+                        refused=statuses[429],
+                    )
+                    if source == ROOT:
+                        report.check(f"{path}: chats served", statuses[200], f"{CHATS}", statuses[200] == CHATS)
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
