@@ -129,6 +129,8 @@ def main() -> int:
                     )
                     if source == ROOT:
                         report.check(f"{path}: chats served", statuses[200], f"{CHATS}", statuses[200] == CHATS)
+                    else:  # or else this scene does not show the fault
+                        report.check(f"{path}: chats refused before", statuses[429], "> 0", statuses[429] > 0)
     return report.finish()
 
 

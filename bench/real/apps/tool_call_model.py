@@ -3,7 +3,7 @@
 import sys
 
 import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 OPENING = "<tool_call>"
@@ -14,6 +14,7 @@ TEMPLATE = "{% for message in messages %}{{ message.content }} {% endfor %}word"
 vocabulary = {word: number for number, word in enumerate(WORDS + [f"unused{n}" for n in range(58)])}
 backend = Tokenizer(models.WordLevel(vocabulary, unk_token="<unk>"))
 backend.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+backend.decoder = decoders.Fuse()  # a space before the tool call would be streamed as a first token
 tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, unk_token="<unk>", eos_token="<end>")
 tokenizer.chat_template = TEMPLATE
 tokenizer.save_pretrained(sys.argv[1])
