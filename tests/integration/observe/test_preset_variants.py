@@ -20,8 +20,8 @@ from trimtab_controller.observe.kubernetes import KubeView
 from trimtab_controller.observe.observer import build_instances
 from trimtab_controller.observe.prometheus import PrometheusServer
 from trimtab_controller.observe.signal_reader import MetricsReader
-from trimtab_controller.observe.sleeping import SleepingServers
 from trimtab_controller.observe.spelling import spellings_of
+from trimtab_controller.observe.unavailable import UnavailableServers
 from trimtab_controller.settings import Settings
 
 pytestmark = pytest.mark.integration
@@ -114,11 +114,11 @@ def test_a_sleeping_vllm_has_no_weight_until_it_reports_being_awake(url, observe
         store(url, "sleepy", pod, [*VLLM, ("vllm:engine_sleep_state", {"sleep_state": "awake"}, awake, 0)])
     store(url, "sleepy", "without-the-metric", VLLM)
     made, answer, metrics = observe("sleepy", "vllm", routing={})
-    sleeping, memory, reported = SleepingServers(), PolicyState(), metrics.values[Signal.AWAKE]
+    sleeping, memory, reported = UnavailableServers(), PolicyState(), metrics.values[Signal.AWAKE]
     for tick, (awake, is_routed) in enumerate([(reported, False), ({}, False), ({**reported, "a": 1.0}, True)]):
         metrics.values[Signal.AWAKE] = awake
         instances = build_instances(made, answer.signal_queries[made.key], metrics, KubeView(), NOW)
-        instances = sleeping.mark(made.key, instances, metrics)
+        instances = sleeping.mark_asleep(made.key, instances, metrics)
         service = ServiceSnapshot(policy=made.key, at=NOW + 15 * tick, instances=instances, instances_complete=True)
         plan, memory = decide(made, service, memory)
         routed = {row.instance for row in plan.publish.endpoints if row.weight > 0}
