@@ -144,6 +144,8 @@ class Endpoint:
 
     def fleet_failures(self, now: float) -> float:
         """Return the failure score of all clients together."""
+        if not (self.failures or self.failed):
+            return 0.0
         return min(self.recent_failures(now) + self.failed, FAILURES_MAX)
 
     def fleet_requests(self) -> float:

@@ -223,7 +223,10 @@ class PrefixRouter:
 
 def request_bound(fleet: Sequence[Endpoint], now: float) -> float:
     """Return the most requests in flight with which a server may still get a prompt. See `MAX_IMBALANCE`."""
-    fewest = min((e.fleet_requests() for e in fleet if e.fleet_failures(now) < MIN_FAILURES), default=inf)
+    fewest = inf
+    for endpoint in fleet:
+        if (requests := endpoint.fleet_requests()) < fewest and endpoint.fleet_failures(now) < MIN_FAILURES:
+            fewest = requests
     return MAX_IMBALANCE * (fewest + 1) - 1
 
 

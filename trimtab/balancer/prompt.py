@@ -103,6 +103,8 @@ def as_request(source: object) -> Mapping[str, Any] | None:
         ValueError: a body is not valid JSON.
         RecursionError: it is nested too deeply.
     """
+    if isinstance(source, dict):
+        return source
     if isinstance(source, bytes | bytearray):
         if len(source) > MAX_BODY_BYTES or _has_too_many_containers(source):
             return None
@@ -150,12 +152,12 @@ def _flatten(root: Sequence[Any]) -> list[bytes]:
         if isinstance(value, str):
             if not value.startswith(_BILLING_BLOCK) or "\n" in value:
                 pieces.append(_encode(value))
-        elif isinstance(value, list | tuple):
+        elif isinstance(value, (list, tuple)):
             if value and type(value[0]) is int and (tokens := _pack_token_ids(value)):
                 pieces.append(tokens)
             else:
                 pending += reversed(value[:remaining])
-        elif isinstance(value, Mapping):
+        elif isinstance(value, (dict, Mapping)):  # the first test is much faster
             kind = value.get("type")
             if isinstance(kind, str) and kind in _MEDIA_TYPES:
                 pieces.append(_media_placeholder(value))

@@ -330,12 +330,12 @@ class HoldQueue:
 
     def _give_up_permits(self, waiter: Waiter) -> None:
         """Free a request's slot and its share of a window for the next one."""
-        held = [permit for permit in (waiter.slot, waiter.permit) if permit is not None]
-        waiter.slot = waiter.permit = None
-        for permit in held:
+        if waiter.slot is None and waiter.permit is None:
+            return
+        for permit in filter(None, (waiter.slot, waiter.permit)):
             self.ledger.remove(permit)
-        if held:
-            self._notify(waiter, frees_room=True)
+        waiter.slot = waiter.permit = None
+        self._notify(waiter, frees_room=True)
 
     def _notify(self, waiter: Waiter, *, frees_room: bool) -> None:
         """Report a change, unless the request is not subject to admission control."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from http import HTTPStatus
 from types import MappingProxyType
 from typing import Any
 
 from trimtab.balancer.shared_state import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS
+from trimtab_gateway import http_status
 from trimtab_gateway.admission.counters import Refusal
 from trimtab_gateway.admission.timing import Need
 from trimtab_gateway.admission.waiter import Waiter
@@ -184,14 +184,18 @@ class ExtProcStream(BodyReader):
         """Hash the prompt in the parsed body, or the id of the stored response that the path names."""
         clock = self.picker.directory.shared.clock
         started_at = clock.monotonic()
-        prompts = ((service.pool, service.scheduler.read_prompt(self._request, document)) for service in services)
-        self._prompts = {pool: prompt for pool, prompt in prompts if prompt is not None}
+        self._prompts = prompts = {}
+        for service in services:
+            if (prompt := service.scheduler.read_prompt(self._request, document)) is not None:
+                prompts[service.pool] = prompt
         self._parse_seconds += clock.monotonic() - started_at
 
     def _delay_for_stored_response(self, retry: Callable[[], None]) -> bool:
         """Schedule `retry` and return True if another gateway may be about to report the previous response."""
-        is_awaited = self._prompts and all(pool.state.awaits_response_record(p) for pool, p in self._prompts.items())
-        if not is_awaited or self._response_wait_seconds <= 0.0:
+        for pool, prompt in self._prompts.items():
+            if not (prompt.previous_response and pool.state.awaits_response_record(prompt)):
+                return False
+        if not self._prompts or self._response_wait_seconds <= 0.0:
             return False
         self._response_wait_seconds -= RESPONSE_RECORD_POLL_SECONDS
         self.resume_after(RESPONSE_RECORD_POLL_SECONDS, retry)
@@ -235,7 +239,7 @@ class ExtProcStream(BodyReader):
         queue = service.hold_queue
         if queue.rules is not None and self._request.priority is None:
             message = f"Invalid {PRIORITY_HEADER}; expected high, normal, low or an integer."
-            self._answer(lookup.error(HTTPStatus.BAD_REQUEST, message, "invalid_priority"))
+            self._answer(lookup.error(http_status.BAD_REQUEST, message, "invalid_priority"))
             return
         self._policy = service.policy
         # The copy is reserved now, so that no request is refused for it after a cold start.
@@ -302,7 +306,7 @@ class ExtProcStream(BodyReader):
         else:
             cause = "its queue is full" if reason is Refusal.QUEUE_FULL else "the request could not start in time"
             message = f"The service is overloaded: {cause}. Try again in {retry_after_seconds} s."
-            answer = lookup.error(HTTPStatus.TOO_MANY_REQUESTS, message, str(reason))
+            answer = lookup.error(http_status.TOO_MANY_REQUESTS, message, str(reason))
             reply = replies.json_response(answer.status, answer.document, retry_after_seconds)
         self.proceed(partial(self.send, reply))
 
@@ -394,14 +398,14 @@ class ExtProcStream(BodyReader):
             self.picker.reporting_servers.add(self.connection)
         # If a gateway normally reports the server but does not here, it generated the error itself.
         reports_servers = self.connection in self.picker.reporting_servers
-        is_from_server = status < HTTPStatus.BAD_REQUEST or served_by or not reports_servers
-        if self.has_asked_for_body and status < HTTPStatus.BAD_REQUEST:
+        is_from_server = status < http_status.BAD_REQUEST or served_by or not reports_servers
+        if self.has_asked_for_body and status < http_status.BAD_REQUEST:
             self.picker.withholding_bodies.add(self.connection)
         response = self._response
         if response is not None:
             has_body = not message.response_headers.end_of_stream
             response.on_headers(headers, status if is_from_server else 0, served_by, has_body=has_body)
-            if status == HTTPStatus.NOT_FOUND and self._request.model:  # an adapter may have been unloaded
+            if status == http_status.NOT_FOUND and self._request.model:  # an adapter may have been unloaded
                 self._service.discovery.refresh()
         if self.picker.names_server and response is not None and is_from_server:
             self.send(replies.name_server(response.assignment.address))

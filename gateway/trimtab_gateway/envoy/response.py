@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from http import HTTPStatus
 
 from trimtab.integrations.responses_api import ResponseIdScanner
 from trimtab.integrations.streams import ErrorEventScanner, is_event_stream
+from trimtab_gateway import http_status
 from trimtab_gateway.envoy.body_modes import BodyModes
 from trimtab_gateway.envoy.protos import ProcessingRequest, header_map
 from trimtab_gateway.envoy.token_events import FirstTokenScanner
@@ -43,7 +43,7 @@ class ResponseTracker:
     @property
     def is_success(self) -> bool:
         """Whether the server has answered with a 2xx status."""
-        return HTTPStatus.OK <= self.assignment.status < HTTPStatus.MULTIPLE_CHOICES
+        return http_status.OK <= self.assignment.status < http_status.MULTIPLE_CHOICES
 
     def on_headers(self, headers: Mapping[str, str], status: int, served_by: str, *, has_body: bool) -> None:
         """Report the status, which is 0 if the proxy made the response, and prepare to detect failures in the body."""
@@ -89,8 +89,8 @@ class ResponseTracker:
 
     def _check_grpc_status(self, fields: Mapping[str, str]) -> None:
         """Report a failed gRPC call, whose HTTP status is 200."""
-        status = _HTTP_STATUS_BY_GRPC_STATUS.get(fields.get("grpc-status", "0"), HTTPStatus.BAD_REQUEST)
-        if status != HTTPStatus.OK:
+        status = _HTTP_STATUS_BY_GRPC_STATUS.get(fields.get("grpc-status", "0"), http_status.BAD_REQUEST)
+        if status != http_status.OK:
             self.assignment.on_stream_failure(status, failure_of(status))
 
 

@@ -53,6 +53,8 @@ class _Lane:
 
     def release(self, stream: GrpcStream) -> list[GrpcStream]:
         """Drop a call's reservation or place in the queue, and return the calls that are admitted as a result."""
+        if not (self._reservations or self._queue):
+            return []
         self.reserved_bytes -= self._reservations.pop(stream, 0)
         self._queue.pop(stream, None)
         admitted = []

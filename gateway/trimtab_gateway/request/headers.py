@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import parse_qs
 
 from trimtab.balancer.prompt import MAX_BODY_BYTES, carries_prompt
@@ -34,6 +34,8 @@ class Request:
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
+        content_length: the announced size of the body; 0 if there is none.
+        is_body_readable: whether the body is uncompressed, and not announced to be over the size limit.
     """
 
     headers: Mapping[str, str]
@@ -44,6 +46,14 @@ class Request:
     may_withhold_output: bool = False
     body_bytes: int = 0
     has_several_services: bool = False
+    content_length: int = field(init=False)
+    is_body_readable: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        length = self.headers.get("content-length")
+        is_valid = length is None or bool(_CONTENT_LENGTH.fullmatch(length))
+        self.content_length = int(length) if length and is_valid else 0
+        self.is_body_readable = is_valid and self.content_length <= MAX_BODY_BYTES and not self._is_compressed
 
     @property
     def method(self) -> str:
@@ -91,20 +101,6 @@ class Request:
     def calls_generation_api(self) -> bool:
         """Whether the body holds a prompt."""
         return self.has_body and carries_prompt(self.method, self.target)
-
-    @property
-    def content_length(self) -> int:
-        """The announced size of the body; 0 if there is none."""
-        length = self.headers.get("content-length", "")
-        return int(length) if _CONTENT_LENGTH.fullmatch(length) else 0
-
-    @property
-    def is_body_readable(self) -> bool:
-        """Whether the body is uncompressed, and not announced to be over the size limit."""
-        if self._is_compressed:
-            return False
-        length = self.headers.get("content-length")
-        return length is None or (bool(_CONTENT_LENGTH.fullmatch(length)) and int(length) <= MAX_BODY_BYTES)
 
     @property
     def may_name_model(self) -> bool:

@@ -6,9 +6,8 @@ thus saves no memory, and a body that does not fit is refused.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Hashable
-from typing import NamedTuple
 
 MAX_BUFFERED_BODY_BYTES = 64 << 20
 """Envoy's `request_body_buffer_limit`. It streams the rest of a larger body."""
@@ -16,13 +15,8 @@ SHARE_OF_FREE_MEMORY = 4
 """A service may hold this many times what is left free, so one alone gets 80 %. More leaves less room for others."""
 UNKNOWN_SERVICE = "unknown"
 """Stands in for the policy of a request whose body must be read to find it."""
-
-
-class _Charge(NamedTuple):
-    """The bytes that one request holds, and the account that they count towards."""
-
-    account: tuple[str, int]
-    size_bytes: int
+_Account = tuple[str, int]
+"""A policy, and the size class of the bodies if their service is unknown."""
 
 
 class ProxyBuffers:
@@ -37,8 +31,8 @@ class ProxyBuffers:
         self.capacity_bytes: int | None = None
         self.used_bytes = 0
         self.refused: Counter[str] = Counter()
-        self._accounts: Counter[tuple[str, int]] = Counter()
-        self._charges: dict[Hashable, _Charge] = {}
+        self._accounts: defaultdict[_Account, int] = defaultdict(int)
+        self._charges: dict[Hashable, tuple[_Account, int]] = {}
 
     def reserve(self, holder: Hashable, policy: str, body_bytes: int, *, copies: int, is_shared: bool) -> bool:
         """Replace a request's reservation, and return whether it fits. One that does not grow always fits.
@@ -53,23 +47,28 @@ class ProxyBuffers:
         # Bodies of unknown services are grouped by size, so that large uploads cannot keep out small requests.
         account = (policy, size_bytes.bit_length() // 2 if policy == UNKNOWN_SERVICE else 0)
         previous = self._charges.get(holder)
-        self.release(holder)
-        if previous is None or previous.account != account or size_bytes > previous.size_bytes:
+        if previous is not None and previous[0] == account and size_bytes <= previous[1]:
+            size_change = size_bytes - previous[1]
+        else:
+            size_change = size_bytes
+            if previous is not None:
+                self.release(holder)
             free_bytes = self.capacity_bytes - self.used_bytes - size_bytes
             exceeds_share = is_shared and self._accounts[account] + size_bytes > SHARE_OF_FREE_MEMORY * free_bytes
             if free_bytes < 0 or exceeds_share:
                 self.refused[policy] += 1
                 return False
-        self._charges[holder] = _Charge(account, size_bytes)
-        self._accounts[account] += size_bytes
-        self.used_bytes += size_bytes
+        self._charges[holder] = (account, size_bytes)
+        self._accounts[account] += size_change
+        self.used_bytes += size_change
         return True
 
     def release(self, holder: Hashable) -> None:
         """Free a request's reservation, if it has one."""
         if charge := self._charges.pop(holder, None):
-            self._accounts[charge.account] -= charge.size_bytes
-            self.used_bytes -= charge.size_bytes
+            account, size_bytes = charge
+            self._accounts[account] -= size_bytes
+            self.used_bytes -= size_bytes
 
     def bytes_by_policy(self) -> Counter[str]:
         """Return what the requests of each policy hold. Another thread may call this."""

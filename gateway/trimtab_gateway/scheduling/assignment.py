@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from http import HTTPStatus
-
 from trimtab._clock import Clock
 from trimtab.balancer.shared_state import REFUSAL_STATUSES
+from trimtab_gateway import http_status
 from trimtab_gateway.pool.pool import Pool, Server, Tier
 from trimtab_gateway.scheduling.context import Prompts
 from trimtab_gateway.scheduling.metrics import Failure, PickerMetrics
@@ -79,12 +78,12 @@ class Assignment:
             self._metrics.failures[Failure.RETRIED] += 1
             if self.may_retry:
                 chosen.pool.state.retry_budget.withdraw()
-        if status >= HTTPStatus.BAD_REQUEST:
+        if status >= http_status.BAD_REQUEST:
             self._metrics.failures[failure_of(status)] += 1
-        if attempts > 1 or not status or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        if attempts > 1 or not status or status >= http_status.INTERNAL_SERVER_ERROR:
             chosen.pool.suspect(chosen)
         if served_by in ("", self.address):
-            if chosen.tier is Tier.DOWN and HTTPStatus.OK <= status < HTTPStatus.BAD_REQUEST:
+            if chosen.tier is Tier.DOWN and http_status.OK <= status < http_status.BAD_REQUEST:
                 chosen.pool.record_probe(chosen, "")  # a response proves more than a probe
             return
         # The chosen server refused or was unreachable, or the proxy does not know it yet.
@@ -99,7 +98,7 @@ class Assignment:
         if self.status and self.ticket.open:
             self._metrics.failures[failure] += 1
             self.ticket.release_with_status(status)
-            if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            if status >= http_status.INTERNAL_SERVER_ERROR:
                 self._server.pool.suspect(self._server)
 
     def on_unanswered(self) -> None:
@@ -140,4 +139,4 @@ def failure_of(status: int) -> Failure:
     """Classify an HTTP error status."""
     if status in REFUSAL_STATUSES:
         return Failure.REFUSED
-    return Failure.SERVER_ERROR if status >= HTTPStatus.INTERNAL_SERVER_ERROR else Failure.CLIENT_ERROR
+    return Failure.SERVER_ERROR if status >= http_status.INTERNAL_SERVER_ERROR else Failure.CLIENT_ERROR

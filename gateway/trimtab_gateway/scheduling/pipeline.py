@@ -73,8 +73,12 @@ def choose_server(
 def choose_fallback(pool: Pool, request: Request, *, now: float, random: Random) -> Server | None:
     """Return the less loaded of two servers that can answer. This is cheap, for a choice that rarely applies."""
     servers = _eligible(Context(request, (pool,), {}, False, now, random, (), _NONE_WAITING, 1.0))
-    healthy = [server for server in servers if server.health.state is HealthState.HEALTHY] or servers
-    return min(random.choices(healthy, k=2), key=lambda server: server.stats.fleet_requests()) if servers else None
+    state = HealthState.HEALTHY
+    healthy = [server for server in servers if server.health.state is state] or servers
+    if not healthy:
+        return None
+    first, second = healthy[int(random.random() * len(healthy))], healthy[int(random.random() * len(healthy))]
+    return first if first.stats.fleet_requests() <= second.stats.fleet_requests() else second
 
 
 def _eligible(context: Context, among: Sequence[Server] | None = None) -> Sequence[Server]:

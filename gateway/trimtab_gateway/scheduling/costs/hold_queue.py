@@ -10,6 +10,6 @@ from trimtab_gateway.scheduling.context import Context
 
 def costs(servers: Sequence[Server], context: Context) -> Sequence[float] | None:
     """Return a factor that grows with the requests that wait for each server's service."""
-    if not any(context.waiting.values()):
+    if not context.waiting:
         return None
     return [1 + context.waiting[server.pool] / len(server.pool.servers) for server in servers]
