@@ -124,7 +124,7 @@ class Watch:
                 case {"type": "BOOKMARK", "object": dict(bookmark)}:
                     version = max(version, _resource_version(bookmark))
                 case {"type": "ERROR", "object": {"code": HTTPStatus.GONE}}:
-                    return  # too old to resume from, so the next watch starts anew
+                    return  # too old to resume from, so the next watch starts from the current state
                 case {"type": "ERROR", "object": status}:
                     raise Unreachable(SYSTEM, f"watch: {_status_message(json.dumps(status))}")
         self._version = version

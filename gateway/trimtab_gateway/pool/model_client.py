@@ -22,7 +22,7 @@ MAX_RESPONSE_BYTES = 8 << 20
 THREADS = 16
 """Servers that are asked at once, over all services."""
 _CHANGING_FIELDS = re.compile(rb'"(?:created": ?[0-9]+|id": ?"modelperm-[0-9a-f]+")')
-"""What vLLM and SGLang generate anew for each reply."""
+"""What vLLM and SGLang generate for each reply."""
 
 
 class _ModelList(dict[str, ModelCard]):
