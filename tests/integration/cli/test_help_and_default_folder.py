@@ -32,7 +32,7 @@ USED = {
     "explain": {"--policies", "--journal"},
     "replay": {"--policies", "--journal", *PROMETHEUS, *KUBERNETES},
     "uninstall": {*REDIS, *KUBERNETES},
-    "gateway": {"--listen", "--log-format", "--log-level", *REDIS},
+    "gateway": {"--policies", "--listen", "--log-format", "--log-level", *REDIS, *KUBERNETES},
 }
 POLICY = """\
 apiVersion: trimtab/v1
