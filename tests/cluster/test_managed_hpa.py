@@ -225,7 +225,7 @@ def test_nothing_is_written_while_nothing_changes(steered, daemon, monkeypatch):
         assert not outcome_of(report, "hpa")
         assert not report.snapshot.problems
     assert set(calls) == {"GET"}
-    assert len(calls) == 35 * 3  # HPAs, scale, pods
+    assert len(calls) == 35 * 4  # HPAs, scale, pods, Services
     assert without_status() == before
     steered.exporter.set(BUSY)  # and it is awake all the same
     daemon.tick_until(done("hpa"))

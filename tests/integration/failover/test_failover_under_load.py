@@ -154,7 +154,9 @@ def test_all_components_keep_working_when_a_master_dies(topology, command, tmp_p
         def balanced(after):
             """Wait until the balancer and the gateway have the ranking. Idle clients soon stop counting each other."""
             status, picker = balancer.status(), (tmp_path / "picker.log").read_text().splitlines()
-            knows = bool(picker) and picker[-1].endswith('ranking fresh, requests go to 2 servers"}')
+            knows = bool(picker) and picker[-1].endswith(
+                'ranking fresh, requests go to 2 servers, servers from the ranking"}'
+            )
             return (status.seq or 0) > after and not status.fault and knows
 
         eventually(lambda: all(published(key) > 2 for key in POLICIES))
