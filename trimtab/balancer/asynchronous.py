@@ -211,6 +211,8 @@ class _RedisSync:
     async def run(self) -> None:
         """Sync with Redis until stopped, retrying with backoff after any error, and then clean up."""
         self._session.selector.on_prompt = self._on_prompt
+        # Also without known peers, since a client that has just started may get the follow-up.
+        self._session.selector.on_response = self._schedule_early_beat
         self._session.on_activity = self._on_activity
         try:
             while _should_continue():
@@ -382,7 +384,7 @@ class _RedisSync:
     async def _shut_down(self) -> None:
         """Delete this client's heartbeat row and close the Redis client if we created it, ignoring errors."""
         if self._session.selector.on_prompt == self._on_prompt:
-            self._session.selector.on_prompt = self._session.on_activity = None
+            self._session.selector.on_prompt = self._session.selector.on_response = self._session.on_activity = None
         if self._early_beat is not None:
             _compat.cancel(self._early_beat)
             await asyncio.wait([self._early_beat], timeout=CALL_SECONDS)

@@ -119,6 +119,8 @@ class Selector:
         """Called a few times a second with the time, while endpoints are being picked."""
         self.on_prompt: Callable[[], None] | None = None
         """Called after each pick by prompt."""
+        self.on_response: Callable[[], None] | None = None
+        """Called after a stored response has been recorded."""
 
     def install(self, weights: Iterable[tuple[str, float]], utilisation: float | None = None) -> None:
         """Replace the endpoint table with (endpoint, weight) pairs, best first, keeping each endpoint's statistics."""
@@ -271,6 +273,8 @@ class Selector:
         with self._lock:
             if self.prefixes.enabled:
                 self.prefixes.record(Record(endpoint, response=hash_response_id(response_id, self.prefixes.key)))
+        if self.prefixes.enabled and self.on_response is not None:
+            self.on_response()
 
     def apply_peer_record(self, record: Record, recorded_at: float) -> None:
         """Add another client's record, which it made at that Unix time, to the prefix index."""
@@ -593,5 +597,5 @@ class Selector:
         for endpoint in self._known.values():
             endpoint.in_flight = endpoint.work = 0
         self.prefixes.unsent.clear()
-        self.on_prompt = None
+        self.on_prompt = self.on_response = None
         self.clear_peer_load()

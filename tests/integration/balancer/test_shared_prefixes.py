@@ -1,5 +1,6 @@
 """Clients share their prefix index and work in flight through a real Redis, and carry on without it."""
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -11,9 +12,10 @@ from balancer_lab import POLICY, eventually
 from support.eventually import PATIENCE_SECONDS
 from support.releases import environment
 
-from trimtab import Balancer
+from trimtab import AsyncBalancer, Balancer
 from trimtab.balancer import prefix_log
 from trimtab.balancer.base import selector_of
+from trimtab.balancer.session import Session
 from trimtab.integrations.httpx import BalancedTransport
 from trimtab.integrations.requests import BalancedAdapter
 
@@ -43,6 +45,21 @@ def test_a_conversation_continues_on_its_server_through_another_client(lab, foll
     servers = [route(one, text(number)) for number in range(20)]
     eventually(lambda: blocks(two) == 20 * 4)
     assert [route(two, text(number, 5000)) for number in range(20)] == servers
+
+
+def test_a_client_without_known_peers_shares_a_stored_response_before_its_next_heartbeat(lab, monkeypatch):
+    lab.publish(1, SERVERS, **LLM)
+    beats = []
+    monkeypatch.setattr(Session, "next_beat_seconds", lambda _: beats.append(True) or 3600.0)
+    monkeypatch.setattr(Session, "needs_heartbeat", lambda _: False)
+
+    async def store_a_response():
+        async with AsyncBalancer(POLICY, lab.url) as balancer:
+            await asyncio.to_thread(eventually, lambda: beats)
+            selector_of(balancer).record_response(next(iter(SERVERS)), "resp_1")
+            await asyncio.to_thread(eventually, lambda: lab.client.xlen(lab.keys.prefixes) == 1)
+
+    asyncio.run(store_a_response())
 
 
 def test_a_rejected_prompt_leaves_every_clients_index(lab, follow):
