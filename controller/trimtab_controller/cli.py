@@ -14,6 +14,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 
 from trimtab import __version__
+from trimtab_controller.commands.gateway.arguments import add_gateway_arguments
 from trimtab_controller.commands.replay.arguments import add_replay_command
 from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
 from trimtab_controller.settings import Settings, env_var_name, flag_name
@@ -120,27 +121,6 @@ def _explain(arguments: argparse.Namespace) -> int:
 
     settings = Settings.load(vars(arguments))
     return explain(settings, arguments.policy, at=arguments.at, as_json=arguments.output == "json")
-
-
-def _parse_wait_seconds(text: str) -> float:
-    """Parse `--wait-seconds` as a duration of at most 3500 s, which is just under Envoy's own timeout."""
-    from trimtab_controller.policy.quantity import duration_seconds
-
-    try:
-        seconds = duration_seconds(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error
-    if not 0.0 <= seconds <= 3500.0:
-        raise argparse.ArgumentTypeError(f"{text!r} is not between 0 and 3500 seconds")
-    return seconds
-
-
-def _parse_address(text: str) -> str:
-    """Return a listening address if it has the form HOST:PORT; raise `ArgumentTypeError` otherwise."""
-    host, _, port = text.strip().rpartition(":")
-    if not (host and port.isdecimal() and int(port) <= 65535):
-        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT, such as 0.0.0.0:9003")
-    return text.strip()
 
 
 def _init(arguments: argparse.Namespace) -> int:
@@ -287,66 +267,7 @@ def _build_parser() -> argparse.ArgumentParser:
 def _add_gateway(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add the `gateway` subcommand and its options."""
     gateway = commands.add_parser("gateway", help="run Envoy's endpoint picker, to load balance the policies' servers")
-    gateway.add_argument(
-        "policy", metavar="POLICY", nargs="*", help="namespace/name; with several, requests are routed by model"
-    )
-    gateway.add_argument(
-        "-n",
-        "--namespace",
-        action="append",
-        default=[],
-        help="serve all policies of this namespace, and route by model; may be repeated",
-    )
-    gateway.add_argument(
-        "--policies",
-        metavar="DIR",
-        help="the policy files, with which the gateway needs no ranking [TRIMTAB_POLICIES]; default: none",
-    )
-    gateway.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:9002", help="default: 127.0.0.1:9002")
-    gateway.add_argument(
-        "--fallback",
-        metavar="URL",
-        action="append",
-        default=[],
-        help="a server to use until any others are known; may be repeated",
-    )
-    gateway.add_argument(
-        "--wait-seconds",
-        metavar="SECONDS",
-        type=_parse_wait_seconds,
-        default=600,
-        help="while a service starts from zero replicas, hold a request at most this long; default: 600",
-    )
-    gateway.add_argument(
-        "--wait-requests",
-        metavar="NUMBER",
-        type=int,
-        default=1000,
-        help="hold at most this many requests for each service; default: 1000",
-    )
-    gateway.add_argument(
-        "--metrics-listen",
-        metavar="HOST:PORT",
-        type=_parse_address,
-        help="serve the picker's Prometheus metrics at this address; default: none",
-    )
-    gateway.add_argument(
-        "--server-header", action="store_true", help="name the server in each response's x-trimtab-server header"
-    )
-    gateway.add_argument(
-        "--prefix-key-file",
-        metavar="FILE",
-        default="",
-        help="a secret for hashing prompts that never enters Redis; all gateways of a policy need the same one",
-    )
-    gateway.add_argument(
-        "--models-key-file", metavar="FILE", default="", help="the API key that the servers need for GET /v1/models"
-    )
-    gateway.add_argument("--tls", action="store_true", help="also accept TLS, with a self-signed certificate")
-    gateway.add_argument("--tls-cert", metavar="FILE", default="", help="also accept TLS, with this certificate (PEM)")
-    gateway.add_argument(
-        "--tls-key", metavar="FILE", default="", help="the private key, if it is not in the certificate file"
-    )
+    add_gateway_arguments(gateway)
     _add_settings(gateway, GATEWAY_SETTINGS, accepted=GATEWAY_SETTINGS)
     gateway.set_defaults(run=_gateway)
 
