@@ -14,14 +14,13 @@ import uvloop
 from trimtab.balancer.shared_state import SharedState
 from trimtab_controller.clients.redis import asyncio_connector
 from trimtab_controller.commands.gateway.cluster import find_cluster
+from trimtab_controller.commands.gateway.picker import build_shared, read_prefix_key
 from trimtab_controller.commands.gateway.policies import PolicyFolder
 from trimtab_controller.errors import ConfigError, TrimtabError
 from trimtab_controller.report.logs import configure
-from trimtab_controller.settings import Settings, env_var_name, read_secret
+from trimtab_controller.settings import Settings, env_var_name
 from trimtab_gateway.grpc.tls import certificate
-from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.server import ListenError, serve
-from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources
 
 _NAMESPACE = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
@@ -48,8 +47,14 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(str(error)) from error
     settings = Settings.load(vars(arguments))
     configure(settings.log_format, settings.log_level)
-    prefix_key = _read_key(arguments.prefix_key_file, "prefix_key_file")
-    model_client = ModelClient(_read_api_key(arguments.models_key_file))
+    prefix_key = read_prefix_key(arguments)
+    shared = build_shared(
+        arguments,
+        settings,
+        routes_by_model=routes_by_model,
+        wait_seconds=arguments.wait_seconds,
+        fallback=arguments.fallback,
+    )
     cluster = find_cluster(settings)
     has_policy_files = arguments.policies is not None or env_var_name("policies") in os.environ
     sources = Sources(
@@ -59,14 +64,6 @@ def run(arguments: argparse.Namespace) -> None:
         create_state=partial(SharedState, prefix_key=prefix_key),
         read_files=PolicyFolder(Path(settings.policies)).read if has_policy_files else None,
         watch=None if cluster is None else cluster.watch,
-    )
-    shared = Shared(
-        routes_by_model=routes_by_model,
-        wait_seconds=arguments.wait_seconds,
-        wait_requests=arguments.wait_requests,
-        model_client=model_client,
-        redis_timeout_seconds=settings.redis_timeout_seconds,
-        fallback=arguments.fallback,
     )
     options = {"metrics_listen": arguments.metrics_listen, "names_server": arguments.server_header}
     try:
@@ -95,19 +92,3 @@ def _check_names(policies: list[str], namespaces: list[str]) -> None:
     for namespace in namespaces:
         if not _NAMESPACE.fullmatch(namespace):
             raise ConfigError(f"--namespace {namespace!r}: expected lower-case letters, digits and hyphens")
-
-
-def _read_key(path: str, setting: str) -> str:
-    """Return the secret in a file, or "" if no file is given. Raise `ConfigError` if it is empty or unreadable."""
-    key = read_secret(path, setting) if path else ""
-    if path and not key:
-        raise ConfigError(f"--{setting.replace('_', '-')} {path}: it is empty")
-    return key
-
-
-def _read_api_key(path: str) -> str:
-    """Return the servers' API key. Raise `ConfigError` if it cannot be sent in a header."""
-    key = _read_key(path, "models_key_file")
-    if not (key.isascii() and key.isprintable()):
-        raise ConfigError(f"--models-key-file {path}: expected one line of ASCII text")
-    return key
