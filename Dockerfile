@@ -12,6 +12,8 @@ RUN pip install --no-cache-dir --require-hashes --requirement hack/constraints/b
 COPY controller controller
 COPY gateway gateway
 COPY trimtab trimtab
+COPY manifests manifests
+COPY policies policies
 RUN pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /wheels . \
     && pip --python /opt/trimtab install --no-cache-dir --no-deps /wheels/*.whl
 
