@@ -8,9 +8,10 @@ from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any
 
-from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
+from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
+from trimtab_gateway.dashboard.http import Application, serve_http
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
 from trimtab_gateway.scheduling.metrics import Histogram
@@ -136,14 +137,17 @@ def _histogram(name: str, text: str, services: Sequence[Service], read: Callable
 
 
 @contextmanager
-def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[None]:
-    """Serve the metrics over HTTP in a background thread, until the block ends. May raise `OSError`."""
+def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
+    """Serve the metrics, and the dashboard at `/trimtab/`, until the block ends. Yield the bound port.
+
+    Call this on the event loop that runs the directory's services.
+
+    Raises:
+        OSError: the address cannot be bound.
+    """
     registry = CollectorRegistry()
     registry.register(Collector(directory))
     ProcessCollector(registry=registry)
-    server, _ = start_http_server(port, host, registry)
-    try:
-        yield
-    finally:
-        server.shutdown()
-        server.server_close()
+    application = Application(make_wsgi_app(registry), lambda: {"services": []})
+    with serve_http(application, host, port) as bound_port:
+        yield bound_port

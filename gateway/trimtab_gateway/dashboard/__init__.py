@@ -1,0 +1,1 @@
+"""The gateway's live dashboard, and the HTTP server that it shares with the metrics."""
