@@ -16,6 +16,7 @@ from pathlib import Path
 from trimtab import __version__
 from trimtab_controller.commands.gateway.arguments import add_gateway_arguments
 from trimtab_controller.commands.replay.arguments import add_replay_command
+from trimtab_controller.commands.serve.arguments import add_serve_arguments
 from trimtab_controller.errors import ConfigError, PolicyError, TrimtabError
 from trimtab_controller.settings import Settings, env_var_name, flag_name
 from trimtab_controller.terminal import print_safe
@@ -42,6 +43,7 @@ SETTINGS_IN_HELP = {
 """The prefixes of the settings that each command uses. It accepts the others too, so one set of flags works for all."""
 GATEWAY_SETTINGS = ("redis_", "kube", "log_")
 """The prefixes of the only settings that `gateway` accepts."""
+SERVE_SETTINGS = ("redis_", "log_")
 VERSION_TEXT = f"trimtab {__version__}"
 
 
@@ -173,6 +175,19 @@ def _gateway(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _serve(arguments: argparse.Namespace) -> int:
+    """Handle `trimtab serve`: run the picker and Envoy in front of the given servers until stopped."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_OK))  # as in `_run`
+    try:
+        from trimtab_controller.commands.serve import command
+    except ImportError as error:
+        raise ConfigError(
+            f"{error.name} is missing; install Trimtab with its extra `serve`, as in: pip install '.[serve]'"
+        ) from error
+    command.run(arguments)
+    return EXIT_OK
+
+
 def _validate(arguments: argparse.Namespace) -> int:
     """Handle `trimtab validate`: check policy files, and return exit code 2 if any is invalid."""
     from trimtab_controller.commands.validate import validate
@@ -207,6 +222,10 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=VERSION_TEXT, help="print the version")
     commands = parser.add_subparsers(metavar="COMMAND")
 
+    serve = commands.add_parser("serve", help="load balance the model servers at the given URLs; needs nothing else")
+    add_serve_arguments(serve)
+    _add_settings(serve, SERVE_SETTINGS, accepted=SERVE_SETTINGS)
+    serve.set_defaults(run=_serve)
     init = commands.add_parser("init", help="discover model servers and write a policy for each; changes nothing else")
     init.add_argument("folder", nargs="?", metavar="DIR", help="output folder; default: --policies, or fleet")
     init.add_argument(

@@ -4,6 +4,7 @@ It runs as a separate process and imports nothing from the controller.
 
     server      serves all gRPC services on one port
     shutdown    drains connections on SIGTERM
+    standalone/ `trimtab serve`: listed servers in place of policies, and an Envoy of its own
     request/    parses a request's headers and collects its prompt
     services/   starts a service for each policy, and finds the one for a request
     pool/       the servers of a service: membership, the ranking's advice, health and models

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
+from typing import Self
 
 from trimtab_gateway.envoy import access_log, eds, ext_proc, first_token, health, upload_size
 from trimtab_gateway.envoy.picker import Picker
@@ -19,7 +20,7 @@ from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Shared
 from trimtab_gateway.services.supervisor import Sources, Supervisor
 from trimtab_gateway.shutdown import drain
-from trimtab_gateway.tasks import wait_for_event
+from trimtab_gateway.tasks import BackgroundTasks, wait_for_event
 
 POLL_SECONDS = 0.2
 """Interval for checking the deadlines of cold starts. New servers and acknowledgements are handled at once."""
@@ -51,6 +52,75 @@ def grpc_methods(picker: Picker) -> dict[bytes, Callable[[], GrpcStream]]:
     }
 
 
+class PickerServer:
+    """An async context manager that runs the picker. A supervisor adds the services to its directory.
+
+    Args:
+        names_server: whether responses get a header that names their server.
+
+    Attributes:
+        tasks: the supervisor's background tasks, which end with the context.
+    """
+
+    def __init__(self, shared: Shared, *, names_server: bool = False) -> None:
+        self._news = asyncio.Event()
+        self.directory = Directory(shared)
+        self.directory.on_change = self._news.set
+        self.tasks = BackgroundTasks()
+        self.picker = Picker(self.directory, names_server=names_server)
+        self.grpc = GrpcServer(grpc_methods(self.picker))
+        self._stack = AsyncExitStack()
+        self._stack.push_async_callback(self.tasks.stop)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def wait_for_servers(self) -> None:
+        """Wait until the servers are known, for at most `STARTUP_SECONDS`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + STARTUP_SECONDS
+        while not self.directory.is_ready and loop.time() < deadline:
+            await wait_for_event(self._news, deadline - loop.time())
+
+    def serve_metrics(self, address: str) -> int:
+        """Serve the metrics and the dashboard at HOST:PORT, and return the port. May raise `ListenError`."""
+        from trimtab_gateway.metrics import serve_metrics  # noqa: PLC0415 - a picker without metrics saves the memory
+
+        host, _, port = address.rpartition(":")
+        try:
+            return self._stack.enter_context(serve_metrics(self.directory, host.strip("[]"), int(port)))
+        except OSError as error:
+            raise ListenError(address, error) from error
+
+    def listener(self, address: str, certificate: Certificate | None = None) -> Listener:
+        """Bind HOST:PORT for Envoy's gRPC calls. May raise `ListenError`."""
+        try:
+            return Listener(address, self.grpc.create_connection, certificate)
+        except OSError as error:
+            raise ListenError(address, error) from error
+
+    def wake(self) -> None:
+        """Have `run` check its condition now."""
+        self._news.set()
+
+    async def run(self, until: Callable[[], bool]) -> None:
+        """Pass on changes, expire deadlines and log problems, until the condition holds."""
+        loop = asyncio.get_running_loop()
+        logged: dict[str, str] = {}
+        next_second = loop.time()
+        while not until():
+            self.picker.poll()
+            if loop.time() + POLL_SECONDS / 2 >= next_second:
+                next_second = max(next_second, loop.time() - POLL_SECONDS) + 1.0
+                self.tasks.check()
+                logged = _log_changes(self.picker, logged)
+                self.grpc.check_timeouts()
+            await wait_for_event(self._news, POLL_SECONDS)
+
+
 async def serve(
     sources: Sources,
     shared: Shared,
@@ -72,56 +142,24 @@ async def serve(
         ListenError: an address cannot be bound.
     """
     stop = asyncio.Event()
-    news = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, _set_all, stop, news)
-    directory = Directory(shared)
-    directory.on_change = news.set
-    picker = Picker(directory, names_server=names_server)
-    server = GrpcServer(grpc_methods(picker))
-    async with AsyncExitStack() as stack:
-        supervisor = await stack.enter_async_context(Supervisor(sources, directory))
-        listen_at = loop.time() + STARTUP_SECONDS
-        while not directory.is_ready and loop.time() < listen_at:
-            await wait_for_event(news, listen_at - loop.time())
-        if metrics_listen:
-            _start_metrics(stack, directory, metrics_listen)
-        try:
-            listener = Listener(listen, server.create_connection, certificate)
-        except OSError as error:
-            raise ListenError(listen, error) from error
-        async with listener:
-            logged: dict[str, str] = {}
-            next_second = loop.time()
-            while not stop.is_set():
-                picker.poll()
-                if loop.time() + POLL_SECONDS / 2 >= next_second:
-                    next_second = max(next_second, loop.time() - POLL_SECONDS) + 1.0
-                    supervisor.check_tasks()
-                    logged = _log_changes(picker, logged)
-                    server.check_timeouts()
-                await wait_for_event(news, POLL_SECONDS)
-            stop.clear()  # a second signal interrupts the drain
-        shared.watches.close_all()
-        await drain(server, picker, interrupt=stop)
 
+    def on_signal() -> None:
+        """End the current phase."""
+        stop.set()
+        server.wake()
 
-def _set_all(*events: asyncio.Event) -> None:
-    """Set each of these events."""
-    for event in events:
-        event.set()
-
-
-def _start_metrics(stack: AsyncExitStack, directory: Directory, address: str) -> None:
-    """Serve the metrics at HOST:PORT until the stack closes. Raise `ListenError` if that is not possible."""
-    from trimtab_gateway.metrics import serve_metrics  # noqa: PLC0415 - a picker without metrics saves the memory
-
-    host, _, port = address.rpartition(":")
-    try:
-        stack.enter_context(serve_metrics(directory, host.strip("[]"), int(port)))
-    except OSError as error:
-        raise ListenError(address, error) from error
+    async with PickerServer(shared, names_server=names_server) as server:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, on_signal)
+        with Supervisor(sources, server.directory, server.tasks):
+            await server.wait_for_servers()
+            if metrics_listen:
+                server.serve_metrics(metrics_listen)
+            async with server.listener(listen, certificate):
+                await server.run(until=stop.is_set)
+                stop.clear()  # a second signal interrupts the drain
+            shared.watches.close_all()
+            await drain(server.grpc, server.picker, interrupt=stop)
 
 
 def _log_changes(picker: Picker, logged: dict[str, str]) -> dict[str, str]:

@@ -7,6 +7,7 @@ ranking, to keep each server's load, failures and cached prefixes, and to share 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -14,7 +15,12 @@ from trimtab import contract
 from trimtab._clock import SYSTEM_CLOCK, Clock
 from trimtab.balancer.affinity import endpoint_for_key, rendezvous_order
 from trimtab.balancer.asynchronous import AsyncBalancer
-from trimtab.balancer.base import RESPONSE_RECORD_POLL_SECONDS, RESPONSE_RECORD_WAIT_SECONDS, awaits_response_record
+from trimtab.balancer.base import (
+    RESPONSE_RECORD_POLL_SECONDS,
+    RESPONSE_RECORD_WAIT_SECONDS,
+    Status,
+    awaits_response_record,
+)
 from trimtab.balancer.health import Endpoint as EndpointStats
 from trimtab.balancer.prefix_router import MIN_FAILURES, prompt_cost, request_bound
 from trimtab.balancer.prompt import Prompt, PromptSource, hash_response_id
@@ -45,13 +51,23 @@ class SharedState(AsyncBalancer):
     Args:
         redis: an asyncio client; None to share nothing.
         prefix_key: a secret that is mixed into the hashes of prompts.
+        expects_ranking: whether a controller publishes one, so that its absence is a fault.
 
     Attributes:
         cached_bytes: returns how much of a prompt a server is expected to have cached.
     """
 
-    def __init__(self, policy: str, redis: Any = None, *, prefix_key: str = "", clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(
+        self,
+        policy: str,
+        redis: Any = None,
+        *,
+        prefix_key: str = "",
+        expects_ranking: bool = True,
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> None:
         super().__init__(policy, redis, prefix_key=prefix_key)
+        self.expects_ranking = expects_ranking
         self._selector.clock = clock.monotonic
         self.cached_bytes = self._selector.prefixes.cached_bytes
 
@@ -76,6 +92,11 @@ class SharedState(AsyncBalancer):
         """Whether the first attempt to read the ranking has ended, with any result."""
         has_read = self._ranking_cache.unread_seconds(self._selector.clock()) < inf
         return has_read or bool(self._session.error) or self._redis is None
+
+    def status(self) -> Status:
+        """Return a snapshot of the ranking, the in-flight counts and any current problem."""
+        status = super().status()
+        return status if self.expects_ranking else replace(status, fault=self._session.error)
 
     # The servers
 

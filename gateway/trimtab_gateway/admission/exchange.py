@@ -95,7 +95,7 @@ class PermitExchange:
             claims = [claim for _, claim in bids]
             granted = None if self.error else await self._call(claims)
             if granted is None:
-                granted = queue.ledger.grant_locally(claims, self._last_limit(), self._clock.monotonic())
+                granted = queue.ledger.grant_locally(claims, queue.limit, self._clock.monotonic())
             queue.settle(bids, granted, started_at)
             if queue.needs_another_round:
                 self._wake.set()
@@ -118,7 +118,7 @@ class PermitExchange:
         rules = self._queue.rules
         queue_prefix = "" if rules is None or rules.queue is None else self._keys.queue(rules.queue).prefix
         row = "" if is_leaving else self._row(claims)
-        arguments = [self._id, row, int(self._has_freed_permit), self._last_limit() or 0, queue_prefix]
+        arguments = [self._id, row, int(self._has_freed_permit), self._queue.limit or 0, queue_prefix]
         self._has_freed_permit = False
         ledger = self._queue.ledger
         try:
@@ -160,11 +160,6 @@ class PermitExchange:
             "counts": counts,
         }
         return json.dumps(row, separators=(",", ":"))
-
-    def _last_limit(self) -> int | None:
-        """Return the concurrency limit of the last ranking."""
-        ranking = self._state.ranking
-        return None if ranking is None else ranking.limit
 
     def _on_failure(self, error: Exception) -> None:
         """Switch to local decisions, and say so once."""

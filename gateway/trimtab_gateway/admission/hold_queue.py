@@ -83,6 +83,11 @@ class HoldQueue:
         """The policy's admission settings; None if it has no admission control."""
         return self._pool.settings.admission
 
+    @property
+    def limit(self) -> int | None:
+        """The last known concurrency limit; None if there is none."""
+        return self._pool.limit
+
     # A request's steps
 
     def arrive(self, held: HeldRequest, request: Request) -> Waiter:
@@ -108,13 +113,11 @@ class HoldQueue:
 
     def is_at_limit(self, request: Request) -> bool:
         """Return whether a request that arrived now would have to wait for a slot of the concurrency limit."""
-        ranking = self._pool.state.ranking
-        if ranking is None or ranking.limit is None:
-            return False
-        if not self._takes_slot(self._need_of(request, sees_first_token=True)):
+        limit = self.limit
+        if limit is None or not self._takes_slot(self._need_of(request, sees_first_token=True)):
             return False
         in_flight = sum(server.stats.fleet_requests() for server in self._pool.servers)
-        return in_flight + len(self) >= ranking.limit or (self.is_backed_up and bool(self._awaiting_permits))
+        return in_flight + len(self) >= limit or (self.is_backed_up and bool(self._awaiting_permits))
 
     def _need_of(self, request: Request, *, sees_first_token: bool) -> Need:
         """Return what a request that is subject to admission control has to wait for."""

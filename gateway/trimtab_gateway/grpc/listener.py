@@ -33,6 +33,7 @@ class Listener:
         self._protocol_factory = protocol_factory
         self._certificate = certificate
         self._tasks: set[asyncio.Task[None]] = set()
+        self.port: int = self._sockets[0].getsockname()[1]
 
     async def __aenter__(self) -> Self:
         for sock in self._sockets:

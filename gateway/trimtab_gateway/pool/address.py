@@ -35,6 +35,11 @@ class AddressBook:
         """Return the host names that have never been looked up."""
         return self.host_names - self._ips.keys() - self._lookup_errors.keys()
 
+    def is_resolving(self, endpoint: str) -> bool:
+        """Return whether the first lookup of an endpoint's host name has yet to end."""
+        target = host_and_port(endpoint)
+        return target is not None and endpoint in self.unusable and target[0] not in self._lookup_errors
+
     def set_endpoints(self, endpoints: Iterable[str]) -> None:
         """Replace the endpoints, and forget the host names that are no longer among them."""
         self._endpoints = tuple(endpoints)

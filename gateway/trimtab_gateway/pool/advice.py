@@ -32,11 +32,12 @@ def advise(members: Sequence[Member], ranking: Ranking | None, *, have_weights_e
         row = ranked.get(member.endpoint) or Endpoint(member.endpoint, "", 0, mean_weight, "")
         predates_readiness = member.ready_at is not None and published_at < member.ready_at + OBSERVATION_LAG_SECONDS
         weight = row.weight
-        if member.is_terminating:
+        if member.is_terminating or member.is_last_resort:
             weight = 0.0
         elif have_weights_expired or (not weight and predates_readiness):
             weight = mean_weight
-        rows.append(replace(row, weight=weight, serving_since=_serving_since(member, row)))
+        cache_tokens = member.cache_tokens or row.cache_tokens
+        rows.append(replace(row, weight=weight, cache_tokens=cache_tokens, serving_since=_serving_since(member, row)))
     return rows
 
 

@@ -18,11 +18,17 @@ class Member:
         endpoint: its address in the form of the ranking, such as `http://10.0.0.7:8000`.
         ready_at: the Unix time at which its pod became ready; None if the source does not know about pods.
         is_terminating: whether it is shutting down, which makes it a last resort.
+        is_last_resort: whether the source has another reason to keep requests from it.
+        cache_tokens: the size of its prefix cache, if the source knows it.
+        description: what else the source knows about it, for the dashboard.
     """
 
     endpoint: str
     ready_at: float | None = None
     is_terminating: bool = False
+    is_last_resort: bool = False
+    cache_tokens: int | None = None
+    description: str = ""
 
 
 class MembershipSource(Protocol):
@@ -59,16 +65,24 @@ class RankingMembership:
         return [Member(row.endpoint) for row in sorted(rows, key=attrgetter("rank"))]
 
 
+@dataclass(slots=True)
 class StaticMembership:
-    """A fixed list of servers."""
+    """Servers that the user has listed.
 
-    name = "--fallback"
-    problem = ""
-    is_loading = False
+    Attributes:
+        listed: None if there is no list.
+    """
 
-    def __init__(self, endpoints: Iterable[str]) -> None:
-        self._members = [Member(endpoint) for endpoint in dict.fromkeys(endpoints)]
+    name: str
+    listed: Sequence[Member] | None = None
+    problem: str = ""
+    is_loading: bool = False
 
     def members(self, ranking: Ranking | None) -> Sequence[Member] | None:  # noqa: ARG002 - part of the interface
-        """Return the servers, unless the list is empty."""
-        return self._members or None
+        """Return the listed servers."""
+        return self.listed
+
+
+def fallback_membership(endpoints: Iterable[str]) -> StaticMembership:
+    """Return the source for the servers of `--fallback`."""
+    return StaticMembership("--fallback", [Member(endpoint) for endpoint in dict.fromkeys(endpoints)] or None)

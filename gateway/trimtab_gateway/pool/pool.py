@@ -43,6 +43,7 @@ class Server:
         endpoint: its name in the ranking and in Redis.
         stats: its weight, load, latency and failures.
         address: its IP:PORT; empty if it has none.
+        description: what its membership source knows about it, such as its kind; may be empty.
     """
 
     pool: Pool
@@ -52,6 +53,7 @@ class Server:
     health: Health
     address: str = ""
     tier: Tier = Tier.NORMAL
+    description: str = ""
 
 
 class Pool:
@@ -65,6 +67,7 @@ class Pool:
         source: that source; None while none does.
         settings: those of the ranking, or else `policy_settings`.
         policy_settings: the settings in the policy's file.
+        limit_for: returns the policy's concurrency limit for a number of servers, in place of a ranking's.
         members: all servers by endpoint.
         servers: those that have an address, and so can get requests.
         neighbours: the pools of other services that have one of this service's models.
@@ -86,6 +89,7 @@ class Pool:
         self.sources: Sequence[MembershipSource] = ()
         self.source: MembershipSource | None = None
         self.settings = self.policy_settings = GatewaySettings()
+        self.limit_for: Callable[[int], int | None] = lambda _: None
         self.members: dict[str, Server] = {}
         self.servers: list[Server] = []
         self.neighbours: Sequence[Pool] = ()
@@ -104,6 +108,12 @@ class Pool:
         """Whether a source or Redis has yet to give its first answer, which may change the servers."""
         awaits_ranking = not (self.members or self.state.has_tried_redis)
         return awaits_ranking or any(source.is_loading for source in self.sources)
+
+    @property
+    def limit(self) -> int | None:
+        """The concurrency limit of all gateways together; None if there is none."""
+        ranking = self.state.ranking
+        return self.limit_for(len(self.serving())) if ranking is None else ranking.limit
 
     def update(self) -> None:
         """Rebuild the pool from its membership source and the ranking."""
@@ -164,11 +174,12 @@ class Pool:
     def _server_for(self, member: Member, stats: EndpointStats) -> Server:
         """Return a member's record. A pod that has become ready again, or has another's address, gets a new one."""
         server = self.members.get(member.endpoint)
-        if server is not None and server.ready_at == member.ready_at:
-            return server
-        # A ready pod may not listen at all, like the workers of a multi-node replica.
-        is_proven = member.ready_at is None
-        return Server(self, member.endpoint, member.ready_at, stats, Health(stats, is_proven=is_proven))
+        if server is None or server.ready_at != member.ready_at:
+            # A ready pod may not listen at all, like the workers of a multi-node replica.
+            is_proven = member.ready_at is None
+            server = Server(self, member.endpoint, member.ready_at, stats, Health(stats, is_proven=is_proven))
+        server.description = member.description
+        return server
 
     # Health
 

@@ -15,7 +15,7 @@ from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.grpc.stream import WatchRegistry
 from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
-from trimtab_gateway.pool.membership import RankingMembership, StaticMembership
+from trimtab_gateway.pool.membership import RankingMembership, fallback_membership
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.model_store import ModelStore
 from trimtab_gateway.pool.pool import Pool
@@ -72,7 +72,7 @@ class Service:
         self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
         self.prober = Prober(pool, shared.send_probe)
-        pool.sources = (RankingMembership(), StaticMembership(shared.fallback))
+        pool.sources = (RankingMembership(), fallback_membership(shared.fallback))
         pool.on_update = self._on_pool_update
         pool.on_availability = self._report_change
         pool.update()
@@ -122,7 +122,7 @@ class Service:
             routing = "the service sleeps, and requests wait"
         elif pool.settings.prefix_aware:
             routing += " by prompt prefix"
-        summary = f"ranking {status.state}, {routing}"
+        summary = f"ranking {status.state}, {routing}" if pool.state.expects_ranking else routing
         if self._shared.routes_by_model and self.is_discovered:
             model_count = len(pool.models.cards())
             summary += f", {model_count} models"

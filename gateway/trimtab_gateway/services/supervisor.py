@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self
@@ -17,10 +17,8 @@ from trimtab_gateway.pool.pod_membership import PodMembership, PodRule
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.policy_index import PolicyIndex
 from trimtab_gateway.services.service import Service
-from trimtab_gateway.tasks import is_cancelled
+from trimtab_gateway.tasks import BackgroundTasks, is_cancelled
 
-STOP_SECONDS = 5.0
-"""Time for the services to withdraw their counts and permits from Redis at shutdown."""
 REREAD_SECONDS = 5.0
 """Interval for reading the policy files. A mounted ConfigMap takes up to a minute to change anyway."""
 
@@ -71,19 +69,19 @@ class _Running:
 
 
 class Supervisor:
-    """An async context manager that runs the services' background tasks."""
+    """A context manager that runs the services of the policies as background tasks."""
 
-    def __init__(self, sources: Sources, directory: Directory) -> None:
+    def __init__(self, sources: Sources, directory: Directory, tasks: BackgroundTasks) -> None:
         self._sources = sources
         self._directory = directory
         self._running: dict[str, _Running] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = tasks
         self._indexes: list[PolicyIndex] = []
         self._files: Mapping[str, PolicyFile] = {}
         self._namespaces: dict[str, Namespace] = {}
         self._watches = ExitStack()
 
-    async def __aenter__(self) -> Self:
+    def __enter__(self) -> Self:
         sources = self._sources
         clock = self._directory.shared.clock
         self._directory.is_complete = False
@@ -93,43 +91,17 @@ class Supervisor:
                 self._watches.enter_context(sources.watch(self._namespaces[name]))
         if sources.read_files is not None:
             self._files = sources.read_files()
-            self._start(partial(self._follow_files, sources.read_files), None)
+            self._tasks.start(partial(self._follow_files, sources.read_files))
         for name in dict.fromkeys(sources.namespaces):
             redis = sources.connect(policy_index_key(name))
             index = PolicyIndex(name, redis, self._reconcile, clock)
             self._indexes.append(index)
-            self._start(index.run, redis)
+            self._tasks.start(index.run, redis)
         self._reconcile()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    def __exit__(self, *_: object) -> None:
         self._watches.close()
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=STOP_SECONDS)
-
-    def check_tasks(self) -> None:
-        """Forget the tasks that have ended. Raise an unexpected error of one, so that the picker is restarted."""
-        for task in [task for task in self._tasks if task.done()]:
-            self._tasks.remove(task)
-            if not task.cancelled():
-                task.result()
-
-    def _start(self, work: Callable[[], Awaitable[None]], redis: Any) -> asyncio.Task[None]:
-        """Run a background task, and close its Redis client, if it has one, when it ends."""
-
-        async def run() -> None:
-            """Do the work, then close the client."""
-            try:
-                await work()
-            finally:
-                with suppress(Exception):
-                    await redis.aclose()
-
-        task = asyncio.create_task(run())
-        self._tasks.add(task)
-        return task
 
     async def _follow_files(self, read_files: Callable[[], Mapping[str, PolicyFile]]) -> None:
         """Apply changes of the policy files, until cancelled."""
@@ -165,7 +137,7 @@ class Supervisor:
             pods = PodMembership(namespace, None)
             service.pool.sources = (pods, *service.pool.sources)
             namespace.listeners[policy] = partial(_on_pods_changed, service, pods)
-        self._running[policy] = running = _Running(service, self._start(service.run, redis), pods)
+        self._running[policy] = running = _Running(service, self._tasks.start(service.run, redis), pods)
         self._apply_file(running)
         self._directory.add(service)
 

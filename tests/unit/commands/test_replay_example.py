@@ -6,8 +6,8 @@ import pytest
 from support.pages import ROOT
 
 from trimtab_controller.cli import main
-from trimtab_controller.commands.replay.slo_option import parse_slo
 from trimtab_controller.policy.base import Slo
+from trimtab_controller.policy.slo_option import parse_slo
 
 
 @pytest.fixture(autouse=True)

@@ -15,13 +15,14 @@ from trimtab_controller.commands.replay.discovery import GENERATED_FILE, discove
 from trimtab_controller.commands.replay.history_file import HistoryFile, fetch_histories
 from trimtab_controller.commands.replay.options import ReplayOptions
 from trimtab_controller.commands.replay.report import SloSource
-from trimtab_controller.commands.replay.slo_option import LATENCY_OBJECTIVES, parse_slo, with_objectives
+from trimtab_controller.commands.replay.slo_option import LATENCY_OBJECTIVES, with_objectives
 from trimtab_controller.commands.replay.workers import BacktestInput
 from trimtab_controller.commands.time_args import parse_time
 from trimtab_controller.errors import ConfigError
 from trimtab_controller.model.metric_history import MINUTE
 from trimtab_controller.policy.default_folder import INIT_FOLDER
 from trimtab_controller.policy.load import LoadedPolicy
+from trimtab_controller.policy.slo_option import parse_slo
 from trimtab_controller.policy.store import PolicyStore
 from trimtab_controller.settings import Settings
 from trimtab_controller.terminal import print_safe

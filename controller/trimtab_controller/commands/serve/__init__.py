@@ -1,0 +1,1 @@
+"""`trimtab serve`: the whole gateway in one command. Nothing here may import the Kubernetes client."""

@@ -1,0 +1,104 @@
+"""Derives the services' settings from `--slo`, `--policy` and `--no-admission`."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from trimtab.contract import Admission, GatewaySettings
+from trimtab_controller.errors import ConfigError, PolicyError
+from trimtab_gateway.standalone.supervisor import ServiceSettings
+
+DEFAULT_ADMISSION = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
+"""The targets of an interactive chat, as in the shipped vLLM policy."""
+USED_FIELDS = {
+    "instances": None,
+    "signals": None,
+    "admission": None,
+    "slo": ("ttft", "itl", "latency"),
+    "routing": ("prefixAware", "models"),
+    "concurrency": ("perInstance", "min", "max", "queue"),
+}
+"""The sections of a policy that `serve` uses, or that every policy needs, with their fields; None stands for all."""
+
+log = logging.getLogger("gateway")
+
+
+def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
+    """Return the settings for LLM servers and for others. Raise `ConfigError` for an invalid SLO or policy."""
+    if arguments.no_admission and arguments.slo:
+        raise ConfigError("--slo has no effect with --no-admission; leave out one of them")
+    settings = _read_policy(Path(arguments.policy)) if arguments.policy else ServiceSettings()
+    targets = _read_slo(arguments.slo) if arguments.slo else {}
+    llm_admission = replace(settings.llm.admission or Admission(), **targets)
+    if llm_admission.first_token_seconds is None:
+        llm_admission = replace(
+            llm_admission,
+            first_token_seconds=DEFAULT_ADMISSION.first_token_seconds,
+            inter_token_seconds=llm_admission.inter_token_seconds or DEFAULT_ADMISSION.inter_token_seconds,
+        )
+    is_prefix_aware = settings.llm.prefix_aware or not arguments.policy
+    llm = GatewaySettings(llm=True, prefix_aware=is_prefix_aware, models=settings.llm.models, admission=llm_admission)
+    other = settings.other
+    if other.llm:  # the policy says so, whatever the servers do
+        other = llm
+    elif other.admission is not None:
+        other = replace(other, admission=replace(other.admission, **targets))
+    if arguments.no_admission:
+        return replace(settings, llm=replace(llm, admission=None), other=replace(other, admission=None))
+    return replace(settings, llm=llm, other=other)
+
+
+def _read_slo(values: list[str]) -> dict[str, Any]:
+    """Return the targets of `--slo` as fields of `Admission`."""
+    from trimtab_controller.policy.base import Slo
+    from trimtab_controller.policy.slo_option import parse_slo
+
+    objectives = parse_slo(values)
+    fields = {"ttft": "first_token_seconds", "itl": "inter_token_seconds", "latency": "response_seconds"}
+    if unused := objectives.keys() - fields.keys():
+        raise ConfigError(f"--slo: {min(unused)} has no effect on admission control; use ttft, itl or latency")
+    slo = Slo.model_validate(objectives)
+    return {fields[name]: getattr(slo, name) for name in objectives}
+
+
+def _read_policy(path: Path) -> ServiceSettings:
+    """Return the settings of the only policy in a file, and warn about the fields that `serve` does not use."""
+    from trimtab_controller.decide.concurrency.algorithm import base_limit
+    from trimtab_controller.decide.routing.gateway import gateway_settings
+    from trimtab_controller.policy.load import load_paths
+    from trimtab_controller.policy.schema import Admission as AdmissionSection
+
+    loaded = load_paths([path])
+    if loaded.faults:
+        raise PolicyError(loaded.faults)
+    if len(loaded.policies) != 1:
+        raise ConfigError(f"--policy {path}: expected one policy, found {len(loaded.policies)}")
+    (item,) = loaded.policies
+    if unused := _unused_fields(item.source.get("spec")):
+        log.warning("%s: these fields need the controller, and have no effect here: %s", path, ", ".join(unused))
+    spec = item.policy.spec
+    stated = gateway_settings(spec.model_copy(update={"admission": spec.admission or AdmissionSection()}))
+    is_prefix_aware = spec.routing is None or spec.routing.prefixAware is not False
+    # Only an LLM has a window, so other servers are admitted by the concurrency limit or not at all.
+    other = stated if spec.concurrency else replace(stated, admission=None)
+    admission = stated.admission
+    if admission is not None and not spec.slo.sets("latency"):
+        admission = replace(admission, response_seconds=None)
+    llm = replace(stated, prefix_aware=is_prefix_aware, admission=admission)
+    settings = ServiceSettings(item.policy.metadata.name, llm, other)
+    return replace(settings, limit_for=partial(base_limit, spec.concurrency)) if spec.concurrency else settings
+
+
+def _unused_fields(spec: dict[str, object]) -> list[str]:
+    """Return the dotted names of the fields of a policy's `spec` that have no effect."""
+    unused = [name for name in spec if name not in USED_FIELDS and (name, spec[name]) != ("mode", "enforce")]
+    for section, used in USED_FIELDS.items():
+        written = spec.get(section)
+        if used is not None and isinstance(written, dict):
+            unused += [f"{section}.{name}" for name in written if name not in used]
+    return unused

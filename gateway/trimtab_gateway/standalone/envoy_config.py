@@ -1,0 +1,74 @@
+"""Adapts the shipped `envoy.yaml` to an Envoy that runs beside the picker on one machine. This module is pure."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from trimtab_gateway.standalone.urls import LOOPBACK, Address
+
+DASHBOARD_PATH = "/trimtab"
+METRICS_PATH = "/metrics"
+_STATUS_CLUSTER = "status"
+_DISABLED = {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "disabled": True}
+
+
+@dataclass(frozen=True, slots=True)
+class Addresses:
+    """Where Envoy listens, and whom it calls.
+
+    Attributes:
+        admin_socket: a Unix socket in a private folder, so that other users of the machine cannot drain Envoy.
+        status_port: the loopback port of the metrics and the dashboard, if Envoy is to pass their paths on.
+    """
+
+    listen: Address
+    admin_socket: str
+    picker_port: int
+    status_port: int | None
+
+
+def adapt_config(shipped: Any, addresses: Addresses) -> str:
+    """Return the configuration as JSON."""
+    config = json.loads(json.dumps(shipped))  # a copy in which YAML's aliases are separate values
+    config["admin"] = {"address": {"pipe": {"path": addresses.admin_socket}}}
+    resources = config["static_resources"]
+    listener = _named(resources["listeners"], "gateway")
+    listener["address"] = _socket_address(addresses.listen)
+    listener["enable_reuse_port"] = False  # or a second gateway would share the port instead of failing
+    _named(resources["clusters"], "picker")["load_assignment"] = _on_loopback("picker", addresses.picker_port)
+    if addresses.status_port is not None:
+        assignment = _on_loopback(_STATUS_CLUSTER, addresses.status_port)
+        resources["clusters"].append({"name": _STATUS_CLUSTER, "connect_timeout": "1s", "load_assignment": assignment})
+        for chain in listener["filter_chains"]:
+            _add_status_routes(chain["filters"][0]["typed_config"])
+    return json.dumps(config)
+
+
+def _add_status_routes(connection_manager: Any) -> None:
+    """Send requests for the metrics and the dashboard to the picker's HTTP server, past all filters but the router."""
+    filters = {entry["name"]: _DISABLED for entry in connection_manager["http_filters"][:-1]}
+    routes = [
+        {"match": match, "route": {"cluster": _STATUS_CLUSTER}, "typed_per_filter_config": filters}
+        for match in ({"path": METRICS_PATH}, {"path_separated_prefix": DASHBOARD_PATH})
+    ]
+    connection_manager["route_config"]["virtual_hosts"][0]["routes"][:0] = routes
+
+
+def _named(entries: Any, name: str) -> Any:
+    """Return the listener or cluster with this name."""
+    return next(entry for entry in entries if entry["name"] == name)
+
+
+def _on_loopback(cluster: str, port: int) -> dict[str, Any]:
+    """Build the load assignment of a cluster with one endpoint."""
+    endpoint = {"address": _socket_address(Address(LOOPBACK, port))}
+    return {"cluster_name": cluster, "endpoints": [{"lb_endpoints": [{"endpoint": endpoint}]}]}
+
+
+def _socket_address(address: Address) -> dict[str, Any]:
+    """Build Envoy's form of an address. `::` also accepts IPv4, as it does in other servers."""
+    return {
+        "socket_address": {"address": address.host, "port_value": address.port, "ipv4_compat": address.host == "::"}
+    }

@@ -1,0 +1,151 @@
+"""Runs Envoy as a child process: starts it, restarts it after a crash, drains it, and ends it."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import signal
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from threading import Thread
+
+from trimtab_gateway.shutdown import DRAIN_SECONDS
+
+POLL_SECONDS = 0.02
+START_SECONDS = 30.0
+"""Time for Envoy to become ready, which is long only if its program is read from a slow network file system."""
+RESTART_SECONDS = 1.0
+"""The least time between two starts, so that an Envoy that keeps crashing does not take a whole core."""
+ADMIN_SECONDS = 2.0
+"""Timeout of a call to the admin socket."""
+MAX_MESSAGE_CHARACTERS = 400
+"""Envoy repeats its whole configuration in some errors."""
+WORKERS = 2
+"""As in the manifests. By default Envoy starts a worker, with its own memory, for every core of the machine."""
+_BUSY_STATS = r"/stats?filter=^http\.gateway\.downstream_(rq_active|cx_tx_bytes_buffered)$"
+_PR_SET_PDEATHSIG = 1
+
+log = logging.getLogger("gateway")
+
+
+class EnvoyError(Exception):
+    """Envoy cannot be started. The message says why."""
+
+
+class Envoy:
+    """One Envoy, which must be used from the main thread's event loop."""
+
+    def __init__(self, program: str, config_file: Path, admin_socket: str) -> None:
+        self._program = program
+        self._config_file = config_file
+        self._admin_socket = admin_socket
+        self._process: subprocess.Popen[bytes] | None = None
+        self._exited = asyncio.Event()
+        self._last_lines: deque[str] = deque(maxlen=1)
+        self._is_ready = False
+
+    async def run(self, on_ready: Callable[[], None]) -> None:
+        """Keep Envoy running until cancelled, and call `on_ready` when it first is. May raise `EnvoyError`."""
+        await self._start()
+        on_ready()
+        while True:
+            await asyncio.gather(self._exited.wait(), asyncio.sleep(RESTART_SECONDS))
+            log.error("Envoy %s, which cut its connections; restarting it", self._describe_exit())
+            await self._start()
+            log.info("Envoy is running again")
+
+    async def drain(self) -> None:
+        """Stop accepting connections, and return when all responses have been sent."""
+        with suppress(OSError):  # Envoy has ended, or the time is over
+            async with asyncio.timeout(DRAIN_SECONDS):
+                await self._call_admin("POST", "/healthcheck/fail")  # ends each connection after its response
+                await self._call_admin("POST", "/drain_listeners")
+                if await self._is_busy():
+                    log.info("waiting for responses in progress to end; send the signal again to stop now")
+                while await self._is_busy():  # noqa: ASYNC110 - Envoy has no event for this
+                    await asyncio.sleep(5 * POLL_SECONDS)
+
+    def kill(self) -> None:
+        """End Envoy at once. It has no state to save."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    async def _start(self) -> None:
+        """Start the process, and wait until it accepts requests."""
+        command = [self._program, "--config-path", str(self._config_file), "--concurrency", str(WORKERS)]
+        command += ["--disable-hot-restart", "--drain-strategy", "immediate", "--log-level", "error"]
+        command += ["--log-format", "%v"]
+        self._is_ready = False
+        self._exited.clear()
+        self._last_lines.clear()
+        try:
+            self._process = process = subprocess.Popen(  # noqa: S603, ASYNC220 - the user's own Envoy; see _with_parent
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,  # or Ctrl-C would reach it before it is drained
+                preexec_fn=_with_parent(),  # noqa: PLW1509 - it makes one system call, and takes no lock
+            )
+        except OSError as error:
+            raise EnvoyError(f"cannot run {self._program}: {error.strerror}") from error
+        Thread(target=self._follow, args=(process, asyncio.get_running_loop()), name="envoy", daemon=True).start()
+        try:
+            async with asyncio.timeout(START_SECONDS):
+                await self._wait_until_ready()
+        except TimeoutError:
+            raise EnvoyError(f"{self._program} was not ready within {START_SECONDS:g} s") from None
+
+    async def _wait_until_ready(self) -> None:
+        """Return once Envoy listens. Raise `EnvoyError` if it exits."""
+        while not self._is_ready:
+            await asyncio.sleep(POLL_SECONDS)
+            if self._exited.is_set():
+                last_line = "".join(f": {line}" for line in self._last_lines)
+                raise EnvoyError(f"{self._program} {self._describe_exit()} at its start{last_line}")
+            with suppress(OSError):
+                self._is_ready = await self._call_admin("GET", "/ready") == ["LIVE"]
+
+    def _follow(self, process: subprocess.Popen[bytes], loop: asyncio.AbstractEventLoop) -> None:
+        """Log Envoy's errors until it exits, in a thread. Those of a failed start are left to `EnvoyError`."""
+        assert process.stdout is not None  # noqa: S101 - it is a pipe
+        with process.stdout:
+            for raw in process.stdout:
+                if line := raw.decode(errors="replace").strip()[-MAX_MESSAGE_CHARACTERS:]:
+                    self._last_lines.append(line)
+                    log.log(logging.WARNING if self._is_ready else logging.DEBUG, "Envoy: %s", line)
+        process.wait()
+        with suppress(RuntimeError):  # the gateway has stopped
+            loop.call_soon_threadsafe(self._exited.set)
+
+    def _describe_exit(self) -> str:
+        """Say how the last process ended."""
+        code = (self._process and self._process.returncode) or 0
+        return f"was ended by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with status {code}"
+
+    async def _is_busy(self) -> bool:
+        """Return whether a request is running, or a response is still being sent."""
+        return any(line.rpartition(": ")[2] != "0" for line in await self._call_admin("GET", _BUSY_STATS))
+
+    async def _call_admin(self, method: str, target: str) -> list[str]:
+        """Return the lines of the admin interface's answer. May raise `OSError`."""
+        async with asyncio.timeout(ADMIN_SECONDS):
+            reader, writer = await asyncio.open_unix_connection(self._admin_socket)
+            with closing(writer):
+                writer.write(f"{method} {target} HTTP/1.0\r\nHost: admin\r\nContent-Length: 0\r\n\r\n".encode())
+                reply = await reader.read()
+        return reply.partition(b"\r\n\r\n")[2].decode(errors="replace").splitlines()
+
+
+def _with_parent() -> Callable[[], object] | None:
+    """Return a function that has Linux kill the calling process when its parent's thread dies, even by SIGKILL."""
+    if sys.platform != "linux":
+        return None
+    return partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, int(signal.SIGKILL))

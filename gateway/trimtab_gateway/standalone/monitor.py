@@ -1,0 +1,122 @@
+"""Follows one listed server: whether it accepts connections, and what it is.
+
+It stands in for a pod's readiness. Whether a server that is ready answers requests is left to the pool's health state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from math import inf
+
+from trimtab_gateway.pool.membership import Member
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.standalone.inspection import Identity
+from trimtab_gateway.tasks import is_cancelled
+
+CONNECT_SECONDS = 1.0
+"""Interval of connection attempts. Unlike requests, they do not appear in a server's access log."""
+INSPECT_SECONDS = 15.0
+"""Interval for reading an LLM server's metrics and models, as Prometheus would. Others are asked until they answer."""
+RETRY_SECONDS = 4.0
+"""The same for a server that has not answered. A longer one gives it traffic later, and fills its log less."""
+RESOLVE_SECONDS = 0.05
+"""Interval for checking whether the first lookup of a host name has ended."""
+
+log = logging.getLogger("gateway")
+
+
+class ServerMonitor:
+    """What is known about one listed server.
+
+    Args:
+        find_server: returns the record of an endpoint in its current pool.
+        inspect: returns the identity of the server at an IP:PORT.
+        on_change: called when `identity`, `is_checked` or `member` may have changed.
+
+    Attributes:
+        identity: the last one, which stays while the server is down so that its models remain known.
+        is_checked: whether the first attempt to reach the server has ended.
+        is_identified: whether it has said what it is since it came up. Another model may have taken over its port.
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        shared: Shared,
+        find_server: Callable[[str], Server],
+        inspect: Callable[[str], Awaitable[Identity]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self.endpoint = endpoint
+        self.identity = Identity()
+        self.is_checked = self.is_identified = False
+        self._shared = shared
+        self._find_server = find_server
+        self._inspect = inspect
+        self._on_change = on_change
+        self._is_down = False
+        self._came_up_at: float | None = None
+        self._inspect_at = -inf
+
+    def member(self, *, has_identified_peer: bool) -> Member:
+        """Return the server as a member of a pool. It is a last resort while another one is a safer choice."""
+        is_doubtful = not self.is_identified and has_identified_peer
+        return Member(
+            self.endpoint,
+            ready_at=self._came_up_at,
+            is_last_resort=is_doubtful or self.identity.is_asleep,
+            cache_tokens=self.identity.cache_tokens,
+            description=self.identity.describe(),
+        )
+
+    async def run(self) -> None:
+        """Check the server until cancelled."""
+        while not is_cancelled():
+            if self._find_server(self.endpoint).pool.addresses.is_resolving(self.endpoint):
+                await asyncio.sleep(RESOLVE_SECONDS)
+                continue
+            before = (self.identity, self.is_checked, self.is_identified, self._came_up_at)
+            await self._check()
+            self.is_checked = True
+            if before != (self.identity, self.is_checked, self.is_identified, self._came_up_at):
+                self._on_change()
+            await asyncio.sleep(CONNECT_SECONDS)
+
+    async def _check(self) -> None:
+        """Connect to the server, and inspect it if that is due."""
+        address = self._find_server(self.endpoint).address
+        error = (await self._shared.send_probe(address, None)).error if address else "no address"
+        if error:
+            self._is_down = True
+            self.is_identified = False
+            server = self._find_server(self.endpoint)  # it may have moved to another pool in the meantime
+            server.pool.record_probe(server, error)
+            server.pool.suspect(server)
+            return
+        if self._is_down:
+            self._is_down = False
+            self._came_up_at = self._shared.clock.time()  # with an empty cache
+            self._inspect_at = -inf
+        if self._shared.clock.monotonic() >= self._inspect_at:
+            self._record(await self._inspect(address))
+
+    def _record(self, identity: Identity) -> None:
+        """Take in the result of an inspection, and schedule the next one."""
+        last = self.identity
+        if identity.models is None and not identity.llm_kind:
+            self._inspect_at = self._shared.clock.monotonic() + RETRY_SECONDS
+            if not self.is_identified and identity.error != last.error:
+                log.warning("%s is not identified yet: GET /v1/models: %s", self.endpoint, identity.error)
+            self.identity = replace(last, error=identity.error)
+            return
+        if identity.models in (None, last.models):  # a busy server may answer only one of the two calls
+            identity = replace(identity, models=last.models, cache_tokens=identity.cache_tokens or last.cache_tokens)
+        self._inspect_at = self._shared.clock.monotonic() + INSPECT_SECONDS if identity.llm_kind else inf
+        if not self.is_identified or identity.describe() != last.describe():
+            log.info("%s is up: %s", self.endpoint, identity.describe())
+        self.identity = identity
+        self.is_identified = True

@@ -1,0 +1,111 @@
+"""Runs the picker and its Envoy until a signal arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory, gettempdir
+from typing import Any
+
+from trimtab_gateway.server import ListenError, PickerServer
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.standalone.envoy_config import Addresses, adapt_config
+from trimtab_gateway.standalone.envoy_process import Envoy
+from trimtab_gateway.standalone.supervisor import ListedServers, StaticSupervisor
+from trimtab_gateway.standalone.urls import LOOPBACK, Address
+
+MAX_FOLDER_CHARACTERS = 70
+"""The path of a Unix socket has at most 104 bytes on macOS, and 108 on Linux."""
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """How to run Envoy, and where to listen.
+
+    Attributes:
+        envoy_config: the shipped `envoy.yaml`, parsed.
+        listen: as `check_address` has returned it.
+        metrics_listen: HOST:PORT for the metrics and the dashboard; None to serve them at `listen`.
+        names_server: whether responses get a header that names their server.
+    """
+
+    envoy_program: str
+    envoy_config: Any
+    listen: Address
+    metrics_listen: str | None = None
+    names_server: bool = False
+
+
+def check_address(address: Address) -> Address:
+    """Return the IP address and port that Envoy is to bind, where port 0 stands for a free one.
+
+    Raises:
+        ListenError: it cannot be bound.
+    """
+    try:
+        family, *_, resolved = min(socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM))
+        with socket.socket(family) as trial:
+            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            trial.bind(resolved)
+            return Address(*trial.getsockname()[:2])
+    except OSError as error:
+        raise ListenError(str(address), error) from error
+
+
+async def serve(listed: ListedServers, shared: Shared, options: Options, on_ready: Callable[[int], None]) -> None:
+    """Serve the listed servers until SIGTERM, SIGINT or SIGHUP. A second signal does not wait for running responses.
+
+    Args:
+        on_ready: called with the port of the dashboard, once requests are accepted.
+
+    Raises:
+        ListenError: the address of the metrics cannot be bound.
+        EnvoyError: Envoy does not start.
+    """
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as `nohup` asks
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    parent = gettempdir() if len(gettempdir().encode()) <= MAX_FOLDER_CHARACTERS else "/tmp"  # noqa: S108 - a private subfolder
+    with TemporaryDirectory(prefix="trimtab-", dir=parent) as folder:
+        async with (
+            PickerServer(shared, names_server=options.names_server) as picker,
+            picker.listener(f"{LOOPBACK}:0") as listener,
+        ):
+            StaticSupervisor(listed, picker.directory, picker.tasks).start()
+            status_port = picker.serve_metrics(options.metrics_listen or f"{LOOPBACK}:0")
+            proxied_port = None if options.metrics_listen else status_port
+            addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
+            envoy = _prepare_envoy(options, addresses, Path(folder))
+            dashboard_port = status_port if options.metrics_listen else options.listen.port
+            picking = asyncio.create_task(picker.run(until=lambda: False))
+            try:
+                await _until_first(picking, envoy.run(lambda: on_ready(dashboard_port)), stop.wait())
+                stop.clear()
+                await _until_first(picking, envoy.drain(), stop.wait())
+            finally:
+                picking.cancel()
+                envoy.kill()
+                for connection in list(picker.grpc.connections):
+                    connection.abort()
+
+
+def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envoy:
+    """Write Envoy's configuration into a folder, and return the Envoy that will use it."""
+    config_file = folder / "envoy.json"
+    config_file.write_text(adapt_config(options.envoy_config, addresses), encoding="utf-8")
+    return Envoy(options.envoy_program, config_file, addresses.admin_socket)
+
+
+async def _until_first(background: asyncio.Task[None], *coroutines: Coroutine[Any, Any, object]) -> None:
+    """Run coroutines until one of them or the background task ends, and raise that one's error, if any."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    done, _ = await asyncio.wait([background, *tasks], return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        task.cancel()
+    for task in done:
+        task.result()

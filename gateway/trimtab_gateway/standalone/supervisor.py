@@ -1,0 +1,184 @@
+"""Starts and stops the services of the servers that the user has listed, as those come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from trimtab.balancer.shared_state import SharedState
+from trimtab.contract import GatewaySettings, Keys
+from trimtab_gateway.pool.membership import StaticMembership
+from trimtab_gateway.pool.pool import Server
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.service import Service
+from trimtab_gateway.standalone.grouping import HTTP_GROUP, group_servers
+from trimtab_gateway.standalone.inspection import Identity
+from trimtab_gateway.standalone.monitor import ServerMonitor
+from trimtab_gateway.standalone.url_file import UrlFile
+from trimtab_gateway.tasks import BackgroundTasks, is_cancelled
+
+REREAD_SECONDS = 0.5
+"""Interval for reading the file of URLs. It is polled, because network file systems do not report changes."""
+FIRST_CHECK_SECONDS = 0.5
+"""How long the first requests wait for all servers to be identified. One that is slower joins later."""
+
+log = logging.getLogger("gateway")
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceSettings:
+    """What the flags and the policy say about the services.
+
+    Attributes:
+        namespace: the first part of each service's name.
+        llm: the settings for LLM servers.
+        other: those for any other server.
+        limit_for: returns the concurrency limit for a number of servers; None if there is none.
+    """
+
+    namespace: str = "serve"
+    llm: GatewaySettings = field(default_factory=GatewaySettings)
+    other: GatewaySettings = field(default_factory=GatewaySettings)
+    limit_for: Callable[[int], int | None] = lambda _: None
+
+
+@dataclass(frozen=True, slots=True)
+class ListedServers:
+    """Where the servers and their state come from.
+
+    Attributes:
+        urls: those on the command line.
+        inspect: returns the identity of the server at an IP:PORT.
+        connect: returns an asyncio Redis client for the shard of a key, or None to share nothing.
+        prefix_key: a secret for hashing prompts.
+    """
+
+    urls: Sequence[str]
+    inspect: Callable[[str], Awaitable[Identity]]
+    settings: ServiceSettings
+    file: UrlFile | None = None
+    connect: Callable[[str], Any] = lambda _: None
+    prefix_key: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Running:
+    """A service, its background task, and its membership source."""
+
+    service: Service
+    task: asyncio.Task[None]
+    membership: StaticMembership
+
+
+class StaticSupervisor:
+    """Keeps one service for each base model among the listed servers."""
+
+    def __init__(self, listed: ListedServers, directory: Directory, tasks: BackgroundTasks) -> None:
+        self._listed = listed
+        self._directory = directory
+        self._tasks = tasks
+        self._monitors: dict[str, ServerMonitor] = {}
+        self._monitor_tasks: dict[str, asyncio.Task[None]] = {}
+        self._running: dict[str, _Running] = {}
+        self._service_of: dict[str, Service] = {}
+        self._is_regroup_due = False
+
+    def start(self) -> None:
+        """Start following the servers. The gateway is not ready until they have been checked, or that takes long."""
+        self._directory.is_complete = False
+        self._apply_list()
+        asyncio.get_running_loop().call_later(FIRST_CHECK_SECONDS, self._mark_complete)
+        if self._listed.file is not None:
+            self._tasks.start(self._follow_file)
+
+    async def _follow_file(self) -> None:
+        """Apply changes of the file of URLs, until cancelled."""
+        while (file := self._listed.file) is not None and not is_cancelled():
+            await asyncio.sleep(REREAD_SECONDS)
+            before = file.current
+            if await asyncio.to_thread(file.refresh) != before:
+                self._apply_list()
+
+    def _apply_list(self) -> None:
+        """Monitor the servers that are listed now, and no others."""
+        listed = self._listed
+        urls = dict.fromkeys((*listed.urls, *(listed.file.current.urls if listed.file else ())))
+        for url in self._monitors.keys() - urls.keys():
+            log.info("%s is no longer listed, so it gets no more requests", url)
+            del self._monitors[url]
+            self._monitor_tasks.pop(url).cancel()
+        for url in urls:
+            if url not in self._monitors:
+                monitor = ServerMonitor(url, self._directory.shared, self._find_server, listed.inspect, self._on_change)
+                self._monitors[url] = monitor
+                self._monitor_tasks[url] = self._tasks.start(monitor.run)
+        self._regroup()
+
+    def _find_server(self, endpoint: str) -> Server:
+        """Return a listed server's record."""
+        return self._service_of[endpoint].pool.members[endpoint]
+
+    def _on_change(self) -> None:
+        """Regroup the servers soon, once for all that change at the same time."""
+        if not self._is_regroup_due:
+            self._is_regroup_due = True
+            self._tasks.start(self._regroup_if_due)
+
+    async def _regroup_if_due(self) -> None:
+        """Regroup in a task, whose errors are noticed."""
+        self._is_regroup_due = False
+        self._regroup()
+
+    def _regroup(self) -> None:
+        """Give each service its servers. One service remains without any, to answer that there are none."""
+        identities = {endpoint: monitor.identity for endpoint, monitor in self._monitors.items()}
+        has_declared_models = self._listed.settings.llm.models is not None
+        groups = group_servers(identities, is_one_service=has_declared_models)
+        groups = groups or {min(self._running, default=HTTP_GROUP): []}
+        self._directory.shared.routes_by_model = len(groups) > 1
+        self._service_of = {}
+        for name, endpoints in groups.items():
+            running = self._running.get(name) or self._add(name)
+            self._service_of.update(dict.fromkeys(endpoints, running.service))
+            self._update(running, [self._monitors[endpoint] for endpoint in endpoints])
+        for name in self._running.keys() - groups.keys():
+            running = self._running.pop(name)
+            self._directory.remove(running.service)
+            running.task.cancel()
+        if all(monitor.is_checked for monitor in self._monitors.values()):
+            self._mark_complete()
+
+    def _add(self, name: str) -> _Running:
+        """Start a service without servers."""
+        listed = self._listed
+        shared = self._directory.shared
+        policy = f"{listed.settings.namespace}/{name}"
+        redis = listed.connect(Keys(policy).ranking)
+        state = SharedState(policy, redis, prefix_key=listed.prefix_key, expects_ranking=False, clock=shared.clock)
+        service = Service(state, redis, shared)
+        membership = StaticMembership("the command line" if listed.file is None else "--url-file")
+        service.pool.sources = (membership,)
+        service.pool.limit_for = listed.settings.limit_for
+        self._running[name] = running = _Running(service, self._tasks.start(service.run, redis), membership)
+        self._directory.add(service)
+        return running
+
+    def _update(self, running: _Running, monitors: Sequence[ServerMonitor]) -> None:
+        """Give a service its servers, and the settings for their kind."""
+        listed = self._listed
+        is_llm = any(monitor.identity.llm_kind for monitor in monitors)
+        has_identified = any(monitor.is_identified for monitor in monitors)
+        running.membership.listed = [monitor.member(has_identified_peer=has_identified) for monitor in monitors]
+        file_problem = listed.file.current.problem if listed.file else ""
+        running.membership.problem = file_problem or ("" if monitors else "no server is listed; add URLs to the file")
+        running.service.pool.policy_settings = listed.settings.llm if is_llm else listed.settings.other
+        running.service.pool.update()
+
+    def _mark_complete(self) -> None:
+        """Let the gateway become ready."""
+        if not self._directory.is_complete:
+            self._directory.is_complete = True
+            self._directory.on_change()
