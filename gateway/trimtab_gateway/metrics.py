@@ -2,42 +2,108 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
-from typing import Any
+from itertools import accumulate, chain
+from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+    SummaryMetricFamily,
+)
 
+from trimtab_gateway.dashboard.data import DashboardData
 from trimtab_gateway.dashboard.http import Application, serve_http
+from trimtab_gateway.dashboard.loop_reader import read_on_loop
 from trimtab_gateway.pool.health import HealthState
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE, ProxyBuffers
-from trimtab_gateway.scheduling.metrics import Histogram
+from trimtab_gateway.scheduling.metrics import Histogram, ServerMetrics, metrics_of
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 
 PREFIX = "trimtab_gateway_"
+MAX_SERVERS = 200
+"""The servers of a service that get series of their own, up to nine each. This bounds the load on Prometheus."""
+
+
+class _ServerReading(NamedTuple):
+    """A copy of one server's state, which another thread may read."""
+
+    labels: tuple[str, str]
+    health: HealthState
+    in_flight: float
+    totals: ServerMetrics
 
 
 class Collector:
     """The Prometheus collector of a directory's services."""
 
-    def __init__(self, directory: Directory) -> None:
+    def __init__(self, directory: Directory, loop: asyncio.AbstractEventLoop) -> None:
         self._directory = directory
+        self._loop = loop
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics. The metrics server calls this from its own thread."""
-        services = list(self._directory)
-        buffers = self._directory.proxy_buffers
-        yield from _routing_metrics(services)
-        yield from _admission_metrics(services, buffers)
-        yield _buffered_bytes(services, buffers)
-        unrouted = CounterMetricFamily(f"{PREFIX}unrouted_total", "Requests for no known service.", labels=["reason"])
-        for reason, count in self._directory.unrouted.items():
-            unrouted.add_metric([str(reason)], count)
-        yield unrouted
+        yield from read_on_loop(self._loop, _service_metrics(self._directory))
+        readings = read_on_loop(self._loop, _read_servers(self._directory))
+        yield from _server_metrics(list(chain.from_iterable(readings)))
+
+
+def _service_metrics(directory: Directory) -> Iterator[Metric]:
+    """Yield the metrics that have series for each service."""
+    services = list(directory)
+    buffers = directory.proxy_buffers
+    yield from _routing_metrics(services)
+    yield from _admission_metrics(services, buffers)
+    yield _buffered_bytes(services, buffers)
+    unrouted = CounterMetricFamily(f"{PREFIX}unrouted_total", "Requests for no known service.", labels=["reason"])
+    for reason, count in directory.unrouted.items():
+        unrouted.add_metric([str(reason)], count)
+    yield unrouted
+
+
+def _read_servers(directory: Directory) -> Iterator[list[_ServerReading]]:
+    """Yield each service's servers, up to `MAX_SERVERS`. The order by name keeps the same series in every scrape."""
+    for service in directory:
+        servers = sorted(service.pool.servers, key=lambda server: server.endpoint)[:MAX_SERVERS]
+        yield [
+            _ServerReading((service.policy, s.endpoint), s.health.state, s.stats.in_flight, metrics_of(s).copy())
+            for s in servers
+        ]
+
+
+def _server_metrics(servers: Sequence[_ServerReading]) -> Iterator[Metric]:
+    """Yield the metrics that have series for each server. Those without a measurement are left out."""
+    name = f"{PREFIX}server_"
+    labels = ["policy", "server"]
+    health = GaugeMetricFamily(f"{name}health", "1 for the server's current health.", labels=[*labels, "health"])
+    in_flight = GaugeMetricFamily(f"{name}in_flight_requests", "This gateway's requests in flight.", labels=labels)
+    requests = CounterMetricFamily(f"{name}requests_total", "Requests sent to the server.", labels=labels)
+    prompts = CounterMetricFamily(f"{name}prompt_bytes_total", "Size of the prompts routed by prefix.", labels=labels)
+    text = "The part of those prompts that the server was expected to have cached."
+    cached = CounterMetricFamily(f"{name}expected_cached_bytes_total", text, labels=labels)
+    text = "Time from the choice of the server to the first token."
+    ttft = SummaryMetricFamily(f"{name}ttft_seconds", text, labels=labels)
+    text = "Time from the choice of the server to the end of a successful response."
+    latency = SummaryMetricFamily(f"{name}latency_seconds", text, labels=labels)
+    for server in servers:
+        totals = server.totals
+        health.add_metric([*server.labels, server.health], 1)
+        in_flight.add_metric(server.labels, server.in_flight)
+        requests.add_metric(server.labels, totals.requests)
+        if totals.prompt_bytes:
+            prompts.add_metric(server.labels, totals.prompt_bytes)
+            cached.add_metric(server.labels, totals.cached_bytes)
+        for family, histogram in ((ttft, totals.ttft_seconds), (latency, totals.latency_seconds)):
+            if histogram.count:
+                family.add_metric(server.labels, histogram.count, histogram.total)
+    yield from (health, in_flight, requests, prompts, cached, ttft, latency)
 
 
 def _routing_metrics(services: Sequence[Service]) -> Iterator[Metric]:
@@ -145,9 +211,11 @@ def serve_metrics(directory: Directory, host: str, port: int) -> Iterator[int]:
     Raises:
         OSError: the address cannot be bound.
     """
+    loop = asyncio.get_running_loop()
     registry = CollectorRegistry()
-    registry.register(Collector(directory))
+    registry.register(Collector(directory, loop))
     ProcessCollector(registry=registry)
-    application = Application(make_wsgi_app(registry), lambda: {"services": []})
-    with serve_http(application, host, port) as bound_port:
+    data = DashboardData(directory)
+    application = Application(make_wsgi_app(registry), lambda: {"services": read_on_loop(loop, data.services())})
+    with serve_http(application, host, port) as bound_port, data.sampling():
         yield bound_port

@@ -7,7 +7,7 @@ from trimtab.balancer.shared_state import REFUSAL_STATUSES
 from trimtab_gateway import http_status
 from trimtab_gateway.pool.pool import Pool, Server, Tier
 from trimtab_gateway.scheduling.context import Prompts
-from trimtab_gateway.scheduling.metrics import Failure, PickerMetrics
+from trimtab_gateway.scheduling.metrics import Failure, Histogram, PickerMetrics, metrics_of
 
 ABORTED_STATUS = 499
 """Status recorded for a response that ends early for an unknown reason. Like any 4xx, it only blames outliers."""
@@ -25,9 +25,11 @@ class Assignment:
     __slots__ = (
         "_assignments",
         "_clock",
+        "_is_timed",
         "_metrics",
         "_prompts",
         "_server",
+        "_server_metrics",
         "address",
         "id",
         "may_retry",
@@ -51,6 +53,7 @@ class Assignment:
         self._metrics = metrics
         self._prompts = prompts
         self._start_on(server)
+        self._is_timed = True
         self.status = 0
         budget = server.pool.state.retry_budget
         budget.deposit()
@@ -65,6 +68,8 @@ class Assignment:
         self.address = server.address
         prompt = self._prompts.get(server.pool)
         self.ticket = server.pool.state.open_ticket(server.stats, prompt, self._clock.monotonic())
+        self._server_metrics = metrics_of(server)
+        self._server_metrics.count_request(self.ticket)
 
     def on_response(self, status: int, served_by: str, attempts: int) -> None:
         """Record the response's status and any retry, and move the request if a different server has answered.
@@ -89,9 +94,14 @@ class Assignment:
         # The chosen server refused or was unreachable, or the proxy does not know it yet.
         self.ticket.release(ok=False if attempts > 1 else None)
         self._update_health()
+        self._is_timed = False  # the proxy does not say when the request reached the other server
         self.address = served_by
         if server := _find_server(chosen.pool, served_by):
             self._start_on(server)
+
+    def on_first_token(self) -> None:
+        """Record the time to the response's first token."""
+        self._record_elapsed(self._server_metrics.ttft_seconds)
 
     def on_stream_failure(self, status: int, failure: Failure) -> None:
         """Record `status` as the outcome of a response that failed after its headers reported success."""
@@ -119,11 +129,17 @@ class Assignment:
         if not is_complete:
             self.ticket.release_with_status(ABORTED_STATUS)
         elif self.status:
+            self._record_elapsed(self._server_metrics.latency_seconds)
             self.ticket.release_with_status(self.status)
         else:
             self.ticket.release(None)
         if self._server.stats.failures:
             self._update_health()
+
+    def _record_elapsed(self, histogram: Histogram) -> None:
+        """Observe the time since the server was chosen. Failures are left out, because they would look fast."""
+        if self._is_timed and self.ticket.open and self.status < http_status.BAD_REQUEST:
+            histogram.observe(self._clock.monotonic() - self.ticket.started)
 
     def _update_health(self) -> None:
         """Let the server's health reflect the outcome at once."""

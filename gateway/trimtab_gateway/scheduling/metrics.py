@@ -1,4 +1,4 @@
-"""The counters of one service's scheduler. Counting is plain arithmetic; metrics are built only for a scrape."""
+"""The counters of a scheduler and of a server. Counting is plain arithmetic; metrics are built only for a scrape."""
 
 from __future__ import annotations
 
@@ -6,10 +6,15 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
+from operator import sub
+from weakref import WeakKeyDictionary
 
 from trimtab.balancer.shared_state import Ticket
+from trimtab_gateway.pool.pool import Server
 
 PICK_SECONDS_BUCKETS = (0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.05)
+RESPONSE_SECONDS_BUCKETS = tuple(step * 10.0**power for power in range(-3, 3) for step in (1, 1.5, 2, 2.5, 3, 4, 5, 7))
+"""From 1 ms to 700 s. More buckets make the dashboard's quantiles more exact, and take more memory for each server."""
 PICK_METHODS = ("prefix", "pinned", "load")
 
 
@@ -38,6 +43,90 @@ class Histogram:
         """Count one observation."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
+
+    @property
+    def count(self) -> int:
+        """The number of observations."""
+        return sum(self.counts)
+
+    def mean(self) -> float | None:
+        """Return the mean of the observations, or None if there are none."""
+        return self.total / self.count if self.count else None
+
+    def quantile(self, fraction: float) -> float | None:
+        """Estimate a quantile by interpolating within its bucket, as Prometheus does. None without observations."""
+        if not self.count:
+            return None
+        rank = fraction * self.count
+        lower = 0.0
+        for upper, count in zip(self.bounds, self.counts, strict=False):
+            if rank <= count:
+                return lower + (upper - lower) * rank / count
+            rank -= count
+            lower = upper
+        return lower
+
+    def copy(self) -> Histogram:
+        """Return a copy that later observations do not change."""
+        return self.since(Histogram(self.bounds))
+
+    def since(self, earlier: Histogram) -> Histogram:
+        """Return the observations that an earlier copy lacks."""
+        difference = Histogram(self.bounds)
+        difference.counts = list(map(sub, self.counts, earlier.counts))
+        difference.total = self.total - earlier.total
+        return difference
+
+
+class ServerMetrics:
+    """The requests that this gateway has sent to one server. A retried request counts for both of its servers.
+
+    Attributes:
+        cached_bytes: the part of `prompt_bytes` that the server was expected to have cached.
+        ttft_seconds: from the choice of the server to the first token, for the requests whose first token is reported.
+        latency_seconds: from the choice of the server to the end of a successful response.
+    """
+
+    __slots__ = ("cached_bytes", "latency_seconds", "prompt_bytes", "requests", "ttft_seconds")
+
+    def __init__(self) -> None:
+        self.requests = self.prompt_bytes = self.cached_bytes = 0
+        self.ttft_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
+        self.latency_seconds = Histogram(RESPONSE_SECONDS_BUCKETS)
+
+    def count_request(self, ticket: Ticket) -> None:
+        """Count one request, and its prompt if that was read."""
+        self.requests += 1
+        if (placement := ticket.placement) is not None:
+            self.prompt_bytes += placement.prompt_bytes
+            self.cached_bytes += placement.cached_bytes
+
+    def copy(self) -> ServerMetrics:
+        """Return a copy that later requests do not change."""
+        return self.since(NO_REQUESTS)
+
+    def since(self, earlier: ServerMetrics) -> ServerMetrics:
+        """Return what has been counted since an earlier copy was made."""
+        difference = ServerMetrics()
+        difference.requests = self.requests - earlier.requests
+        difference.prompt_bytes = self.prompt_bytes - earlier.prompt_bytes
+        difference.cached_bytes = self.cached_bytes - earlier.cached_bytes
+        difference.ttft_seconds = self.ttft_seconds.since(earlier.ttft_seconds)
+        difference.latency_seconds = self.latency_seconds.since(earlier.latency_seconds)
+        return difference
+
+
+NO_REQUESTS = ServerMetrics()
+# Not kept by service, because the proxy may retry a request on a server of another service.
+_METRICS_BY_SERVER: WeakKeyDictionary[Server, ServerMetrics] = WeakKeyDictionary()
+
+
+def metrics_of(server: Server) -> ServerMetrics:
+    """Return a server's counters, which last as long as its record."""
+    metrics = _METRICS_BY_SERVER.get(server)
+    if metrics is None:
+        metrics = _METRICS_BY_SERVER[server] = ServerMetrics()
+    return metrics
 
 
 class PickerMetrics:

@@ -1,0 +1,153 @@
+"""The dashboard's figures. Recent values are the difference between a counter and an earlier sample of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from trimtab.contract import Admission
+from trimtab_gateway.admission.counters import WAIT_SECONDS_BUCKETS
+from trimtab_gateway.pool.health import HealthState
+from trimtab_gateway.pool.pool import Server, Tier
+from trimtab_gateway.scheduling.metrics import NO_REQUESTS, Histogram, ServerMetrics, metrics_of
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.service import Service
+
+WINDOW_SECONDS = 60.0
+"""The period that the figures cover. A longer one gives steadier figures, which follow a change later."""
+SAMPLE_SECONDS = 10.0
+"""The step in which the window moves. A shorter one keeps more samples in memory."""
+MAX_MODELS = 20
+"""The model names that are listed for a service, which may have thousands of adapters."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """A copy of one service's counters. The defaults are those of a new service."""
+
+    servers: Mapping[Server, ServerMetrics] = field(default_factory=dict)
+    refused: Mapping[str, int] = field(default_factory=dict)
+    wait_seconds: Histogram = field(default_factory=lambda: Histogram(WAIT_SECONDS_BUCKETS))
+
+
+class DashboardData:
+    """Describes a directory's services. Use it only on the event loop."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._clock = directory.shared.clock
+        self._samples: deque[tuple[float, dict[Service, _Sample]]] = deque(
+            [(self._clock.monotonic(), {})], maxlen=round(WINDOW_SECONDS / SAMPLE_SECONDS) + 1
+        )
+
+    @contextmanager
+    def sampling(self) -> Iterator[None]:
+        """Sample the counters at regular intervals, until the block ends."""
+        task = asyncio.create_task(self._sample_regularly())
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    async def _sample_regularly(self) -> None:
+        """Add a sample of each service at each interval, and let requests run between two services."""
+        while True:
+            await asyncio.sleep(SAMPLE_SECONDS)
+            sampled_at = self._clock.monotonic()
+            samples = {}
+            for service in self._directory:
+                samples[service] = self._sample(service)
+                await asyncio.sleep(0)
+            self._samples.append((sampled_at, samples))
+
+    def _sample(self, service: Service) -> _Sample:
+        """Copy a service's counters."""
+        totals = {server: metrics_of(server) for server in service.pool.members.values()}
+        servers = {server: metrics.copy() for server, metrics in totals.items() if metrics.requests}
+        return _Sample(servers, self._refused(service), service.hold_queue.counters.wait_seconds.copy())
+
+    def _refused(self, service: Service) -> Counter[str]:
+        """Return a service's refused requests since its start, by reason."""
+        refused = Counter({str(reason): count for reason, count in service.hold_queue.counters.refused.items()})
+        refused["buffer_full"] = self._directory.proxy_buffers.refused[service.policy]
+        return refused
+
+    def services(self) -> Iterator[dict[str, Any]]:
+        """Yield each service's description as JSON, with None for what has not been measured."""
+        for service in sorted(self._directory, key=lambda service: service.policy):
+            sampled_at, samples = self._samples[0]
+            earlier = samples.get(service) or _Sample()
+            pool = service.pool
+            models = sorted(pool.models.cards())
+            servers = _describe_servers(service, earlier)
+            yield {
+                "policy": service.policy,
+                "window_seconds": self._clock.monotonic() - sampled_at,
+                "llm": pool.settings.llm,
+                "prefix_aware": pool.settings.prefix_aware,
+                "asleep": pool.is_asleep,
+                "models": models[:MAX_MODELS],
+                "model_count": len(models),
+                "slo": _describe_slo(pool.settings.admission),
+                "problems": service.describe()[1],
+                "queue": self._describe_queue(service, earlier),
+                "servers": servers,
+            }
+
+    def _describe_queue(self, service: Service, earlier: _Sample) -> dict[str, Any]:
+        """Describe the requests that wait now, and those that were admitted or refused since an earlier sample."""
+        queue = service.hold_queue
+        refused = {reason: count - earlier.refused.get(reason, 0) for reason, count in self._refused(service).items()}
+        return {
+            "waiting": len(queue),
+            "refused": refused,
+            "mean_wait_seconds": queue.counters.wait_seconds.since(earlier.wait_seconds).mean(),
+        }
+
+
+def _describe_slo(rules: Admission | None) -> dict[str, float | None] | None:
+    """Return the SLO's targets. A gateway is only told of them if the policy has admission control."""
+    if rules is None:
+        return None
+    return {
+        "ttft_seconds": rules.first_token_seconds,
+        "itl_seconds": rules.inter_token_seconds,
+        "latency_seconds": rules.response_seconds,
+    }
+
+
+def _describe_servers(service: Service, earlier: _Sample) -> list[dict[str, Any]]:
+    """Describe a service's servers and their traffic since an earlier sample, with the unhealthy ones first."""
+    servers = sorted(service.pool.members.values(), key=lambda server: (_is_well(server), server.endpoint))
+    recent = {server: metrics_of(server).since(earlier.servers.get(server, NO_REQUESTS)) for server in servers}
+    total_requests = sum(metrics.requests for metrics in recent.values())
+    return [
+        {
+            "endpoint": server.endpoint,
+            "description": server.description,
+            "health": server.health.state.value if server.address else None,
+            "probe_error": server.health.probe_error,
+            "unweighted": server.tier is Tier.UNWEIGHTED,
+            "in_flight": server.stats.in_flight,
+            "requests": metrics.requests,
+            "share": metrics.requests / total_requests if total_requests else None,
+            "cache_hit_rate": metrics.cached_bytes / metrics.prompt_bytes if metrics.prompt_bytes else None,
+            "ttft_seconds": _summarize(metrics.ttft_seconds),
+            "latency_seconds": _summarize(metrics.latency_seconds),
+        }
+        for server, metrics in recent.items()
+    ]
+
+
+def _is_well(server: Server) -> bool:
+    """Return whether nothing keeps requests from a server."""
+    return bool(server.address) and server.health.state is HealthState.HEALTHY and server.tier is Tier.NORMAL
+
+
+def _summarize(histogram: Histogram) -> dict[str, float | None]:
+    """Return the mean and the 95th percentile of some durations."""
+    return {"mean": histogram.mean(), "p95": histogram.quantile(0.95)}

@@ -1,0 +1,110 @@
+"""The gateway's dashboard, rendered in Chromium."""
+
+import re
+
+import pytest
+from support.browser import shown, text_of
+from support.gateway_dashboard import running_dashboard
+from support.gateway_pools import endpoint
+
+from trimtab.contract import Admission, Endpoint, ranking_document
+from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.dashboard.data import DashboardData
+from trimtab_gateway.pool.models import parse_cards
+
+MARKUP = "<img src=x onerror=document.title='taken'>"
+MISSING = "\N{EN DASH}"
+
+
+@pytest.fixture
+def gateway(clock):
+    with running_dashboard(clock) as dashboard:
+        yield dashboard
+
+
+@pytest.fixture
+def render(gateway, tmp_path):
+    def render(*, expects_errors=False, **options):
+        page, console = gateway.while_running(shown, f"{gateway.url}/trimtab", tmp_path, **options)
+        assert expects_errors or console == []
+        return page
+
+    return render
+
+
+def cells(page, heading):
+    return [text_of(cell) for cell in re.findall(f'data-head="{heading}">(.*?)</td>', page)]
+
+
+def test_an_llm_shows_its_slo_its_queue_and_each_servers_figures(gateway, render):
+    admission = Admission(first_token_seconds=2.0, inter_token_seconds=0.1)
+    service = gateway.add("chat", [1, 2], llm=True, prefix_aware=True, admission=admission)
+    service.pool.record_probe(service.pool.members[endpoint(1)], "Connection refused")
+    service.hold_queue.counters.refused[Refusal.TIMEOUT] += 3
+    for _ in range(2):
+        assignment = gateway.route(input="x" * 100_000)
+        gateway.pass_time(0.25)
+        assignment.on_first_token()
+    page = render()
+    assert "Model: m" in text_of(page)
+    assert "TTFT target 2.00 s ITL target 100 ms" in text_of(page)
+    assert f"waiting 0 mean wait {MISSING} refused 3 timed out: 3" in text_of(page)
+    assert cells(page, "health") == ["down Connection refused", "healthy"]
+    assert cells(page, "share of requests") == ["0 %", "100 %"]
+    assert cells(page, "in flight") == ["0", "2"]
+    assert cells(page, "est. cache hits") == [MISSING, "48 %"]  # the whole blocks of the second prompt
+    assert cells(page, "mean TTFT") == [MISSING, "250 ms"]
+
+
+def test_a_service_that_is_not_an_llm_shows_latency_instead_of_ttft(gateway, render):
+    gateway.add("web", [1])
+    gateway.play(3, lambda _: (200, 0.05))
+    page = render()
+    assert cells(page, "mean latency") == ["50 ms"]
+    assert "TTFT" not in page
+    assert "cache" not in page
+
+
+def test_model_and_server_names_with_markup_stay_text(gateway, render, clock):
+    pool = gateway.add(MARKUP, [1]).pool
+    rows = [Endpoint(name, name, 1, 0.5, "serving") for name in (endpoint(1), f"http://host/{MARKUP}")]
+    timing = {"seq": 9, "published_at": clock.time(), "valid_for": 900}
+    ranking = ranking_document(policy=pool.policy, endpoints=rows, limit=None, panic=False, **timing)
+    assert pool.state._ranking_cache.offer(ranking, clock.time())
+    pool.models.record(endpoint(1), parse_cards([{"id": MARKUP}]))
+    pool.record_probe(pool.members[endpoint(1)], MARKUP)
+    pool.members[endpoint(1)].description = MARKUP
+    page = render()
+    escaped = MARKUP.replace("<", "&lt;").replace(">", "&gt;")
+    assert f"Model: {escaped}" in page
+    assert f"http://host/{escaped}" in cells(page, "server")
+    assert f"{endpoint(1)} {escaped}" in cells(page, "server")
+    assert f"down {escaped}" in cells(page, "health")
+    assert "<title>Trimtab gateway" in page
+    assert "<img" not in re.sub('id="[^"]*"', "", page)
+
+
+def test_a_large_fleet_makes_a_short_page(gateway, render):
+    gateway.add("web", range(1, 201))
+    page = render()
+    assert len(cells(page, "server")) == 50
+    assert "Show 150 more" in page
+
+
+@pytest.mark.parametrize(
+    ("answers", "message"), [(0, "The gateway is unreachable"), (1, "The gateway has been unreachable since")]
+)
+def test_the_page_says_when_the_gateway_stops_answering(gateway, render, monkeypatch, answers, message):
+    gateway.add("web", [1])
+    remaining = [DashboardData.services] * answers
+
+    def services(data):
+        if not remaining:
+            raise TimeoutError
+        return remaining.pop()(data)
+
+    monkeypatch.setattr(DashboardData, "services", services)
+    page = render(expects_errors=True, virtual_ms=3000)
+    assert message in page
+    assert '<main id="main" class="old">' in page
+    assert len(cells(page, "server")) == answers

@@ -1,0 +1,60 @@
+"""A gateway's dashboard and metrics on a real port, with the gateway's event loop in virtual time."""
+
+import asyncio
+from contextlib import ExitStack, contextmanager
+
+import requests
+from prometheus_client.parser import text_string_to_metric_families
+from support.eventually import PATIENCE_SECONDS
+from support.gateway_pools import Pools
+
+from lab.clock import VirtualEventLoop
+from trimtab_gateway.metrics import serve_metrics
+
+
+class Dashboard(Pools):
+    """Services whose event loop runs only while the test waits for a reader, or lets time pass."""
+
+    def __init__(self, clock):
+        super().__init__(clock)
+        self.loop = VirtualEventLoop(clock, auto_advance=False)
+        self.url = ""
+
+    def pass_time(self, seconds):
+        self.loop.run_until_complete(self.loop.advance(seconds))
+
+    def while_running(self, read, *arguments, **options):
+        return self.loop.run_until_complete(asyncio.to_thread(read, *arguments, **options))
+
+    def request(self, path, method="GET", **options):
+        return self.while_running(requests.request, method, self.url + path, timeout=PATIENCE_SECONDS, **options)
+
+    def services(self):
+        return self.request("/trimtab/services").json()["services"]
+
+    def column(self, name):
+        """Return one field of the servers of all services."""
+        return [server[name] for service in self.services() for server in service["servers"]]
+
+    def series(self, name):
+        """Return a per-server metric's values by server."""
+        families = text_string_to_metric_families(self.request("/metrics").text)
+        samples = [sample for family in families for sample in family.samples]
+        return {s.labels["server"]: s.value for s in samples if s.name == f"trimtab_gateway_server_{name}"}
+
+
+@contextmanager
+def running_dashboard(clock):
+    dashboard = Dashboard(clock)
+    loop = dashboard.loop
+
+    async def start():
+        return stack.enter_context(serve_metrics(dashboard.directory, "127.0.0.1", 0))
+
+    try:
+        with ExitStack() as stack:
+            dashboard.url = f"http://127.0.0.1:{loop.run_until_complete(start())}"
+            yield dashboard
+    finally:
+        loop.run_until_complete(loop.shutdown_default_executor())
+        loop.close()

@@ -1,0 +1,146 @@
+"""The gateway reports what it has measured of each server, as JSON for its dashboard and as metrics."""
+
+import pytest
+import requests
+from support.eventually import PATIENCE_SECONDS
+from support.gateway_dashboard import running_dashboard
+from support.gateway_pools import MODEL, answer, endpoint, number_of
+
+from trimtab.contract import Admission
+from trimtab_gateway.admission.counters import Refusal
+from trimtab_gateway.dashboard import loop_reader
+from trimtab_gateway.scheduling.metrics import Failure
+
+NOT_MEASURED = {"mean": None, "p95": None}
+LLM = {"llm": True, "prefix_aware": True}
+
+
+@pytest.fixture
+def gateway(clock):
+    with running_dashboard(clock) as dashboard:
+        yield dashboard
+
+
+def test_a_server_without_requests_has_no_figures_instead_of_zeros(gateway):
+    gateway.add("chat", [1], **LLM, admission=Admission(first_token_seconds=2.0))
+    (service,) = gateway.services()
+    (server,) = service["servers"]
+    assert service["models"] == [MODEL]
+    assert service["slo"] == {"ttft_seconds": 2.0, "itl_seconds": None, "latency_seconds": None}
+    assert service["queue"]["mean_wait_seconds"] is None
+    assert (server["health"], server["share"], server["cache_hit_rate"]) == ("healthy", None, None)
+    assert server["ttft_seconds"] == server["latency_seconds"] == NOT_MEASURED
+    assert gateway.series("requests_total") == {endpoint(1): 0}
+    assert gateway.series("ttft_seconds_count") == gateway.series("prompt_bytes_total") == {}
+
+
+def test_share_and_cache_hits_follow_the_requests_and_not_the_weights(gateway):
+    gateway.add("chat", [1, 2], **LLM)
+    (busy,) = set(gateway.play(10, lambda _: (200, 0.01), lambda _: {"input": "x" * 20_000}))
+    servers = {server["endpoint"]: server for server in gateway.services()[0]["servers"]}
+    assert (servers[endpoint(busy)]["share"], servers[endpoint(3 - busy)]["share"]) == (1.0, 0.0)
+    assert servers[endpoint(busy)]["cache_hit_rate"] == pytest.approx(0.9, abs=0.05)
+    assert servers[endpoint(3 - busy)]["cache_hit_rate"] is None
+    assert gateway.series("requests_total") == {endpoint(busy): 10, endpoint(3 - busy): 0}
+
+
+def test_ttft_latency_and_requests_in_flight_are_measured(gateway):
+    gateway.add("chat", [1], **LLM)
+    assignment = gateway.route()
+    assignment.on_response(200, assignment.address, 1)
+    gateway.pass_time(0.5)
+    assignment.on_first_token()
+    assert gateway.column("in_flight") == [1]
+    assert gateway.series("in_flight_requests") == {endpoint(1): 1}
+    gateway.pass_time(2.5)
+    assignment.finish()
+    assert gateway.column("in_flight") == [0]
+    assert gateway.column("ttft_seconds")[0]["mean"] == 0.5
+    assert gateway.column("latency_seconds")[0]["mean"] == 3.0
+    assert gateway.series("ttft_seconds_sum") == {endpoint(1): 0.5}
+    assert gateway.series("latency_seconds_sum") == {endpoint(1): 3.0}
+
+
+@pytest.mark.parametrize(("slow_count", "p95"), [(4, 0.09), (10, 4.5), (100, 4.5)])
+def test_p95_reflects_only_the_slowest_twentieth_of_the_requests(gateway, slow_count, p95):
+    gateway.add("web", [1])
+    latencies = iter([4.5] * slow_count + [0.09] * (100 - slow_count))
+    gateway.play(100, lambda _: (200, next(latencies)))
+    gateway.pass_time(5)
+    assert gateway.column("latency_seconds")[0]["p95"] == pytest.approx(p95, rel=0.15)
+
+
+def test_failed_requests_do_not_make_a_server_look_fast(gateway):
+    gateway.add("chat", [1], **LLM)
+    answer(gateway.route(), 500)
+    cut = gateway.route()
+    cut.on_response(200, cut.address, 1)
+    cut.on_stream_failure(502, Failure.CUT_STREAM)
+    cut.on_first_token()
+    cut.finish()
+    assert gateway.column("requests") == [2]
+    assert gateway.column("latency_seconds") == gateway.column("ttft_seconds") == [NOT_MEASURED]
+
+
+def test_a_request_retried_in_another_service_counts_for_both_servers_and_is_not_timed(gateway):
+    gateway.add("a", [1])
+    gateway.add("b", [2])
+    assignment = gateway.route()
+    assignment.on_response(200, f"127.0.0.{3 - number_of(assignment.address)}:8000", 2)
+    assignment.finish()
+    assert gateway.column("requests") == [1, 1]
+    assert gateway.column("latency_seconds") == [NOT_MEASURED, NOT_MEASURED]
+
+
+def test_figures_cover_the_last_minute_while_the_metrics_keep_counting(gateway):
+    service = gateway.add("web", [1])
+    answer(gateway.route())
+    service.hold_queue.counters.refused[Refusal.TIMEOUT] += 3
+    service.hold_queue.counters.wait_seconds.observe(0.25)
+    gateway.pass_time(59)
+    queue = gateway.services()[0]["queue"]
+    assert (gateway.column("share"), queue["refused"]["timeout"], queue["mean_wait_seconds"]) == ([1.0], 3, 0.25)
+    gateway.pass_time(12)
+    queue = gateway.services()[0]["queue"]
+    assert (gateway.column("share"), queue["refused"]["timeout"], queue["mean_wait_seconds"]) == ([None], 0, None)
+    assert gateway.series("requests_total") == {endpoint(1): 1}
+
+
+def test_a_server_that_is_down_comes_first_with_the_error_of_its_probe(gateway):
+    pool = gateway.add("web", [1, 2]).pool
+    pool.record_probe(pool.members[endpoint(2)], "Connection refused")
+    assert gateway.column("endpoint") == [endpoint(2), endpoint(1)]
+    assert gateway.column("health") == ["down", "healthy"]
+    assert gateway.column("probe_error") == ["Connection refused", ""]
+
+
+def test_series_are_limited_to_200_servers_and_leave_with_their_server(gateway):
+    service = gateway.add("web", range(1, 251))
+    assert len(gateway.series("health")) == 200
+    gateway.publish(service, [7])
+    assert gateway.series("health") == {endpoint(7): 1}
+
+
+@pytest.mark.parametrize("path", ["/", "/metrics", "/anything", "/trimtabs"])
+def test_every_path_outside_the_dashboard_answers_with_the_metrics(gateway, path):
+    assert "trimtab_gateway_unrouted_total" in gateway.request(path).text
+
+
+@pytest.mark.parametrize("path", ["/", "/trimtab"])
+def test_a_browser_is_redirected_to_the_dashboard_by_a_relative_url(gateway, path):
+    response = gateway.request(path, headers={"Accept": "text/html"})
+    assert response.history[0].headers["Location"] == "trimtab/"
+    assert "default-src 'none'" in response.headers["Content-Security-Policy"]
+    assert "<title>Trimtab gateway" in response.text
+
+
+def test_the_dashboard_is_read_only_and_serves_only_its_own_files(gateway):
+    assert gateway.request("/trimtab/services", "POST").status_code == 405
+    assert gateway.request("/trimtab/data.py").status_code == 404
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/trimtab/services"])
+def test_a_blocked_event_loop_gives_503_instead_of_an_unsynchronised_read(gateway, monkeypatch, path):
+    monkeypatch.setattr(loop_reader, "TIMEOUT_SECONDS", 0.0)
+    response = requests.get(gateway.url + path, timeout=PATIENCE_SECONDS)
+    assert (response.status_code, response.text) == (503, "the gateway's event loop does not respond\n")
