@@ -28,6 +28,7 @@ from trimtab_controller.model.state import PolicyState
 from trimtab_controller.model.tick_record import admission_status, encode_reading
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.logs import configure
+from trimtab_controller.report.traffic_share import measure_shares
 from trimtab_controller.scaler.parse import ASLEEP
 from trimtab_controller.scaler.write_checks import describe_holder
 from trimtab_controller.settings import Settings
@@ -87,6 +88,7 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         level = _service_level(policy, snapshot, app.clock.time())
         state["slo"] = slo_report(level)
         state["in_flight"] = total_in_flight(service.instances)
+        state["traffic_share"] = asdict(measure_shares(service))
         state["not_measured"] = unmeasurable_objectives(policy.spec.slo, service)
         state["scale"] = encode_reading(service.scale)
         state["queue"] = encode_reading(service.queue)
@@ -141,12 +143,7 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
             f"  ranking  seq {ranking['seq']}, {state['age_seconds']:.0f} s old, "
             f"valid {ranking['valid_for']:.0f} s{panic}"
         )
-        rows = [
-            (row["rank"], row["instance"], row["endpoint"], format_number(row["weight"]), row["state"],
-             format_number(row["latency"], " s"), format_number(row["cpu"]), row["why"])
-            for row in ranking["endpoints"]
-        ]  # fmt: skip
-        lines.append(table(("RANK", "INSTANCE", "ENDPOINT", "WEIGHT", "STATE", "LATENCY", "CPU", "WHY"), rows, "  "))
+        lines += _server_lines(ranking, state["traffic_share"])
     lines += [f"  slo      {line}" for line in format_slo(state["slo"])]
     lines += [
         f"  slo      {name}: has a target but cannot be measured: {why}" for name, why in state["not_measured"].items()
@@ -162,6 +159,26 @@ def _policy_lines(state: dict[str, Any], now: float) -> list[str]:
     if state["hpa"] is not None:
         lines.append(f"  hpa      {_format_hpa(state['hpa'])}")
     return lines
+
+
+def _server_lines(ranking: dict[str, Any], traffic_share: dict[str, Any]) -> list[str]:
+    """Render a ranking's servers. With cache-aware routing, add their measured shares, which the weights are not."""
+    header = ["RANK", "INSTANCE", "ENDPOINT", "WEIGHT", "STATE", "LATENCY", "CPU", "WHY"]
+    rows = [
+        [row["rank"], row["instance"], row["endpoint"], format_number(row["weight"]), row["state"],
+         format_number(row["latency"], " s"), format_number(row["cpu"]), row["why"]]
+        for row in ranking["endpoints"]
+    ]  # fmt: skip
+    if not (ranking["prefix_aware"] and rows):
+        return [table(header, rows, "  ")]
+    column = header.index("WEIGHT") + 1
+    header.insert(column, "SHARE")
+    for cells, row in zip(rows, ranking["endpoints"], strict=True):
+        share = traffic_share["by_instance"].get(row["instance"])
+        cells.insert(column, None if share is None else f"{share:.0%}")
+    reason = traffic_share["not_measured"]
+    meaning = "the measured share of the requests" if reason is None else f"not measured: {reason}"
+    return [table(header, rows, "  "), f"  routing  cache-aware, so WEIGHT is not the share. SHARE is {meaning}"]
 
 
 def _admission_lines(admission: dict[str, Any]) -> list[str]:

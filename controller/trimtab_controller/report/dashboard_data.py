@@ -12,6 +12,7 @@ from trimtab_controller.model.sample import Fresh, Signal, fresh_signal_value
 from trimtab_controller.model.slo_status import slo_status
 from trimtab_controller.model.snapshot import ServiceSnapshot, known, mean_cache_hit_rate, total_in_flight
 from trimtab_controller.model.tick import PolicyTick
+from trimtab_controller.report.traffic_share import measure_shares
 
 MAX_NOTES = 8
 
@@ -106,7 +107,9 @@ def current_weights(tick: PolicyTick) -> Mapping[str, float]:
 
 def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
     """Return the dashboard's row for each instance, with unhealthy ones first and then by descending weight."""
-    service, shares = tick.service, current_weights(tick)
+    service = tick.service
+    weights = current_weights(tick)
+    shares = measure_shares(service).by_instance
     ranked = {row.instance: row for row in (tick.plan.publish and tick.plan.publish.endpoints) or ()}
     objectives = latency_objectives(tick)
     rows = []
@@ -118,7 +121,8 @@ def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
                 "instance": instance.name,
                 "endpoint": instance.endpoint,
                 "state": None if row is None else row.state.value,
-                "weight": shares.get(instance.name),
+                "weight": weights.get(instance.name),
+                "share": shares.get(instance.name),
                 "age": None if row is None else row.age,
                 "why": "" if row is None else str(row.why),
                 "latency": signals.get("latency"),
@@ -130,9 +134,9 @@ def instance_rows(tick: PolicyTick) -> list[dict[str, Any]]:
     if not service.instances_complete:
         why = "not observed now; its last weight is still in Redis"
         gone: dict[str, Any] = {"endpoint": None, "state": EndpointState.STALE.value, "age": None, "why": why}
-        gone |= {"latency": None, "cache_hit_rate": None, "slo": dict.fromkeys(objectives)}
-        unseen = shares.keys() - {instance.name for instance in service.instances}
-        rows += [{"instance": name, "weight": shares[name], "signals": {}, **gone} for name in unseen]
+        gone |= {"share": None, "latency": None, "cache_hit_rate": None, "slo": dict.fromkeys(objectives)}
+        unseen = weights.keys() - {instance.name for instance in service.instances}
+        rows += [{"instance": name, "weight": weights[name], "signals": {}, **gone} for name in unseen]
     return sorted(
         rows, key=lambda r: (r["state"] in {None, EndpointState.SERVING}, -(r["weight"] or 0.0), r["instance"])
     )

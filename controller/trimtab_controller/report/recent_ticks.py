@@ -31,6 +31,7 @@ from trimtab_controller.report.dashboard_data import (
     latency_objectives,
     service_status,
 )
+from trimtab_controller.report.traffic_share import measure_shares
 
 MAX_TICKS = 240
 """The ticks kept per policy: one hour at the default interval."""
@@ -160,6 +161,7 @@ class PolicyHistory:
                 "objectives": [objective_as_json(objective) for objective in objectives],
             },
             "llm": spec.is_llm,
+            "prefix_aware": spec.is_prefix_aware,
         }
         if tick is None:
             return rules
@@ -172,6 +174,7 @@ class PolicyHistory:
             **dashboard_figures(tick),
             "in_flight_is_partial": is_in_flight_partial(tick.service),
             "instances": instance_rows(tick),
+            "share_not_measured": measure_shares(tick.service).not_measured,
             "notes": dashboard_notes(tick),
             "standing": {"is": now, "since": self.standing[1], "text": text},
             **rules,
@@ -239,7 +242,7 @@ def _summarize(service: PolicyHistory) -> dict[str, Any]:
     moves = tuple(service.moves)
     rows = latest.get("instances")
     if rows is not None:
-        columns = ("instance", "state", "weight", "latency", "age")
+        columns = ("instance", "state", "weight", "share", "latency", "age")
         latest |= {
             "instances": [{key: row[key] for key in columns} for row in rows[:MAX_CHARTED_INSTANCES]],
             "count": len(rows),

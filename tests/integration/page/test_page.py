@@ -1,15 +1,13 @@
 """The dashboard, rendered in Chromium from real ticks."""
 
 import json
-import os
 import re
-import shutil
-import subprocess
 import urllib.error
 import urllib.request
 from dataclasses import replace
 
 import pytest
+from support.browser import shown, text_of
 from support.eventually import PATIENCE_SECONDS
 
 from trimtab_controller.decide.decide import decide
@@ -54,7 +52,7 @@ def policy(name="web", **spec):
     )
 
 
-def played(history, rules, latencies, ticks=8, hit_rates=None, refused_rps=None):
+def played(history, rules, latencies, ticks=8, hit_rates=None, refused_rps=None, rates=None):
     """So many real ticks of a fleet in which each instance answers as fast as given."""
     memory, weights = PolicyState(), {}
     for number in range(ticks):
@@ -62,6 +60,8 @@ def played(history, rules, latencies, ticks=8, hit_rates=None, refused_rps=None)
         signals = {
             name: {Signal.LATENCY: Fresh(s, 1.0), Signal.RATE: Fresh(10.0, 1.0)} for name, s in latencies.items()
         }
+        for name, rate in (rates or {}).items():
+            signals[name][Signal.RATE] = Fresh(rate, 1.0)
         optional = {name: {Signal.CACHE_HIT_RATE: hit_rate} for name, hit_rate in (hit_rates or {}).items()}
         instances = tuple(
             Instance(name, f"http://{name}:8000", seen, optional_signals=optional.get(name, {}))
@@ -93,36 +93,6 @@ def url(history):
 def ask(url):
     with urllib.request.urlopen(url, timeout=PATIENCE_SECONDS) as answer:
         return json.load(answer)
-
-
-def shown(url, folder):
-    """The page's elements after it has loaded, and what the browser's console said."""
-    browser = shutil.which("chromium") or pytest.skip("chromium is not installed: hack/tools.sh tests")
-    quiet = [
-        "--disable-gpu",
-        "--disable-quic",
-        "--no-first-run",
-        "--disable-background-networking",
-        "--disable-component-update",
-    ]
-    as_root = ["--no-sandbox"] if os.geteuid() == 0 else []
-    command = [
-        browser,
-        "--headless",
-        *quiet,
-        *as_root,
-        "--disable-sync",
-        f"--user-data-dir={folder}",
-        "--enable-logging=stderr",
-    ]
-    done = subprocess.run(
-        [*command, "--virtual-time-budget=2000", "--dump-dom", url],
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=True,
-    )
-    return done.stdout, [line for line in done.stderr.splitlines() if "CONSOLE" in line]
 
 
 def test_replica_names_the_owners_of_the_other_policies(history, url, tmp_path):
@@ -164,6 +134,26 @@ def test_dashboard_of_an_llm_shows_cache_hit_rates_and_calls_no_long_answer_slow
     assert re.findall(r'data-head="cache hits">(.*?)<', page) == ["90 %", "50 %", "\N{EN DASH}"]
     assert re.search(r"Prefix cache hit rate</h2><span[^>]*>70 %", page)
     assert "has a mean latency of" not in page
+
+
+def test_cache_aware_service_shows_measured_shares_beside_equal_weights(history, url, tmp_path):
+    rules = policy(signals={"preset": "vllm"})
+    history.keep([rules])
+    played(history, rules, {"web-a": 0.1, "web-b": 0.1}, rates={"web-a": 9.0, "web-b": 1.0})
+    page, said = shown(f"{url}/#/{KEY}", tmp_path)
+    assert said == []
+    assert re.findall(r'data-head="weight">(.*?)<', page) == ["50 %", "50 %"]
+    assert re.findall(r'data-head="share of requests">(.*?)<', page) == ["90 %", "10 %"]
+    overview, _ = shown(url, tmp_path)
+    assert 'aria-label="shares: web-a 90 %, web-b 10 %"' in overview
+
+
+def test_idle_cache_aware_service_says_that_its_shares_are_not_measured(history, url, tmp_path):
+    rules = policy(signals={"preset": "vllm"})
+    history.keep([rules])
+    played(history, rules, {"web-a": 0.1, "web-b": 0.1}, rates={"web-a": 0.0, "web-b": 0.0})
+    assert "The share is not measured: no recent requests." in shown(f"{url}/#/{KEY}", tmp_path)[0]
+    assert "traffic of 2 servers not measured" in text_of(shown(url, tmp_path)[0])
 
 
 def test_dashboard_shows_refusals_at_the_gateway_as_slo_violations(history, url, tmp_path):
@@ -229,10 +219,6 @@ def llm_page(history, url, folder, place, slo, ttft=0.2, **seen):
     page, said = shown(f"{url}/#/{place}", folder)
     assert said == []
     return page
-
-
-def text_of(page):
-    return " ".join(re.sub("<[^>]*>", " ", page).split())
 
 
 BOTH_PAGES = pytest.mark.parametrize("place", ["", KEY], ids=["list", "service"])

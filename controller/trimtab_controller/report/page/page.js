@@ -81,7 +81,7 @@ const NOTE_TITLES = { slow: "Slow server", instance: "Unhealthy server", held: "
 function notesOf(service) {
   const rows = service.instances || [], others = (row) => median(rows.filter((other) => other !== row && known(other.latency)).map((other) => other.latency));
   const slow = rows.filter((row) => instanceProblem(row, rows, service) === "slow")
-    .map((row) => ({ is: "slow", text: `${row.instance} has a mean latency of ${seconds(row.latency)}, against ${seconds(others(row))} on the others. It gets ${percent(row.weight)} of new requests.` }));
+    .map((row) => ({ is: "slow", text: `${row.instance} has a mean latency of ${seconds(row.latency)}, against ${seconds(others(row))} on the others. Its weight is ${percent(row.weight)}.` }));
   const more = [...slow, ...(service.notes || []).filter((note) => note.is !== NOTE_IMPLIED_BY_STATUS[service.standing?.is])].map((note) => ({ ...note, tone: tone(note.is), is: `${NOTE_TITLES[note.is] ?? note.is}:` }));
   return [standing(service), ...more.sort((a, b) => (b.tone === "bad") - (a.tone === "bad"))].filter(Boolean);
 }
@@ -95,16 +95,23 @@ function failureRates(service) {
     .flatMap(([rate, kind, isBad], place) => [place ? ", " : "", h("span", { class: isBad ? "bad whole" : "whole" }, `${count(rate)} ${kind}/s`)]);
 }
 
-function shares(rows, service) {
+// Draw the servers' weights or measured shares, as `field` says, in one bar.
+function strip(rows, service, field) {
   let x = 0;
   const parts = rows.map((row) => {
-    const wide = (row.weight || 0) * 400, from = x, odd = tone(instanceProblem(row, rows, service)) === "bad";
+    const wide = (row[field] || 0) * 400, from = x, odd = tone(instanceProblem(row, rows, service)) === "bad";
     x += wide;
     return s("rect", { x: from + 0.5, y: 0, width: Math.max(odd ? 3 : 0, wide - 1), height: 14, fill: odd ? "var(--bad)" : "var(--blue)", opacity: odd ? 1 : 0.55 },
-      s("title", {}, `${row.instance}: ${percent(row.weight)}`));
+      s("title", {}, `${row.instance}: ${percent(row[field])}`));
   });
-  const summary = rows.slice(0, 5).map((row) => `${row.instance} ${percent(row.weight)}`).join(", ");
-  return s("svg", { class: "strip", viewBox: "0 0 400 14", preserveAspectRatio: "none", role: "img", "aria-label": `weights: ${summary}` }, parts);
+  const summary = rows.slice(0, 5).map((row) => `${row.instance} ${percent(row[field])}`).join(", ");
+  return s("svg", { class: "strip", viewBox: "0 0 400 14", preserveAspectRatio: "none", role: "img", "aria-label": `${field}s: ${summary}` }, parts);
+}
+// With cache-aware routing, the weights say little about where requests go.
+function routingFigure(rows, service) {
+  const [field, title, missing] = service.prefix_aware ? ["share", "traffic", "not measured"] : ["weight", "weights", "none"];
+  return h("span", { class: "figure" }, h("span", { class: "label" }, known(service.count) ? `${title} of ${plural(service.count, "server")}` : title),
+    rows.some((row) => known(row[field])) ? strip(rows, service, field) : h("span", { class: "soft" }, missing));
 }
 
 function replicaCount(service) {
@@ -137,7 +144,7 @@ function overview(services, now) {
     return h("a", { class: "panel service", href: `#/${service.policy}`, id: `to-${service.policy}` },
       h("span", { class: "title" }, service.policy, " ", service.mode === "observe" ? h("span", { class: "tag soft" }, "observe only") : null),
       h("span", { class: "objectives" }, latencyObjectives(service).length ? null : figure("latency target", h("span", { class: "soft" }, "not set")), objectives.map((objective) => objectiveFigure(objective, service))),
-      h("span", { class: "figure" }, h("span", { class: "label" }, known(service.count) ? `weights of ${plural(service.count, "server")}` : "weights"), rows.some((row) => known(row.weight)) ? shares(rows, service) : h("span", { class: "soft" }, "none")),
+      routingFigure(rows, service),
       loadFigures(service),
       note ? h("span", { class: `note ${note.tone}` }, h("b", {}, note.is), ` ${note.text}`)
         : move ? h("span", { class: "note soft" }, `${ago(move.at, now)}: ${change(move)}: ${move.why}`) : null);
@@ -273,12 +280,13 @@ function instances(service) {
   const body = rows.map((row) => {
     const word = instanceProblem(row, service.instances, service);
     const measured = objectives.map(({ name, target }) => (row.slo[name] > target ? h("b", { class: "bad", title: `above the target of ${seconds(target)}` }, seconds(row.slo[name])) : seconds(row.slo[name])));
-    return [row.instance, h("span", { class: word ? tone(word) : row.state ? "good" : "soft" }, word || row.state || "discovered"), percent(row.weight), ...measured, ...(showsMean ? [seconds(row.latency)] : []),
+    return [row.instance, h("span", { class: word ? tone(word) : row.state ? "good" : "soft" }, word || row.state || "discovered"), percent(row.weight), ...(service.prefix_aware ? [percent(row.share)] : []), ...measured, ...(showsMean ? [seconds(row.latency)] : []),
       count(row.signals.inFlight), count(row.signals.rate), ...(hasCache ? [percent(row.cache_hit_rate)] : []), row.why];
   });
-  const heads = [["server"], ["state"], ["weight", "n"], ...objectives.map((objective) => [objective.label, "n"]), ...(showsMean ? [["mean latency", "n"]] : []),
+  const heads = [["server"], ["state"], ["weight", "n"], ...(service.prefix_aware ? [["share of requests", "n"]] : []), ...objectives.map((objective) => [objective.label, "n"]), ...(showsMean ? [["mean latency", "n"]] : []),
     ["in flight", "n"], ["requests/s", "n"], ...(hasCache ? [["cache hits", "n"]] : []), ["reason for the weight", "long"]];
-  return h("section", { class: "panel" }, h("h2", {}, "Servers"), table(heads, body),
+  const caption = `Routing is cache-aware, so the weight is not the share of the requests.${service.share_not_measured ? ` The share is not measured: ${service.share_not_measured}.` : ""}`;
+  return h("section", { class: "panel" }, h("h2", {}, "Servers"), table(heads, body), service.prefix_aware ? h("p", { class: "caption" }, caption) : null,
     left > 0 ? h("button", { id: "all", click: () => { showAll = true; refresh(); } }, `Show ${left} more`) : null);
 }
 
