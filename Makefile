@@ -73,13 +73,17 @@ e2e: env cluster  ## the image on a real node, with the gateway beside a plain S
 	@hack/e2e.sh
 	@$(BIN)/python -m lab.e2e $(E2E_ARGS)
 
-check: env  ## lint, types, import contracts
+check: env  ## lint (Python and Lua), types, import contracts
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
+	@hack/tools.sh lint
+	@luacheck --quiet --config gateway/lua/.luacheckrc gateway/lua
+	@$(BIN)/python hack/embed_lua.py --check
 
 format: env  ## format and fix what can be fixed
+	@$(BIN)/python hack/embed_lua.py
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 

@@ -3,11 +3,16 @@
 # Any other user is told how to: this script never calls sudo.
 # `tests` adds a C compiler, for Redis in virtual time. `integration` adds libfaketime, for skewed clocks, and chromium,
 # for the dashboard. Tests that need one of these three are skipped where it cannot be installed.
+# `lint` installs only luacheck, for the Lua filters of the gateway.
 # Daemons that the packages start by themselves are left alone: ours run on free loopback ports.
 set -euo pipefail
 missing=()
-command -v prometheus >/dev/null || missing+=(prometheus)
-command -v redis-server >/dev/null || missing+=(redis-server)
+if [ "${1:-}" = lint ]; then
+    command -v luacheck >/dev/null || missing+=(lua-check)
+else
+    command -v prometheus >/dev/null || missing+=(prometheus)
+    command -v redis-server >/dev/null || missing+=(redis-server)
+fi
 extra=()
 case "${1:-}" in
 tests)

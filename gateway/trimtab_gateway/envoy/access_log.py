@@ -1,7 +1,7 @@
 """Receives Envoy's access log, which reports what the picker cannot see without reading response bodies.
 
-Envoy logs only responses that failed after their headers, LLM requests whose client hung up, and the ids of stored
-responses. Any other response costs nothing here.
+Envoy logs only responses that failed after their headers, and LLM requests whose client hung up. The configurations of
+earlier releases also log the ids of stored responses. Any other response costs nothing here.
 """
 
 from __future__ import annotations

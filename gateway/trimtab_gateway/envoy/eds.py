@@ -75,11 +75,16 @@ class EdsStream(WatchStream):
 
     def _read_node_metadata(self, metadata: Mapping[str, str]) -> None:
         """Note what Envoy says about its configuration."""
-        self._picker.has_outdated_envoy = CONFIG_VERSION not in metadata
+        self._picker.has_current_config[self] = CONFIG_VERSION in metadata
         if mebibytes := as_integer(metadata.get(BUFFER_MIB, "")):
             self._picker.directory.proxy_buffers.capacity_bytes = mebibytes << 20
         elif BUFFER_MIB in metadata:
             self._picker.warn_about_proxy(f'{BUFFER_MIB} is ignored; expected a quoted positive integer such as "448"')
+
+    def on_stream_closed(self) -> None:
+        """Forget this Envoy's configuration."""
+        super().on_stream_closed()
+        self._picker.has_current_config.pop(self, None)
 
     def push_updates(self) -> None:
         """Send the endpoint list if Envoy has a request pending and its own list is out of date."""

@@ -42,6 +42,15 @@ SUBSET = "x-gateway-destination-endpoint-subset"
 _NO_REQUEST = Request({}, has_body=False)
 
 
+def _subset_hint(message: ProcessingRequest) -> frozenset[str] | None:
+    """Return the addresses to which the proxy restricts a request, given as a list or separated by commas."""
+    hint = namespace_of(message.metadata_context, "envoy.lb.subset_hint").get(SUBSET)
+    if hint is None:
+        return None
+    texts = [hint.string_value, *(value.string_value for value in hint.list_value.values)]
+    return frozenset(address.strip() for text in texts for address in text.split(","))
+
+
 class ExtProcStream(BodyReader):
     """One proxied HTTP request, from its headers until the response ends or the client disconnects."""
 
@@ -80,8 +89,7 @@ class ExtProcStream(BodyReader):
         if message.HasField("protocol_config"):
             config = message.protocol_config
             self.modes = BodyModes(config.request_body_mode, config.response_body_mode, are_announced=True)
-        hint = namespace_of(message.metadata_context, "envoy.lb.subset_hint").get(SUBSET)
-        subset = None if hint is None else frozenset(value.string_value for value in hint.list_value.values)
+        subset = _subset_hint(message)
         headers = header_map(message.request_headers.headers)
         self._request = request = Request(headers, not message.request_headers.end_of_stream, subset)
         self._body_bytes = request.content_length
@@ -191,11 +199,14 @@ class ExtProcStream(BodyReader):
         self._parse_seconds += clock.monotonic() - started_at
 
     def _delay_for_stored_response(self, retry: Callable[[], None]) -> bool:
-        """Schedule `retry` and return True if another gateway may be about to report the previous response."""
+        """Schedule `retry` and return True if Envoy or another gateway may be about to report the previous response."""
         for pool, prompt in self._prompts.items():
-            if not (prompt.previous_response and pool.state.awaits_response_record(prompt)):
+            if not prompt.previous_response or pool.state.server_of_previous_response(prompt):
                 return False
-        if not self._prompts or self._response_wait_seconds <= 0.0:
+        # Each call also prompts a read of that pool's shared log, so none may be skipped.
+        sharing = [pool for pool, prompt in self._prompts.items() if pool.state.awaits_response_record(prompt)]
+        may_be_reported = bool(sharing or (self._prompts and self.picker.awaiting_response_id))
+        if not may_be_reported or self._response_wait_seconds <= 0.0:
             return False
         self._response_wait_seconds -= RESPONSE_RECORD_POLL_SECONDS
         self.resume_after(RESPONSE_RECORD_POLL_SECONDS, retry)
@@ -280,7 +291,8 @@ class ExtProcStream(BodyReader):
     def _seek_admission(self) -> None:
         """Seek admission, after a short wait if the request refers to a response that no gateway has reported yet."""
         queue = self._service.hold_queue
-        need = queue.need_of(self._waiter, sees_first_token=not self.picker.has_outdated_envoy)
+        sees_first_token = not self.picker.has_outdated_envoy or self.modes.must_echo("response_body")
+        need = queue.need_of(self._waiter, sees_first_token=sees_first_token)
         if self._delay_for_stored_response(self._seek_admission):
             self.wait()
         elif need is not Need.NOTHING and queue.is_backed_up and self._is_out_of_memory():
@@ -405,6 +417,8 @@ class ExtProcStream(BodyReader):
         if response is not None:
             has_body = not message.response_headers.end_of_stream
             response.on_headers(headers, status if is_from_server else 0, served_by, has_body=has_body)
+            if response.awaits_id_report:
+                self.picker.awaiting_response_id.add(response.assignment.id)
             if status == http_status.NOT_FOUND and self._request.model:  # an adapter may have been unloaded
                 self._service.discovery.refresh()
         if self.picker.names_server and response is not None and is_from_server:
@@ -422,6 +436,7 @@ class ExtProcStream(BodyReader):
         response = self._response
         if response is not None:
             self.picker.awaiting_first_token.pop(response.assignment.id, None)
+            self.picker.awaiting_response_id.discard(response.assignment.id)
             response.on_closed()
         if self._has_service:
             self._service.hold_queue.leave(self._waiter, succeeded=response is not None and response.is_success)

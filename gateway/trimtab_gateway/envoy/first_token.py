@@ -1,4 +1,4 @@
-"""The call with which the bundled Envoy reports a response's first token, so that no body passes through the picker."""
+"""The call in which the bundled Envoy reports a response's first token or id, so that no body passes the picker."""
 
 from __future__ import annotations
 
@@ -17,7 +17,20 @@ class FirstTokenStream(GrpcStream):
         self._picker = picker
 
     def on_message(self, message: bytes) -> None:
-        """Free the request's permit, unless the request has already ended."""
-        if report := self._picker.awaiting_first_token.pop(parse_message(FirstToken, message).request_id, None):
-            report()
+        """Record where a response is stored, or free the permit of a request that is still in flight."""
+        report = parse_message(FirstToken, message)
+        if report.response_id:
+            self._record_response(report)
+        elif on_first_token := self._picker.awaiting_first_token.pop(report.request_id, None):
+            on_first_token()
         self.send(b"")
+
+    def _record_response(self, report: FirstToken) -> None:
+        """Remember a response's server, so that it can be cancelled or retrieved while it runs."""
+        directory = self._picker.directory
+        self._picker.awaiting_response_id.discard(report.request_id)
+        if assignment := directory.shared.assignments.get(report.request_id):
+            assignment.on_response_id(report.response_id)
+            return
+        for service in directory:
+            service.scheduler.record_late_report(report.server, failed=False, response_id=report.response_id)

@@ -19,11 +19,12 @@ class Picker:
     Attributes:
         names_server: whether responses get a header that names their server.
         awaiting_first_token: what to call when Envoy reports a request's first token, by request id.
+        awaiting_response_id: the requests whose stored response has begun, but whose id Envoy has yet to report.
         uploads: what to call when Envoy reports the size of a body that has no length, by upload id.
         wait_deadlines: what to call for each request that has had to wait, and at which monotonic time, earliest first.
         reporting_servers: the connections whose proxy has been seen to report which server answered.
         withholding_bodies: the connections whose proxy has ignored a request for a body.
-        has_outdated_envoy: whether the bundled Envoy runs with the configuration of an earlier release.
+        has_current_config: for each open EDS call, whether its Envoy has the configuration of this release.
     """
 
     def __init__(self, directory: Directory, *, names_server: bool = False) -> None:
@@ -32,12 +33,18 @@ class Picker:
         self.names_server = names_server
         self.body_budget = BodyBudget()
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
+        self.awaiting_response_id: set[str] = set()
         self.uploads: dict[str, Callable[[int], None]] = {}
         self.wait_deadlines: dict[Callable[[], None], float] = {}
         self.reporting_servers: WeakSet[object] = WeakSet()
         self.withholding_bodies: WeakSet[object] = WeakSet()
-        self.has_outdated_envoy = False
+        self.has_current_config: dict[object, bool] = {}
         self._warnings: set[str] = set()
+
+    @property
+    def has_outdated_envoy(self) -> bool:
+        """Whether the bundled Envoy has an earlier release's configuration. Another EDS client cannot make it so."""
+        return bool(self.has_current_config) and not any(self.has_current_config.values())
 
     def poll(self) -> None:
         """Send the proxies any new servers, and continue the requests that were waiting for them."""

@@ -17,7 +17,7 @@ MAY_RETRY = "trimtab-may-retry"
 POOL = "trimtab-pool"
 """Metadata of requests and endpoints, which keeps Envoy's own choices to the servers that can answer."""
 REPORT = "report"
-"""Metadata that asks Envoy to log a client that hangs up (`hang-up`), and also the response's id (`response-id`)."""
+"""Metadata that asks Envoy to log a client that hangs up (`hang-up`), or also to report the id (`response-id`)."""
 FIRST_TOKEN = "first_token"  # noqa: S105 - not a secret
 """Metadata that asks Envoy to report the response's first token. For its value, see `marker_for`."""
 BUFFERED_PARTIAL = 3

@@ -45,6 +45,11 @@ class ResponseTracker:
         """Whether the server has answered with a 2xx status."""
         return http_status.OK <= self.assignment.status < http_status.MULTIPLE_CHOICES
 
+    @property
+    def awaits_id_report(self) -> bool:
+        """Whether the proxy, which passes on the body by itself, is going to report the response's id."""
+        return self._tracks_id and self.is_success and self._id_scanner is None
+
     def on_headers(self, headers: Mapping[str, str], status: int, served_by: str, *, has_body: bool) -> None:
         """Report the status, which is 0 if the proxy made the response, and prepare to detect failures in the body."""
         self.assignment.on_response(status, served_by, as_integer(headers.get("x-envoy-attempt-count", "")))

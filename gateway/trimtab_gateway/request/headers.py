@@ -28,7 +28,7 @@ class Request:
     Attributes:
         headers: by lower-case name, including `:method` and `:path` if the proxy forwards them.
         has_body: whether a body follows.
-        subset: the IP:PORT addresses to which the proxy restricts the request; None if any server will do.
+        subset: the addresses (IP:PORT or IP) to which the proxy restricts the request; None if any server will do.
         model: the model that the request names; empty if there is none, or it is not known yet.
         is_streaming: whether the body asks for the response as an event stream.
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.

@@ -75,11 +75,11 @@ def add_picker_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _parse_wait_seconds(text: str) -> float:
-    """Parse `--wait-seconds` as a duration of at most 3500 s, which is just under Envoy's own timeout."""
+    """Parse `--wait-seconds` as a number or a duration of at most 3500 s, which is just under Envoy's timeout."""
     from trimtab_controller.policy.quantity import duration_seconds
 
     try:
-        seconds = duration_seconds(text)
+        seconds = duration_seconds(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
     if not 0.0 <= seconds <= 3500.0:

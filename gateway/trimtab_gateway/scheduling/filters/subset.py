@@ -9,6 +9,8 @@ from trimtab_gateway.scheduling.context import Context
 
 
 def keep(servers: Sequence[Server], context: Context) -> Sequence[Server]:
-    """Keep the servers to which the proxy restricts the request."""
+    """Keep the servers to which the proxy restricts the request, by IP:PORT or by IP address alone."""
     subset = context.request.subset
-    return servers if subset is None else [server for server in servers if server.address in subset]
+    if subset is None:
+        return servers
+    return [s for s in servers if s.address in subset or s.address.rpartition(":")[0].strip("[]") in subset]

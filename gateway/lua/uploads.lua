@@ -1,0 +1,69 @@
+-- Applies the short idle timeout while a request's body arrives, and reports the size of a body without a length.
+
+local BUFFER_LIMIT_BYTES = 67108864 -- request_body_buffer_limit, at which Envoy stops reading a request that waits
+local FIRST_REPORT_BYTES = 65536 -- smaller bodies are not worth a call
+local REPORT_GROWTH = 1.25 -- each report covers the bytes until the next one
+local worker, upload_count = tostring(_G), 0
+
+local function may_pause_between_messages(headers)
+  local content_type = headers:get('content-type') or ''
+  local is_rpc = content_type:find('^application/grpc') or content_type:find('^application/connect%+')
+  return headers:get('upgrade') or is_rpc
+end
+
+local function set_timer(request, name)
+  request:streamInfo():dynamicMetadata():set('trimtab', 'timer', name)
+  request:clearRouteCache()
+  request:metadata() -- selects the route again, and with it the idle timeout
+end
+
+local function set_uploading(request, is_uploading)
+  if request:streamInfo():dynamicMetadata():get('trimtab.response') then return end -- Envoy has fixed the route
+  if is_uploading then return set_timer(request, 'upload') end
+  set_timer(request, 'stopped') -- a longer timeout alone would leave the short timer running
+  set_timer(request, 'response')
+end
+
+local function report_size(request, id, size)
+  local headers = {
+    [':method'] = 'POST', [':path'] = '/trimtab.gateway.Requests/UploadSize',
+    [':authority'] = 'picker', ['content-type'] = 'application/grpc',
+  }
+  local kib = math.ceil(size / 1024)
+  local size_field = string.char(21, kib % 256, math.floor(kib / 256) % 256, math.floor(kib / 65536), 0)
+  local message = string.char(10, #id) .. id .. size_field -- UploadSize in messages.proto
+  request:httpCall('picker', headers, string.char(0, 0, 0, 0, #message) .. message, 1000, true)
+end
+
+function envoy_on_request(request)
+  local headers = request:headers()
+  local length = headers:get('content-length')
+  local is_empty = length == '0' or (not length and headers:get(':method') == 'GET')
+  if is_empty or may_pause_between_messages(headers) then return end
+  local id
+  if not length then
+    upload_count = upload_count + 1
+    id = worker .. ' ' .. upload_count
+    request:streamInfo():dynamicMetadata():set('trimtab.upload', 'id', id)
+  end
+  local size, reported, is_timed = 0, FIRST_REPORT_BYTES, true
+  set_uploading(request, true)
+  for chunk in request:bodyChunks() do
+    size = size + chunk:length()
+    if id and size > reported and reported < BUFFER_LIMIT_BYTES then
+      reported = math.min(size * REPORT_GROWTH, BUFFER_LIMIT_BYTES)
+      report_size(request, id, reported)
+    end
+    if size >= BUFFER_LIMIT_BYTES then
+      local route = request:streamInfo():dynamicMetadata():get('envoy.lb')
+      local is_routed = route ~= nil and route['trimtab-request'] ~= nil
+      if is_timed ~= is_routed then set_uploading(request, is_routed) end
+      is_timed = is_routed
+    end
+  end
+  set_uploading(request, false)
+end
+
+function envoy_on_response(response)
+  response:streamInfo():dynamicMetadata():set('trimtab.response', 'has_begun', true)
+end
