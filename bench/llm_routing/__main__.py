@@ -5,8 +5,8 @@ a session header. The fleets run side by side, each in its own process; `fleet.p
 
 Environment variables, where lists are separated by commas:
     AGENTS_TRACE, CHATS_TRACE: trace files in the formats of `traces.py`. The defaults are synthetic.
-    BENCH_ROUTERS: some of trimtab, previous (its previous release), envoy, vllm-router, smg and smg-mesh, whose
-        instances share their state.
+    BENCH_ROUTERS: some of trimtab, previous (its previous release), serve (`trimtab serve`), envoy, vllm-router,
+        smg and smg-mesh, whose instances share their state.
     BENCH_WORKLOADS: some of agents, chats, system-prompts, unshared and hot.
     BENCH_SEEDS: 1,2,3 by default.
     BENCH_GATEWAYS: the numbers of router instances to try, 1,3 by default.
@@ -31,7 +31,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.llm_routing.fleet import Fleet
-from bench.llm_routing.results import PREVIOUS, Comparison, RunResult, Setup
+from bench.llm_routing.results import PREVIOUS, SERVE, Comparison, RunResult, Setup
 from bench.llm_routing.routers import (
     PEER_VERSIONS,
     ROUTERS,
@@ -46,6 +46,7 @@ from bench.llm_routing.settings import read_names, read_numbers, read_trace_path
 from bench.llm_routing.workloads import WORKLOADS, Run
 from bench.report import Report
 from lab.process import LabError
+from trimtab_gateway.standalone.monitor import INSPECT_SECONDS
 
 SPEEDUP = float(os.environ.get("BENCH_SPEEDUP", "10"))
 SETTLE_SECONDS = 4.0
@@ -63,9 +64,12 @@ async def play_runs(setup: Setup, runs: Sequence[Run], folder: Path) -> list[Run
     with ExitStack() as stack:
         site = Site(await fleet.listen(), folder, stack, SPEEDUP)
         instances = await asyncio.to_thread(ROUTERS[setup.router], site, setup.gateways)
+        cache_tokens = None
         for run in runs:
-            fleet.set_cache_size(run.workload.kv_cache_tokens)
-            await asyncio.sleep(SETTLE_SECONDS)
+            has_new_cache = run.workload.kv_cache_tokens != cache_tokens
+            cache_tokens = run.workload.kv_cache_tokens
+            fleet.set_cache_size(cache_tokens)
+            await asyncio.sleep(SETTLE_SECONDS + (INSPECT_SECONDS if has_new_cache and setup.router == SERVE else 0.0))
             result = await fleet.play(run, [instance.url for instance in instances])
             print(f"{run.name}, {setup.router} x {setup.gateways}: {result.goodput_rps:.2f} good/s", flush=True)
             results.append(result)

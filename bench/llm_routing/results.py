@@ -17,6 +17,9 @@ from lab.llm.profile import PROFILE
 TRIMTAB = "trimtab"
 PREVIOUS = "previous"
 """The previous release of Trimtab."""
+SERVE = "serve"
+"""`trimtab serve`, which has no controller."""
+MIN_SERVE_RATIO = 0.97
 MIN_RATIO_TO_PREVIOUS = 0.97
 MIN_RATIO_TO_BEST_PEER = 0.95
 MIN_RATIO_TO_ONE_GATEWAY = 0.9
@@ -133,6 +136,7 @@ class Comparison:
             else:
                 self._check_against_one_gateway(report, setup)
             self._check_against_previous_release(report, setup)
+            self._check_serve(report, setup)
             self._check_hot_prefix_balance(report, setup)
             self._check_geometric_mean(report, setup)
 
@@ -141,7 +145,9 @@ class Comparison:
 
     def _peers(self, gateways: int) -> list[Setup]:
         return [
-            setup for setup in self._setups if setup.router not in (TRIMTAB, PREVIOUS) and setup.gateways == gateways
+            setup
+            for setup in self._setups
+            if setup.router not in (TRIMTAB, PREVIOUS, SERVE) and setup.gateways == gateways
         ]
 
     def _check_against_best_peers(self, report: Report, setup: Setup) -> None:
@@ -167,6 +173,12 @@ class Comparison:
             name = f"{workload}, {setup.gateways} gateway(s): goodput / previous release's"
             baseline = self._goodput(previous, workload)
             _check_ratio(report, name, self._goodput(setup, workload), baseline, MIN_RATIO_TO_PREVIOUS)
+
+    def _check_serve(self, report: Report, setup: Setup) -> None:
+        serve = Setup(SERVE, setup.gateways)
+        for workload in self._workloads if serve in self._setups else ():
+            name = f"{workload}, {setup.gateways} gateway(s): goodput of serve / the full installation's"
+            _check_ratio(report, name, self._goodput(serve, workload), self._goodput(setup, workload), MIN_SERVE_RATIO)
 
     def _check_hot_prefix_balance(self, report: Report, setup: Setup) -> None:
         if HOT_PREFIX not in self._workloads:

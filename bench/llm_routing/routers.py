@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from bench.llm_routing.results import PREVIOUS, TRIMTAB
+from bench.llm_routing.results import PREVIOUS, SERVE, TRIMTAB
 from bench.real.__main__ import load_shipped_policy
 from bench.real.servers import ENVIRONMENTS
 from lab.gateway import ROOT, Gateway, environment_for, start_plain_envoy, write_servers
@@ -27,6 +27,7 @@ from lab.ports import free_port
 from lab.process import Process, http_ready, wait_until
 from lab.prometheus import PrometheusServer, Target
 from lab.redis import RedisServer
+from lab.serve import Serve
 from trimtab.contract import Keys, parse_ranking
 
 ENVOY = "envoy"
@@ -156,6 +157,15 @@ def start_trimtab(
     return [Instance(gateway.url, (gateway.envoy, gateway.picker)) for gateway in gateways]
 
 
+def start_serve(site: Site, count: int) -> list[Instance]:
+    """Start `trimtab serve` with its default SLO in simulated time. Several instances share a Redis."""
+    flags = [f"--slo=ttft={site.duration(PROFILE.ttft_slo_seconds)},itl={site.duration(PROFILE.itl_slo_seconds)}"]
+    if count > 1:
+        flags.append(f"--redis-url={site.stack.enter_context(RedisServer.start(site.folder / 'redis')).url}")
+    gateways = [Serve(site.folder / f"serve-{number}.log", *site.servers, *flags) for number in range(count)]
+    return [Instance(site.stack.enter_context(gateway).url, (gateway.process,)) for gateway in gateways]
+
+
 def _scaled_policy(site: Site) -> dict[str, Any]:
     """Return the shipped vLLM policy with the benchmark's SLO, and with its durations in real time."""
     policy = load_shipped_policy("vllm")
@@ -231,6 +241,7 @@ def _start_peer(site: Site, name: str, command: Sequence[object]) -> Instance:
 ROUTERS: dict[str, Callable[[Site, int], list[Instance]]] = {
     TRIMTAB: start_trimtab,
     PREVIOUS: start_previous_release,
+    SERVE: start_serve,
     ENVOY: start_envoys,
     VLLM_ROUTER: start_vllm_routers,
     SMG: start_smgs,

@@ -54,18 +54,31 @@ TOOL_REQUESTS = {
 }
 
 
+def write_model(folder: Path) -> Path:
+    """Install vLLM, write the model into a folder, and return the folder of vLLM's programs."""
+    programs, _ = install("vllm")
+    command = [programs / "python", APPS / "tool_call_model.py", folder / "model"]
+    subprocess.run(command, env=_environment(folder), check=True)
+    return programs
+
+
+def start_vllm(programs: Path, folder: Path, port: int, **variables: str) -> Process:
+    """Start a server for the model in a folder, without waiting for it."""
+    command = [f"{programs}/python", "-m", "vllm.entrypoints.openai.api_server", f"--model={folder / 'model'}"]
+    env = {**_environment(folder), **variables}
+    return Process.start("vLLM", [*command, f"--port={port}", *FLAGS.split()], log=folder / f"{port}.log", env=env)
+
+
+def _environment(folder: Path) -> dict[str, str]:
+    return {**os.environ, "OMP_NUM_THREADS": "1", "HOME": str(folder), **SERVERS["vllm"].env}
+
+
 def start_servers(folder: Path, stack: ExitStack) -> list[str]:
     """Write the model, start two servers, and return their URLs."""
-    programs, _ = install("vllm")
-    env = {**os.environ, "OMP_NUM_THREADS": "1", "HOME": str(folder), **SERVERS["vllm"].env}
-    subprocess.run([programs / "python", APPS / "tool_call_model.py", folder / "model"], env=env, check=True)
+    programs = write_model(folder)
     urls = []
     for port in (free_port(), free_port()):
-        command = [f"{programs}/python", "-m", "vllm.entrypoints.openai.api_server", f"--model={folder / 'model'}"]
-        process = Process.start(
-            "vLLM", [*command, f"--port={port}", *FLAGS.split()], log=folder / f"{port}.log", env=env
-        )
-        stack.callback(process.kill)
+        stack.callback(start_vllm(programs, folder, port).kill)
         urls.append(f"http://127.0.0.1:{port}")
     for url in urls:
         wait_until(http_ready(f"{url}/health"), 2 * TIMEOUT_SECONDS, "vLLM to start")

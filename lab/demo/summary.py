@@ -15,6 +15,7 @@ from lab.demo.workload import repeated_share
 
 MAX_SEND_DELAY_SECONDS = 0.1
 """Above this p99 send delay, the machine's own load is a noticeable part of the measured TTFT."""
+SERVE_COMMAND = ".venv/bin/trimtab serve http://gpu1:8000 http://gpu2:8000"
 TEXT_WIDTH = 100
 ROW = "{:<14}{:<9}{:>9}{:>12}{:>10}{:>10}{:>12}{:>9}{:>8}{:>12}"
 COLUMNS = ("requests", "within SLO", "TTFT p50", "TTFT p95", "cache hits", "refused", "failed", "unfinished")
@@ -57,6 +58,9 @@ def format_summary(results: DemoResults) -> Iterator[str]:
     checks = evaluate_checks(results)
     for check in checks:
         yield f"{'ok  ' if check.ok else 'FAIL'} {check.name}: {check.value}"
+    yield ""
+    yield "To put this gateway in front of your own servers, without Kubernetes, Prometheus or Redis:"
+    yield f"    {SERVE_COMMAND}"
     yield ""
     verdict = "PASSED" if all(check.ok for check in checks) else "FAILED"
     base_load = _compare_within_slo(results, scenario.BASE_LOAD_PHASES)

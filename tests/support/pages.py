@@ -16,6 +16,7 @@ NOT_RUN = {
     "kubectl .*(logs|port-forward|run) ": "the tests' cluster starts no containers",
     "helm .*upgrade ": "the tests' cluster has no Prometheus operator; test_chart.py renders the same",
     r"\.venv/bin/|curl ": "has fixed ports; tests/integration/gateway starts the same programs on free ones",
+    "trimtab serve ": "does not end; test_serve.py runs the same on free ports",
     "redis-cli SUBSCRIBE ": "does not end",
 }
 """Beginning of a command -> why no test runs it."""

@@ -6,7 +6,7 @@ The setups of a batch run side by side, each in its own process; `fleet.py` expl
 Environment variables, where lists are separated by commas:
     AGENTS_TRACE, CHATS_TRACE: trace files in the formats of `traces.py`. The defaults are synthetic.
     BENCH_ROUTERS: some of trimtab (without admission control), admission (with it), previous (the previous release
-        with it), smg and vllm-router.
+        with it), serve (`trimtab serve`), smg and vllm-router.
     BENCH_WORKLOADS: some of agents, chats, unshared, system-prompts, hot and short. The last two are not overloaded.
     BENCH_LOADS: multiples of each workload's capacity, 0.8,1.5 by default. The peers run only those above 1.
     BENCH_SEEDS: 1 by default.
@@ -52,13 +52,14 @@ from bench.llm_routing.admission.setups import (
     list_peer_setups,
     list_trimtab_setups,
 )
-from bench.llm_routing.results import PREVIOUS
+from bench.llm_routing.results import PREVIOUS, SERVE
 from bench.llm_routing.routers import VLLM_ROUTER, Site, extract_previous_release, install_peer
 from bench.llm_routing.settings import read_names, read_numbers, read_trace_paths
 from bench.llm_routing.workloads import Run, TracePaths
 from bench.report import Report
 from lab.process import LabError
 from lab.sim.server import Server
+from trimtab_gateway.standalone.monitor import INSPECT_SECONDS
 
 SETTLE_SECONDS = 2.0
 """Real time for a router to discover all servers, before each run."""
@@ -105,7 +106,8 @@ async def play_trials(setup: Setup, batch: Batch, folder: Path, barrier: Barrier
             if run.workload.kv_cache_tokens != cache_tokens:
                 cache_tokens = run.workload.kv_cache_tokens
                 fleet.set_cache_size(cache_tokens)
-                await asyncio.sleep(CACHE_DISCOVERY_SECONDS / batch.speedup)
+                inspect_seconds = INSPECT_SECONDS if setup.router == SERVE else 0.0
+                await asyncio.sleep(CACHE_DISCOVERY_SECONDS / batch.speedup + inspect_seconds)
             users, _ = await asyncio.gather(asyncio.to_thread(run.users), asyncio.sleep(SETTLE_SECONDS))
             gc.freeze()  # scanning the traces would stall the event loop
             await asyncio.to_thread(barrier.wait)  # another setup's start would take the CPU from this run

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -9,8 +10,8 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import NamedTuple
 
-from bench.llm_routing.admission.setups import ADMISSION, Setup
-from bench.llm_routing.results import PREVIOUS, TRIMTAB, Outcome
+from bench.llm_routing.admission.setups import ADMISSION, DEFAULT_SPEC, Setup
+from bench.llm_routing.results import MIN_SERVE_RATIO, PREVIOUS, SERVE, TRIMTAB, Outcome
 from bench.llm_routing.workloads import Workload
 from bench.report import Report
 from lab.llm.profile import PROFILE
@@ -138,9 +139,12 @@ class Comparison:
     def add_checks(self, report: Report) -> None:
         """Add each check for which the necessary cases were run."""
         for case in self._runs:
+            name = f"{case.workload} at {case.load} x capacity, {case.setup.name} x {case.setup.gateways}"
+            if case.setup.router == SERVE:
+                self._check_against_full_installation(report, name, case)
+                self._check_against_best_peer(report, name, case)
             if case.setup.router != ADMISSION:
                 continue
-            name = f"{case.workload} at {case.load} x capacity, {case.setup.name} x {case.setup.gateways}"
             if case.load > 1:
                 self._check_overload(report, name, case)
                 self._check_against_previous_release(report, name, case)
@@ -180,6 +184,12 @@ class Comparison:
             if is_previous and other._replace(setup=case.setup) == case:
                 text = f"{name}: goodput / previous release's"
                 _check_ratio(report, text, self._goodput(case), self._goodput(other), minimum)
+
+    def _check_against_full_installation(self, report: Report, name: str, case: Case) -> None:
+        full = case._replace(setup=Setup(ADMISSION, case.setup.gateways, spec_json=json.dumps(DEFAULT_SPEC)))
+        if full in self._runs:
+            name += ": goodput / the full installation's"
+            _check_ratio(report, name, self._goodput(case), self._goodput(full), MIN_SERVE_RATIO)
 
     def _check_against_best_peer(self, report: Report, name: str, case: Case) -> None:
         peers = [other for other in self._runs if other.setup.is_peer and other._replace(setup=case.setup) == case]

@@ -7,13 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from bench.llm_routing.results import PREVIOUS, TRIMTAB
+from bench.llm_routing.results import PREVIOUS, SERVE, TRIMTAB
 from bench.llm_routing.routers import (
     SMG,
     VLLM_ROUTER,
     Instance,
     Site,
     start_previous_release,
+    start_serve,
     start_smgs,
     start_trimtab,
     start_vllm_routers,
@@ -21,7 +22,7 @@ from bench.llm_routing.routers import (
 
 ADMISSION = "admission"
 PEERS = (SMG, VLLM_ROUTER)
-ROUTERS = (TRIMTAB, ADMISSION, PREVIOUS, *PEERS)
+ROUTERS = (TRIMTAB, ADMISSION, PREVIOUS, SERVE, *PEERS)
 DEFAULT_SPEC: Mapping[str, Any] = {"admission": {}}
 QUEUE_FLAGS = ("--queue-size=1000", "--queue-timeout-secs=1")
 SHED_FLAGS = ("--worker-overload-shed", "--worker-overload-waiting-requests=1", "--load-monitor-interval=1")
@@ -62,13 +63,16 @@ class Setup:
             return start_smgs(site, self.gateways, flags=(NO_KEEP_ALIVE_FLAG, *self.flags))
         if self.router == VLLM_ROUTER:
             return start_vllm_routers(site, self.gateways, flags=self.flags)
+        if self.router == SERVE:
+            return start_serve(site, self.gateways)
         start = start_previous_release if self.router == PREVIOUS else start_trimtab
         return start(site, self.gateways, flags=self.flags, spec=json.loads(self.spec_json))
 
 
 def list_trimtab_setups(gateways: int, specs: Sequence[Mapping[str, Any]], flags: Sequence[str]) -> list[Setup]:
-    """List Trimtab without admission control, its previous release with it, and each change of the policy."""
+    """List Trimtab without admission control, its previous release with it, `serve`, and each change of the policy."""
     setups = [Setup(TRIMTAB, gateways), Setup(PREVIOUS, gateways, spec_json=json.dumps(DEFAULT_SPEC))]
+    setups.append(Setup(SERVE, gateways))
     for spec in specs:
         variant = "" if spec == DEFAULT_SPEC else json.dumps(spec, separators=(",", ":")).replace('"', "")
         setups.append(Setup(ADMISSION, gateways, variant, tuple(flags), json.dumps({**DEFAULT_SPEC, **spec})))

@@ -11,6 +11,7 @@ from trimtab_gateway.standalone.urls import LOOPBACK, Address
 DASHBOARD_PATH = "/trimtab"
 METRICS_PATH = "/metrics"
 _STATUS_CLUSTER = "status"
+_IS_GET = {"name": ":method", "string_match": {"exact": "GET"}}
 _DISABLED = {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "disabled": True}
 
 
@@ -47,10 +48,14 @@ def adapt_config(shipped: Any, addresses: Addresses) -> str:
 
 
 def _add_status_routes(connection_manager: Any) -> None:
-    """Send requests for the metrics and the dashboard to the picker's HTTP server, past all filters but the router."""
+    """Send GET requests for the metrics and the dashboard to the picker's HTTP server, past all filters but the router."""
     filters = {entry["name"]: _DISABLED for entry in connection_manager["http_filters"][:-1]}
     routes = [
-        {"match": match, "route": {"cluster": _STATUS_CLUSTER}, "typed_per_filter_config": filters}
+        {
+            "match": {**match, "headers": [_IS_GET]},
+            "route": {"cluster": _STATUS_CLUSTER},
+            "typed_per_filter_config": filters,
+        }
         for match in ({"path": METRICS_PATH}, {"path_separated_prefix": DASHBOARD_PATH})
     ]
     connection_manager["route_config"]["virtual_hosts"][0]["routes"][:0] = routes

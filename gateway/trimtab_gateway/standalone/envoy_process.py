@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import logging
+import re
 import signal
 import subprocess
 import sys
@@ -111,7 +112,7 @@ class Envoy:
                 last_line = "".join(f": {line}" for line in self._last_lines)
                 raise EnvoyError(f"{self._program} {self._describe_exit()} at its start{last_line}")
             with suppress(OSError):
-                self._is_ready = await self._call_admin("GET", "/ready") == ["LIVE"]
+                self._is_ready = "LIVE" in await self._call_admin("GET", "/ready")
 
     def _follow(self, process: subprocess.Popen[bytes], loop: asyncio.AbstractEventLoop) -> None:
         """Log Envoy's errors until it exits, in a thread. Those of a failed start are left to `EnvoyError`."""
@@ -132,16 +133,17 @@ class Envoy:
 
     async def _is_busy(self) -> bool:
         """Return whether a request is running, or a response is still being sent."""
-        return any(line.rpartition(": ")[2] != "0" for line in await self._call_admin("GET", _BUSY_STATS))
+        return bool(re.search(r": [1-9]", await self._call_admin("GET", _BUSY_STATS)))
 
-    async def _call_admin(self, method: str, target: str) -> list[str]:
-        """Return the lines of the admin interface's answer. May raise `OSError`."""
+    async def _call_admin(self, method: str, target: str) -> str:
+        """Return the body of the admin interface's answer, with any chunk sizes. May raise `OSError`."""
         async with asyncio.timeout(ADMIN_SECONDS):
             reader, writer = await asyncio.open_unix_connection(self._admin_socket)
             with closing(writer):
-                writer.write(f"{method} {target} HTTP/1.0\r\nHost: admin\r\nContent-Length: 0\r\n\r\n".encode())
+                headers = "Host: admin\r\nConnection: close\r\nContent-Length: 0\r\n"
+                writer.write(f"{method} {target} HTTP/1.1\r\n{headers}\r\n".encode())
                 reply = await reader.read()
-        return reply.partition(b"\r\n\r\n")[2].decode(errors="replace").splitlines()
+        return reply.partition(b"\r\n\r\n")[2].decode(errors="replace")
 
 
 def _with_parent() -> Callable[[], object] | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -18,9 +18,6 @@ MAX_METRICS_BYTES = 8 << 20
 """Bounds the memory that one faulty server's reply can take."""
 OPENAI_COMPATIBLE = "OpenAI-compatible"
 _METRIC_NAME = re.compile(r"^[a-zA-Z_:][\w:]*", re.MULTILINE)
-
-LlmKinds = Callable[[], Mapping[str, Collection[str]]]
-"""Returns the metrics that identify each kind of LLM server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +51,13 @@ class Identity:
 
 
 class Inspector:
-    """Calls `GET /metrics` and `GET /v1/models`, without proxies."""
+    """Calls `GET /metrics` and `GET /v1/models`, without proxies.
 
-    def __init__(self, model_client: ModelClient, llm_kinds: LlmKinds) -> None:
+    Args:
+        llm_kinds: the metrics that identify each kind of LLM server.
+    """
+
+    def __init__(self, model_client: ModelClient, llm_kinds: Mapping[str, Collection[str]]) -> None:
         self._model_client = model_client
         self._llm_kinds = llm_kinds
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="metrics")
@@ -94,7 +95,7 @@ class Inspector:
             return "", ""
         names = set(_METRIC_NAME.findall(text))
         # Some servers export a part of their metrics only after the first request.
-        matches = {kind: len(names.intersection(own)) / len(own) for kind, own in self._llm_kinds().items()}
+        matches = {kind: len(names.intersection(own)) / len(own) for kind, own in self._llm_kinds.items()}
         best = max(matches, key=matches.__getitem__, default="")
         return best if matches.get(best) else "", text
 

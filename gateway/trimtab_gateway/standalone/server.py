@@ -82,7 +82,7 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
             addresses = Addresses(options.listen, f"{folder}/admin", listener.port, proxied_port)
             envoy = _prepare_envoy(options, addresses, Path(folder))
             dashboard_port = status_port if options.metrics_listen else options.listen.port
-            picking = asyncio.create_task(picker.run(until=lambda: False))
+            picking = asyncio.create_task(_run_picker(picker))
             try:
                 await _until_first(picking, envoy.run(lambda: on_ready(dashboard_port)), stop.wait())
                 stop.clear()
@@ -92,6 +92,12 @@ async def serve(listed: ListedServers, shared: Shared, options: Options, on_read
                 envoy.kill()
                 for connection in list(picker.grpc.connections):
                     connection.abort()
+
+
+async def _run_picker(picker: PickerServer) -> None:
+    """Run the picker until cancelled, also while Envoy drains, because requests may still wait for admission."""
+    await picker.wait_for_servers()
+    await picker.run(until=lambda: False)
 
 
 def _prepare_envoy(options: Options, addresses: Addresses, folder: Path) -> Envoy:

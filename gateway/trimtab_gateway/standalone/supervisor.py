@@ -22,7 +22,7 @@ from trimtab_gateway.tasks import BackgroundTasks, is_cancelled
 
 REREAD_SECONDS = 0.5
 """Interval for reading the file of URLs. It is polled, because network file systems do not report changes."""
-FIRST_CHECK_SECONDS = 0.5
+FIRST_CHECK_SECONDS = 0.9
 """How long the first requests wait for all servers to be identified. One that is slower joins later."""
 
 log = logging.getLogger("gateway")

@@ -9,7 +9,7 @@ import shutil
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -64,7 +64,7 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--listen {arguments.gateway_listen!r}: {error}") from error
     urls = _parse_urls(arguments, listen.url)
     shared = build_shared(arguments, settings, routes_by_model=False)
-    inspector = Inspector(shared.model_client, _llm_kinds)
+    inspector = Inspector(shared.model_client, _llm_kinds())
     listed = ListedServers(urls, inspector.inspect, service_settings(arguments), prefix_key=read_prefix_key(arguments))
     if arguments.redis_url or os.environ.get(env_var_name("redis_url")):
         listed = replace(listed, connect=_redis_connector(settings))
@@ -108,7 +108,6 @@ def _parse_urls(arguments: argparse.Namespace, own_url: str) -> list[str]:
     return urls
 
 
-@cache
 def _llm_kinds() -> Mapping[str, tuple[str, ...]]:
     """Return the metrics that each LLM preset requires."""
     return {preset.name: preset.requires for preset in map(load_preset, preset_names()) if preset.llm}

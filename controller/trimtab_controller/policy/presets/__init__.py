@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
+from types import MappingProxyType
 from typing import Any
 
 import yaml
 
 from trimtab_controller.model.sample import Signal
-from trimtab_controller.model.state import read_only
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ def load_preset(name: str) -> Preset:
     return Preset(
         name=name,
         summary=raw["summary"],
-        queries=read_only({signal: query for signal in Signal if (query := queries.get(signal))}),
+        queries=MappingProxyType({signal: query for signal in Signal if (query := queries.get(signal))}),
         age=raw["age"].strip(),
         requires=tuple(raw["requires"]),
         source=raw["source"],
@@ -88,5 +88,6 @@ def load_preset(name: str) -> Preset:
 
 def _read_preset_file(name: str) -> dict[str, Any]:
     """Parse a bundled preset's YAML file."""
-    raw: dict[str, Any] = yaml.safe_load((files(__name__) / f"{name}.yaml").read_text(encoding="utf-8"))
+    text = (files(__name__) / f"{name}.yaml").read_text(encoding="utf-8")
+    raw: dict[str, Any] = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))  # noqa: S506 - both are safe
     return raw

@@ -1,0 +1,41 @@
+"""Run `trimtab serve` on a free loopback port."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Self
+
+from lab.ports import free_port
+from lab.process import Process
+
+TRIMTAB = (sys.executable, "-m", "controller")
+READY_LINE = "Trimtab is serving at"
+
+
+class Serve:
+    """A context manager that runs `trimtab serve` with these arguments, and waits until it has printed its URL."""
+
+    def __init__(self, log: Path, *arguments: str, trimtab: Sequence[str] = TRIMTAB) -> None:
+        self._log = log
+        self.port = free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+        self._command = [*trimtab, "serve", *arguments, f"--listen=127.0.0.1:{self.port}"]
+
+    def __enter__(self) -> Self:
+        self.process = Process.start("serve", self._command, log=self._log, ready=lambda: READY_LINE in self.output())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.process.stop()
+
+    def output(self) -> str:
+        """Return what it has printed and logged."""
+        return self._log.read_text(encoding="utf-8")
+
+    def envoy_pid(self) -> int | None:
+        """Return the process ID of its Envoy, or None while there is none."""
+        pid = self.process.pid
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()
+        return int(children[0]) if children else None

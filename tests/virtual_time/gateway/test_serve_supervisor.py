@@ -1,0 +1,171 @@
+"""Servers that come and go under `trimtab serve`, in virtual time. The test plays the servers."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from lab.clock import VirtualEventLoop
+from trimtab.contract import GatewaySettings
+from trimtab_gateway.pool.model_client import NoModelList
+from trimtab_gateway.pool.probe import ProbeResult
+from trimtab_gateway.services.directory import Directory
+from trimtab_gateway.services.service import Shared
+from trimtab_gateway.standalone.inspection import Identity
+from trimtab_gateway.standalone.monitor import INSPECT_SECONDS
+from trimtab_gateway.standalone.supervisor import ListedServers, ServiceSettings, StaticSupervisor
+from trimtab_gateway.tasks import BackgroundTasks
+
+A, B, C = (f"127.0.0.{number}:8000" for number in (2, 3, 4))
+LLAMA = Identity("vllm", ("llama",), 16_000)
+QWEN = Identity("vllm", ("qwen",), 16_000)
+PLAIN = Identity("", ())
+LOADING = Identity(error="status 503")
+SETTINGS = ServiceSettings(llm=GatewaySettings(llm=True, prefix_aware=True), limit_for=lambda servers: 4 * servers)
+
+
+class World:
+    """`servers` has each address's identity, or None while it is down."""
+
+    def __init__(self, clock, servers):
+        self.servers = servers
+        self.inspections = 0
+        self.tasks = BackgroundTasks()
+        self.directory = Directory(Shared(clock=clock, send_probe=self.probe, model_client=self, random=Random(1)))
+        listed = ListedServers([f"http://{address}" for address in servers], self.inspect, SETTINGS)
+        StaticSupervisor(listed, self.directory, self.tasks).start()
+
+    async def probe(self, address, _path):
+        return ProbeResult() if self.servers[address] else ProbeResult("Connection refused", is_connected=False)
+
+    async def inspect(self, address):
+        self.inspections += 1
+        return self.servers[address]
+
+    async def fetch(self, _address):
+        raise NoModelList
+
+    async def after(self, seconds):
+        """Return the addresses that get each service's requests after this time."""
+        await asyncio.sleep(seconds)
+        self.tasks.check()
+        return {s.policy.removeprefix("serve/"): sorted(x.address for x in s.pool.serving()) for s in self.directory}
+
+    @property
+    def pool(self):
+        return self.directory.only().pool
+
+
+@pytest.fixture
+def play(clock):
+    def run(servers, scene):
+        async def main():
+            world = World(clock, servers)
+            try:
+                await scene(world)
+            finally:
+                await world.tasks.stop()
+
+        with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(clock)) as runner:
+            runner.run(main())
+
+    return run
+
+
+def test_a_server_that_is_down_at_the_start_joins_within_two_seconds_of_coming_up(play):
+    async def scene(world):
+        assert await world.after(0.1) == {"llama": [A]}
+        assert world.directory.is_ready
+        await world.after(600)
+        world.servers[B] = LLAMA
+        assert await world.after(2) == {"llama": [A, B]}
+
+    play({A: LLAMA, B: None}, scene)
+
+
+def test_a_fleet_that_is_down_at_the_start_gets_the_settings_of_its_kind_later(play):
+    async def scene(world):
+        await world.after(5)
+        assert world.directory.is_ready
+        assert not world.pool.settings.llm
+        world.servers[A] = LLAMA
+        assert await world.after(2) == {"llama": [A]}
+        assert world.pool.settings.prefix_aware
+
+    play({A: None, B: None}, scene)
+
+
+def test_an_idle_server_that_dies_stops_counting_towards_the_limit(play):
+    async def scene(world):
+        await world.after(5)
+        assert world.pool.limit == 8
+        world.servers[B] = None
+        assert await world.after(1.1) == {"http": [A]}
+        assert world.pool.limit == 4
+
+    play({A: PLAIN, B: PLAIN}, scene)
+
+
+def test_a_restarted_server_is_assumed_to_have_an_empty_cache(play):
+    async def scene(world):
+        await world.after(1)
+        state = world.pool.state
+        prompt = state.read_prompt({"prompt": "word " * 1000})
+        state.open_ticket(world.pool.server_at(A).stats, prompt, 0.0).release()
+        await world.after(2 * INSPECT_SECONDS)
+        assert state.cached_bytes(world.pool.server_at(A).stats, prompt) > 0
+        world.servers[A] = None
+        await world.after(3)
+        world.servers[A] = LLAMA
+        await world.after(3)
+        assert state.cached_bytes(world.pool.server_at(A).stats, prompt) == 0
+
+    play({A: LLAMA}, scene)
+
+
+def test_a_port_that_another_model_takes_over_gets_no_requests_for_the_old_one(play):
+    async def scene(world):
+        await world.after(1)
+        world.servers[B] = None
+        await world.after(3)
+        world.servers[B] = LOADING
+        assert await world.after(60) == {"llama": [A]}
+        world.servers[B] = QWEN
+        assert await world.after(6) == {"llama": [A], "qwen": [B]}
+        assert world.directory.shared.routes_by_model
+
+    play({A: LLAMA, B: LLAMA}, scene)
+
+
+def test_a_busy_server_that_misses_an_inspection_keeps_its_place(play):
+    async def scene(world):
+        await world.after(1)
+        world.servers[B] = Identity(error="no answer within 2 s")
+        assert await world.after(60) == {"llama": [A, B]}
+
+    play({A: LLAMA, B: LLAMA}, scene)
+
+
+def test_servers_that_never_say_what_they_are_still_get_requests(play):
+    async def scene(world):
+        assert await world.after(5) == {"http": [A, B]}
+        assert all(server.stats.weight for server in world.pool.servers)
+
+    play({A: Identity(error="status 401"), B: Identity(error="status 401")}, scene)
+
+
+def test_a_sleeping_server_gets_no_requests_until_it_wakes(play):
+    async def scene(world):
+        assert await world.after(1) == {"llama": [A]}
+        world.servers[B] = LLAMA
+        assert await world.after(INSPECT_SECONDS + 1) == {"llama": [A, B]}
+
+    play({A: LLAMA, B: Identity("vllm", ("llama",), is_asleep=True)}, scene)
+
+
+def test_a_plain_http_server_is_inspected_only_once(play):
+    async def scene(world):
+        await world.after(600)
+        assert world.inspections == 1
+
+    play({C: PLAIN}, scene)
