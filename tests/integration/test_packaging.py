@@ -18,6 +18,7 @@ from trimtab import __version__
 from trimtab_controller.policy.load import load_paths
 
 ROOT = Path(__file__).parents[2]
+DATA = ("manifests/", "policies/")
 OFFLINE = re.compile(r"NewConnectionError|NameResolutionError|Temporary failure in name resolution|Connection refused")
 
 
@@ -77,7 +78,7 @@ class TestDockerfile:
 
     def test_copied_paths_exist_and_are_not_dockerignored(self):
         tops, files = shipped()
-        assert {"hack/constraints/image.txt", "pyproject.toml", "controller", "trimtab"} <= set(tops)
+        assert {"hack/constraints/image.txt", "pyproject.toml", "controller", "trimtab", "manifests"} <= set(tops)
         for top in tops:
             assert (ROOT / top).exists()
         assert len(files) > 100
@@ -147,6 +148,22 @@ def run(*command, cwd, check=True):
     return done
 
 
+@pytest.mark.integration
+def test_a_wheel_from_the_sdist_finds_all_manifests_outside_the_clone(tmp_path):
+    build = (sys.executable, "-m", "hatchling", "build", "--directory", str(tmp_path))
+    run(*build, "--target=sdist", cwd=ROOT)
+    run("tar", "xzf", *map(str, tmp_path.glob("*.tar.gz")), cwd=tmp_path)
+    run(*build, "--target=wheel", cwd=next(tmp_path.glob("*/pyproject.toml")).parent)
+    site = tmp_path / "site"
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        wheel.extractall(site)
+    code = "from trimtab_controller.manifests import manifests_folder; print(manifests_folder())"
+    folder = Path(run(sys.executable, "-c", code, cwd=site).stdout.strip())
+    assert folder.is_relative_to(site)
+    for file in run("git", "ls-files", *DATA, cwd=ROOT).stdout.split():
+        assert (folder.parent / file).read_bytes() == (ROOT / file).read_bytes()
+
+
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
     """What the Dockerfile's commands make: the folder that stands for `/`, with `opt/` and `wheels/`."""
@@ -183,10 +200,11 @@ def test_controller_wheel_contains_the_client_library_and_all_data(image):
     (wheel,) = (image / "wheels").glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     _, files = shipped()
-    data = {f for f in files if f.endswith((".lua", "py.typed", ".yaml")) and not f.startswith("manifests/")}
+    data = {f for f in files if f.endswith((".lua", "py.typed", ".yaml")) and not f.startswith(DATA)}
     assert {
         f"trimtab_controller/library/{f}" if f.startswith("trimtab/") else f.partition("/")[2] for f in data
     } <= names
+    assert {f"trimtab_controller/data/{f}" for f in files if f.startswith(DATA)} <= names
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
     assert tops == {"controller", "trimtab_controller", "trimtab_gateway", "trimtab_controller.pth"}
     assert [name for name in names if name.startswith("controller/")] == ["controller/__main__.py"]
