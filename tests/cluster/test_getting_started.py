@@ -185,6 +185,25 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     assert objects(api, namespace) == before
 
 
+def test_init_outside_a_clone_writes_a_folder_that_installs_from_anywhere(scaling_cluster, namespace, fleet, tmp_path):
+    _, prometheus = fleet.values()
+    person = Person(scaling_cluster, tmp_path / "home", {}, TRIMTAB_PROMETHEUS_URL=prometheus.url)
+    person.types("rm -r manifests policies charts && mkdir manifests")
+    assert "kubectl apply -k fleet" in person.types("trimtab init")
+    assert person.types("trimtab validate fleet") == f"{len(SERVERS)} policies, no errors\n"
+    person.types("mkdir -p git/ops && mv fleet git/ops && kubectl apply --validate=strict -k git/ops/fleet")
+    api = scaling_cluster.api()
+    for name, replicas in (("trimtab", 1), ("trimtab-gateway", 2)):
+        path = f"{Paths(namespace).deployments}/{name}"
+        eventually(lambda path=path, replicas=replicas: api.get(path)["status"].get("readyReplicas") == replicas)
+    configmaps = {
+        item["metadata"]["name"]: item for item in api.get(f"/api/v1/namespaces/{namespace}/configmaps")["items"]
+    }
+    assert configmaps["trimtab-policies"]["data"].keys() == {f"{namespace}.{name}.yaml" for name in SERVERS}
+    volumes = api.get(path)["spec"]["template"]["spec"]["volumes"]
+    assert {volume["configMap"]["name"] for volume in volumes if "configMap" in volume} <= configmaps.keys()
+
+
 def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespace, tmp_path, helm_program):
     here = {"models": namespace, "^helm ": f"{helm_program} ", "^(kubectl diff .*)": r"\1 || test $? = 1"}
     person = Person(scaling_cluster, tmp_path / "clone", here)

@@ -1,5 +1,6 @@
 """Discovery of model servers from scraped metrics, and the policy that `init` generates for each."""
 
+import math
 import re
 
 import pytest
@@ -18,6 +19,8 @@ from trimtab_controller.commands.init.discovery import (
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, read_cluster
 from trimtab_controller.observe.prometheus_response import QueryResult
+from trimtab_controller.policy.files import PolicyFile
+from trimtab_controller.policy.load import load_files
 from trimtab_controller.policy.presets import load_preset, preset_names
 from trimtab_controller.scaler.kinds import HPA
 
@@ -123,7 +126,7 @@ def test_the_window_holds_four_scrapes(every, window):
 @pytest.mark.parametrize(
     ("preset", "slow", "latency"),
     [
-        ("vllm", None, "20s"),
+        ("tgi", None, "20s"),
         ("fastapi", None, "500ms"),
         ("vllm", 4.8, "10s"),
         ("fastapi", 0.09, "200ms"),
@@ -134,6 +137,46 @@ def test_suggested_slo_is_a_round_value_above_the_observed_latency(preset, slow,
     (target,) = pods("a", service="llm", preset=preset)
     service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", slow, None, ())
     assert yaml.safe_load(templates.render_policy(service))["spec"]["slo"] == {"latency": latency}
+
+
+def written_slo(preset, **latencies):
+    (target,) = pods("a", service="llm", preset=preset)
+    service = DiscoveredService("models", "llm", target, 1, "pod", "http://{pod_ip}:8000", None, None, ())
+    text = templates.render_policy(service._replace(**latencies))
+    loaded = load_files([PolicyFile("llm.yaml", text.encode())])
+    assert (loaded.faults, loaded.warnings) == ((), ())
+    return yaml.safe_load(text)["spec"].get("slo")
+
+
+@pytest.mark.parametrize("p95_seconds", [None, math.nan], ids=["no series", "no requests"])
+@pytest.mark.parametrize("preset", KNOWN)
+def test_an_idle_llm_gets_exactly_the_token_targets_that_its_preset_measures(preset, p95_seconds):
+    defaults = {Signal.TTFT: "2s", Signal.ITL: "100ms"}
+    expected = {str(signal): text for signal, text in defaults.items() if signal in load_preset(preset).queries}
+    slo = written_slo(preset, p95_seconds=p95_seconds)
+    if expected and load_preset(preset).llm:
+        assert slo == expected
+    else:
+        assert (slo or {}).keys() <= {"latency"}
+
+
+@pytest.mark.parametrize(
+    ("preset", "latencies", "slo"),
+    [
+        pytest.param("vllm", {"tokens": {Signal.TTFT: 2.5}}, {"ttft": "5s", "itl": "100ms"}, id="only the TTFT"),
+        pytest.param(
+            "vllm",
+            {"p95_seconds": 0.1, "tokens": {Signal.TTFT: 0.01, Signal.ITL: 0.004}},
+            {"ttft": "1s", "itl": "50ms"},
+            id="only a warm-up request",
+        ),
+        pytest.param("vllm", {"mean_seconds": 3.0}, {"ttft": "2s", "itl": "100ms"}, id="an LLM's mean"),
+        pytest.param("triton", {"mean_seconds": 0.5}, {"latency": "2s"}, id="only the mean"),
+        pytest.param("llama-cpp", {}, None, id="no latency at all"),
+    ],
+)
+def test_the_slo_follows_whatever_latencies_are_measured(preset, latencies, slo):
+    assert written_slo(preset, **latencies) == slo
 
 
 def test_llm_server_gets_slos_for_its_measured_token_latencies():
@@ -158,6 +201,20 @@ def test_generated_endpoint_points_at_the_serving_address(preset, instances, end
     targets = [ModelServer(load_preset(preset), {"job": "model", "instance": name}, 15.0) for name in instances]
     ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
     assert service.endpoint == endpoint
+
+
+@pytest.mark.parametrize(
+    ("preset", "instances", "urls"),
+    [
+        ("vllm", ("gpu:8002", "gpu:8001"), ("http://gpu:8001", "http://gpu:8002")),
+        ("vllm", ("[fd00::1]:8000",), ("http://[fd00::1]:8000",)),
+        ("triton", ("a:8002", "b:8002"), ("http://a:8000", "http://b:8000")),
+    ],
+)
+def test_the_urls_of_a_service_are_its_serving_addresses(preset, instances, urls):
+    targets = [ModelServer(load_preset(preset), {"job": "model", "instance": name}, 15.0) for name in instances]
+    ((service,), _) = group_into_services(targets, ClusterInventory(), nothing)
+    assert service.urls == urls
 
 
 def test_servers_of_different_models_are_different_services():

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.commands.init import discovery, gateway, scaled_object, templates
+from trimtab_controller.commands.init import discovery, gateway, manifest_copy, scaled_object, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.table import table
@@ -31,8 +31,6 @@ from trimtab_controller.settings import Settings, Url, flag_name
 from trimtab_controller.terminal import print_safe
 
 DISCOVERY_TIMEOUT_SECONDS = 60.0
-MANIFESTS = Path("manifests")
-"""The installation manifests, relative to the root of a clone."""
 
 
 def init(
@@ -51,7 +49,7 @@ def init(
     Args:
         given: the settings that were passed as flags, which are repeated in the suggested next command.
         only: the namespaces to search; empty for all.
-        image: the image to install; empty for the one in `MANIFESTS`.
+        image: the image to install; empty for the one in the manifests.
         with_scaled_objects: also write a ScaledObject for each service without an autoscaler.
 
     Raises:
@@ -65,7 +63,7 @@ def init(
     rows = [_summary_row(service) for service in fleet]
     installed = not overwrite and (folder / templates.KUSTOMIZATION).exists()
     gateway_url = None if cluster.ports or installed else gateway.LOCAL_URL
-    if fleet and cluster.ports and MANIFESTS.is_dir() and not installed:
+    if fleet and cluster.ports and not installed:
         namespace_counts = Counter(service.namespace for service in fleet if has_real_namespace(service)) or Counter(
             ["default"]
         )
@@ -79,14 +77,12 @@ def init(
             "TRIMTAB_REDIS_URL": _in_cluster_url("Redis", settings.redis_url, redis, problems),
         }
         policies = sorted({*files, *(path.name for path in folder.glob("*.yaml"))} - {templates.KUSTOMIZATION})
-        manifests = os.path.relpath(MANIFESTS, folder)
+        manifests = manifest_copy.relative_manifests(folder)
         served = [service.namespace for service in fleet]
         files |= templates.render_installation(
             policies, manifests, namespace_counts, urls, image, gateway_namespaces=served
         )
         gateway_url = gateway.in_cluster_url(templates.home_namespace(namespace_counts))
-    elif fleet and cluster.ports and not installed:
-        problems.append(f"no {templates.KUSTOMIZATION} was written: run this in the root of a clone of Trimtab")
     files |= objects
     existing = {name for name in files if os.path.lexists(folder / name)}
     kept = set[str]() if overwrite else existing
@@ -101,11 +97,13 @@ def init(
             "A new namespace also needs RBAC permissions, and a --namespace flag for the gateway: docs/install.md"
         )
     _write_files(folder, new)
+    copies = _copy_manifests(folder, problems, overwrite=overwrite) if fleet else []
     problems += _check_folder(folder, fleet, kept)
     advice = templates.manifest_advice(fleet)
     routes = gateway.list_routes(fleet)
     if as_json:
-        document = {"services": rows, "files": [str(folder / name) for name in new], "problems": problems}
+        written = [str(folder / name) for name in (*new, *copies)]
+        document = {"services": rows, "files": written, "problems": problems}
         routing = {"url": gateway_url, "routes": [asdict(route) for route in routes]}
         print_safe(json.dumps({**document, "advice": advice, "gateway": routing}, indent=2, ensure_ascii=False))
     elif rows:
@@ -113,16 +111,33 @@ def init(
     for problem in problems:
         print_safe(f"trimtab: {problem}", sys.stderr)
     if fleet and not as_json:
+        copied = f", copied Trimtab's manifests into {folder / manifest_copy.COPY_FOLDER}" if copies else ""
         print_safe(
-            f"\nWrote {len(new)} of {len(files)} files into {folder}, and changed nothing else. "
+            f"\nWrote {len(new)} of {len(files)} files into {folder}{copied}, and changed nothing else. "
             "To see what Trimtab would do:"
         )
         _print_next_steps(folder, given, advice, can_install=templates.KUSTOMIZATION in files)
         if gateway_url == gateway.LOCAL_URL:
-            commands = "\n  ".join(gateway.local_commands(fleet, given))
-            print_safe(f"To start a gateway on this machine, once `trimtab run` is running:\n  {commands}")
+            print_safe(gateway.format_local_steps(fleet, given))
         print_safe(f"\n{gateway.format_routes(routes, gateway_url)}")
     return 0 if fleet else 1
+
+
+def _copy_manifests(folder: Path, problems: list[str], *, overwrite: bool) -> list[str]:
+    """Write the copy of the manifests that the folder's kustomization needs, if any; return the new files' names.
+
+    An existing copy is kept as a whole, because a mix of two releases may not install.
+    """
+    if not manifest_copy.uses_copy(folder / templates.KUSTOMIZATION):
+        return []
+    copy = folder / manifest_copy.COPY_FOLDER
+    if overwrite or not os.path.lexists(copy):
+        files = manifest_copy.read_manifests()
+        _write_files(folder, files)
+        return list(files)
+    if not manifest_copy.is_current(folder):
+        problems.append(f"{copy} differs from this release's manifests; to update it, delete it and run init again")
+    return []
 
 
 def _check_folder(folder: Path, fleet: Sequence[DiscoveredService], kept: set[str]) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from trimtab_controller.errors import Rejected
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.cluster_inventory import AutoscalerInfo, ClusterInventory, PodPorts, Workload
+from trimtab_controller.observe.endpoints import render_endpoint
 from trimtab_controller.observe.prometheus_response import Labels, QueryResult
 from trimtab_controller.observe.promql import INSTANCE_KEY_LABELS, MODEL_LABEL, matcher, matchers
 from trimtab_controller.observe.spelling import respelled_preset, spellings_of
@@ -74,6 +75,8 @@ class DiscoveredService(NamedTuple):
         workload: the workload that runs all instances, or the only one that is autoscaled.
         tokens: the last hour's p95 TTFT and ITL in seconds, where measured.
         scalers: the autoscalers of its workloads.
+        mean_seconds: the last hour's mean latency, in the same form as `p95_seconds`.
+        urls: the endpoints of its instances, as far as their labels give them.
     """
 
     namespace: str
@@ -86,6 +89,8 @@ class DiscoveredService(NamedTuple):
     workload: Workload | None
     scalers: tuple[AutoscalerInfo, ...]
     tokens: Mapping[Signal, float] = MappingProxyType({})
+    mean_seconds: float | None = None
+    urls: tuple[str, ...] = ()
 
     @property
     def scaler(self) -> AutoscalerInfo | None:
@@ -260,11 +265,13 @@ def _build_service(
         "pods": "",
     }
     response_times: dict[Signal, list[float]] = {}
-    for signal in (Signal.LATENCY_QUANTILE, Signal.TTFT, Signal.ITL):
+    for signal in (Signal.LATENCY_QUANTILE, Signal.LATENCY, Signal.TTFT, Signal.ITL):
         query = fill_placeholders(preset.queries.get(signal, ""), **placeholders)
         response_times[signal] = [series.value for series in (run_query(query).series if query else ())]
-    latencies = response_times.pop(Signal.LATENCY_QUANTILE)
+    p95_seconds = _highest_latency(response_times.pop(Signal.LATENCY_QUANTILE))
+    mean_seconds = _highest_latency(response_times.pop(Signal.LATENCY))
     key, endpoint = _choose_key_and_endpoint(group, cluster)
+    urls = {url for server in group if (url := render_endpoint(endpoint, server.labels, None))}
     return DiscoveredService(
         namespace=namespace,
         name=_slug(next(named[name] for name in (*titles, *GROUPING_LABELS, "job") if name in named)),
@@ -272,7 +279,7 @@ def _build_service(
         instances=len({(target.place, target.labels.get(key)) for target in group}),
         key=key,
         endpoint=endpoint,
-        p95_seconds=max(filter(math.isfinite, latencies), default=math.nan if latencies else None),
+        p95_seconds=p95_seconds,
         workload=workload,
         scalers=tuple(cluster.scalers[namespace, one] for one in scaled),
         tokens={
@@ -280,7 +287,14 @@ def _build_service(
             for signal, values in response_times.items()
             if (seconds := [*filter(math.isfinite, values)])
         },
+        mean_seconds=mean_seconds,
+        urls=tuple(sorted(urls)),
     )
+
+
+def _highest_latency(values: Sequence[float]) -> float | None:
+    """Return the highest of a query's values; NaN if there were no requests, and None if it returned no series."""
+    return max(filter(math.isfinite, values), default=math.nan if values else None)
 
 
 def _disambiguate_names(fleet: Sequence[DiscoveredService]) -> list[DiscoveredService]:

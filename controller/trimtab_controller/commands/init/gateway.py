@@ -10,11 +10,13 @@ from typing import Any
 
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.table import table
+from trimtab_controller.manifests import manifests_folder
 from trimtab_controller.settings import flag_name
 
 LOCAL_URL = "http://localhost:10000"
 """Where Envoy listens with the shipped configuration."""
-ENVOY_COMMAND = "envoy --disable-hot-restart -c manifests/components/gateway/envoy.yaml"
+FIRST_EXTRA_PORT = 10001
+"""With several services, each `trimtab serve` gets a port of its own, from this one on."""
 SERVICE_HEADER = "x-trimtab-service"
 
 
@@ -59,10 +61,13 @@ def list_routes(fleet: Sequence[DiscoveredService]) -> list[Route]:
 
 def format_routes(routes: Sequence[Route], url: str | None) -> str:
     """Format the routes as a sentence and a table. `url` is None if the gateway's address is unknown."""
-    gateway = f"The gateway at {url}" if url else "A gateway for these namespaces"
+    if url is None:
+        opening = "No gateway was set up. If you have one for these namespaces, it serves each service"
+    else:
+        opening = f"The gateway at {url} is not started by init. When it runs, it serves each service"
     rows = [[route.service, _format_models(route.models), route.header, route.path_prefix] for route in routes]
     return (
-        f"{gateway} serves each service once its policy is in `mode: enforce`. A request selects one by:\n"
+        f"{opening} whose policy is in `mode: enforce`. A request selects one by:\n"
         f"{table(['SERVICE', 'MODEL', 'OR HEADER', 'OR PATH PREFIX'], rows)}"
     )
 
@@ -74,10 +79,34 @@ def _format_models(models: tuple[str, ...] | None) -> str | None:
     return ", ".join(models) or "see /v1/models"
 
 
-def local_commands(fleet: Sequence[DiscoveredService], given: Mapping[str, Any]) -> list[str]:
-    """Return the commands that start a gateway outside Kubernetes, with the Redis settings among the `given` flags."""
+def format_local_steps(fleet: Sequence[DiscoveredService], given: Mapping[str, Any]) -> str:
+    """Format the two ways to start a gateway without Kubernetes: for fixed URLs, or for the policies."""
+    lines = []
+    if serve := _serve_commands(fleet):
+        lines += ["To put a load balancer in front of these servers, which needs no policy, Prometheus or Redis:"]
+        lines += [f"  {command}" for command in serve]
+    lines += ["To start a gateway that follows the policies, once `trimtab run` is running:"]
+    lines += [f"  {command}" for command in _gateway_commands(fleet, given)]
+    return "\n".join(lines)
+
+
+def _serve_commands(fleet: Sequence[DiscoveredService]) -> list[str]:
+    """Return a `trimtab serve` command for each service whose URLs are known."""
+    services = [service for service in fleet if service.urls]
+    if len(services) == 1:
+        return [shlex.join(["trimtab", "serve", *services[0].urls])]
+    commands = []
+    for port, service in enumerate(services, FIRST_EXTRA_PORT):
+        command = shlex.join(["trimtab", "serve", *service.urls, f"--listen=127.0.0.1:{port}"])
+        commands.append(f"{command}  # {service.namespace}/{service.name}")
+    return commands
+
+
+def _gateway_commands(fleet: Sequence[DiscoveredService], given: Mapping[str, Any]) -> list[str]:
+    """Return the commands that start the picker and Envoy, with the Redis settings among the `given` flags."""
     redis_flags = [
         f"{flag_name(name)}={value}" for name, value in given.items() if name.startswith("redis_") and value is not None
     ]
     picker = ["trimtab", "gateway", *namespace_flags(service.namespace for service in fleet), *redis_flags]
-    return [f"{shlex.join(picker)} &", f"{ENVOY_COMMAND} &"]
+    envoy = ["envoy", "--disable-hot-restart", "-c", str(manifests_folder() / "components/gateway/envoy.yaml")]
+    return [f"{shlex.join(command)} &" for command in (picker, envoy)]

@@ -9,15 +9,13 @@ from collections.abc import Mapping, Sequence
 
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.gateway import in_cluster_url, namespace_flags
-from trimtab_controller.model.sample import Signal
+from trimtab_controller.commands.init.slo import suggest_slo
 from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
 from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
 
 KUSTOMIZATION = "kustomization.yaml"
-SLO_STEPS_SECONDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 60, 120, 300, 600)
-"""The round values from which a generated latency target is chosen."""
 PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")
 """The picker's flags in the gateway component. A patch replaces the whole argument list, so it must repeat them."""
 _PLAIN_SCALAR = re.compile(r"([a-z]|\.\./)[A-Za-z0-9_./-]*")
@@ -42,20 +40,8 @@ def render_policy(service: DiscoveredService, *, cluster_known: bool = True) -> 
     `cluster_known` tells whether the cluster inventory is complete.
     """
     target = service.target
-    p95_seconds = service.p95_seconds
     selector = ", ".join(f"{name}: {quote(value)}" for name, value in target.selector.items())
     scrape_seconds = round_scrape_interval(target.every)
-    if p95_seconds is None or math.isnan(p95_seconds):  # presets without a CPU signal are LLM servers
-        targets = {"latency": 0.5 if Signal.CPU in target.preset.queries else 20.0}
-        why = "its latency is not measured" if p95_seconds is None else "there were no requests in the last hour"
-    elif service.tokens:  # an LLM's latency depends on its output length
-        targets = {str(signal): _suggest_slo_seconds(seconds) for signal, seconds in service.tokens.items()}
-        times = " and ".join(f"{signal} {seconds:.2g} s" for signal, seconds in service.tokens.items())
-        why = f"95 % took up to {times} in the last hour"
-    else:
-        targets = {"latency": _suggest_slo_seconds(p95_seconds)}
-        why = f"95 % took up to {p95_seconds:.2g} s in the last hour"
-    slo = ", ".join(f"{name}: {duration_text(seconds)}" for name, seconds in targets.items())
     admission_needs = "" if target.preset.llm else "; needs concurrency: {perInstance: N}"
     return f"""\
 # Written by `trimtab init`. A file for Trimtab, not an object for kubectl.
@@ -71,7 +57,7 @@ spec:
   signals:
     preset: {target.preset.name}  # it exports {target.preset.requires[0]}
     window: {math.ceil(4 * scrape_seconds / 60)}m  # at least four scrapes: they come every {scrape_seconds:.0f} s
-  slo: {{{slo}}}  # {why}: set your own target
+  {_render_slo(service)}
   routing: {{}}  # endpoint weights for clients, in Redis
 {_render_models_hint(service)}\
   # admission: {{}}  # queue requests at the gateway while the servers are full{admission_needs}
@@ -89,9 +75,13 @@ def _render_models_hint(service: DiscoveredService) -> str:
     return f"  # The gateway asks the servers for their models. To list them instead: routing: {{models: [{names}]}}\n"
 
 
-def _suggest_slo_seconds(seconds: float) -> float:
-    """Return the smallest round latency target that is at least 1.5 times the measured latency, up to 600 s."""
-    return next((promise for promise in SLO_STEPS_SECONDS if promise >= 1.5 * seconds), SLO_STEPS_SECONDS[-1])
+def _render_slo(service: DiscoveredService) -> str:
+    """Render a policy's `slo` section, or a YAML comment that explains why it has none."""
+    targets, basis = suggest_slo(service)
+    if not targets:  # a target that cannot be measured counts as missing data, which blocks every decrease
+        return f"# no `slo`: {basis}"
+    fields = ", ".join(f"{signal}: {duration_text(seconds)}" for signal, seconds in targets.items())
+    return f"slo: {{{fields}}}  # {basis}: set your own target"
 
 
 def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
@@ -208,7 +198,7 @@ transformers:
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: {scalar(namespace)}
-resources: [../{manifests}/managed-namespace]
+resources: [{scalar(f"../{manifests}/managed-namespace")}]
 patches:
   - target: {{ kind: RoleBinding }}
     patch: '[{{"op": "replace", "path": "/subjects/0/namespace", "value": "{home}"}}]'
@@ -236,6 +226,6 @@ def _render_gateway(manifests: str, home: str, namespaces: Sequence[str], redis_
                 env:
                   - {{ name: TRIMTAB_REDIS_URL, value: {quote(redis_url)} }}
 # One gateway for all services, at {in_cluster_url(home)}. It needs Kubernetes 1.30; to install only the controller,
-# delete the next line. If Redis needs a password, add components/redis-password after it, which sets it for both.
+# delete the next line. If Redis needs a password, add components/redis-password to the list, which sets it for both.
 components: [{scalar(f"{manifests}/components/gateway")}]
 """
