@@ -28,7 +28,7 @@ def install_quick_start(cluster: Cluster) -> None:
         _run_trimtab("plan")
         run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
         cluster.wait_until_ready(CONTROLLER)
-        run("sed", "-i.bak", "s/mode: observe/mode: enforce/", "fleet/models.llm.yaml", cwd=SOURCE)
+        run("sed", "-i", "s/mode: observe/mode: enforce/", "fleet/models.llm.yaml", cwd=SOURCE)
         run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
 
 

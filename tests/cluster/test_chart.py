@@ -116,6 +116,27 @@ def test_the_chart_and_kustomize_give_the_same_objects(helm, kustomize, kustomiz
     assert chart == objects(kustomize(**kustomization))
 
 
+def test_a_changed_envoy_configuration_changes_the_gateways_pods(helm, cluster, tmp_path):
+    for part in ("manifests", "policies", "charts"):
+        shutil.copytree(ROOT / part, tmp_path / part, symlinks=True)
+    (tmp_path / "overlay").mkdir()
+    overlay = {"resources": ["../manifests/base"], "components": ["../manifests/components/gateway"]}
+    (tmp_path / "overlay/kustomization.yaml").write_text(yaml.safe_dump(overlay))
+
+    def pod_of(text):
+        return objects(text)["Deployment", None, "trimtab-gateway"]["spec"]["template"]
+
+    def chart_pod(**values):
+        return pod_of(helm("template", "trimtab", tmp_path / "charts/trimtab", components=["gateway"], **values))
+
+    before = chart_pod()
+    patch = {"kind": "ConfigMap", "metadata": {"name": "trimtab-gateway"}, "data": {"envoy.yaml": "mine"}}
+    assert chart_pod(patches=[patch]) != before
+    with (tmp_path / "manifests/components/gateway/envoy.yaml").open("a") as config:
+        config.write("# changed: <&> \u00e9\n")
+    assert before != chart_pod() == pod_of(cluster.kubectl("kustomize", str(tmp_path / "overlay")))
+
+
 def test_an_autoscaled_gateway_leaves_its_replicas_to_the_hpa(helm):
     gateway = {"enabled": True, "replicas": 3, "maxReplicas": 7}
     chart = objects(helm("template", "trimtab", CHART, gateway=gateway))

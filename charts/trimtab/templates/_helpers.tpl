@@ -41,3 +41,17 @@
   {{- $_ := set $picker "args" (concat $args ($values.extraArgs | default list)) }}
   {{- with $values.replicas }}{{ $_ := set $deployment.spec "replicas" . }}{{ end }}
 {{- end }}
+
+{{- /* Appends kustomize's hash of its data to a ConfigMap's name, and to the volumes that name it, so that a change restarts their pods. Takes it and all objects. */}}
+{{- define "appendHash" }}
+  {{- $configMap := first . }}
+  {{- $name := $configMap.metadata.name }}
+  {{- $digest := dict "kind" "ConfigMap" "name" "" "data" $configMap.data | toJson | sha256sum | trunc 10 }}
+  {{- $hash := $digest | replace "0" "g" | replace "1" "h" | replace "3" "k" | replace "a" "m" | replace "e" "t" }}
+  {{- $_ := printf "%s-%s" $name $hash | set $configMap.metadata "name" }}
+  {{- range last . }}
+    {{- range dig "spec" "template" "spec" "volumes" list . }}
+      {{- if eq (dig "configMap" "name" "" .) $name }}{{ $_ := set .configMap "name" $configMap.metadata.name }}{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}

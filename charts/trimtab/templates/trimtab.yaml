@@ -2,6 +2,7 @@
 {{- $objects := list }}
 {{- $patches := list }}
 {{- $optional := list }}{{/* patches for what need not be there */}}
+{{- $hashed := list }}{{/* the ConfigMaps whose names get a hash */}}
 {{- $image := .Values.image }}
 {{- $gateway := .Values.gateway | default dict }}{{/* absent when a release without it is upgraded with --reuse-values */}}
 {{- $components := .Values.components }}
@@ -22,6 +23,7 @@
     {{- $data := dict }}
     {{- range .files }}{{ $_ := printf "%s/%s" $folder . | $.Files.Get | set $data . }}{{ end }}
     {{- $objects = append $objects (dict "apiVersion" "v1" "kind" "ConfigMap" "metadata" (dict "name" .name "labels" .options.labels) "data" $data) }}
+    {{- if not .options.disableNameSuffixHash }}{{ $hashed = append $hashed (last $objects) }}{{ end }}
   {{- end }}
   {{- range $kustomization.patches }}
     {{- if .target }}{{ $optional = append $optional (fromYaml .patch) }}{{ else }}{{ $patches = append $patches (fromYaml .patch) }}{{ end }}
@@ -72,6 +74,8 @@
   {{- end }}
   {{- if not (or $found (has $patch $optional)) }}{{ fail (printf "there is no %s %s to patch" $patch.kind $patch.metadata.name) }}{{ end }}
 {{- end }}
+
+{{- range $hashed }}{{ include "appendHash" (list . $objects) }}{{ end }}
 
 {{- range $object := $objects }}
   {{- with $.Values.labels }}
