@@ -115,6 +115,7 @@ class Code(Enum):
     GradualScaleIn = "the cache hit rate is {hit_rate:.0%}, so replicas are removed gradually: {replicas} stay for now"
     OneSlowInstance = "more replicas will not help: only {instance} is over the SLO"
     NotBelowHalf = "not below half of {per_instance} x {ready} ready instances"
+    DefaultCeiling = "the adaptive limit is at its default ceiling, {limit}; set concurrency.max to choose another"
     SlowWhileIdle = "more replicas will not help: they are slow at utilisation {utilisation:.0%}"
 
     # Reasons why the HPA is not managed, or does not scale.
@@ -125,7 +126,7 @@ class Code(Enum):
     NoTarget = "there is no {target}: correct scaling.scaleTargetRef in the policy"
     OtherTarget = "{hpa} scales {scales}, the policy says {target}: correct scaling.scaleTargetRef there"
     AmbiguousSelector = "another HPA selects the same pods, so neither scales: delete one of them ({message})"
-    HpaNotScaling = "the HPA itself {what}: {message}"
+    HpaNotScaling = "the HPA itself {what}: {message}; Trimtab still raises its bounds, but lowers nothing"
     TooManyReplicas = (
         "its own metrics ask for more than its maxReplicas {replicas}; see which: kubectl describe hpa -n {namespace}"
     )

@@ -12,7 +12,7 @@ from trimtab_controller.policy.presets import preset_names
 from trimtab_controller.policy.yaml import Document, Path, dotted, one_line_text
 
 _MIN_MAX_FIELDS: Sequence[tuple[tuple[str, ...], str, str, int, int | None]] = (
-    (("spec", "concurrency"), "min", "max", 1, 200),
+    (("spec", "concurrency"), "min", "max", 1, None),
     (("spec", "scaling"), "minReplicas", "maxReplicas", 2, None),
 )
 """For each section: its minimum and maximum fields, and their defaults."""

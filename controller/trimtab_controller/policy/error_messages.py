@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from typing import Any, get_args
 
 from pydantic import BaseModel
@@ -12,9 +13,10 @@ from pydantic_core import ErrorDetails
 
 from trimtab_controller.policy.base import DNS_NAME, LABEL_NAME, QUEUE_NAME
 from trimtab_controller.policy.calendar import CALENDAR_DATE, TIME_OF_DAY, WEEKDAYS, expand_days
+from trimtab_controller.policy.normalize import BOOLEANS
 from trimtab_controller.policy.scaling import API_VERSION, KIND, NUMBER_TAG, RANGE_TAG
 from trimtab_controller.policy.schema import DNS_LABEL, LoadPolicy
-from trimtab_controller.policy.yaml import Path, one_line_text
+from trimtab_controller.policy.yaml import Path, dotted, one_line_text
 
 FOREIGN_SCHEDULE_FIELDS = {
     "start": "from",
@@ -27,6 +29,33 @@ FOREIGN_SCHEDULE_FIELDS = {
     "schedule": "`days`, `from` and `to`: docs/from-cronhpa.md",
 }
 """Field names of KEDA's cron trigger and kubernetes-cronhpa, and their equivalents here."""
+_SWITCHED_SECTIONS: Mapping[str, tuple[str, str]] = {
+    "spec.routing": ("routing: {}", "remove the section"),
+    "spec.concurrency": ("concurrency: {}", "remove the section"),
+    "spec.admission": ("admission: {}", "remove the section"),
+    "spec.scaling": ("scaling: {scaleTargetRef: {name: WORKLOAD}}", "remove the section"),
+    "spec.scaling.demand": ("demand: {}", "write `demand: null`"),
+    "spec.scaling.cpu": ("cpu: {}", "write `cpu: null`"),
+    "spec.scaling.memory": ("memory: {}", "write `memory: null`"),
+}
+"""The sections that switch a feature on by being there: what enables each, and how to disable it."""
+_SWITCH_FIELDS = frozenset({"enable", "enabled", "disable", "disabled"})
+_SWITCH_WORDS: Mapping[str, bool] = {
+    **BOOLEANS,
+    **dict.fromkeys(("enable", "enabled"), True),
+    **dict.fromkeys(("disable", "disabled", "none"), False),
+}
+_MAIN_FIELDS: Mapping[str, str] = {
+    "spec.signals": "preset",
+    "spec.concurrency": "perInstance",
+    "spec.admission": "maxWait",
+    "spec.scaling.scaleTargetRef": "name",
+    "spec.scaling.cpu": "target",
+    "spec.scaling.memory": "target",
+}
+"""The field that a single value in place of a section most likely stands for."""
+_MISPLACED_SIMILARITY = 0.85
+"""How closely an unknown name must resemble a field of another section. It allows for a plural or one typo."""
 _CLOCK = re.compile(r"(\d{1,2})(?::([0-5]\d))?(?::[0-5]\d)?\s*([ap]m)?", re.IGNORECASE)
 _PATTERN_MESSAGES: Mapping[str, str] = {
     DNS_LABEL: "must be lower-case letters, digits and `-`, at most 63 characters, such as model-service",
@@ -70,13 +99,13 @@ def describe_error(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> s
     if "schedules" in error["loc"] and (meant := _schedule_hint(error)):
         return meant
     if kind in _TYPE_MESSAGES:
-        return f"{_TYPE_MESSAGES[kind]}, {_describe_actual(error['input'], kind)}"
+        fix = _section_fix(error_path(error), error["input"], root) if kind.startswith("model_") else ""
+        return f"{_TYPE_MESSAGES[kind]}, {_describe_actual(error['input'], kind)}{fix}"
     match kind:
         case "missing":
             return "required"
         case "extra_forbidden":
-            path = error_path(error)
-            return f"unknown field{did_you_mean(str(path[-1]), fields_at(path[:-1], root))}"
+            return f"unknown field{_unknown_field_fix(error_path(error), root)}"
         case "value_error":
             return one_line_text(str(context["error"]), 200)
         case "literal_error" | "enum":
@@ -98,6 +127,61 @@ def describe_error(error: ErrorDetails, root: type[BaseModel] = LoadPolicy) -> s
             return f"must have at most {_entries(context['max_length'])}"
         case _:
             return one_line_text(error["msg"][:1].lower() + error["msg"][1:], 200)
+
+
+def _section_fix(path: Path, value: object, root: type[BaseModel]) -> str:
+    """Return the message suffix that says what to write, for a single value in place of a section."""
+    section = dotted(path)
+    is_on = _SWITCH_WORDS.get(str(value).strip().lower())
+    if value is not None and is_on is not None and section in _SWITCHED_SECTIONS:
+        enabled, how_to_disable = _SWITCHED_SECTIONS[section]
+        return f"; to enable it, write `{enabled}`" if is_on else f"; to disable it, {how_to_disable}"
+    if not isinstance(value, str | int | float):
+        return ""
+    if is_on is None and section in _MAIN_FIELDS:
+        return f"; write `{path[-1]}: {{{_MAIN_FIELDS[section]}: {_short_text(value)}}}`"
+    fields = fields_at(path, root)
+    return f"; its fields are {', '.join(fields)}" if fields else ""
+
+
+def _unknown_field_fix(path: Path, root: type[BaseModel]) -> str:
+    """Return the message suffix for an unknown field: the section that has it, or the closest name in its own."""
+    name = str(path[-1])
+    section = tuple(step for step in path[:-1] if isinstance(step, str))
+    if name.lower() in _SWITCH_FIELDS and dotted(section) in _SWITCHED_SECTIONS:
+        enabled, how_to_disable = _SWITCHED_SECTIONS[dotted(section)]
+        return f"; `{enabled}` enables it. To disable it, {how_to_disable}"
+    siblings = fields_at(section, root)
+    best_here = max((_similarity(name, sibling) for sibling in siblings), default=0.0)
+    scores = {field: (_similarity(name, field[-1]), -_distance(section, field)) for field in _field_paths(root)}
+    best = max(scores.values())
+    if best[0] < _MISPLACED_SIMILARITY or best[0] <= best_here:
+        return did_you_mean(name, siblings)
+    places = [dotted(field) for field, score in scores.items() if score == best]
+    return f"; it belongs in another section: move it to {' or '.join(places)}"
+
+
+def _similarity(typed: str, known: str) -> float:
+    """Return how alike two field names are, from 0 to 1, ignoring case."""
+    return difflib.SequenceMatcher(None, typed.lower()[:100], known.lower()).ratio()
+
+
+def _distance(section: tuple[str, ...], field: tuple[str, ...]) -> int:
+    """Return the number of levels up and down from a section to a field."""
+    shared = sum(section[:depth] == field[:depth] for depth in range(1, len(section) + 1))
+    return len(section) + len(field) - 2 * shared
+
+
+@cache
+def _field_paths(root: type[BaseModel]) -> tuple[tuple[str, ...], ...]:
+    """Return the path of every field of a schema, without list indexes."""
+
+    def walk(section: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+        for name in fields_at(section, root):
+            yield (*section, name)
+            yield from walk((*section, name))
+
+    return tuple(walk(()))
 
 
 def _schedule_hint(error: ErrorDetails) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.schema import Spec
 from trimtab_controller.policy.yaml import Path
 
@@ -28,8 +29,18 @@ def gateway_warnings(spec: Spec) -> Iterator[tuple[Path, str]]:
     if spec.admission is not None and spec.concurrency is None:
         fix = "to limit those too, add `concurrency: {perInstance: N}`"
         yield _ADMISSION, f"embeddings and the number of running non-streaming requests are not limited; {fix}"
+    if _admits_streams_by_latency(spec):
+        fix = "set a target for the first token, such as `slo: {ttft: 2s}`"
+        yield _ADMISSION, f"without slo.ttft, a stream may wait as long as slo.latency for its first token; {fix}"
     if spec.routing is not None and (problem := _endpoint_problem(spec.instances.endpoint)):
         yield _ENDPOINT, f"{problem}, or use the Python client, which supports this endpoint"
+
+
+def _admits_streams_by_latency(spec: Spec) -> bool:
+    """Return whether an LLM's end-to-end target stands in for a TTFT target that the policy could have."""
+    if spec.admission is None or spec.admission.maxWait is not None or not spec.is_llm:
+        return False
+    return spec.slo.ttft is None and spec.slo.sets("latency") and Signal.TTFT in spec.measured_signals
 
 
 def _gateway_only_field(spec: Spec) -> str:

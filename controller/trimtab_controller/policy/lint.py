@@ -10,8 +10,10 @@ from trimtab_controller.errors import Fault, Suspicious
 from trimtab_controller.policy.cross_validation import PolicySource
 from trimtab_controller.policy.gateway_checks import gateway_warnings
 from trimtab_controller.policy.lookalikes import describe_lookalike
+from trimtab_controller.policy.model_names import model_name_warnings
 from trimtab_controller.policy.quantity import duration_seconds, ratio
 from trimtab_controller.policy.schema import Spec
+from trimtab_controller.policy.unused_fields import unused_field_warnings
 from trimtab_controller.policy.yaml import Path, dotted, one_line_text
 
 Finding = tuple[Path, str]
@@ -57,7 +59,10 @@ _PROMQL_STRING_OR_COMMENT = re.compile(r""" "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*
 def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     """Yield the warnings for a policy that has passed validation."""
     checks = (_check_sections, _check_durations, _check_ratios, _check_percentages, _check_selector, _check_queries)
-    for path, message in chain(*(check(source) for check in checks), gateway_warnings(spec)):
+    findings = [*chain(*(check(source) for check in checks)), *gateway_warnings(spec), *model_name_warnings(spec)]
+    reported = {path for path, _ in findings}
+    findings += [(path, message) for path, message in unused_field_warnings(spec) if path not in reported]
+    for path, message in findings:
         yield Suspicious(source.file, source.document.line_of(path), dotted(path), message, one_line_text(source.key))
 
 

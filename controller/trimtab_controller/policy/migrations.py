@@ -193,7 +193,7 @@ def _migrate_concurrency(draft: _Draft) -> None:
             f"leave it out; Celery's workers are no longer resized: start them with a fixed `--concurrency={size}`",
         )
     per_instance = concurrency.get("perInstance")
-    max_limit = concurrency.get("max", 200)
+    max_limit = concurrency.get("max")
     if isinstance(per_instance, int) and isinstance(max_limit, int) and per_instance > max_limit >= 1:
         draft.warn(
             (*CONCURRENCY, "perInstance"),

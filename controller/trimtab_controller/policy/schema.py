@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
+from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, PositiveDuration, Section, Slo
 from trimtab_controller.policy.calendar import (
@@ -86,7 +87,9 @@ class Routing(Section):
         validate_default=False,
     )
     maxShare: Ratio | None = Field(
-        None, description="Maximum weight of one instance. Default: 3 / (instances + 2), three times any other's."
+        None,
+        description="Maximum weight of one instance. Default: 3 / (instances + 2), three times any other's. "
+        "Cache-aware routing ignores it.",
     )
     slowStart: Duration = Field(
         30.0, description="Time over which a new instance's weight ramps up from 10%.", validate_default=False
@@ -118,6 +121,10 @@ class Admission(Section):
     )
 
 
+MAX_LIMIT = 10_000_000
+"""The highest concurrency limit. As the default of `concurrency.max`, it binds no real fleet."""
+
+
 class Concurrency(Section):
     """The fleet-wide concurrency limit of the request queue and of admission control."""
 
@@ -125,8 +132,12 @@ class Concurrency(Section):
         "model_requests", description="Name of the request queue in Redis."
     )
     perInstance: Annotated[int, Field(ge=1, le=10_000)] = Field(5, description="Requests in flight per ready instance.")
-    min: Annotated[int, Field(ge=1, le=10_000_000)] = Field(1, description="Lower bound of the limit.")
-    max: Annotated[int, Field(ge=1, le=10_000_000)] = Field(200, description="Upper bound of the limit.")
+    min: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(1, description="Lower bound of the limit.")
+    max: Annotated[int, Field(ge=1, le=MAX_LIMIT)] = Field(
+        MAX_LIMIT,
+        description="Upper bound of the limit. If omitted, the limit follows the ready instances, and `adaptive` "
+        "raises it to at most 4 x perInstance x ready instances, or 200 if that is more.",
+    )
     adaptive: bool = Field(
         False,
         description=(
@@ -374,6 +385,18 @@ class Spec(Section):
         return self.signals.preset in preset_names() and load_preset(self.signals.preset).llm
 
     @property
+    def measured_signals(self) -> frozenset[Signal]:
+        """The signals that have a query, from the preset or the policy, and are not disabled."""
+        name = self.signals.preset
+        from_preset = load_preset(name).queries if name in preset_names() else ()
+        return frozenset({*from_preset, *self.signals.custom()}) - self.signals.disabled()
+
+    @property
+    def follows_demand(self) -> bool:
+        """Whether the policy may scale on demand, which is the default for LLMs."""
+        return self.scaling is not None and (self.scaling.demand is not None or self.spins)
+
+    @property
     def sleeps(self) -> bool:
         """Whether the service may scale to zero when idle."""
         return self.scaling is not None and self.scaling.idleAfter is not None
@@ -398,11 +421,9 @@ class Spec(Section):
     def _check_token_slos_have_queries(self) -> Spec:
         """Reject a TTFT or ITL target for which neither the preset nor the policy has a query."""
         name = self.signals.preset
-        signals = self.signals
         if name is not None and name not in preset_names():  # reported by another check
             return self
-        measured = {*signals.custom(), *(load_preset(name).queries if name else ())} - signals.disabled()
-        for signal in self.slo.tokens.keys() - measured:
+        for signal in self.slo.tokens.keys() - self.measured_signals:
             raise ValueError(
                 f"slo.{signal} is given, but {f'the preset {name}' if name else 'the policy'} has no query for it: "
                 f"add signals.{signal}: {{query: PromQL}}, or leave it out"

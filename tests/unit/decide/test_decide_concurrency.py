@@ -173,3 +173,29 @@ def test_default_limit_is_published_with_the_limit(instances, expected):
 def test_default_limit_uses_the_last_known_instances():
     memory = remember(concurrency=ConcurrencyState(17, 3))
     assert decide(STATIC, snapshot([], instances_complete=False), memory)[0].publish.default_limit == 15
+
+
+@pytest.mark.parametrize(
+    ("rules", "limit"),
+    [
+        ({"perInstance": 128}, 512),
+        ({"perInstance": 256, "adaptive": True}, 1024),
+        ({"perInstance": 5, "min": 500}, 500),
+        ({"perInstance": 128, "max": 200}, 200),
+    ],
+)
+def test_only_a_max_that_the_policy_states_caps_the_base_limit(rules, limit):
+    assert ticks(FOUR, None, rules=policy(concurrency=rules)) == [limit]
+
+
+@pytest.mark.parametrize(("per_instance", "ceiling"), [(5, 200), (128, 2048)])
+def test_an_adaptive_limit_without_max_stops_at_a_ceiling_that_is_reported_while_it_binds(per_instance, ceiling):
+    rules = policy(concurrency={"perInstance": per_instance, "adaptive": True})
+    assert ticks(FOUR, None, rules=rules, count=40, seconds=60.0, queue=queue(9, 5000))[-1] == ceiling
+
+    def held(in_flight):
+        service = snapshot(FOUR, published=published(ceiling), queue=queue(0, in_flight))
+        return hold(decide(rules, service, remember(concurrency=ConcurrencyState(ceiling, 4)))[0], "limit")
+
+    assert f"{ceiling}; set concurrency.max" in held(ceiling).reason
+    assert held(1) is None

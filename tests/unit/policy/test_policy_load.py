@@ -153,7 +153,7 @@ def test_all_errors_are_reported_in_one_pass_with_their_lines():
             with_spec("concurrency: {max: 0}"), "spec.concurrency.max: must be at least 1, not 0", id="zero-max"
         ),
         pytest.param(
-            with_spec("concurrency: {min: 500}"), "spec.concurrency: min 500 is above max 200", id="above-default"
+            with_spec("concurrency: {min: 500, max: 200}"), "spec.concurrency: min 500 is above max 200", id="above-max"
         ),
         pytest.param(with_spec("concurrency: {min: 2.5}"), "must be a whole number, not 2.5", id="float"),
         pytest.param(

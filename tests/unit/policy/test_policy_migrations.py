@@ -50,6 +50,12 @@ WARNINGS = {
         "27 scaling.max: write `maxReplicas: {from: 10, to: 16}`",
     ],
 }
+NEVER_EJECTED = (
+    "14 routing.ejectAfter: slow servers are never ejected, because their utilisation is unknown; "
+    "add `concurrency: {perInstance: N}`, or remove it"
+)
+UNUSED = {"vllm-cpu.yaml": [NEVER_EJECTED], "embeddings.yaml": [NEVER_EJECTED]}
+"""The fields of later releases' examples that never had an effect."""
 
 
 def told(warnings):
@@ -62,7 +68,7 @@ def test_each_policy_of_an_earlier_release_still_loads(file):
     found = load_paths([file])
     assert found.faults == ()
     assert len(found.policies) == (file.name != "budgets.yaml")
-    assert told(found.warnings) == (WARNINGS[file.name] if file.parent.name == "c0f410a" else [])
+    assert told(found.warnings) == (WARNINGS[file.name] if file.parent.name == "c0f410a" else UNUSED.get(file.name, []))
 
 
 def test_migration_preserves_the_bounds():
@@ -131,8 +137,8 @@ def test_migration_preserves_the_rest_of_the_scaling_section(old, today, warning
             id="less than two intervals",
         ),
         pytest.param(
-            "concurrency: {perInstance: 300}",
-            "concurrency: {perInstance: 200}",
+            "concurrency: {perInstance: 300, max: 200}",
+            "concurrency: {perInstance: 200, max: 200}",
             "concurrency.perInstance: write `perInstance: 200`",
             id="more for one than for all",
         ),

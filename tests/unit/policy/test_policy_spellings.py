@@ -140,7 +140,9 @@ def test_only_suspicious_values_get_a_warning_and_the_policy_stays_in_force(line
 
 
 def test_suspicious_values_keep_their_meaning_beside_outdated_fields():
-    loaded = load(policy("routing: null\n  slo: {latency: 500m, errors: 1}\n  concurrency: {perInstance: '300'}"))
+    loaded = load(
+        policy("routing: null\n  slo: {latency: 500m, errors: 1}\n  concurrency: {perInstance: '300', max: 200}")
+    )
     spec = loaded.policies[0].policy.spec
     assert (spec.routing is not None, spec.slo.latency, spec.slo.errors) == (True, 30_000, 1)
     assert len(loaded.warnings) == 4

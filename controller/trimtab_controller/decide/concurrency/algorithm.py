@@ -24,6 +24,12 @@ RECOVERY_FACTOR = 1.03
 """One step up close to the SLO. It is small, because there the limit may be what keeps the SLO."""
 SLOW_PERIODS = 2
 """Periods in a row over the SLO after which the limit is lowered: one may be chance."""
+DEFAULT_CEILING_FACTOR = 4
+"""Without `max`, an adaptive limit grows to this multiple of the base limit. It needs some ceiling: with a loose SLO or
+an unknown load it would grow without end, and then take many periods to come down in an overload.
+"""
+MIN_DEFAULT_CEILING = 200
+"""The lowest such ceiling, which leaves room to grow for a small fleet with the default `perInstance`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +88,7 @@ def next_limit(
     if period.missing:  # missing data lowers nothing, and undoes earlier decreases
         after = max(limit, min(base, _increase(limit, STARTUP_INCREASE_FACTOR)))
         return after, Code.MissingData(what=period.missing), replace(state, limit=after, ready=ready, slow_periods=0)
-    binds = period.in_flight is None or period.in_flight >= DECREASE_FACTOR * limit
+    binds = is_binding(limit, period.in_flight)
     slow_periods = state.slow_periods + 1 if latency is not None and latency > slo.latency and binds else 0
     climbing = state.climbing and slow_periods < SLOW_PERIODS
     after, why = limit, Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
@@ -100,6 +106,21 @@ def next_limit(
     return after, why, replace(state, limit=after, ready=ready, slow_periods=slow_periods, climbing=climbing)
 
 
+def is_binding(limit: int, in_flight: float | None) -> bool:
+    """Return whether the limit is nearly used up, which is assumed if the requests in flight are unknown."""
+    return in_flight is None or in_flight >= DECREASE_FACTOR * limit
+
+
+def highest_limit(rules: Concurrency, ready: int) -> int:
+    """Return the base limit or, for an adaptive one, the policy's `max` or else the default ceiling."""
+    base = base_limit(rules, ready)
+    if not rules.adaptive:
+        return base
+    if "max" in rules.model_fields_set:
+        return rules.max
+    return min(max(DEFAULT_CEILING_FACTOR * base, MIN_DEFAULT_CEILING), rules.max)
+
+
 def lowest_adaptive_limit(rules: Concurrency, ready: int) -> int:
     """Return half of the base limit, below which latency never lowers the limit.
 
@@ -109,13 +130,8 @@ def lowest_adaptive_limit(rules: Concurrency, ready: int) -> int:
 
 
 def _clamp_limit(rules: Concurrency, limit: int, ready: int) -> int:
-    """Keep a limit between the lowest adaptive limit and the policy's maximum, or the base limit if it is not
-    adaptive.
-    """
-    return min(
-        max(limit, lowest_adaptive_limit(rules, ready), rules.min),
-        rules.max if rules.adaptive else base_limit(rules, ready),
-    )
+    """Keep a limit between the lowest adaptive limit and the highest limit."""
+    return min(max(limit, lowest_adaptive_limit(rules, ready), rules.min), highest_limit(rules, ready))
 
 
 def _increase(limit: int, factor: float) -> int:

@@ -9,6 +9,8 @@ from trimtab_controller.decide.concurrency.algorithm import (
     LimitInputs,
     Period,
     base_limit,
+    highest_limit,
+    is_binding,
     lowest_adaptive_limit,
     next_limit,
     rescale_for_instances,
@@ -60,11 +62,10 @@ def _propose_limit(
     if ready is None:
         return Move(LIMIT, limit, limit), state
     instances = Code.ReadyInstances(per_instance=rules.perInstance, ready=ready)
-    slow = view.level.slow if limit is not None and limit <= lowest_adaptive_limit(rules, ready) else None
-    held = None if slow is None else Code.NotBelowHalf(per_instance=rules.perInstance, ready=ready).and_(slow)
     if limit is None:
         after = base_limit(rules, ready)
         return Move(LIMIT, None, after, instances), replace(state, limit=after, ready=ready)
+    held = _why_limit_is_held(view, rules, limit, ready)
     if is_set_each_second(view):
         before = limit if state.limit is None else state.limit
         reason = Code.SetEachSecond(reason="" if published is None else published.limit_reason)
@@ -80,6 +81,18 @@ def _propose_limit(
         held = why if missing else held
     since = state.since if after == limit else view.now
     return Move(LIMIT, limit, after, why, held), replace(state, limit=after, ready=ready, since=since)
+
+
+def _why_limit_is_held(view: ServiceView, rules: Concurrency, limit: int, ready: int) -> Reason | None:
+    """Return why the limit cannot follow the load, if it is at a bound that the policy does not state."""
+    slow = view.level.slow
+    if slow is not None:
+        is_lowest = limit <= lowest_adaptive_limit(rules, ready)
+        return Code.NotBelowHalf(per_instance=rules.perInstance, ready=ready).and_(slow) if is_lowest else None
+    has_default_ceiling = rules.adaptive and "max" not in rules.model_fields_set
+    if has_default_ceiling and limit == highest_limit(rules, ready) and is_binding(limit, _in_flight(view, limit)):
+        return Code.DefaultCeiling(limit=limit)
+    return None
 
 
 def _propose_while_stopped(
