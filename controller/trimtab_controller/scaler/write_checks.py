@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -14,6 +15,10 @@ from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSED, POLICY
 AMBIGUOUS = "AmbiguousSelector"
 """The reason of the condition `ScalingActive=False` when two HPAs select the same pods."""
 MAX_MESSAGE_LENGTH = 160
+_MISSING_METRICS_API = re.compile(
+    r"the server (?:could not find the requested resource|is currently unable to handle the request) "
+    r"\(get \S*?((?:custom\.|external\.)?metrics\.k8s\.io)\b"
+)
 _NUMBER = re.compile(r"\d{1,12}(\.\d+)?", re.ASCII)
 
 
@@ -58,10 +63,17 @@ def describe_holder(holder: FieldOwner, hpa: HpaView, name: str, namespace: str)
 
 def describe_condition(condition: Condition) -> str:
     """Format an HPA condition's reason and shortened message as one line."""
-    text = " ".join(condition.message.split())
-    if len(text) > MAX_MESSAGE_LENGTH:
-        text = f"{text[:MAX_MESSAGE_LENGTH]}..."
+    text = _shorten_message(" ".join(condition.message.split()))
     return f"{condition.reason}{f' ({text})' if text else ''}"
+
+
+def _shorten_message(text: str) -> str:
+    """Shorten a Kubernetes error to its cause, which ends a chain of `context: context: cause`. No word is cut."""
+    if missing_api := _MISSING_METRICS_API.search(text):
+        return f"{missing_api[1]} is unavailable"
+    while len(text) > MAX_MESSAGE_LENGTH and ": " in text:
+        text = text.partition(": ")[2]
+    return textwrap.shorten(text, MAX_MESSAGE_LENGTH, placeholder=" ...", break_on_hyphens=False)
 
 
 @dataclass(frozen=True, slots=True)

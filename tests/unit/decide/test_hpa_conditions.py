@@ -62,6 +62,33 @@ def test_healthy_hpa_conditions_are_not_reported(found):
     assert [h for h in planned(rules(), conditions=(found,)).holds if h.field == "hpa"] == []
 
 
+NO_CPU = (
+    "the HPA was unable to compute the replica count: failed to get cpu utilization: "
+    "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: "
+)
+
+
+@pytest.mark.parametrize(
+    ("message", "cause"),
+    [
+        (
+            f"{NO_CPU}the server could not find the requested resource (get pods.metrics.k8s.io)",
+            "(metrics.k8s.io is unavailable)",
+        ),
+        (
+            f"{NO_CPU}the server is currently unable to handle the request (get load.external.metrics.k8s.io)",
+            "(external.metrics.k8s.io is unavailable)",
+        ),
+        (f"{NO_CPU}no route to host", "resource metrics API: no route to host)"),
+        ("unbroken " * 40, "unbroken unbroken ...)"),
+    ],
+)
+def test_a_long_condition_is_shortened_to_its_cause_and_says_what_is_held(message, cause):
+    found = Condition("ScalingActive", False, "FailedGetResourceMetric", message)
+    (hold,) = [str(h.reason) for h in planned(rules(), conditions=(found,)).holds if h.field == "hpa"]
+    assert hold.endswith(f"{cause}; Trimtab still raises its bounds, but lowers nothing")
+
+
 def test_an_hpa_that_cannot_read_its_metrics_is_not_lowered():
     memory = remember(calm_since=-1e6, hpa_seen_at=-1e6, hpa_min=4, hpa_max=10, at=985.0)
     for conditions, lowered in (((), True), ((condition("ScalingActive", "FailedGetResourceMetric"),), False)):
