@@ -23,11 +23,14 @@ from trimtab_gateway.envoy.protos import ProcessingRequest, header_map, metadata
 from trimtab_gateway.envoy.response import ResponseTracker, as_integer
 from trimtab_gateway.envoy.token_events import marker_for
 from trimtab_gateway.grpc.stream import INTERNAL, UNAVAILABLE, GrpcError
+from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS, REFRESH_SECONDS
+from trimtab_gateway.request.cors import ALLOW_ORIGIN
 from trimtab_gateway.request.document import ModelScanner, read_body
 from trimtab_gateway.request.headers import PRIORITY_HEADER, Request
 from trimtab_gateway.request.proxy_buffers import UNKNOWN_SERVICE
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
 from trimtab_gateway.scheduling.scheduler import UnknownServers
 from trimtab_gateway.services import lookup
 from trimtab_gateway.services.fleet import choose_service
@@ -38,6 +41,10 @@ SERVED = "x-gateway-destination-endpoint-served"
 UPLOAD_NAMESPACE = "trimtab.upload"
 """Metadata in which the bundled Envoy names a body that has no length, for its reports of the size."""
 SUBSET = "x-gateway-destination-endpoint-subset"
+LISTING_WAIT_SECONDS = 1.2 * MIN_REFRESH_SECONDS
+"""How long a request for the models waits for new lists. A server that hangs delays it by this much."""
+LISTING_POLL_SECONDS = 0.01
+"""How often that request checks for them."""
 
 _NO_REQUEST = Request({}, has_body=False)
 
@@ -55,7 +62,7 @@ class ExtProcStream(BodyReader):
     """One proxied HTTP request, from its headers until the response ends or the client disconnects."""
 
     _request = _NO_REQUEST
-    _new_target = ""  # replaces the path and query
+    _destination: lookup.Destination | None = None
     _prompts: Prompts = MappingProxyType({})
     _response_wait_seconds = RESPONSE_RECORD_WAIT_SECONDS  # what is left of the wait for a stored response
     _parse_seconds = 0.0
@@ -63,6 +70,7 @@ class ExtProcStream(BodyReader):
     _upload_id = ""
     _body_bytes = 0  # as announced or reported
     _policy = UNKNOWN_SERVICE  # whose share of the proxy's memory the body takes
+    _is_model_unlisted = False
     _has_service = False
     _service: Service  # these two are set once `_has_service` is true
     _waiter: Waiter
@@ -77,7 +85,7 @@ class ExtProcStream(BodyReader):
         elif not self.take_request_part(message):
             is_response = message.HasField("response_body") or message.HasField("response_trailers")
             if is_response and self._response is not None and self._response.on_body_or_trailers(message):
-                self._service.hold_queue.on_first_token(self._waiter)
+                self._on_first_token(self._response.assignment)
             self.pass_on(message)
 
     # Parsing, and finding the service
@@ -96,23 +104,74 @@ class ExtProcStream(BodyReader):
         if not self._body_bytes and (upload_id := metadata_string(message.metadata_context, UPLOAD_NAMESPACE, "id")):
             self._upload_id = upload_id
             self.picker.uploads[upload_id] = self._on_upload_size
+        self._find_service()
+
+    def _find_service(self) -> None:
+        """Continue with the service that the headers lead to, or get the body if its model must decide."""
         directory = self.picker.directory
+        request = self._request
         if (service := directory.only()) is not None:
-            self._enter(service)
-            return
-        if not directory.is_ready:
+            if request.path == lookup.MODELS_PATH and lookup.asks_for_models(request):
+                self._refresh_and_list_models(MIN_REFRESH_SECONDS)
+            else:
+                self._enter(service)
+        elif not directory.is_ready:
             raise GrpcError(UNAVAILABLE, "the services are not known yet")
-        found = lookup.look_up(directory, request)
+        elif (found := lookup.by_name(directory, request)) is not None:
+            self._follow(found)
+        elif lookup.asks_for_models(request):
+            self._refresh_and_list_models(REFRESH_SECONDS)
+        elif request.method != "OPTIONS" and (response_id := request.response_id):
+            self._find_stored_response(response_id, None)
+        else:
+            request.model = request.model_in_query
+            if not request.model and request.may_name_model and self._can_get_body():
+                self._ask_for_body(replies.Route())
+            else:
+                self._find_model(None)
+
+    def _follow(self, found: lookup.Destination | lookup.Answer) -> None:
+        """Enter the service that a lookup has found, or send its answer."""
         if isinstance(found, lookup.Answer):
             self._answer(found)
-        elif found is not None:
-            self._new_target = found.target
-            headers[":path"] = found.target or request.target
-            self._enter(found.service)
-        elif not request.model and request.may_name_model and self._can_get_body():
-            self._ask_for_body(replies.Route())
+            return
+        self._destination = found
+        if found.target:
+            self._request.headers = {**self._request.headers, ":path": found.target}
+        self._enter(found.service)
+
+    def _refresh_and_list_models(self, max_age_seconds: float) -> None:
+        """Answer a request for the models, after a short wait for the lists that are older than this."""
+        directory = self.picker.directory
+        clock = directory.shared.clock
+        discoveries = [service.discovery for service in directory if service.pool.models.is_enabled]
+        current_from = {discovery: discovery.refresh_for_listing(max_age_seconds) for discovery in discoveries}
+        deadline = clock.monotonic() + LISTING_WAIT_SECONDS
+
+        def answer_if_current() -> None:
+            """Answer, or look again soon."""
+            if clock.monotonic() < deadline and any(d.refreshed_at < since for d, since in current_from.items()):
+                self.resume_after(LISTING_POLL_SECONDS, answer_if_current)
+                self.wait()
+            else:
+                self._follow(lookup.for_models(directory, self._request))
+
+        answer_if_current()
+
+    def _find_stored_response(self, response_id: str, document: Mapping[str, Any] | None) -> None:
+        """Continue with the service that has stored a response, after a short wait if none is known to."""
+        directory = self.picker.directory
+        holder = directory.by_stored_response(response_id)
+        services = list(directory) if holder is None else [holder]
+        self._read_prompts(services, document if holder or document is None else {"previous_response_id": response_id})
+        self._enter_stored_response(response_id)
+
+    def _enter_stored_response(self, response_id: str) -> None:
+        """Look up a stored response, once no report of it is expected."""
+        if self._delay_for_stored_response(partial(self._enter_stored_response, response_id)):
+            self.wait()
         else:
-            self._find_model(None)
+            self._follow(lookup.for_stored_response(self.picker.directory, response_id))
 
     def _can_get_body(self) -> bool:
         """Return whether the proxy can deliver the body before it routes the request, and warn if not."""
@@ -149,7 +208,7 @@ class ExtProcStream(BodyReader):
         directory = self.picker.directory
         model = self._request.model
         if not model:
-            self._answer(lookup.no_model(directory, self._request))
+            self._find_default_service(document)
         elif services := directory.by_model(model):
             self._choose_service(services, document)
         elif self.picker.model_search.start(self, model):
@@ -157,12 +216,27 @@ class ExtProcStream(BodyReader):
         else:
             self._answer(lookup.unknown_model(directory, model))
 
+    def _find_default_service(self, document: Mapping[str, Any] | None) -> None:
+        """Continue with a request that names no model."""
+        directory = self.picker.directory
+        previous_id = None if document is None else document.get("previous_response_id")
+        if previous_id and isinstance(previous_id, str):
+            self._find_stored_response(previous_id, document)
+            return
+        found = lookup.for_no_model(directory, self._request)
+        if isinstance(found, lookup.Answer):
+            self._answer(found)
+            return
+        self._read_prompts(found, document)
+        self._enter(choose_service(found, self._request, self._prompts, directory.shared))
+
     def on_search_done(self, services: Sequence[Service]) -> None:
-        """Continue with the services that have the model, or answer 404. The prompt was not kept, to save memory."""
+        """Continue with the services that have the model, or may have it. The prompt was not kept, to save memory."""
+        self._is_model_unlisted = not services
         if services:
             self.proceed(partial(self._choose_service, services, None))
         else:
-            self.proceed(partial(self._answer, lookup.unknown_model(self.picker.directory, self._request.model)))
+            self.proceed(partial(self._follow, lookup.for_unlisted_model(self.picker.directory, self._request.model)))
 
     def on_search_aborted(self) -> None:
         """Answer with 503, so that the client asks another gateway."""
@@ -230,7 +304,7 @@ class ExtProcStream(BodyReader):
 
     def _refuse_body(self) -> None:
         """Answer with 503, and end the call."""
-        self.send(replies.no_room_for_body())
+        self._send_answer(replies.no_room_for_body())
         self.finish()
 
     def _ask_for_body(self, fallback: replies.Route) -> None:
@@ -254,7 +328,7 @@ class ExtProcStream(BodyReader):
             return
         self._policy = service.policy
         # The copy is reserved now, so that no request is refused for it after a cold start.
-        will_be_copied = service.reads_prompts and self._has_unread_prompt()
+        will_be_copied = not self.has_read_body and service.needs_body(self._request)
         if not self._reserve_buffer(is_copied=will_be_copied):
             return
         self._service = service
@@ -270,10 +344,6 @@ class ExtProcStream(BodyReader):
             if not self._waiter.is_decided:
                 self.wait()
 
-    def _has_unread_prompt(self) -> bool:
-        """Return whether the body holds a prompt that can be read, and has not been."""
-        return not self.has_read_body and self._request.calls_generation_api and self._request.is_body_readable
-
     def on_cold_start_over(self) -> None:
         """Resume a held request."""
         self.proceed(self._get_prompt)
@@ -281,7 +351,9 @@ class ExtProcStream(BodyReader):
     def _get_prompt(self) -> None:
         """Get the request's body if its service needs it and the proxy can deliver it; otherwise go on at once."""
         if not self.has_read_body:
-            wants_body = self._service.reads_prompts and self._can_get_body() and self._has_unread_prompt()
+            wants_body = (
+                self._service.reads_prompts and self._can_get_body() and self._service.needs_body(self._request)
+            )
             if wants_body and (fallback := self._service.scheduler.suggest(self._request)):
                 self._ask_for_body(self._route_to(fallback))
                 return
@@ -320,7 +392,7 @@ class ExtProcStream(BodyReader):
             message = f"The service is overloaded: {cause}. Try again in {retry_after_seconds} s."
             answer = lookup.error(http_status.TOO_MANY_REQUESTS, message, str(reason))
             reply = replies.json_response(answer.status, answer.document, retry_after_seconds)
-        self.proceed(partial(self.send, reply))
+        self.proceed(partial(self._send_answer, reply))
 
     def on_wait_expired(self) -> None:
         """Refuse the request if it still waits. Each stage has a shorter limit, but their sum may be longer."""
@@ -347,7 +419,13 @@ class ExtProcStream(BodyReader):
     def _answer(self, answer: lookup.Answer) -> None:
         """Answer the request without a server."""
         self.discard_body()
-        self.send(replies.json_response(answer.status, answer.document))
+        self._send_answer(replies.json_response(answer.status, answer.document))
+
+    def _send_answer(self, reply: bytes) -> None:
+        """Send one of the gateway's own responses, with the CORS headers that the servers give to its origin."""
+        if origin := self._request.origin:
+            reply = replies.with_headers(reply, self.picker.allowed_origins.headers_for(origin))
+        self.send(reply)
 
     # Scheduling
 
@@ -363,27 +441,36 @@ class ExtProcStream(BodyReader):
             self.discard_body()
             if service.pool.is_asleep:  # since the request arrived
                 now = self.picker.directory.shared.clock.monotonic()
-                self.send(replies.retry_later(service.hold_queue.cold_start.retry_after(now)))
+                self._send_answer(replies.retry_later(service.hold_queue.cold_start.retry_after(now)))
             else:
-                self.send(replies.NO_SERVER)
+                self._send_answer(replies.NO_SERVER)
             return
         is_llm = service.pool.settings.llm
         tracks_id = service.pool.settings.prefix_aware and self._request.creates_response
         marker = ""
         if self._waiter.need is Need.PREFILL:
             marker = marker_for(self._request.path)
-            self.picker.awaiting_first_token[assignment.id] = partial(service.hold_queue.on_first_token, self._waiter)
+            self.picker.awaiting_first_token[assignment.id] = partial(self._on_first_token, assignment)
         self._response = ResponseTracker(
             assignment, self.modes, is_llm=is_llm, tracks_id=tracks_id, awaits_token=bool(marker)
         )
         report: replies.Report = "response-id" if tracks_id else "hang-up" if is_llm else ""
         route = self._route_to(assignment.address)
-        self.send(
-            replies.route(
-                self.phase, route, assignment.id, may_retry=assignment.may_retry, report=report, marker=marker
-            )
-        )
+        may_retry = assignment.may_retry and self._fits_other_servers(assignment)
+        self.send(replies.route(self.phase, route, assignment.id, may_retry=may_retry, report=report, marker=marker))
         self.return_body()
+        if service.pool.models.servers_differ:
+            service.spread_adapter(self._request.model)
+
+    def _fits_other_servers(self, assignment: Assignment) -> bool:
+        """Return whether a retry is safe from a shorter context, which would turn a 429 or 503 into a final 400."""
+        pool = self._service.pool
+        if not (pool.models.servers_differ or self._request.has_several_services):
+            return True
+        shortest = min(each.models.shortest_context_tokens for each in (pool, *pool.neighbours))
+        server = pool.server_at(assignment.address)
+        is_shortest = server is None or pool.models.context_tokens(server.endpoint, self._request.model) <= shortest
+        return is_shortest or estimate_tokens(self._request, self._prompts) <= shortest
 
     def _assign(self, endpoint: str) -> Assignment | None:
         """Count the request as in flight on a server. Raise `GrpcError` to let the proxy choose one."""
@@ -397,7 +484,8 @@ class ExtProcStream(BodyReader):
     def _route_to(self, address: str) -> replies.Route:
         """Describe the route to a server. The path is changed in the answer to the headers."""
         pool = self.picker.directory.pool_for(self._service, self._request)
-        return replies.Route(address, pool, self._new_target if self.phase == "request_headers" else "")
+        target = self._destination.target if self._destination and self.phase == "request_headers" else ""
+        return replies.Route(address, pool, target)
 
     # The response
 
@@ -419,12 +507,40 @@ class ExtProcStream(BodyReader):
             response.on_headers(headers, status if is_from_server else 0, served_by, has_body=has_body)
             if response.awaits_id_report:
                 self.picker.awaiting_response_id.add(response.assignment.id)
-            if status == http_status.NOT_FOUND and self._request.model:  # an adapter may have been unloaded
-                self._service.discovery.refresh()
-        if self.picker.names_server and response is not None and is_from_server:
+            self._learn_models(status)
+        if response is not None and is_from_server and self._request.origin:
+            self._learn_cors(headers)
+        destination = self._destination
+        if response is not None and destination and destination.answer and status in destination.replaced_statuses:
+            self._answer(destination.answer)
+        elif self.picker.names_server and response is not None and is_from_server:
             self.send(replies.name_server(response.assignment.address))
         else:
             self.send(replies.CONTINUE_RESPONSE_HEADERS)
+
+    def _on_first_token(self, assignment: Assignment) -> None:
+        """Measure the server's TTFT, and free the request's permit."""
+        assignment.on_first_token()
+        self._service.hold_queue.on_first_token(self._waiter)
+
+    def _learn_models(self, status: int) -> None:
+        """Note what a response's status says about the server's models."""
+        request = self._request
+        service = self._service
+        may_be_unloaded = status == http_status.NOT_FOUND and request.model
+        if may_be_unloaded or request.target.endswith("load_lora_adapter"):
+            service.discovery.refresh()
+        elif status == http_status.OK and self._is_model_unlisted:
+            service.pool.models.record_accepted(request.model)
+            service.on_change()
+
+    def _learn_cors(self, headers: Mapping[str, str]) -> None:
+        """Note whether the server allows the request's origin. Any other response may just lack the headers."""
+        request = self._request
+        if ALLOW_ORIGIN in headers:
+            self.picker.allowed_origins.record(request.origin, headers)
+        elif request.method == "OPTIONS" or lookup.asks_for_models(request):
+            self.picker.allowed_origins.forget(request.origin)
 
     def on_stream_closed(self) -> None:
         """Free what the request holds, wherever it is."""

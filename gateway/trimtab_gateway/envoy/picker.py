@@ -7,6 +7,7 @@ from collections.abc import Callable
 from weakref import WeakSet
 
 from trimtab_gateway.request.body import BodyBudget
+from trimtab_gateway.request.cors import AllowedOrigins
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.model_search import ModelSearch
 
@@ -31,6 +32,7 @@ class Picker:
         self.directory = directory
         self.model_search = ModelSearch(directory)
         self.names_server = names_server
+        self.allowed_origins = AllowedOrigins()
         self.body_budget = BodyBudget()
         self.awaiting_first_token: dict[str, Callable[[], None]] = {}
         self.awaiting_response_id: set[str] = set()

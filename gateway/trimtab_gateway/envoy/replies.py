@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
@@ -76,11 +77,17 @@ def json_response(status: int, document: Any, retry_after_seconds: int | None = 
 def _immediate_response(status: int, body: bytes, headers: dict[str, str]) -> bytes:
     """Answer the request without a server."""
     response = ProcessingResponse(immediate_response=ImmediateResponse(status=HttpStatus(code=status), body=body))
+    return with_headers(response.SerializeToString(), headers)
+
+
+def with_headers(immediate_response: bytes, headers: Mapping[str, str]) -> bytes:
+    """Add headers to an answer without a server. Serialized messages merge when they are joined."""
+    response = ProcessingResponse()
     for name, value in headers.items():
         header = response.immediate_response.headers.set_headers.add().header
         header.key = name
-        header.raw_value = value.encode()
-    return response.SerializeToString()
+        header.raw_value = value.encode("latin-1", "replace")
+    return immediate_response + response.SerializeToString()
 
 
 @lru_cache(maxsize=1)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import inf
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_gateway.pool.model_client import ModelClient, ModelListError, NoModelList
+from trimtab_gateway.pool.model_client import KeyRefused, ModelClient, ModelListError, NoModelList
 from trimtab_gateway.pool.pool import Pool
 from trimtab_gateway.tasks import is_cancelled, wait_for_event
 
@@ -39,6 +39,8 @@ class _ServerState:
     has_list: bool = True
     error: str = ""
     failures: int = 0
+    has_answered: bool = False
+    api_key: str | None = ""  # None: it needs one that the gateway does not have
 
     @property
     def retry_at(self) -> float:
@@ -84,6 +86,18 @@ class Discovery:
         if not self._is_refresh_wanted and self._clock.monotonic() - self.refreshed_at >= max_age_seconds:
             self._is_refresh_wanted = True
             self._may_be_due.set()
+
+    def refresh_for_listing(self, max_age_seconds: float) -> float:
+        """Have outdated lists read again, and return the value of `refreshed_at` from which they are current."""
+        now = self._clock.monotonic()
+        if not self._is_refresh_wanted and now - self.refreshed_at < max_age_seconds:
+            return -inf
+        self.refresh()
+        return now
+
+    def api_keys(self) -> set[str | None]:
+        """Return the keys that the servers need: empty text for none, and None for one that the gateway lacks."""
+        return {server.api_key for server in self._servers.values() if server.has_answered}
 
     def problems(self) -> list[str]:
         """Describe what could not be found out, for the log."""
@@ -173,10 +187,17 @@ class Discovery:
             async with calls:
                 address = self._pool.addresses.address(endpoint)  # empty if it has left in the meantime
                 cards = await self._client.fetch(address) if address else None
+            if cards is not None:
+                server.has_answered = True
+                server.api_key = self._client.key_of(address)
         except NoModelList:
+            server.has_answered = True
             server.has_list = False
         except ModelListError as failure:
             error = str(failure)
+            if isinstance(failure, KeyRefused):
+                server.has_answered = True
+                server.api_key = None
         server.asked_at = self._clock.monotonic()
         server.error = error
         server.failures = min(server.failures + 1, 10) if error or not address else 0

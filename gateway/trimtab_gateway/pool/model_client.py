@@ -1,28 +1,39 @@
-"""Asks a model server for its list of models."""
+"""Asks a model server for its list of models, and to load an adapter."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
 from http.client import BadStatusLine, HTTPConnection, HTTPException, RemoteDisconnected
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from trimtab_gateway.pool.models import ModelCard, parse_cards
+from trimtab_gateway.pool.models import MAX_MODELS, ModelCard, parse_cards
 
 TIMEOUT_SECONDS = 2.0
 """Time for a server to answer. Requests for an unknown model, and the end of a cold start, wait this long at most."""
+LOAD_SECONDS = 30.0
+"""Time for a server to load an adapter, which may include a download. Requests for it wait this long at most."""
+MAX_KEYED_SERVERS = 100_000
+"""Servers whose API key is remembered. Pods come and go, so the oldest are forgotten."""
+KEY_REFUSALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 MAX_RESPONSE_BYTES = 8 << 20
 """Bounds the memory that one faulty server's reply can take."""
 THREADS = 16
 """Servers that are asked at once, over all services."""
 _CHANGING_FIELDS = re.compile(rb'"(?:created": ?[0-9]+|id": ?"modelperm-[0-9a-f]+")')
 """What vLLM and SGLang generate for each reply."""
+_LIST_START = re.compile(r'"data"\s*:\s*\[\s*')
+_COMMA = re.compile(r"\s*,\s*")
+
+T = TypeVar("T")
 
 
 class _ModelList(dict[str, ModelCard]):
@@ -37,17 +48,27 @@ class ModelListError(Exception):
     """The list could not be read this time. The message says why."""
 
 
+class KeyRefused(ModelListError):
+    """The server needs an API key that the gateway does not have."""
+
+
 class ModelClient:
-    """Calls `GET /v1/models`, without proxies or redirects.
+    """Calls model servers, without proxies or redirects.
 
     Args:
-        api_key: sent as a bearer token, unless it is empty.
+        api_keys: tried in turn as bearer tokens, on each server that refuses to list its models without one.
     """
 
-    def __init__(self, api_key: str = "") -> None:
-        self._headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
+    def __init__(self, api_keys: Sequence[str] = ()) -> None:
+        self._api_keys = api_keys
+        self._accepted_keys: dict[str, str] = {}  # by address
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="models")
+        self._load_threads = ThreadPoolExecutor(THREADS, thread_name_prefix="adapters")  # slow calls
         self._parsed: WeakValueDictionary[bytes, _ModelList] = WeakValueDictionary()  # by the digest of the reply
+
+    def key_of(self, address: str) -> str:
+        """Return the API key with which a server last listed its models; empty if it needed none."""
+        return self._accepted_keys.get(address, "")
 
     async def fetch(self, address: str) -> Mapping[str, ModelCard]:
         """Return the models of the server at this IP:PORT.
@@ -56,33 +77,42 @@ class ModelClient:
             NoModelList: the server has no such list.
             ModelListError: it did not answer, or answered with an error.
         """
-        try:
-            async with asyncio.timeout(2 * TIMEOUT_SECONDS):  # the socket's timeout does not cover a slow trickle
-                return await asyncio.get_running_loop().run_in_executor(self._threads, self._fetch, address)
-        except TimeoutError:
-            raise ModelListError(f"no answer within {TIMEOUT_SECONDS:g} s") from None
-        except (RemoteDisconnected, OSError) as error:
-            raise ModelListError(error.strerror or str(error)) from error
-        except BadStatusLine as error:  # such as a gRPC server
-            raise NoModelList from error
-        except HTTPException as error:
-            raise ModelListError(f"invalid HTTP response ({type(error).__name__})") from error
+        key, cards = await _call_in(self._threads, partial(self._fetch, address), TIMEOUT_SECONDS)
+        self._accepted_keys.pop(address, None)
+        if key:
+            self._accepted_keys[address] = key
+        if len(self._accepted_keys) > MAX_KEYED_SERVERS:
+            del self._accepted_keys[next(iter(self._accepted_keys))]
+        return cards
 
-    def _fetch(self, address: str) -> Mapping[str, ModelCard]:
-        """Make the call, in a worker thread."""
-        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
-            connection.request("GET", "/v1/models", headers=self._headers)
-            response = connection.getresponse()
-            body = response.read(MAX_RESPONSE_BYTES)
-        status = response.status
-        if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise ModelListError(f"status {status}; pass the servers' API key with --models-key-file")
-        is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
-        if is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
+    async def request_adapter(self, address: str, model: str) -> bool:
+        """Name a model in a request that runs no inference, and return whether the server has accepted it.
+
+        Raises:
+            NoModelList: the server does not speak HTTP/1.
+            ModelListError: it did not answer, or failed to load the model.
+        """
+        body = json.dumps({"model": model, "prompt": "a"}).encode()
+        call = partial(_request, address, "/tokenize", self.key_of(address), body, LOAD_SECONDS)
+        status, _ = await _call_in(self._load_threads, call, LOAD_SECONDS)
+        if status not in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED):
             raise ModelListError(f"status {status}")
-        if status != HTTPStatus.OK:
-            raise NoModelList
-        return self._parse(body)
+        return status == HTTPStatus.OK
+
+    def _fetch(self, address: str) -> tuple[str, Mapping[str, ModelCard]]:
+        """Return the key that a server accepts and its models, in a worker thread."""
+        for key in dict.fromkeys((self.key_of(address), "", *self._api_keys)):
+            status, body = _request(address, "/v1/models", key, None, TIMEOUT_SECONDS)
+            if status == HTTPStatus.OK:
+                return key, self._parse(body)
+            is_server_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED
+            if is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
+                raise ModelListError(f"status {status}")
+            if key and status not in KEY_REFUSALS:
+                break
+        if status in KEY_REFUSALS:
+            raise KeyRefused(f"status {status}; pass the servers' API keys with --models-key-file, one on each line")
+        raise NoModelList
 
     def _parse(self, body: bytes) -> Mapping[str, ModelCard]:
         """Return the models in a reply. Equal lists are parsed once, and share their memory."""
@@ -93,8 +123,49 @@ class ModelClient:
         return cards
 
 
+async def _call_in(threads: ThreadPoolExecutor, call: Callable[[], T], timeout_seconds: float) -> T:
+    """Run an HTTP call in a worker thread, and translate its errors."""
+    try:
+        async with asyncio.timeout(timeout_seconds + TIMEOUT_SECONDS):  # a socket's timeout allows a slow trickle
+            return await asyncio.get_running_loop().run_in_executor(threads, call)
+    except TimeoutError:
+        raise ModelListError(f"no answer within {timeout_seconds:g} s") from None
+    except (RemoteDisconnected, OSError) as error:
+        raise ModelListError(error.strerror or str(error)) from error
+    except BadStatusLine as error:  # such as a gRPC server
+        raise NoModelList from error
+    except HTTPException as error:
+        raise ModelListError(f"invalid HTTP response ({type(error).__name__})") from error
+
+
+def _request(address: str, path: str, key: str, body: bytes | None, timeout_seconds: float) -> tuple[int, bytes]:
+    """Send a GET, or a POST if there is a JSON body, and return the response's status and body."""
+    headers = {"Authorization": f"Bearer {key}"} if key else {}
+    if body is not None:
+        headers["Content-Type"] = "application/json"
+    with closing(HTTPConnection(address, timeout=timeout_seconds)) as connection:
+        connection.request("GET" if body is None else "POST", path, body, headers)
+        with connection.getresponse() as response:
+            return response.status, response.read(MAX_RESPONSE_BYTES)
+
+
+def _leading_entries(text: str) -> list[object]:
+    """Return the complete entries of a reply that was cut off."""
+    entries: list[object] = []
+    decoder = json.JSONDecoder()
+    separator = _LIST_START.search(text)
+    with suppress(ValueError, RecursionError):
+        while separator and len(entries) < MAX_MODELS:
+            entry, end = decoder.raw_decode(text, separator.end())
+            entries.append(entry)
+            separator = _COMMA.match(text, end)
+    return entries
+
+
 def _entries_of(body: bytes) -> object:
     """Return the entries of a reply. Raise `NoModelList` if it is not a list of models."""
+    if len(body) >= MAX_RESPONSE_BYTES and (entries := _leading_entries(body.decode(errors="replace"))):
+        return entries
     try:
         document = json.loads(body)
     except (ValueError, RecursionError):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
+from math import inf
 from typing import Any
 
 ModelCard = Mapping[str, Any]
@@ -13,6 +15,11 @@ MAX_MODELS = 10_000
 """Models that are read from one list. This bounds the memory that a faulty server can take."""
 MAX_NAME_CHARACTERS = 1000
 """Bounds the memory of each entry, with room for names that are file paths."""
+MAX_ACCEPTED_NAMES = 100
+"""Names that are remembered for servers whose list cannot be read. Such a server may accept any name."""
+VLLM = "vllm"
+SGLANG = "sglang"
+"""The values of `owned_by` with which these servers list their models."""
 _CARD_FIELDS = {"owned_by": str, "parent": str, "max_model_len": int}
 """Fields that are passed on to clients. vLLM's `created` changes on every call, and its `root` reveals a file path."""
 
@@ -21,16 +28,32 @@ def parse_cards(entries: object) -> dict[str, ModelCard]:
     """Return the valid entries of a list of models by name, reduced to the fields that clients use."""
     cards: dict[str, ModelCard] = {}
     for entry in entries[:MAX_MODELS] if isinstance(entries, list) else ():
-        if isinstance(entry, dict) and _is_short_text(entry.get("id")):
+        if isinstance(entry, dict) and is_valid_name(entry.get("id")):
             fields = {name: entry[name] for name, kind in _CARD_FIELDS.items() if type(entry.get(name)) is kind}
-            valid = {name: value for name, value in fields.items() if isinstance(value, int) or _is_short_text(value)}
+            valid = {name: value for name, value in fields.items() if isinstance(value, int) or is_valid_name(value)}
             cards[entry["id"]] = {"id": entry["id"], **valid}
     return cards
 
 
-def _is_short_text(value: object) -> bool:
+def is_valid_name(value: object) -> bool:
     """Return whether a value can serve as a name."""
     return isinstance(value, str) and 0 < len(value) <= MAX_NAME_CHARACTERS and value.isprintable()
+
+
+def context_tokens_of(card: ModelCard) -> float:
+    """Return a model's context length; infinity if it is not listed."""
+    tokens: int = card.get("max_model_len", 0)
+    return tokens if tokens > 0 else inf
+
+
+def merge_cards(lists: Iterable[Mapping[str, ModelCard]]) -> dict[str, ModelCard]:
+    """Return the models of several lists, each with its longest context."""
+    merged: dict[str, ModelCard] = {}
+    for cards in {id(cards): cards for cards in lists}.values():  # equal lists are usually one object
+        for name, card in cards.items():
+            if card.get("max_model_len", 0) >= merged.get(name, card).get("max_model_len", 0):
+                merged[name] = card
+    return merged
 
 
 class ModelCatalog:
@@ -52,6 +75,8 @@ class ModelCatalog:
         self._list_count = 0
         self._has_had_reply = False
         self._lacking: dict[str, set[str]] = {}  # caches `endpoints_without`
+        self._added: set[str] = set()  # the models that a running server has added to its list
+        self._new_names: set[str] = set()  # those of them that `take_new_names` has yet to return
 
     def set_endpoints(self, endpoints: Sequence[str], declared: tuple[str, ...] | None) -> None:
         """Replace the servers, and the names that the policy lists in place of the discovered ones."""
@@ -71,6 +96,10 @@ class ModelCatalog:
         if is_unchanged or endpoint not in self._endpoints:
             return
         self._has_had_reply = True
+        if known is not None and cards is not None:
+            added = cards.keys() - known.keys()
+            self._new_names |= added - self._listing_counts.keys()
+            self._added = {name for name in self._added if name in self._listing_counts} | added
         self._count_list(known, -1)
         self._count_list(cards, 1)
         self._lists[endpoint] = cards
@@ -79,6 +108,18 @@ class ModelCatalog:
     def restore(self, cards: dict[str, ModelCard]) -> None:
         """Take the models that another gateway has stored, until a server lists its own."""
         self._mark_changed(cards)
+
+    def record_accepted(self, model: str) -> None:
+        """Take a name for which a request has succeeded, until a server lists its models."""
+        known = self.remembered
+        if not self._list_count and model not in known and len(known) < MAX_ACCEPTED_NAMES and is_valid_name(model):
+            self._mark_changed({**known, model: {"id": model}})
+
+    def take_new_names(self) -> set[str]:
+        """Return the models that running servers have added to the service since the last call."""
+        names = self._new_names
+        self._new_names = set()
+        return names
 
     def _count_list(self, cards: Mapping[str, ModelCard] | None, sign: int) -> None:
         """Add a server's list to the counts, or subtract it if `sign` is -1."""
@@ -95,6 +136,8 @@ class ModelCatalog:
         self.version += 1
         self._lacking = {}
         self._remembered = remembered
+        for name in ("servers_differ", "shortest_context_tokens", "_aliases", "_vllm_endpoints"):
+            vars(self).pop(name, None)
 
     @property
     def remembered(self) -> Mapping[str, ModelCard]:
@@ -104,16 +147,54 @@ class ModelCatalog:
     def _merge_lists(self) -> dict[str, ModelCard]:
         """Return `remembered`, which is built at most once for each version."""
         if self._remembered is None:
-            self._remembered = {}
-            for cards in self._lists.values():
-                self._remembered.update(cards or {})
+            self._remembered = merge_cards(filter(None, self._lists.values()))
         return self._remembered
+
+    @cached_property
+    def servers_differ(self) -> bool:
+        """Whether the servers list different models or context lengths."""
+        lists = [cards for cards in self._lists.values() if cards is not None]
+        return any(cards is not lists[0] and cards != lists[0] for cards in lists)
+
+    @cached_property
+    def shortest_context_tokens(self) -> float:
+        """The shortest context length of any model on any server; infinity if none is listed."""
+        distinct = {id(cards): cards for cards in self._lists.values() if cards}
+        return min((context_tokens_of(card) for cards in distinct.values() for card in cards.values()), default=inf)
+
+    @cached_property
+    def _aliases(self) -> dict[str, str]:
+        """The listed name of each adapter by `BASE:adapter`, which selects it in SGLang. vLLM has no such names."""
+        cards = self.remembered
+        adapters = (card for card in cards.values() if "parent" in card and card.get("owned_by") != VLLM)
+        aliases = {f"{card['parent']}:{card['id']}": card["id"] for card in adapters}
+        return {alias: name for alias, name in aliases.items() if alias not in cards}
+
+    @cached_property
+    def _vllm_endpoints(self) -> set[str]:
+        """The servers that have listed their models, and do not say that they are something other than vLLM."""
+        first_cards = {endpoint: next(iter(cards.values())) for endpoint, cards in self._lists.items() if cards}
+        return {endpoint for endpoint, card in first_cards.items() if card.get("owned_by", VLLM) == VLLM}
 
     def cards(self) -> Mapping[str, ModelCard]:
         """Return the models that clients may ask this service for, by name."""
         if self._declared is None:
             return self.remembered
         return {name: self.remembered.get(name, {"id": name}) for name in self._declared}
+
+    def names(self) -> list[str]:
+        """Return the names by which clients may select the models in `cards`."""
+        cards = self.cards()
+        return [*cards, *(alias for alias, name in self._aliases.items() if name in cards and alias not in cards)]
+
+    def context_tokens(self, endpoint: str, model: str) -> float:
+        """Return a server's context length for a model; infinity if it is unknown. An adapter has that of its base."""
+        cards = self._lists.get(endpoint)
+        if not cards:
+            return inf
+        default = next(iter(cards.values()))
+        card = cards.get(self._aliases.get(model, model), default)
+        return context_tokens_of(card if "max_model_len" in card else cards.get(card.get("parent", ""), card))
 
     def is_blank(self) -> bool:
         """Return whether nothing is known about the models, because no server has ever been asked."""
@@ -129,11 +210,20 @@ class ModelCatalog:
         A model that no server lists may go to any of them, because servers can accept names that they do not list. A
         server that gives no list is assumed to have the models that all the others have.
         """
+        model = self._aliases.get(model, model)
         if model not in self.remembered:
             return set()
         if model not in self._lacking:
             self._lacking[model] = self._find_lacking(model)
         return self._lacking[model]
+
+    def endpoints_that_may_load(self, model: str) -> set[str]:
+        """Return the servers that lack a model and might load it on demand, unless it is known to be no adapter."""
+        card = self.remembered.get(model)
+        if card is None:
+            return self._vllm_endpoints
+        may_be_adapter = model in self._added or ("parent" in card and card.get("owned_by") == VLLM)
+        return self.endpoints_without(model) & self._vllm_endpoints if may_be_adapter else set()
 
     def _find_lacking(self, model: str) -> set[str]:
         """Compute `endpoints_without`."""
@@ -145,12 +235,12 @@ class ModelCatalog:
 
     def is_partial(self, model: str) -> bool:
         """Return whether some servers list a model and others do not, as is common with adapters."""
-        return 0 < self._listing_counts[model] < self._list_count
+        return 0 < self._listing_counts[self._aliases.get(model, model)] < self._list_count
 
     def names_by_endpoint(self, names: Iterable[str]) -> dict[str, list[str]]:
         """Return, for each server, those of these models that it may get requests for."""
         found: dict[str, list[str]] = {endpoint: [] for endpoint in self._endpoints}
         for name in names:
-            for endpoint in found.keys() - self._find_lacking(name):
+            for endpoint in found.keys() - self._find_lacking(self._aliases.get(name, name)):
                 found[endpoint].append(name)
         return found

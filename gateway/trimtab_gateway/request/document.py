@@ -12,13 +12,14 @@ from trimtab_gateway.request.headers import Request
 
 MAX_CANDIDATES = 8
 """Fields named `model` that a scan keeps. Besides the request's own, there may be some in its metadata or tools."""
+_OUTPUT_LIMIT_FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens")
 _LONGEST_FIELD_BYTES = 2048
 _JSON_MODEL = re.compile(rb'"model"\s{0,100}:\s{0,100}"((?:[^"\\]|\\/){1,1000})"')
 _FORM_MODEL = re.compile(rb'name="?model"?\r\n(?:[^\r\n]{1,200}\r\n){0,4}\r\n([^\r\n]{1,1000})\r\n')
 
 
 def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[str, Any] | None:
-    """Set the request's model, streaming flag and size from its body, and return the body as a JSON object.
+    """Set the request's model, streaming flag and sizes from its body, and return the body as a JSON object.
 
     Any other body, such as a form, is left to the scanner, and the result is None.
     """
@@ -33,6 +34,10 @@ def read_body(request: Request, body: bytes, scanner: ModelScanner) -> Mapping[s
     model = document.get("model")
     request.model = model if isinstance(model, str) else request.model
     request.is_streaming = document.get("stream") is True
+    for name in _OUTPUT_LIMIT_FIELDS:
+        if type(tokens := document.get(name)) is int and tokens > 0:
+            request.max_output_tokens = tokens
+            break
     # The other APIs send an event at the end of the prefill, whatever follows it.
     may_be_silent = bool(document.get("tools")) or document.get("include_reasoning") is False
     request.may_withhold_output = may_be_silent and request.creates_response

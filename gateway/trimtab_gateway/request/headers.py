@@ -32,6 +32,7 @@ class Request:
         model: the model that the request names; empty if there is none, or it is not known yet.
         is_streaming: whether the body asks for the response as an event stream.
         may_withhold_output: whether the stream may stay silent after the prefill, as while a tool call is generated.
+        max_output_tokens: the limit that the body sets for the response; 0 if it sets none.
         body_bytes: the body's size, once it has been read.
         has_several_services: whether it is routed by its model, and more than one service has that.
         content_length: the announced size of the body; 0 if there is none.
@@ -44,6 +45,7 @@ class Request:
     model: str = ""
     is_streaming: bool = False
     may_withhold_output: bool = False
+    max_output_tokens: int = 0
     body_bytes: int = 0
     has_several_services: bool = False
     content_length: int = field(init=False)
@@ -74,6 +76,11 @@ class Request:
     def session(self) -> str | None:
         """The session affinity key, if the client sent one."""
         return self.headers.get(SESSION_HEADER)
+
+    @property
+    def origin(self) -> str:
+        """The origin of the web page that sent the request; empty if the client is no browser."""
+        return self.headers.get("origin", "")
 
     @property
     def service_name(self) -> str:

@@ -21,6 +21,7 @@ REQUIREMENTS = (
     "model",
     "subset",
     "stored_response",
+    "context_length",
     "health",
 )
 """The filters that drop the servers that cannot answer, in order. Each module has `keep(servers, context)`."""

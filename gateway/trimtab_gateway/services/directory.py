@@ -6,9 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
 
-from trimtab_gateway.pool.models import ModelCard
+from trimtab_gateway.pool.models import ModelCard, merge_cards
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.request.proxy_buffers import ProxyBuffers
 from trimtab_gateway.services.service import Service, Shared
@@ -31,10 +30,12 @@ class _Listing:
     """What one service contributes to the directory.
 
     Attributes:
+        names: those by which clients may select the models in `cards`.
         pools: for each server's IP:PORT, the groups within which Envoy may choose it by itself.
     """
 
     cards: dict[str, ModelCard]
+    names: list[str]
     pools: dict[str, tuple[str, ...]]
     knows_servers: bool
     is_asleep: bool
@@ -71,6 +72,7 @@ class Directory:
         self._changed: set[Service] = set()
         self._by_model: dict[str, list[Service]] = {}
         self._has_been_ready = False
+        self._routes_by_model = shared.routes_by_model  # as of the listings
 
     def __iter__(self) -> Iterator[Service]:
         return iter(list(self._services.values()))
@@ -102,7 +104,12 @@ class Directory:
 
     def refresh(self) -> None:
         """Take in the services' changes. This is cheap if there are none."""
-        has_news = False
+        has_news = self._routes_by_model != self.shared.routes_by_model
+        if has_news:
+            self._routes_by_model = self.shared.routes_by_model
+            self._sources.clear()
+            for service in self:
+                service.pool.update()
         while self._changed:
             service = self._changed.pop()
             sources = _sources_of(service)
@@ -126,7 +133,7 @@ class Directory:
 
     def only(self) -> Service | None:
         """Return the service that gets every request, or None if the gateway routes by model."""
-        return None if self.shared.routes_by_model else next(iter(self._services.values()))
+        return None if self.shared.routes_by_model else next(iter(self._services.values()), None)
 
     def by_name(self, name: str) -> Service | None:
         """Return the service for `namespace/name`, or for a name that only one namespace has."""
@@ -153,13 +160,10 @@ class Directory:
         """Return the service on one of whose servers a response is stored."""
         return next((service for service in self if service.pool.state.stores_response(response_id)), None)
 
-    def cards(self) -> list[dict[str, Any]]:
-        """Return the entries of `GET /v1/models`, sorted by name."""
+    def cards(self) -> dict[str, ModelCard]:
+        """Return the models of all services, by name."""
         self.refresh()
-        return [
-            {"object": "model", "created": 0, "owned_by": "trimtab", **self._listings[services[0]].cards[name]}
-            for name, services in sorted(self._by_model.items())
-        ]
+        return merge_cards(listing.cards for listing in self._listings.values())
 
     def pools(self) -> dict[str, list[str]]:
         """Return every server's IP:PORT, with the groups within which Envoy may choose it by itself."""
@@ -181,7 +185,8 @@ class Directory:
         pool = service.pool
         cards = dict(pool.models.cards())
         serving = {server.endpoint for server in pool.serving()}
-        names = pool.models.names_by_endpoint(cards)
+        all_names = pool.models.names()
+        names = pool.models.names_by_endpoint(all_names)
         served = {name for endpoint in serving for name in names.get(endpoint, ())}
         whole = [ANY_POOL]
         if self.shared.routes_by_model:
@@ -194,14 +199,14 @@ class Directory:
             own_pools += whole if is_serving else ()
             if own_pools and (address := pool.addresses.address(endpoint)):
                 pools[address] = tuple(sorted(own_pools))
-        return _Listing(cards, pools, pool.source is not None, pool.is_asleep)
+        return _Listing(cards, all_names, pools, pool.source is not None, pool.is_asleep)
 
     def _rebuild(self) -> None:
         """Index the services by model, and divide the memory for prefix indexes by their numbers of servers."""
         self.version += 1
         self._by_model = {}
         for service, listing in self._listings.items():
-            for name in listing.cards:
+            for name in listing.names:
                 self._by_model.setdefault(name, []).append(service)
         sizes = {s: max(len(listing.pools), 1) for s, listing in self._listings.items() if s.pool.settings.prefix_aware}
         total = sum(sizes.values())

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from trimtab_gateway.pool.models import context_tokens_of
 from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.context import Prompts
+from trimtab_gateway.scheduling.filters.context_length import estimate_tokens
 from trimtab_gateway.scheduling.pipeline import choose_server
 from trimtab_gateway.services.service import Service, Shared
 
+TYPICAL_BYTES_PER_TOKEN = 4
+"""A cold start is too slow to be caused by a prompt that only might be too long for the running servers."""
+
 
 def choose_service(services: Sequence[Service], request: Request, prompts: Prompts, shared: Shared) -> Service:
-    """Return the service with the best server for a request. If none has a server, prefer one that can start one."""
+    """Return the service with the best server for a request. If none can take it, prefer one that can start one."""
     running = {service.pool: service for service in services if not service.hold_queue.cold_start.is_active}
     full = {
         endpoint
@@ -26,6 +31,12 @@ def choose_service(services: Sequence[Service], request: Request, prompts: Promp
     waiting = {pool: len(service.hold_queue) for pool, service in running.items()}
     now = shared.clock.monotonic()
     server = choose_server(list(running), request, prompts, now=now, random=shared.random, full=full, waiting=waiting)
-    if server is not None:
-        return running[server.pool]
-    return next((service for service in services if service.pool not in running), services[0])
+    starting = [service for service in services if service.pool not in running]
+    if not starting:
+        return services[0] if server is None else running[server.pool]
+    tokens = estimate_tokens(request, prompts, TYPICAL_BYTES_PER_TOKEN)
+    large_enough = [s for s in starting if tokens <= context_tokens_of(s.pool.models.cards().get(request.model, {}))]
+    if server is None:
+        return (large_enough or starting)[0]
+    is_too_long = tokens > server.pool.models.context_tokens(server.endpoint, request.model)
+    return large_enough[0] if is_too_long and large_enough else running[server.pool]

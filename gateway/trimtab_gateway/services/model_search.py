@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from trimtab_gateway.pool.discovery import MIN_REFRESH_SECONDS
-from trimtab_gateway.pool.model_client import TIMEOUT_SECONDS
+from trimtab_gateway.pool.model_client import LOAD_SECONDS, TIMEOUT_SECONDS
 from trimtab_gateway.services.directory import Directory
 from trimtab_gateway.services.service import Service
 
@@ -34,7 +34,7 @@ class _Search:
 
 
 class ModelSearch:
-    """Finds an adapter that was loaded a moment ago, or a model of an LLM service that was never seen running."""
+    """Finds an adapter that is new or can be loaded on demand, or a model of an LLM that was never seen running."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
@@ -51,6 +51,8 @@ class ModelSearch:
         self._searches[searcher] = _Search(model, self._shared.clock.monotonic())
         for service in self._directory:
             service.discovery.refresh()
+            if service.pool.settings.llm and service.pool.settings.models is None:
+                service.adapters.offer(model)
         self._directory.on_change()
         return True
 
@@ -80,6 +82,10 @@ class ModelSearch:
             elapsed_seconds = now - search.started_at
             is_refreshing = refreshed_at < search.started_at and elapsed_seconds < SEARCH_SECONDS
             is_starting = bool(unseen) and elapsed_seconds < self._shared.wait_seconds
+            # A short wait for the other servers that are loading it keeps a burst from all going to the first.
+            load_seconds = SEARCH_SECONDS if found else LOAD_SECONDS
+            if elapsed_seconds < load_seconds and any(s.adapters.is_loading(search.model) for s in found or services):
+                continue
             if found or not (is_refreshing or is_starting):
                 self._searches.pop(searcher, None)
                 searcher.on_search_done(found)

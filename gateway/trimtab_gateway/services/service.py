@@ -14,12 +14,14 @@ from trimtab_gateway.admission.cold_start import ColdStart
 from trimtab_gateway.admission.exchange import PermitExchange
 from trimtab_gateway.admission.hold_queue import WAIT_REQUESTS, WAIT_SECONDS, HoldQueue
 from trimtab_gateway.grpc.stream import WatchRegistry
+from trimtab_gateway.pool.adapter_loader import AdapterLoader
 from trimtab_gateway.pool.discovery import REFRESH_SECONDS, Discovery
 from trimtab_gateway.pool.membership import RankingMembership, fallback_membership
 from trimtab_gateway.pool.model_client import ModelClient
 from trimtab_gateway.pool.model_store import ModelStore
-from trimtab_gateway.pool.pool import Pool
+from trimtab_gateway.pool.pool import Pool, Tier
 from trimtab_gateway.pool.probe import Probe, Prober, probe
+from trimtab_gateway.request.headers import Request
 from trimtab_gateway.scheduling.assignment import Assignment
 from trimtab_gateway.scheduling.scheduler import Scheduler
 
@@ -30,6 +32,7 @@ class Shared:
 
     Attributes:
         routes_by_model: whether the gateway chooses between services. If not, it has one, which gets every request.
+        has_public_model_list: whether a client needs no API key to list the models of several services.
         wait_seconds: how long a request is held during a cold start.
         wait_requests: the capacity of each service's hold queue.
         fallback: the servers to use until any others are known.
@@ -37,6 +40,7 @@ class Shared:
     """
 
     routes_by_model: bool = False
+    has_public_model_list: bool = False
     wait_seconds: float = WAIT_SECONDS
     wait_requests: int = WAIT_REQUESTS
     model_client: ModelClient = field(default_factory=ModelClient)
@@ -70,6 +74,7 @@ class Service:
         self.hold_queue = HoldQueue(self.scheduler, cold_start, shared.wait_seconds, shared.wait_requests, clock=clock)
         self.exchange = PermitExchange(self.hold_queue, state, redis, shared.redis_timeout_seconds, clock)
         self.discovery = Discovery(pool, shared.model_client, self._on_discovery, clock)
+        self.adapters = AdapterLoader(pool, shared.model_client, self._on_discovery, clock)
         self._model_store = ModelStore(pool, redis if shared.routes_by_model else None, self._report_change, clock)
         self.prober = Prober(pool, shared.send_probe)
         pool.sources = (RankingMembership(), fallback_membership(shared.fallback))
@@ -88,13 +93,29 @@ class Service:
     def reads_prompts(self) -> bool:
         """Whether routing or admission needs the bodies of generation requests."""
         settings = self.pool.settings
-        needs_model_or_stream = self._shared.routes_by_model or settings.admission is not None
-        return settings.prefix_aware or (settings.llm and needs_model_or_stream)
+        needs_model = self._shared.routes_by_model or self.pool.models.servers_differ
+        return settings.prefix_aware or (settings.llm and (needs_model or settings.admission is not None))
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a request would reach a server without a cold start."""
+        return not self.hold_queue.cold_start.is_active and any(s.tier is not Tier.DOWN for s in self.pool.serving())
+
+    def needs_body(self, request: Request) -> bool:
+        """Return whether a request's body holds a prompt to read, or a model on which the choice of server depends."""
+        if self.reads_prompts and request.calls_generation_api and request.is_body_readable:
+            return True
+        return self.pool.models.servers_differ and self.pool.settings.llm and request.may_name_model
 
     def refresh_models_if_old(self) -> None:
         """Have the servers' models read again if that is due, because clients are using the gateway."""
         if self.pool.models.is_enabled:
             self.discovery.refresh(REFRESH_SECONDS)
+
+    def spread_adapter(self, model: str) -> None:
+        """Have more servers load a model that only some have, if they can do that on demand."""
+        if self.pool.settings.llm and self.pool.models.is_partial(model):
+            self.adapters.offer(model)
 
     async def run(self) -> None:
         """Follow the ranking, discover and probe the servers, and admit requests, until cancelled."""
@@ -102,6 +123,7 @@ class Service:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.pool.state.start())
                 tasks.create_task(self.discovery.run())
+                tasks.create_task(self.adapters.run())
                 tasks.create_task(self.prober.run())
                 tasks.create_task(self._model_store.run())
                 tasks.create_task(self.exchange.run())
@@ -134,12 +156,15 @@ class Service:
 
     def _on_pool_update(self) -> None:
         """Have any new servers discovered."""
-        self.pool.models.is_enabled = self._shared.routes_by_model or self.pool.settings.prefix_aware
+        settings = self.pool.settings
+        self.pool.models.is_enabled = self._shared.routes_by_model or settings.llm or settings.prefix_aware
         self.discovery.on_members()
         self._report_change()
 
     def _on_discovery(self) -> None:
-        """Pass on what discovery has found."""
+        """Pass on what discovery has found, and spread an adapter that one server has just loaded."""
+        for model in self.pool.models.take_new_names():
+            self.spread_adapter(model)
         self._model_store.sync_soon()
         self._report_change()
 

@@ -85,8 +85,8 @@ class Server(ThreadingHTTPServer):
 
     request_queue_size = 512
 
-    def __init__(self, fleet, name, models):
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, fleet, name, models, handler):
+        super().__init__(("127.0.0.1", 0), handler)
         self.fleet, self.name, self.models = fleet, name, models
         self.status = self.health_status = 200
         self.api_key = ""
@@ -126,8 +126,8 @@ class Fleet(ExitStack):
         with self.lock:
             self.running -= 1
 
-    def server(self, name, models=None):
-        server = Server(self, name, models)
+    def server(self, name, models=None, handler=Handler):
+        server = Server(self, name, models, handler)
         self.callback(server.server_close)
         self.callback(server.shutdown)
         self.callback(server.first_tokens.release, 1000)

@@ -70,7 +70,10 @@ def add_picker_arguments(parser: argparse.ArgumentParser) -> None:
         help="a secret for hashing prompts that never enters Redis; all gateways of a policy need the same one",
     )
     parser.add_argument(
-        "--models-key-file", metavar="FILE", default="", help="the API key that the servers need for GET /v1/models"
+        "--models-key-file",
+        metavar="FILE",
+        default="",
+        help="the API keys that the servers need for GET /v1/models, one on each line",
     )
 
 

@@ -52,6 +52,7 @@ def run(arguments: argparse.Namespace) -> None:
         arguments,
         settings,
         routes_by_model=routes_by_model,
+        has_public_model_list=True,
         wait_seconds=arguments.wait_seconds,
         fallback=arguments.fallback,
     )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from pathlib import Path
 
 from trimtab_controller.errors import ConfigError
 from trimtab_controller.settings import Settings, read_secret
@@ -20,15 +21,17 @@ def build_shared(
     settings: Settings,
     *,
     routes_by_model: bool,
+    has_public_model_list: bool = False,
     wait_seconds: float = WAIT_SECONDS,
     fallback: Sequence[str] = (),
 ) -> Shared:
     """Return what all services of the picker have in common. Raise `ConfigError` if the API key file is invalid."""
     return Shared(
         routes_by_model=routes_by_model,
+        has_public_model_list=has_public_model_list,
         wait_seconds=wait_seconds,
         wait_requests=arguments.wait_requests,
-        model_client=ModelClient(_read_api_key(arguments.models_key_file)),
+        model_client=ModelClient(_read_api_keys(arguments.models_key_file)),
         redis_timeout_seconds=settings.redis_timeout_seconds,
         fallback=fallback,
     )
@@ -36,20 +39,25 @@ def build_shared(
 
 def read_prefix_key(arguments: argparse.Namespace) -> str:
     """Return the secret for hashing prompts, or "" if there is none. Raise `ConfigError` if its file is invalid."""
-    return _read_key(arguments.prefix_key_file, "prefix_key_file")
-
-
-def _read_key(path: str, setting: str) -> str:
-    """Return the secret in a file, or "" if no file is given. Raise `ConfigError` if it is empty or unreadable."""
-    key = read_secret(path, setting) if path else ""
+    path = arguments.prefix_key_file
+    key = read_secret(path, "prefix_key_file") if path else ""
     if path and not key:
-        raise ConfigError(f"--{setting.replace('_', '-')} {path}: it is empty")
+        raise ConfigError(f"--prefix-key-file {path}: it is empty")
     return key
 
 
-def _read_api_key(path: str) -> str:
-    """Return the servers' API key. Raise `ConfigError` if it cannot be sent in a header."""
-    key = _read_key(path, "models_key_file")
-    if not (key.isascii() and key.isprintable()):
-        raise ConfigError(f"--models-key-file {path}: expected one line of ASCII text")
-    return key
+def _read_api_keys(path: str) -> list[str]:
+    """Return the servers' API keys, one from each line. Raise `ConfigError` if one cannot be sent in a header."""
+    if not path:
+        return []
+    try:
+        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
+    except (OSError, UnicodeDecodeError) as error:
+        reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
+        raise ConfigError(f"--models-key-file {path}: {reason}") from error
+    keys = [line.strip() for line in lines if line.strip()]
+    if not keys:
+        raise ConfigError(f"--models-key-file {path}: it is empty")
+    if not all(key.isascii() and key.isprintable() for key in keys):
+        raise ConfigError(f"--models-key-file {path}: expected one key of ASCII text on each line")
+    return keys
