@@ -48,10 +48,11 @@ def test_picked_server_is_returned_as_header_and_metadata(stage, channel):
     assert header["key"] == "x-gateway-destination-endpoint"
 
 
-def test_picker_chooses_only_from_the_subset_hint(stage, channel):
+@pytest.mark.parametrize("form", [list, ", ".join], ids=["list", "string"])
+def test_picker_chooses_only_from_the_subset_hint(stage, channel, form):
     _, two = map(address_of, stage.models)
     for _ in range(20):
-        (reply,) = ask(channel, headers([two, "10.9.9.9:8000"]))
+        (reply,) = ask(channel, headers(form([two, "10.9.9.9:8000"])))
         assert reply["dynamic_metadata"]["envoy.lb"]["x-gateway-destination-endpoint"] == two
 
 
