@@ -48,7 +48,7 @@ def adapt_config(shipped: Any, addresses: Addresses) -> str:
 
 
 def _add_status_routes(connection_manager: Any) -> None:
-    """Send GET requests for the metrics and the dashboard to the picker's HTTP server, past all filters but the router."""
+    """Send GET requests for the metrics and the dashboard to their HTTP server, past all filters but the router."""
     filters = {entry["name"]: _DISABLED for entry in connection_manager["http_filters"][:-1]}
     routes = [
         {
