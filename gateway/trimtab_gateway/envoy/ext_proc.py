@@ -111,7 +111,7 @@ class ExtProcStream(BodyReader):
         directory = self.picker.directory
         request = self._request
         if (service := directory.only()) is not None:
-            if request.path == lookup.MODELS_PATH and lookup.asks_for_models(request):
+            if lookup.asks_for_models(request) and request.path == lookup.MODELS_PATH:
                 self._refresh_and_list_models(MIN_REFRESH_SECONDS)
             else:
                 self._enter(service)
