@@ -200,7 +200,8 @@ def test_controller_wheel_contains_the_client_library_and_all_data(image):
     (wheel,) = (image / "wheels").glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
     _, files = shipped()
-    data = {f for f in files if f.endswith((".lua", "py.typed", ".yaml")) and not f.startswith(DATA)}
+    elsewhere = (*DATA, "gateway/lua/")  # the filters ship within envoy.yaml
+    data = {f for f in files if f.endswith((".lua", "py.typed", ".yaml")) and not f.startswith(elsewhere)}
     assert {
         f"trimtab_controller/library/{f}" if f.startswith("trimtab/") else f.partition("/")[2] for f in data
     } <= names
