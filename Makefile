@@ -79,7 +79,7 @@ check: env  ## lint (Python and Lua), types, import contracts
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 	@hack/tools.sh lint
-	@luacheck --quiet --config gateway/lua/.luacheckrc gateway/lua manifests/components/gateway/*.lua
+	@luacheck --quiet --config gateway/lua/.luacheckrc gateway/lua
 	@$(BIN)/python hack/embed_lua.py --check
 
 format: env  ## format and fix what can be fixed

@@ -12,4 +12,4 @@ spec:
     endpoint: "http://{instance}"
   signals: {preset: fastapi, window: 5s, freshFor: 10s, cpu: null, memory: null}
   slo: {latency: 100ms}
-  routing: {ejectAfter: 2s}
+  routing: {}

@@ -12,4 +12,4 @@ spec:
     endpoint: "http://{instance}"
   signals: {preset: vllm, window: 5s, freshFor: 10s}
   slo: {latency: 100ms}
-  routing: {ejectAfter: 2s}
+  routing: {}

@@ -67,7 +67,7 @@ def roll_out_servers(cluster: Cluster) -> Iterator[Verdict]:
 
 
 def roll_out_gateway(cluster: Cluster) -> Iterator[Verdict]:
-    """Replace all gateways in a rolling update. The old ones are killed afterwards, to skip their preStop wait."""
+    """Replace all gateways in a rolling update. The old ones are killed afterwards, to skip their long preStop."""
     with _disruption_load(cluster) as load:
         old_pods = cluster.roll_out(GATEWAY)
         load.stream_seconds = SHORT_STREAMS

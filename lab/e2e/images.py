@@ -52,6 +52,7 @@ def _build_base_images() -> None:
 
 def _build_trimtab() -> None:
     report("building the Dockerfile")
+    _run_builder("buildah", "rm", "--all")  # an interrupted build leaves a container, which keeps its image in use
     _run_builder(
         "buildah",
         "build",

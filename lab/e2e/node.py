@@ -131,7 +131,7 @@ def publish_service_names(api: KubeApi) -> None:
 
 
 def kill_containers(pod_name: str) -> None:
-    """Kill the containers of a pod. Even after a forced deletion, the kubelet waits for a preStop hook to end."""
+    """Kill the containers of a pod. Even after a forced deletion, the kubelet waits for a preStop sleep to end."""
     selector = f'labels."io.kubernetes.pod.name"=={pod_name}'
     for container in run(*_CTR, "containers", "list", "--quiet", selector).split():
         with suppress(E2eError):  # it has already exited

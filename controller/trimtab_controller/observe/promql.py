@@ -151,7 +151,7 @@ def signal_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Signa
     """Return the queries that a policy needs: its preset's signals, its own overrides, and the scrape metadata."""
     signals = policy.spec.signals
     excluded = signals.disabled() | OPTIONAL_SIGNALS | ({Signal.TTFT, Signal.ITL} - policy.spec.slo.tokens.keys())
-    if not _follows_demand(policy):
+    if not policy.spec.follows_demand:
         excluded |= DEMAND_SIGNALS
     signal_queries = [query for signal, query in _defined_queries(policy, preset).items() if signal not in excluded]
     age = preset.age if preset else UP_AGE
@@ -165,7 +165,7 @@ def optional_queries_for(policy: LoadPolicy, preset: Preset | None) -> tuple[Sig
     spec = policy.spec
     wanted = {Signal.CACHE_HIT_RATE}
     if spec.routing is not None and spec.is_llm:
-        wanted |= OPTIONAL_SIGNALS if _follows_demand(policy) else OPTIONAL_SIGNALS | DEMAND_SIGNALS
+        wanted |= OPTIONAL_SIGNALS if policy.spec.follows_demand else OPTIONAL_SIGNALS | DEMAND_SIGNALS
     wanted -= spec.signals.disabled()
     defined = _defined_queries(policy, preset)
     itl = defined.get(Signal.ITL)
@@ -181,12 +181,6 @@ def _defined_queries(policy: LoadPolicy, preset: Preset | None) -> dict[Signal, 
     from_preset = preset.queries if preset else {}
     queries = {signal: SignalQuery(policy, signal, query, signals.preset) for signal, query in from_preset.items()}
     return queries | {signal: SignalQuery(policy, signal, query) for signal, query in signals.custom().items()}
-
-
-def _follows_demand(policy: LoadPolicy) -> bool:
-    """Return whether the policy scales on demand, which is the default for LLMs."""
-    scaling = policy.spec.scaling
-    return scaling is not None and (scaling.demand is not None or policy.spec.spins)
 
 
 def last_seen_query(signal_query: SignalQuery) -> SignalQuery:

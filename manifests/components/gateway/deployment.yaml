@@ -20,7 +20,7 @@ spec:
       serviceAccountName: trimtab-gateway
       automountServiceAccountToken: false # only the picker gets the token, and not Envoy
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 375 # at most: a minute for clients and gateways to reconnect, then 5 minutes for their responses
+      terminationGracePeriodSeconds: 375 # up to a minute for gateways to reconnect, then 5 minutes for responses that stream through the picker
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -66,8 +66,7 @@ spec:
             - { name: http, containerPort: 10000 }
             - { name: admin, containerPort: 9901 }
           lifecycle:
-            preStop: # runs drain.lua, which waits until clients have left and their responses have ended
-              exec: { command: [/usr/local/bin/envoy, --mode, validate, --config-path, /etc/drain/drain.yaml, --log-level, warn] }
+            preStop: { sleep: { seconds: 300 } } # clients reconnect within a minute (HTTP/2: after a minute of idleness); the rest lets responses drain
           readinessProbe: # ready once Envoy has received the endpoint list
             httpGet: { path: /ready, port: admin }
             periodSeconds: 3
@@ -82,12 +81,9 @@ spec:
           securityContext: *restricted
           volumeMounts:
             - { name: config, mountPath: /etc/envoy, readOnly: true }
-            - { name: drain, mountPath: /etc/drain, readOnly: true }
       volumes:
         - name: config
           configMap: { name: trimtab-gateway }
-        - name: drain
-          configMap: { name: trimtab-gateway-drain }
         - name: policies
           configMap: { name: trimtab-policies, optional: true }
         - name: api-access

@@ -7,13 +7,9 @@ resources:
   - deployment.yaml
   - service.yaml
   - disruptionbudget.yaml
-# Each name gets a hash of the contents, so a change restarts the pods: Envoy reads its configuration only at startup.
+# The name gets a hash of the contents, so a change restarts the pods: Envoy reads its configuration only at startup.
 configMapGenerator:
   - name: trimtab-gateway
     files: [envoy.yaml]
-    options:
-      labels: { app.kubernetes.io/name: trimtab-gateway }
-  - name: trimtab-gateway-drain
-    files: [drain.yaml, drain.lua]
     options:
       labels: { app.kubernetes.io/name: trimtab-gateway }
