@@ -287,6 +287,18 @@ class Breakdown:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicaCapacity:
+    """The requests per second that one replica is planned to serve.
+
+    Args:
+        is_measured: False if `rps` is only a lower bound, because no replica has been seen near saturation.
+    """
+
+    rps: float
+    is_measured: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """What one tick intends for one policy.
 
@@ -316,6 +328,8 @@ class Plan:
     scale: ScaleWrite | None = None
     guard: BoundsGuard | None = None
     """What to protect until the next tick; None while Trimtab does not steer the HPA."""
+    capacity: ReplicaCapacity | None = None
+    """What one replica is planned to serve; None without `scaling`, or while nothing is known about it."""
 
     def as_dict(self) -> dict[str, Any]:
         """Convert the plan to plain JSON types for `-o json`, without the internal breakdown and guard."""

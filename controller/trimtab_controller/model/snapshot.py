@@ -64,6 +64,7 @@ class Instance:
         optional_signals: the fresh values of the signals that it may lack. They are kept apart from `signals`, where a
             missing sample blocks decreases.
         down: it has no pod, and its scrapes fail while those of others succeed. It is then not `ready` either.
+        revision: identifies its pod's template, such as the label `pod-template-hash`; None if unknown.
     """
 
     name: str
@@ -77,6 +78,7 @@ class Instance:
     pod: str | None = None
     optional_signals: Mapping[Signal, float] = field(default_factory=lambda: NO_OPTIONAL_SIGNALS)
     down: bool = False
+    revision: str | None = None
 
     def fresh_value(self, signal: Signal) -> float | None:
         """Return the instance's value of a required or optional signal, or None unless it is fresh."""
