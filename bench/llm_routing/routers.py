@@ -157,9 +157,10 @@ def start_trimtab(
     return [Instance(gateway.url, (gateway.envoy, gateway.picker)) for gateway in gateways]
 
 
-def start_serve(site: Site, count: int) -> list[Instance]:
+def start_serve(site: Site, count: int, *, has_admission: bool = True) -> list[Instance]:
     """Start `trimtab serve` with its default SLO in simulated time. Several instances share a Redis."""
-    flags = [f"--slo=ttft={site.duration(PROFILE.ttft_slo_seconds)},itl={site.duration(PROFILE.itl_slo_seconds)}"]
+    slo = f"--slo=ttft={site.duration(PROFILE.ttft_slo_seconds)},itl={site.duration(PROFILE.itl_slo_seconds)}"
+    flags = [slo if has_admission else "--no-admission"]
     if count > 1:
         flags.append(f"--redis-url={site.stack.enter_context(RedisServer.start(site.folder / 'redis')).url}")
     gateways = [Serve(site.folder / f"serve-{number}.log", *site.servers, *flags) for number in range(count)]
@@ -241,7 +242,7 @@ def _start_peer(site: Site, name: str, command: Sequence[object]) -> Instance:
 ROUTERS: dict[str, Callable[[Site, int], list[Instance]]] = {
     TRIMTAB: start_trimtab,
     PREVIOUS: start_previous_release,
-    SERVE: start_serve,
+    SERVE: partial(start_serve, has_admission=False),  # like `TRIMTAB`: a held request would stop the clock
     ENVOY: start_envoys,
     VLLM_ROUTER: start_vllm_routers,
     SMG: start_smgs,
