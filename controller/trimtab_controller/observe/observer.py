@@ -389,5 +389,15 @@ def _build_instance(
     if pod is None:
         return Instance(name, endpoint, signals, optional_signals=optional)
     return Instance(
-        name, endpoint, signals, pod.ready, pod.uid, pod.terminating, pod.created_at, pod.ready_at, pod.name, optional
+        name,
+        endpoint,
+        signals,
+        ready=pod.ready,
+        uid=pod.uid,
+        terminating=pod.terminating,
+        created_at=pod.created_at,
+        ready_at=pod.ready_at,
+        pod=pod.name,
+        optional_signals=optional,
+        revision=pod.revision,
     )

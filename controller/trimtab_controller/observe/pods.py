@@ -16,6 +16,15 @@ UNFINISHED_FIELD_SELECTOR = "status.phase!=Succeeded,status.phase!=Failed"
 """By default, Kubernetes keeps the pods of up to 12,500 finished Jobs."""
 PAGE_SIZE = 500
 """Pods per API call. Larger pages save calls, but responses have a size limit and one pod can take 30 KB."""
+REVISION_LABELS = (
+    "leaderworkerset.sigs.k8s.io/template-revision-hash",
+    "rollouts-pod-template-hash",
+    "pod-template-hash",
+    "controller-revision-hash",
+)
+"""The labels that identify a pod's template, by precedence. A LeaderWorkerSet's pods also have the last one, which
+differs between its groups and ignores the workers' template.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +54,11 @@ class Pod:
     def is_serving(self) -> bool:
         """Return whether a Service would send it requests."""
         return self.ready and not self.terminating
+
+    @property
+    def revision(self) -> str | None:
+        """Return the hash of its template, or None if its workload does not label it with one."""
+        return next(filter(None, map(self.labels.get, REVISION_LABELS)), None)
 
     def has_labels(self, selector: Mapping[str, str]) -> bool:
         """Return whether it has all of these labels."""

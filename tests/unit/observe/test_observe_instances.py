@@ -6,7 +6,7 @@ from trimtab_controller.model.snapshot import Known, Unknown
 from trimtab_controller.observe.instance_warnings import warn_disallowed_addresses, warn_unrouted_pods
 from trimtab_controller.observe.kubernetes import KubeView
 from trimtab_controller.observe.observer import build_instances
-from trimtab_controller.observe.pods import Pod
+from trimtab_controller.observe.pods import Pod, parse_pod
 from trimtab_controller.observe.promql import ScrapeInfo
 from trimtab_controller.observe.series_matching import PolicyMetrics
 
@@ -84,3 +84,24 @@ def test_pods_that_may_belong_to_another_service_are_reported(policy, age, spec,
     said = warn_unrouted_pods(policy(**spec), metrics, KubeView(pods=PODS, selected=True), AT)
     assert (said is not None) == told
     assert not told or "canary-1: they are not of Deployment embed" in said
+
+
+@pytest.mark.parametrize(
+    ("labels", "revision"),
+    [
+        pytest.param({"pod-template-hash": "a"}, "a", id="Deployment"),
+        pytest.param({"controller-revision-hash": "a"}, "a", id="StatefulSet"),
+        pytest.param({"rollouts-pod-template-hash": "a"}, "a", id="Argo Rollout"),
+        pytest.param(
+            {"controller-revision-hash": "b", "leaderworkerset.sigs.k8s.io/template-revision-hash": "a"},
+            "a",
+            id="LeaderWorkerSet",
+        ),
+        pytest.param({"app": "a", "pod-template-hash": ""}, None, id="bare pod"),
+    ],
+)
+def test_instance_has_the_revision_of_its_pods_template(policy, labels, revision):
+    document = {"metadata": {"name": "p1", "uid": "u1", "labels": labels}, "status": {"podIP": "10.0.0.1"}}
+    metrics = PolicyMetrics(values={ScrapeInfo.TARGET: {"p1": 1.0}})
+    (instance,) = build_instances(policy(), (), metrics, KubeView(pods=Known((parse_pod(document),))), AT)
+    assert instance.revision == revision
