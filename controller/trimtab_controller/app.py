@@ -42,6 +42,7 @@ from trimtab_controller.loop import Loop
 from trimtab_controller.model.tick import TickReport
 from trimtab_controller.observe.observer import Observer
 from trimtab_controller.observe.redis import policies_with_waiting_requests
+from trimtab_controller.policy.load import assumed_slo_warnings
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.policy.store import PolicySet, PolicyStore
 from trimtab_controller.report.health import Health
@@ -279,14 +280,15 @@ class App:
             if fault not in self._reported_faults:
                 goes_on = "its last good version stays in force" if state.has_last_good(fault) else "not in force"
                 self.log.error("policy rejected", **asdict(fault), effect=goes_on)
-        for warning in state.warnings:
+        warnings = (*state.warnings, *assumed_slo_warnings(state.loaded))
+        for warning in warnings:
             if warning in self._reported_faults:
                 continue
             if isinstance(warning, Suspicious):
                 self.log.warning("policy warning", **asdict(warning))
             else:
                 self.log.warning("policy outdated", **asdict(warning), effect="in force as before")
-        self._reported_faults = (*state.faults, *state.warnings)
+        self._reported_faults = (*state.faults, *warnings)
 
     def _report_leadership(self) -> None:
         """Update the leader metric, and log when this replica's leadership has changed."""

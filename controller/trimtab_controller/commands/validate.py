@@ -8,17 +8,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from trimtab_controller.errors import Fault
-from trimtab_controller.policy.load import load_paths
+from trimtab_controller.policy.load import assumed_slo_warnings, load_paths
 from trimtab_controller.terminal import print_safe
 
 
 def validate(paths: Sequence[Path], *, as_json: bool) -> bool:
     """Print the errors and warnings in the given files and folders, and return whether all policies are valid."""
     loaded = load_paths(paths)
+    warnings = (*loaded.warnings, *assumed_slo_warnings(loaded.policies))
     if as_json:
-        print_safe(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(loaded.warnings)}, indent=2))
+        print_safe(json.dumps({"faults": _rows(loaded.faults), "warnings": _rows(warnings)}, indent=2))
         return not loaded.faults
-    for warning in loaded.warnings:
+    for warning in warnings:
         print_safe(str(warning))
     for line in dict.fromkeys(map(str, loaded.faults)):  # a YAML fault is recorded for both its file and its policy
         print_safe(line, sys.stderr)

@@ -18,8 +18,10 @@ from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Absent, Signal, last_value
 from trimtab_controller.model.snapshot import Instance, ServiceSnapshot, Unknown
+from trimtab_controller.model.state import PolicyState
+from trimtab_controller.policy.assumed_slo import narrow_assumed_targets
 from trimtab_controller.policy.base import Slo
-from trimtab_controller.policy.schema import Spec
+from trimtab_controller.policy.schema import LoadPolicy, Spec
 
 MAX_LISTED_INSTANCES = 3
 """A message names this many instances, and counts the rest."""
@@ -58,12 +60,40 @@ def measure_service_level(
 def latency_targets(spec: Spec) -> dict[str, float]:
     """Return the policy's TTFT, ITL and end-to-end targets in seconds, by objective.
 
-    The default end-to-end target does not count for an LLM, whose response time depends on the output length.
+    The end-to-end target that is assumed for an LLM is left out if no query measures it.
     """
-    targets = {str(signal): seconds for signal, seconds in spec.slo.tokens.items()}
-    if spec.slo.sets(LATENCY) or not spec.is_llm:
-        targets[LATENCY] = spec.slo.latency
+    slo = spec.slo
+    targets = {str(signal): seconds for signal, seconds in slo.tokens.items()}
+    if slo.sets(LATENCY) or not spec.is_llm or (not slo.tokens and _measures_response_time(spec)):
+        targets[LATENCY] = slo.latency
     return targets
+
+
+def _measures_response_time(spec: Spec) -> bool:
+    """Return whether the policy has a query for the end-to-end latency."""
+    return not spec.measured_signals.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY])
+
+
+def adapt_assumed_slo(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> LoadPolicy:
+    """Return the policy with only those assumed targets that its servers report.
+
+    A signal that a server has reported before still counts, so that a gap in the data does not change the targets.
+    """
+    slo = policy.spec.slo
+    if not slo.assumes_token_targets:
+        return policy
+    signals = (*slo.tokens, *SIGNALS_BY_OBJECTIVE[LATENCY])
+    reported = {signal for signal in signals if _has_reported(signal, service, memory)}
+    generates_tokens = _has_reported(Signal.ITL_MEAN, service, memory)
+    narrowed = narrow_assumed_targets(slo, reported, generates_tokens=generates_tokens)
+    return policy if narrowed is slo else policy.with_slo(narrowed)
+
+
+def _has_reported(signal: Signal, service: ServiceSnapshot, memory: PolicyState) -> bool:
+    """Return whether any instance has a fresh value of a signal, or has had one."""
+    if any(signal in state.known for state in memory.instances.values()):
+        return True
+    return any(instance.fresh_value(signal) is not None for instance in service.instances)
 
 
 def unmeasured_objectives(spec: Spec) -> tuple[Objective, ...]:
@@ -141,10 +171,10 @@ def _target_exceeded(slo: Slo, label: str, measured: float, target: float) -> Re
 
 
 def unmeasurable_objectives(slo: Slo, service: ServiceSnapshot) -> dict[str, str]:
-    """Return the objectives of the SLO that no busy instance reports a signal for, each with advice."""
+    """Return the stated objectives that no busy instance reports a signal for, each with advice."""
     if service.metrics_problem is not None:
         return {}
-    stated = [*map(str, slo.tokens), *(name for name in (LATENCY, ERRORS) if slo.sets(name))]
+    stated = [name for name in SIGNALS_BY_OBJECTIVE if slo.sets(name)]
     reasons = {}
     for name in stated:
         signals = SIGNALS_BY_OBJECTIVE[name]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from trimtab_controller.decide.admission import AdmissionView, add_to_service_level, measure_admission
 from trimtab_controller.decide.instances import Member, build_members, learn_capacities
 from trimtab_controller.decide.outliers import find_faults
-from trimtab_controller.decide.slo import measure_service_level
+from trimtab_controller.decide.slo import adapt_assumed_slo, measure_service_level
 from trimtab_controller.decide.token_speed import learn_speeds, measure_slowdowns
 from trimtab_controller.model.plan import ServiceLevel
 from trimtab_controller.model.snapshot import HpaView, Published, QueueView, ScaleView, ServiceSnapshot, known
@@ -97,6 +97,7 @@ class ServiceView:
 
 def build_view(policy: LoadPolicy, service: ServiceSnapshot, memory: PolicyState) -> ServiceView:
     """Derive this tick's view of a service from its snapshot and the previous state."""
+    policy = adapt_assumed_slo(policy, service, memory)
     spec, published, trusted = policy.spec, known(service.published), service.metrics_problem is None
     ranking = {} if published is None else published.weights
     slots = None if spec.concurrency is None else spec.concurrency.perInstance

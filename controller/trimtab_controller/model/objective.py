@@ -18,8 +18,7 @@ SIGNALS_BY_OBJECTIVE = {
 """The signals that measure each objective, by its field in `spec.slo`. The first that is fresh counts."""
 _LABELS = {"ttft": "TTFT", "itl": "ITL", LATENCY: "latency", ERRORS: "error rate"}
 NO_LATENCY_TARGET = (
-    "the policy has no latency target; set slo.ttft and slo.itl, or slo.latency. Until then, decisions "
-    "compare whole responses with the default slo.latency, which an LLM rarely meets"
+    "the policy has no latency target, and no query measures a latency; add signals.latency, and set slo.latency"
 )
 
 

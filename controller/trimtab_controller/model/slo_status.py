@@ -12,7 +12,8 @@ from trimtab_controller.model.plan import ServiceLevel
 def slo_status(level: ServiceLevel | None) -> tuple[str, str]:
     """Return the SLO status and an explanation.
 
-    The status is `over` (violated), `unknown`, `unset` (an LLM without a latency target), `idle` or `kept` (met).
+    The status is `over` (violated), `unknown`, `unset` (an LLM without a latency target or query), `idle` or `kept`
+    (met).
     """
     if level is None:
         return "unknown", ""

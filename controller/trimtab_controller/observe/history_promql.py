@@ -128,9 +128,10 @@ class HistoryQueryBuilder:
         if Signal.CPU in per_instance:
             by_column[Column.CPU] = f"avg{per_instance[Signal.CPU]}"
         slo = self.policy.spec.slo
+        needs_response_time = slo.latency_applies or slo.assumes_token_targets  # there may be no token latencies
         for column in LATENCY_COLUMNS:
             signal = Signal(column.value)
-            if signal in per_instance and (signal in TOKEN_LATENCY_SIGNALS or slo.latency_applies):
+            if signal in per_instance and (signal in TOKEN_LATENCY_SIGNALS or needs_response_time):
                 by_column[column] = self._fleet_wide_query(wants[signal], per_instance[signal], rate)
         if Column.ITL in by_column:
             original = adapt_to_scraping(

@@ -84,7 +84,7 @@ class Slo(Section):
 
     @cached_property
     def tokens(self) -> Mapping[Signal, float]:
-        """The configured TTFT and ITL targets in seconds, by signal."""
+        """The stated or assumed TTFT and ITL targets in seconds, by signal."""
         promises = {Signal.TTFT: self.ttft, Signal.ITL: self.itl}
         return {signal: seconds for signal, seconds in promises.items() if seconds is not None}
 
@@ -95,7 +95,17 @@ class Slo(Section):
 
     def sets(self, objective: str) -> bool:
         """Return whether the policy states this objective itself, instead of taking its default."""
-        return objective in self.model_fields_set
+        return objective in self.model_fields_set and getattr(self, objective) is not None
+
+    @property
+    def sets_latency_target(self) -> bool:
+        """Whether the policy states a target for TTFT, ITL or end-to-end latency."""
+        return self.sets("ttft") or self.sets("itl") or self.sets("latency")
+
+    @property
+    def assumes_token_targets(self) -> bool:
+        """Whether the TTFT and ITL targets are those assumed for an LLM, rather than the policy's own."""
+        return bool(self.tokens) and not self.sets_latency_target
 
     @property
     def max_error_ratio(self) -> float:

@@ -7,11 +7,12 @@ from collections.abc import Iterator, Mapping
 from itertools import chain
 
 from trimtab_controller.errors import Fault, Suspicious
+from trimtab_controller.model.objective import LATENCY, SIGNALS_BY_OBJECTIVE
 from trimtab_controller.policy.cross_validation import PolicySource
 from trimtab_controller.policy.gateway_checks import gateway_warnings
 from trimtab_controller.policy.lookalikes import describe_lookalike
 from trimtab_controller.policy.model_names import model_name_warnings
-from trimtab_controller.policy.quantity import duration_seconds, ratio
+from trimtab_controller.policy.quantity import duration_seconds, duration_text, ratio
 from trimtab_controller.policy.schema import Spec
 from trimtab_controller.policy.unused_fields import unused_field_warnings
 from trimtab_controller.policy.yaml import Path, dotted, one_line_text
@@ -63,7 +64,18 @@ def lint(source: PolicySource, spec: Spec) -> Iterator[Fault]:
     reported = {path for path, _ in findings}
     findings += [(path, message) for path, message in unused_field_warnings(spec) if path not in reported]
     for path, message in findings:
-        yield Suspicious(source.file, source.document.line_of(path), dotted(path), message, one_line_text(source.key))
+        yield _warning(source, path, message)
+
+
+def warn_assumed_slo(source: PolicySource, spec: Spec) -> Iterator[Fault]:
+    """Yield a warning that names the targets assumed for an LLM, if its policy states none."""
+    for path, message in _check_assumed_slo(spec):
+        yield _warning(source, path, message)
+
+
+def _warning(source: PolicySource, path: Path, message: str) -> Fault:
+    """Return a warning about one field of a policy."""
+    return Suspicious(source.file, source.document.line_of(path), dotted(path), message, one_line_text(source.key))
 
 
 def _spec_path(field: str) -> tuple[str, ...]:
@@ -86,6 +98,30 @@ def _check_sections(source: PolicySource) -> Iterator[Finding]:
     demand = _spec_path("scaling.demand")
     if _is_null(source, demand) and demand in source.document.empty:
         yield demand, "an empty value disables demand-based scaling; write {} to enable it, or null to keep it disabled"
+
+
+def _check_assumed_slo(spec: Spec) -> Iterator[Finding]:
+    """Name the targets that are assumed for an LLM whose policy states none."""
+    slo = spec.slo
+    if not spec.is_llm or slo.sets_latency_target:
+        return
+    if slo.tokens:
+        targets = " and ".join(f"{signal} {duration_text(seconds)}" for signal, seconds in slo.tokens.items())
+        fields = " and ".join(f"slo.{signal}" for signal in slo.tokens)
+        message = f"assuming {targets}; set {fields} to what your users need, or slo.latency for an embedding model"
+    elif spec.measured_signals.isdisjoint(SIGNALS_BY_OBJECTIVE[LATENCY]):
+        message = (
+            f"assuming latency {duration_text(slo.latency)} for whole responses, but no query measures a latency; "
+            "add `signals.latency: {query: PromQL}`, and set slo.latency"
+        )
+    else:
+        message = (
+            f"assuming latency {duration_text(slo.latency)} for whole responses, because no query measures ttft or "
+            "itl; set slo.latency to what your users need"
+        )
+    if spec.admission is not None:
+        message += ". Admission control uses only the targets that you set"
+    yield _spec_path("slo"), f"no latency target is set, {message}"
 
 
 def _check_durations(source: PolicySource) -> Iterator[Finding]:

@@ -22,7 +22,7 @@ from trimtab_controller.policy.cross_validation import (
 from trimtab_controller.policy.error_messages import describe_error, error_path
 from trimtab_controller.policy.files import PolicyFile, read_path
 from trimtab_controller.policy.gateway_checks import gateway_errors
-from trimtab_controller.policy.lint import lint
+from trimtab_controller.policy.lint import lint, warn_assumed_slo
 from trimtab_controller.policy.migrations import migrate
 from trimtab_controller.policy.normalize import normalize
 from trimtab_controller.policy.schema import LoadPolicy
@@ -109,6 +109,14 @@ def load_files(files: Sequence[PolicyFile], last: Sequence[LoadedPolicy] = ()) -
         _sorted_faults(faults, order),
         _sorted_faults(warnings, order),
     )
+
+
+def assumed_slo_warnings(policies: Sequence[LoadedPolicy]) -> tuple[Fault, ...]:
+    """Return a warning for each policy whose latency targets are assumed, for `validate` and the controller's log.
+
+    They are not among the loader's warnings, because the other commands show the targets themselves.
+    """
+    return tuple(warning for item in policies for warning in warn_assumed_slo(item.source, item.policy.spec))
 
 
 def _sorted_faults(faults: Sequence[Fault], order: Mapping[str, int]) -> tuple[Fault, ...]:

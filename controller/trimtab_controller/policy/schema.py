@@ -10,6 +10,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ScalerKind
+from trimtab_controller.policy.assumed_slo import assume_llm_targets
 from trimtab_controller.policy.base import DNS_NAME, QUEUE_NAME, Instances, Output, PositiveDuration, Section, Slo
 from trimtab_controller.policy.calendar import (
     CALENDAR_DATE,
@@ -348,7 +349,11 @@ class Spec(Section):
     mode: Mode = Field(Mode.ENFORCE, description="`observe` decides and reports, and writes nothing.", strict=False)
     instances: Instances = Field(description="The service's instances, and how clients reach them.")
     signals: Signals = Field(description="The source of the metrics.")
-    slo: Annotated[Slo, WithDefaults] = Field(default_factory=Slo, description="The service level objective (SLO).")
+    slo: Annotated[Slo, WithDefaults] = Field(
+        default_factory=Slo,
+        description="The service level objective (SLO). For an LLM without a latency target, ttft 2s and itl 100ms "
+        "are assumed, or latency 20s if neither is measured.",
+    )
     routing: Annotated[Routing | None, WithDefaults] = Field(
         None, description="Publish endpoint weights for load balancing. Disabled if omitted."
     )
@@ -430,6 +435,13 @@ class Spec(Section):
             )
         return self
 
+    @model_validator(mode="after")
+    def _assume_llm_targets(self) -> Spec:
+        """Give an LLM without a latency target the assumed ones, so that every reader of `slo` uses them."""
+        if self.is_llm:
+            object.__setattr__(self, "slo", assume_llm_targets(self.slo, self.measured_signals))  # the model is frozen
+        return self
+
 
 class LoadPolicy(Section):
     """One service's load policy."""
@@ -443,3 +455,7 @@ class LoadPolicy(Section):
     def key(self) -> str:
         """The `namespace/name` that identifies this policy in logs, metrics and Redis keys."""
         return f"{self.metadata.namespace}/{self.metadata.name}"
+
+    def with_slo(self, slo: Slo) -> LoadPolicy:
+        """Return the policy with exactly this SLO."""
+        return self.model_copy(update={"spec": self.spec.model_copy(update={"slo": slo})})

@@ -19,7 +19,7 @@ from trimtab_controller.replay.policy_scaler import PolicyScaler
 from trimtab_controller.replay.replica_model import ReplicaModel
 from trimtab_controller.replay.scale_to_zero import ScaleToZeroEstimate, estimate_scale_to_zero
 from trimtab_controller.replay.simulator import Run, actual_run, simulate
-from trimtab_controller.replay.timeline import Timeline, build_timeline, warm_up_seconds
+from trimtab_controller.replay.timeline import Timeline, adapt_assumed_slo_to_history, build_timeline, warm_up_seconds
 from trimtab_controller.replay.validation import Doubt, HoldoutScore, find_doubts, score_on_holdout
 
 
@@ -94,6 +94,7 @@ def run_backtest(policy: LoadPolicy, past: MetricHistory, autoscaler: HpaView | 
             "no request rates in this period: there were no requests, "
             "or `signals` does not match these servers (see `trimtab plan`)"
         )
+    policy = adapt_assumed_slo_to_history(policy, past)
     history = build_timeline(past, policy.spec.slo)
     if all(map(isnan, history.over)):
         raise InsufficientHistoryError(

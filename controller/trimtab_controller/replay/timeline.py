@@ -11,7 +11,9 @@ from statistics import median
 from trimtab_controller.decide.instances import MIN_REQUESTS_FOR_EVIDENCE
 from trimtab_controller.model.metric_history import MINUTE, Column, MetricHistory
 from trimtab_controller.model.sample import Signal
+from trimtab_controller.policy.assumed_slo import narrow_assumed_targets
 from trimtab_controller.policy.base import Slo
+from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.admission import overload_slo_ratios, unseen_rps
 
 OUTPUT_TOKEN_WEIGHT = 3.3
@@ -144,6 +146,14 @@ def warm_up_seconds(history: Timeline) -> float | None:
                 durations.append(float(MINUTE * (later - minute)))
                 break
     return median(durations) if durations else None
+
+
+def adapt_assumed_slo_to_history(policy: LoadPolicy, past: MetricHistory) -> LoadPolicy:
+    """Return the policy with only those assumed targets for which the history has data."""
+    columns = (Column.TTFT, Column.ITL, Column.QUANTILE, Column.MEAN)
+    reported = {Signal(column.value) for column in columns if past.known(column)}
+    generates_tokens = past.known(Column.ITL_MEAN)
+    return policy.with_slo(narrow_assumed_targets(policy.spec.slo, reported, generates_tokens=generates_tokens))
 
 
 def slo_columns(past: MetricHistory, slo: Slo, pace: Column = Column.PACE) -> dict[str, tuple[Column, float]]:

@@ -230,8 +230,10 @@ def _objectives(tick: PolicyTick) -> tuple[Objective, ...]:
     return () if tick.plan.level is None else tick.plan.level.objectives
 
 
-def _latency_targets(service: PolicyHistory, _: PolicyTick) -> Values:
-    """Return the policy's TTFT, ITL and end-to-end targets, by objective."""
+def _latency_targets(service: PolicyHistory, tick: PolicyTick) -> Values:
+    """Return the TTFT, ITL and end-to-end targets, by objective. Assumed ones depend on what the servers report."""
+    if service.policy is not None and service.policy.spec.slo.assumes_token_targets:
+        return {(objective.name,): objective.target for objective in _objectives(tick) if objective.name != ERRORS}
     targets = {} if service.policy is None else latency_targets(service.policy.spec)
     return {(name,): seconds for name, seconds in targets.items()}
 
@@ -334,7 +336,7 @@ POLICY_METRICS: tuple[tuple[str, str, str, Callable[[PolicyHistory, PolicyTick],
         partial(_instance_values, "ttft")),
     ("trimtab_itl_seconds", "An instance's inter-token latency at the SLO's quantile.", "instance",
         partial(_instance_values, "itl")),
-    ("trimtab_slo_seconds", "The end-to-end latency target; no series for an LLM policy that sets none.", "",
+    ("trimtab_slo_seconds", "The end-to-end latency target; no series if only token targets apply.", "",
         lambda s, tick: {(): _latency_targets(s, tick).get((LATENCY,))}),
     ("trimtab_slo_target_seconds", "The target of each latency objective: ttft, itl, latency.", "objective",
         _latency_targets),

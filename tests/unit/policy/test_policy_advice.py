@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from trimtab_controller.cli import main
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.observe.promql import optional_queries_for, signal_queries_for
 from trimtab_controller.policy.files import PolicyFile
@@ -14,10 +15,14 @@ SCALING = "scaling: {scaleTargetRef: {name: a}, %s}"
 SCHEDULE = "schedules: [{name: night, from: '22:00', to: '06:00', timezone: UTC, minReplicas: %d}]"
 
 
-def load(signals, *sections, instances=""):
+def policy_text(signals, *sections, instances=""):
     lines = [f"instances: {{selector: {{service: a}}, {instances}}}", f"signals: {{preset: {signals}}}", *sections]
     spec = "".join(f"  {line}\n" for line in lines)
-    text = f"apiVersion: trimtab/v1\nkind: LoadPolicy\nmetadata: {{name: a}}\nspec:\n{spec}"
+    return f"apiVersion: trimtab/v1\nkind: LoadPolicy\nmetadata: {{name: a}}\nspec:\n{spec}"
+
+
+def load(signals, *sections, instances=""):
+    text = policy_text(signals, *sections, instances=instances)
     return load_files([PolicyFile("a.yaml", text.encode())])
 
 
@@ -158,3 +163,33 @@ def test_a_repeated_model_name_gets_a_warning():
 def test_a_section_in_the_wrong_form_or_place_gets_its_fix(section, fix):
     (fault,) = load("vllm", section).faults
     assert fix in fault.message
+
+
+@pytest.mark.parametrize(
+    ("signals", "sections", "words"),
+    [
+        ("vllm", [], "assuming ttft 2s and itl 100ms; set slo.ttft and slo.itl"),
+        ("vllm", ["slo: {quantile: p99}"], "assuming ttft 2s and itl 100ms;"),
+        ("vllm, itl: null", [], "assuming ttft 2s; set slo.ttft to"),
+        ("tgi", [], "assuming latency 20s for whole responses, because no query measures ttft or itl"),
+        ("fastapi", ["routing: {prefixAware: true}"], "assuming latency 20s"),
+        ("llama-cpp", [], "no query measures a latency"),
+        ("vllm", ["routing: {}", "concurrency: {}", "admission: {}"], "Admission control uses only the targets"),
+    ],
+)
+def test_validate_names_the_targets_assumed_for_an_llm(signals, sections, words, tmp_path, capsys):
+    path = tmp_path / "a.yaml"
+    path.write_text(policy_text(signals, *sections))
+    assert main(["validate", str(path)]) == 0
+    assert words in capsys.readouterr().out
+    assert main(["validate", str(path), "-o", "json"]) == 0
+    (warning,) = json.loads(capsys.readouterr().out)["warnings"]
+    assert warning["field"] == "spec.slo"
+    assert words in warning["message"]
+
+
+@pytest.mark.parametrize(("signals", "slo"), [("vllm", "{itl: 1s}"), ("tgi", "{latency: 20s}"), ("fastapi", "{}")])
+def test_validate_assumes_nothing_for_stated_targets_or_other_servers(signals, slo, tmp_path, capsys):
+    (tmp_path / "a.yaml").write_text(policy_text(signals, f"slo: {slo}"))
+    assert main(["validate", str(tmp_path)]) == 0
+    assert capsys.readouterr().out == "1 policy, no errors\n"

@@ -55,7 +55,9 @@ def reports():
         pytest.param("vllm", TOKEN_SLO, {"ttft": 2.0, "itl": 0.05}, "kept", id="ttft and itl"),
         pytest.param("vllm", {"ttft": "2s", "latency": "9s"}, {"ttft": 2.0, "latency": 9.0}, "kept", id="both kinds"),
         pytest.param("vllm", {"latency": "500ms"}, {"latency": 0.5}, "over", id="the default value, stated"),
-        pytest.param("vllm", {}, {}, "unset", id="an LLM without a target"),
+        pytest.param("vllm", {}, {"ttft": 2.0, "itl": 0.1}, "kept", id="an LLM without a target"),
+        pytest.param("tgi", {}, {"latency": 20.0}, "kept", id="an LLM without a target or token latencies"),
+        pytest.param("llama-cpp", {}, {}, "unset", id="an LLM without a target or any latency"),
         pytest.param("fastapi", {}, {"latency": 0.5}, "over", id="the default applies to other servers"),
     ],
 )
@@ -77,6 +79,12 @@ def test_violated_objective_is_reported_with_its_value_weighted_by_request_rate(
     assert reports.series("trimtab_slo_measured_seconds", "objective") == {"ttft": 3.5, "itl": 0.02}
     assert reports.series("trimtab_ttft_seconds", "instance") == {"a": 4.0, "b": 2.0}
     assert reports.series("trimtab_itl_seconds", "instance") == {"a": 0.02, "b": 0.02}
+
+
+def test_embedding_model_without_a_target_reports_the_one_that_it_is_judged_by(reports):
+    page = reports.tick({}, [server("a", ttft=None, itl=None, latencyQuantile=0.8)])
+    assert (page["standing"]["is"], page["slo"]["latency"], page["slo"]["ttft"]) == ("kept", 2.0, None)
+    assert reports.series("trimtab_slo_target_seconds", "objective") == {"latency": 2.0}
 
 
 def test_error_rate_is_reported_against_its_target(reports):

@@ -88,7 +88,8 @@ def _with_all_objectives(item: LoadedPolicy, service: DiscoveredService) -> Load
 
     The targets are placeholders, which the derived SLO replaces.
     """
-    if item.policy.spec.slo.tokens or Signal.TTFT not in service.target.preset.queries:
+    slo = item.policy.spec.slo
+    if slo.sets("ttft") or slo.sets("itl") or Signal.TTFT not in service.target.preset.queries:
         return item
     return with_objectives(item, {"ttft": "2s", "itl": "100ms", "latency": "20s"})
 

@@ -146,7 +146,7 @@ def _slo_source(item: LoadedPolicy, objectives: Mapping[str, str]) -> SloSource:
         return SloSource.FLAG
     if item.file == GENERATED_FILE:
         return SloSource.HISTORY
-    return SloSource.POLICY if item.policy.spec.slo.model_fields_set & LATENCY_OBJECTIVES else SloSource.DEFAULT
+    return SloSource.POLICY if item.policy.spec.slo.sets_latency_target else SloSource.DEFAULT
 
 
 def _with_given_slo(item: LoadedPolicy, objectives: Mapping[str, str]) -> LoadedPolicy:

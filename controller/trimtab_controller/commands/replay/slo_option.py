@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from trimtab_controller.policy.assumed_slo import assume_llm_targets
 from trimtab_controller.policy.base import Slo
 from trimtab_controller.policy.load import LoadedPolicy
 from trimtab_controller.policy.quantity import duration_text
@@ -33,5 +34,6 @@ def with_latency_targets(policy: LoadPolicy, targets: Mapping[str, float]) -> Lo
 
 
 def _with_slo(policy: LoadPolicy, slo: Slo) -> LoadPolicy:
-    """Return a policy with another SLO."""
-    return policy.model_copy(update={"spec": policy.spec.model_copy(update={"slo": slo})})
+    """Return a policy with another SLO, and with the assumed targets of an LLM if that has no latency target."""
+    spec = policy.spec
+    return policy.with_slo(assume_llm_targets(slo, spec.measured_signals) if spec.is_llm else slo)

@@ -21,6 +21,7 @@ from trimtab_controller.model.plan import Overload, Plan
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Known, Unknown
 from trimtab_controller.model.state import ConcurrencyState
+from trimtab_controller.policy.assumed_slo import assume_llm_targets
 from trimtab_controller.policy.schema import Concurrency, LoadPolicy, Mode
 
 LIMIT = "limit"
@@ -147,10 +148,14 @@ def may_be_set_each_second(policy: LoadPolicy) -> bool:
 
     It must not have `admission` either, because the queue's counters say nothing about the gateways' requests.
     """
-    rules = policy.spec.concurrency
-    if rules is None or policy.spec.slo.tokens or policy.spec.admission is not None:
+    spec = policy.spec
+    rules = spec.concurrency
+    if rules is None or spec.slo.tokens or spec.admission is not None:
         return False
-    return rules.adaptive and rules.output is None and policy.spec.mode is Mode.ENFORCE
+    # A tick may have dropped the assumed token targets, but the limiter sees the policy with them.
+    if spec.is_llm and assume_llm_targets(spec.slo, spec.measured_signals).tokens:
+        return False
+    return rules.adaptive and rules.output is None and spec.mode is Mode.ENFORCE
 
 
 def _default_limit(view: ServiceView, rules: Concurrency, ready: int) -> int | None:

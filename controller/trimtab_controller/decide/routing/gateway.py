@@ -40,12 +40,13 @@ def admission_settings(spec: Spec) -> Admission | None:
     """Return what gateways need for the policy's admission control, or None if it has none."""
     if spec.admission is None:
         return None
-    # An LLM's response time depends on the output length, so the default target must not refuse its requests.
-    has_response_slo = spec.slo.sets("latency") if spec.is_llm else spec.slo.latency_applies
+    # The targets that are assumed for an LLM may not suit its prompts, so they must not refuse its requests.
+    slo = spec.slo
+    has_response_slo = slo.sets("latency") if spec.is_llm else slo.latency_applies
     return Admission(
-        first_token_seconds=spec.slo.ttft,
-        response_seconds=spec.slo.latency if has_response_slo else None,
+        first_token_seconds=slo.ttft if slo.sets("ttft") else None,
+        response_seconds=slo.latency if has_response_slo else None,
         max_wait_seconds=spec.admission.maxWait,
         queue=None if spec.concurrency is None else spec.concurrency.queue,
-        inter_token_seconds=spec.slo.itl,
+        inter_token_seconds=slo.itl if slo.sets("itl") else None,
     )
