@@ -58,6 +58,7 @@ def format_explanation(explanation: Mapping[str, Any], style: Style) -> str:
         _section(style, "SIGNALS", _signals_section(record, style)),
         _section(style, "SLO", _slo_section(record)),
         _section(style, "WEIGHTS", _weights_section(record, style)),
+        _section(style, "REPLICA CAPACITY", _capacity_section(record)),
         _section(style, "LIMIT AND BOUNDS", _proposals_section(record, style)),
         _section(style, "CHANGED" if record["applied"] else "WOULD CHANGE", _changes_section(record, style)),
         _section(style, "HELD: WHY NOT", _holds_section(record, style)),
@@ -124,6 +125,12 @@ def _slo_section(record: Row) -> str:
     """Render each objective's measured value and target; empty for a record from a release that did not store them."""
     report = record.get("slo")
     return "\n".join(f"  {line}" for line in format_slo(report)) if report else ""
+
+
+def _capacity_section(record: Row) -> str:
+    """Render what one replica is planned to serve; empty if the record does not say."""
+    capacity = record.get("capacity")
+    return f"  one replica is planned to serve {capacity['summary']}" if capacity else ""
 
 
 def _readiness(instance: Row) -> str | None:

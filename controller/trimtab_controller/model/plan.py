@@ -297,6 +297,13 @@ class ReplicaCapacity:
     rps: float
     is_measured: bool
 
+    def __str__(self) -> str:
+        """State the figure, and whether it is measured or only a lower bound."""
+        rps = f"{float(f'{self.rps:.3g}'):g}"  # three digits, without an exponent
+        if self.is_measured:
+            return f"{rps} requests/s (measured)"
+        return f"at least {rps} requests/s (a lower bound: no replica has been seen near saturation)"
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:

@@ -58,9 +58,15 @@ def decision_detail(tick: PolicyTick) -> dict[str, Any]:
         "left_out": max(len(rows) - len(shown), len(service.instances) - len(instances_shown)),
         "panic": plan.publish is not None and plan.publish.panic,
         "slo": slo_report(plan.level),
+        "capacity": capacity_report(plan),
         "proposals": _proposal_rows(plan, service),
         **({} if admission is None else {"admission": admission}),
     }
+
+
+def capacity_report(plan: Plan) -> dict[str, Any] | None:
+    """Return what one replica is planned to serve as JSON, with a summary; None if that is unknown."""
+    return None if plan.capacity is None else {**asdict(plan.capacity), "summary": str(plan.capacity)}
 
 
 def admission_status(level: ServiceLevel | None) -> dict[str, Any] | None:

@@ -13,7 +13,7 @@ from math import isnan, nan
 from typing import Any, NamedTuple
 
 from trimtab._clock import SYSTEM_CLOCK, Clock
-from trimtab_controller.decide.slo import latency_targets, unmeasured_objectives
+from trimtab_controller.decide.slo import unmeasured_objectives
 from trimtab_controller.model.objective import measure_instance
 from trimtab_controller.model.plan import Change, Plan
 from trimtab_controller.model.reason import Code
@@ -21,6 +21,7 @@ from trimtab_controller.model.sample import Signal, fresh_signal_value
 from trimtab_controller.model.slo_status import objective_as_json
 from trimtab_controller.model.snapshot import ServiceSnapshot, known
 from trimtab_controller.model.tick import PolicyTick, TickReport
+from trimtab_controller.model.tick_record import capacity_report
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.report.dashboard_data import (
     current_weights,
@@ -150,7 +151,7 @@ class PolicyHistory:
         tick = self.last
         level = None if tick is None else tick.plan.level
         objectives = unmeasured_objectives(spec) if level is None else level.objectives
-        targets = latency_targets(spec)
+        targets = {objective.name: objective.target for objective in objectives}
         rules = {
             "policy": self.policy.key,
             "mode": spec.mode.value,
@@ -173,6 +174,7 @@ class PolicyHistory:
             "published_at": None if before is None else before.published_at or None,
             **dashboard_figures(tick),
             "in_flight_is_partial": is_in_flight_partial(tick.service),
+            "capacity": capacity_report(tick.plan),
             "instances": instance_rows(tick),
             "share_not_measured": measure_shares(tick.service).not_measured,
             "notes": dashboard_notes(tick),

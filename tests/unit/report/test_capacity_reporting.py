@@ -1,0 +1,56 @@
+"""`explain` and the dashboard say what a replica is planned to serve, and whether that is measured."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from trimtab_controller.commands.explain_text import Style, format_explanation
+from trimtab_controller.decide.decide import decide
+from trimtab_controller.model.plan import ReplicaCapacity
+from trimtab_controller.model.snapshot import ServiceSnapshot, Snapshot
+from trimtab_controller.model.state import PolicyState
+from trimtab_controller.model.tick import TickReport
+from trimtab_controller.model.tick_record import decision_detail, decision_summary
+from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.report.recent_ticks import RecentTicks
+
+SPEC = {"instances": {"selector": {"app": "llm"}}, "signals": {"preset": "vllm"}}
+POLICY = LoadPolicy.model_validate(
+    {"apiVersion": "trimtab/v1", "kind": "LoadPolicy", "metadata": {"name": "llm"}, "spec": SPEC}
+)
+
+
+def report(capacity):
+    """Return the journal record and the dashboard's JSON of a tick with this capacity."""
+    service = ServiceSnapshot(POLICY.key, 1.0, ())
+    plan = replace(decide(POLICY, service, PolicyState())[0], capacity=capacity)
+    history = RecentTicks()
+    history.keep([POLICY])
+    ((_, tick),) = history.add(TickReport(1.0, Snapshot(1.0, {POLICY.key: service}), (plan,)))
+    record = json.loads(json.dumps({"at": 1.0, **decision_summary(tick), **decision_detail(tick)}))
+    return record, history.service(POLICY.key, 1.0)
+
+
+def explanation(record):
+    return format_explanation({"record": record, "age_seconds": 1.0, "since": []}, Style())
+
+
+@pytest.mark.parametrize(
+    ("capacity", "words"),
+    [
+        (ReplicaCapacity(3.214, is_measured=True), "serve 3.21 requests/s (measured)"),
+        (ReplicaCapacity(1234.0, is_measured=False), "serve at least 1230 requests/s (a lower bound"),
+    ],
+)
+def test_capacity_is_reported_as_measured_or_as_a_lower_bound(capacity, words):
+    record, page = report(capacity)
+    assert words in explanation(record)
+    assert (record["capacity"]["rps"], record["capacity"]["is_measured"]) == (capacity.rps, capacity.is_measured)
+    assert page["capacity"] == record["capacity"]
+
+
+def test_unknown_capacity_and_records_of_earlier_releases_show_none():
+    record, page = report(None)
+    assert record.pop("capacity") is page["capacity"] is None
+    assert "REPLICA CAPACITY" not in explanation(record)
