@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from math import ceil, inf, isnan
 
 from trimtab_controller.model.metric_history import MINUTE
@@ -90,6 +91,17 @@ def actual_run(history: Timeline) -> Run:
     """Return the replicas that really ran, with the measured SLO outcomes."""
     outcomes = tuple(None if isnan(slo_ratio) else float(slo_ratio > 1.0) for slo_ratio in history.over)
     return Run(history.actual_replicas, outcomes, history.ready)
+
+
+def count_starts(history: Timeline, run: Run) -> int:
+    """Count the replicas that a run started, as the sum of the increases in its replica count.
+
+    Minutes with replicas but no recorded load are skipped. A simulated run has the actual count in them, and the jump
+    to that count and back starts nothing.
+    """
+    minutes = zip(run.replicas, history.load, strict=True)
+    counts = [count for count, load in minutes if count == 0.0 or not (isnan(count) or isnan(load))]
+    return round(sum(max(after - before, 0.0) for before, after in pairwise(counts)))
 
 
 def simulate(history: Timeline, capacity: Capacity, warm_up: float, scaler: Scaler) -> Run:

@@ -9,7 +9,7 @@ from math import isnan
 
 from trimtab_controller.replay.backtest import BacktestResult
 from trimtab_controller.replay.measurements import GpuCounts, gpus_per_replica, min_replicas_if_saturated
-from trimtab_controller.replay.simulator import Run
+from trimtab_controller.replay.simulator import Run, count_starts
 from trimtab_controller.replay.suggest import MIN_SAVING_RATIO, ScalingChange, Trial
 from trimtab_controller.replay.uncertainty import Estimate, estimate_hours, estimate_violation_minutes, untested_minutes
 
@@ -49,6 +49,7 @@ class RunFigures:
     Args:
         hours: the GPU-hours, or the replica-hours if the GPUs are unknown.
         cost: those hours in dollars, if a price was given.
+        replica_starts: the sum of the increases in the replica count.
         no_data_minutes: the minutes without a measured SLO outcome.
         untested_minutes: those that met the SLO, but in which this run loads a replica more than was ever observed.
     """
@@ -59,6 +60,7 @@ class RunFigures:
     cost: Estimate | None
     fewest_replicas: int
     most_replicas: int
+    replica_starts: int
     no_data_minutes: int
     untested_minutes: int
 
@@ -167,6 +169,7 @@ def _run_figures(result: BacktestResult, run: Run, gpus: GpuCounts | None, price
         cost=None if price is None else hours.map(lambda value: round(price * value)),
         fewest_replicas=round(min(counts, default=0)),
         most_replicas=round(max(counts, default=0)),
+        replica_starts=count_starts(history, run),
         no_data_minutes=sum(map(isnan, history.over)),
         untested_minutes=untested_minutes(history, run),
     )

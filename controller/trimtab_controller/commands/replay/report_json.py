@@ -75,6 +75,7 @@ def _run(report: Report, figures: RunFigures, before: RunFigures | None = None) 
         "cost": figures.cost and _estimate(figures.cost),
         "fewest_replicas": figures.fewest_replicas,
         "most_replicas": figures.most_replicas,
+        "replica_starts": figures.replica_starts,
     }
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from trimtab_controller.commands.replay.report import RUN_TITLES, Report, RunFigures, SloSource
 from trimtab_controller.model.metric_history import MINUTE
+from trimtab_controller.policy.base import Slo
 from trimtab_controller.policy.quantity import duration_text
 from trimtab_controller.replay.admission import admission_totals
 from trimtab_controller.replay.caveats import uses_mean_latency
@@ -66,8 +67,16 @@ def describe_slo(report: Report) -> str:
     for name, (_, seconds) in slo_columns(report.result.past, slo).items():
         statistic = "mean" if name == "latency" and is_mean else f"p{100.0 * slo.quantile:g}"
         objectives.append(f"{statistic} {OBJECTIVE_NAMES[name]} <= {duration_text(seconds)}")
-    objectives.append(f"errors <= {100.0 * slo.max_error_ratio:.3g}%")
-    return f"SLO: {', '.join(objectives)} ({SLO_SOURCES[report.slo_source]})"
+    return f"SLO: {', '.join(objectives)} ({SLO_SOURCES[report.slo_source]}); {_describe_error_limit(slo)}"
+
+
+def _describe_error_limit(slo: Slo) -> str:
+    """Describe the share of failed requests that a minute may have, and where that limit comes from."""
+    if round(slo.max_error_ratio - slo.errors, 9) > 0.0:
+        source = f"implied by p{100.0 * slo.quantile:g}"
+    else:
+        source = "as set" if slo.sets("errors") else "a default"
+    return f"errors <= {100.0 * slo.max_error_ratio:.3g}% ({source})"
 
 
 def comparison_table(report: Report) -> Table:
@@ -85,6 +94,7 @@ def comparison_table(report: Report) -> Table:
         rows.append([title, *map(cell, runs)])
 
     add_row("replicas", _describe_replica_range)
+    add_row("replica starts", lambda run: format_number(run.replica_starts))
     add_row("excluded minutes: no data", lambda run: format_number(run.no_data_minutes))
     add_row("excluded minutes: untested load", lambda run: format_number(run.untested_minutes))
     return Table(["", *(RUN_TITLES[name] for name in report.runs)], rows)
