@@ -27,7 +27,7 @@ from trimtab_controller.model.plan import Plan
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState, retain_only
 from trimtab_controller.policy.schema import LoadPolicy, Mode
-from trimtab_controller.scaler.parse import POLICY
+from trimtab_controller.scaler.parse import policy_of
 from trimtab_controller.settings import Settings
 
 GRACE_SECONDS = 1.0  # for the last call of a lane to be cut and its outcome to be written down
@@ -102,7 +102,7 @@ class Actor:
         """Release an HPA whose policy is gone, and return the outcomes. `renamed` means that another policy takes it
         over.
         """
-        batch, policy = WriteBatch(KUBERNETES, fence, deadline), live.annotations[POLICY]
+        batch, policy = WriteBatch(KUBERNETES, fence, deadline), policy_of(live) or ""
         if self._scaling is not None:
             batch.run(policy, HPA, partial(self._scaling.give_back, policy, live, batch, renamed=renamed))
         return tuple(batch.outcomes.get((policy, HPA), ()))

@@ -21,7 +21,7 @@ from trimtab_controller.scaler import give_back, patch
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.ownership import restricted_to
-from trimtab_controller.scaler.parse import PAUSED, POLICY, parse_autoscaler, seen_by_policy, with_status
+from trimtab_controller.scaler.parse import PAUSED, parse_autoscaler, policy_of, seen_by_policy, with_status
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class HpaWriter:
             at: the current time, in seconds since the epoch.
             renamed: another policy takes it over, so only the old policy's annotation is removed.
         """
-        policy, scaler = live.annotations.get(POLICY, "(unknown)"), live.scaler
+        policy, scaler = policy_of(live) or "(unknown)", live.scaler
         name, path = f"{scaler.word} {live.name}", resource_path(scaler.api, scaler.plural, live.namespace, live.name)
         live = self._with_status(live, deadline)
         obstacle = None if renamed else give_back.obstacle_to_giving_back(live, at)

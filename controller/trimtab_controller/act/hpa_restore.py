@@ -24,7 +24,7 @@ from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler.kinds import KINDS
-from trimtab_controller.scaler.parse import INSTALLATION, POLICY, parse_autoscaler_list
+from trimtab_controller.scaler.parse import INSTALLATION, parse_autoscaler_list, policy_of
 
 SETTLE_SECONDS = 60.0
 """How long the policies must be unchanged before HPAs are released, so that replacing a file releases nothing."""
@@ -114,13 +114,13 @@ class Restorer:
 
     def _give_back(self, live: HpaView, fence: Fence, deadline: Deadline) -> bool:
         """Release an HPA if its policy is gone or renamed, and return whether nothing is left to do for it."""
-        marks = live.annotations
-        if not live.adopted or marks.get(INSTALLATION) != self.installation or live.deleted:
+        key = policy_of(live)
+        if key is None or not live.adopted or live.annotations.get(INSTALLATION) != self.installation or live.deleted:
             return True
-        if marks[POLICY] in self._stopped or not fence.covers(marks[POLICY]):
+        if key in self._stopped or not fence.covers(key):
             return True
         policy = next((p for p in self.policies if steers(p, live)), None)
-        if policy is not None and (policy.key == marks[POLICY] or policy.spec.mode is not Mode.ENFORCE):
+        if policy is not None and (policy.key == key or policy.spec.mode is not Mode.ENFORCE):
             return True
         outcomes = self.actor.give_back(live, fence, deadline, renamed=policy is not None)
         for outcome in outcomes:

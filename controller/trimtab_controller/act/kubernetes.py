@@ -15,10 +15,10 @@ from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
 from trimtab_controller.model.outcome import Outcome, Result
 from trimtab_controller.model.plan import Plan
-from trimtab_controller.model.reason import AS_WANTED, Code
-from trimtab_controller.model.snapshot import HpaView
+from trimtab_controller.model.reason import AS_WANTED, Code, Reason
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ScalerKind
 from trimtab_controller.model.state import retain_only
-from trimtab_controller.policy.schema import LoadPolicy
+from trimtab_controller.policy.schema import LoadPolicy, Scaling
 
 PendingEvents = list[tuple[str, Written]]
 
@@ -79,6 +79,8 @@ class ScalingWriter:
             )
             if any(change.reason.code is Code.BoundRestored for change in plan.changes):
                 written = replace(written, restored=written.result is Result.DONE)
+            if plan.hpa.before is None and (warning := _replicas_warning(plan)):  # a creation omits its reasons
+                written = replace(written, detail=f"{written.detail}. Warning: {warning}")
         self._failed.pop(policy.key, None)
         pending_events.append((policy.key, written))
         return [Outcome(policy.key, HPA, written.result, written.detail)]
@@ -106,8 +108,23 @@ class ScalingWriter:
         if not self._events.should_record(namespace, name, HELD, about):
             return []
         live = self._hpas.read(scaling.scaler, namespace, name, deadline)
+        if live is None and any(hold.reason.code is Code.ReplicasDeclared for hold in holds):
+            live = _workload_as_event_subject(scaling, namespace)
         if live is None:
             return []
         note = "; ".join(f"{hold.field}: {hold.reason}" for hold in holds)
         warns = any(hold.reason.code not in AS_WANTED for hold in holds)
         return self._events.record(policy.key, live, HELD, note, deadline, about=about, warns=warns)
+
+
+def _replicas_warning(plan: Plan) -> Reason | None:
+    """Return the plan's warning that another controller may reset the workload's replicas, if it has one."""
+    reasons = (reason for change in plan.changes for reason in change.reason.more)
+    return next((reason for reason in reasons if reason.code is Code.MayResetReplicas), None)
+
+
+def _workload_as_event_subject(scaling: Scaling, namespace: str) -> HpaView:
+    """Return a view that addresses Events to the workload, for a hold that keeps its HPA from being created."""
+    target = scaling.scaleTargetRef
+    spec = HpaSpec(target.kind, target.name, 0, 0, ())
+    return HpaView(spec, name=target.name, namespace=namespace, scaler=ScalerKind(api=target.api, kind=target.kind))

@@ -21,7 +21,7 @@ from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
 from trimtab_controller.scaler.api_types import ApiResources, Scale, parse_object
 from trimtab_controller.scaler.kinds import HPA
-from trimtab_controller.scaler.parse import ASLEEP, POLICY
+from trimtab_controller.scaler.parse import ASLEEP, policy_of
 from trimtab_controller.scaler.sleep_marks import NO_MARKS, marks_for, record_of
 from trimtab_controller.scaler.write_checks import parse_pause
 
@@ -255,7 +255,7 @@ def _start_replicas(live: HpaView | None) -> int:
 def _new_record(live: HpaView, deadline: Deadline) -> SleepRecord:
     """Return a sleep record for an HPA's workload, starting now."""
     return SleepRecord(
-        policy=live.annotations.get(POLICY, ""),
+        policy=policy_of(live) or "",
         since=deadline.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ"),
         namespace=live.namespace,
         api=live.spec.target_api,

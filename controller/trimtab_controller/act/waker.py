@@ -20,7 +20,7 @@ from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy, Mode
 from trimtab_controller.scaler import own_metric, sleep_marks
 from trimtab_controller.scaler.kinds import HPA
-from trimtab_controller.scaler.parse import POLICY, reference_of
+from trimtab_controller.scaler.parse import policy_of, reference_of
 
 
 class Waker:
@@ -118,7 +118,7 @@ class Waker:
                 return None
         owner = sleep_marks.installation_of(live)
         if owner is not None:
-            return live.annotations.get(POLICY) if owner == self._installation else None
+            return policy_of(live) if owner == self._installation else None
         if self._installation in own_metric.installations_read(live):
             return min(selected, default=None)
         former = self._former_policies.items()

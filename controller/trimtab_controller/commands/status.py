@@ -17,6 +17,7 @@ from trimtab_controller.clients.redis import redis_errors
 from trimtab_controller.clients.state_codec import decode_state
 from trimtab_controller.commands.slo_text import format_slo
 from trimtab_controller.commands.table import format_number, table
+from trimtab_controller.decide.replicas.preconditions import why_replicas_are_contested
 from trimtab_controller.decide.slo import unmeasurable_objectives
 from trimtab_controller.decide.view import build_view
 from trimtab_controller.errors import DependencyError
@@ -85,6 +86,8 @@ def _collect_status(app: App) -> tuple[list[dict[str, Any]], list[str]]:
         match service.hpa:
             case Known(value=HpaView(name=name, holder=FieldOwner() as holder, foreign_owner=None) as hpa):
                 state["hpa"]["held"] = describe_holder(holder, hpa, name, policy.metadata.namespace)
+        if policy.spec.scaling and (contested := why_replicas_are_contested(policy.spec.scaling, service)):
+            state["hpa"]["held"] = "; ".join(filter(None, (state["hpa"].get("held"), str(contested))))
         level = _service_level(policy, snapshot, app.clock.time())
         state["slo"] = slo_report(level)
         state["in_flight"] = total_in_flight(service.instances)
@@ -204,7 +207,7 @@ def _format_hpa(hpa: dict[str, Any]) -> str:
     if "unknown" in hpa:
         return f"not known: {hpa['unknown']}"
     if "absent" in hpa:
-        return "none yet"
+        return f"none: {hpa['held']}" if hpa.get("held") else "none yet"
     targets = ", ".join(f"{target['name']} {target['percent']} %" for target in hpa["targets"])
     notes = [f"owned by {hpa['foreign_owner']}"] if hpa["foreign_owner"] else []
     notes += [f"paused: {hpa['paused']}"] if hpa["paused"] else []

@@ -28,9 +28,11 @@ class Code(Enum):
         "{rate:.3g}/s arriving, {expected:.3g}/s with the forecast and {waiting:.0f} waiting; "
         "one replica serves {serves:.3g}/s at its target: {needed} needed"
     )
-    RecentDemand = "{replicas} were needed within the last {minutes:.0f} minutes"
+    RecentDemand = "{replicas} were needed, or nearly, within the last {minutes:.0f} minutes"
+    RollingOut = "keeping {replicas} replicas until the rollout has ended"
     HitRateFell = "the cache hit rate has fallen from {learned:.0%} to {current:.0%}, so a replica serves less"
     ColdStartRequests = "{replicas} replicas can take all requests of the cold start at once"
+    NewLoad = "at most {replicas} until the servers' metrics show the effect of the new load"
     WorkDue = "{requests} deferred requests are due within {hours:.2g} h: {replicas} replicas meet the deadline"
     RecurringPeaks = (
         "keeping {replicas} replicas: peaks of {peak:.3g}/s recur within {minutes:.0f} min, "
@@ -52,6 +54,7 @@ class Code(Enum):
     WillConflict = "the next apply by {by} will conflict with Trimtab or reset {fields} (docs/gitops.md)"
     WillReset = "the next apply by {by} will reset {fields} (docs/gitops.md)"
     OmitFromManifest = "remove {field} from the manifest"
+    MayResetReplicas = "{controller} has set the replicas of {target}, and may undo its autoscaler. If so, {advice}"
     BoundRestored = (
         "{manager} lowered it to {lowered}, which would stop needed replicas (docs/gitops.md); "
         "to keep a lower value, pause Trimtab first: {command}"
@@ -122,6 +125,8 @@ class Code(Enum):
     NotKnown = "{what} is not known: {why}"
     LeftAlone = "{what} is left alone: {why}"
     AtZero = "{target} is left alone: it is {why}"
+    ReplicasDeclared = "{controller} sets the replicas of {target}, and would undo an autoscaler. To fix it, {advice}"
+    ReplicasReset = "{controller} resets the replicas of {target}, which undoes its autoscaler. To fix it, {advice}"
     NotCreated = "there is no HPA {hpa}, and none is created without a metric: give scaling.cpu or scaling.memory"
     NoTarget = "there is no {target}: correct scaling.scaleTargetRef in the policy"
     OtherTarget = "{hpa} scales {scales}, the policy says {target}: correct scaling.scaleTargetRef there"
@@ -172,7 +177,7 @@ class Code(Enum):
 
 
 WAITING = frozenset(
-    {Code.Cooldown, Code.RecentDemand, Code.GradualScaleIn, Code.ReplicasComing, Code.Unused, Code.Asleep}
+    {Code.Cooldown, Code.RecentDemand, Code.RollingOut, Code.GradualScaleIn, Code.ReplicasComing, Code.Unused, Code.Asleep}
 )
 """Holds that end by themselves, such as a cooldown. They are not reported."""
 AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted})

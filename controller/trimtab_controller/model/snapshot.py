@@ -194,12 +194,16 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class ManagedFieldsEntry:
-    """One entry of `managedFields`: a manager, whether it uses server-side apply, and its fields by HPA names."""
+    """One entry of `managedFields`: a manager, whether it uses server-side apply, and what it owns.
+
+    `fields` has spec fields by an HPA's names, and `annotations` those of Trimtab's that users may set.
+    """
 
     manager: str
     applies: bool = False
     since: str = ""
     fields: frozenset[str] = frozenset()
+    annotations: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +228,7 @@ class HpaView:
 
     Args:
         foreign_owner: describes another controller that owns it, so that it must be left alone.
-        adopted: whether Trimtab has applied it, and the annotation `trimtab/policy` is still there.
+        adopted: whether Trimtab has applied it, and its annotations still name the policy.
         created: whether Trimtab created it.
         metrics: the raw `spec.metrics`, or a ScaledObject's triggers.
         paused: the value of `trimtab/paused`, or the name of an active KEDA pause annotation.
@@ -237,6 +241,8 @@ class HpaView:
         made: the name of its generated HPA; empty if there is none.
         has_scaling_modifiers: whether KEDA combines its triggers by a formula, ignoring their thresholds.
         moved: the fields that the policy moves, by an HPA's names. Trimtab owns no others.
+        unset: the bounds that its spec omits, by an HPA's names. `spec` has their defaults.
+        last_scaled: the HPA's `lastScaleTime`; empty if it has never changed the replicas.
     """
 
     spec: HpaSpec
@@ -264,11 +270,28 @@ class HpaView:
     made: str = ""
     has_scaling_modifiers: bool = False
     moved: tuple[str, ...] = ("minReplicas", "maxReplicas", "metrics")
+    unset: tuple[str, ...] = ()
+    last_scaled: str = ""
 
     @property
     def moved_names(self) -> str:
         """Return the moved fields as this kind of object spells them, for messages."""
         return ", ".join(self.scaler.names[name] for name in self.moved)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadControl:
+    """Who controls a workload, besides its autoscaler.
+
+    Args:
+        owner: the kind and name of its controller in `ownerReferences`; empty if it has none.
+        manager: the program that last wrote `spec.replicas`; empty if an autoscaler, kubectl or Helm did.
+        applies: whether that program declares the field by server-side apply, and so writes it at each reconciliation.
+    """
+
+    owner: str = ""
+    manager: str = ""
+    applies: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,6 +304,8 @@ class ScaleView:
     """The workload's uid."""
     creation_failure: str = ""
     """Why its controller last failed to create a pod; empty if no pod is missing or the cause is not known."""
+    control: WorkloadControl = WorkloadControl()
+    """Empty unless the workload itself was read."""
 
 
 @dataclass(frozen=True, slots=True)

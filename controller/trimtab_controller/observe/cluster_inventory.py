@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi, list_or_empty, resource_path
 from trimtab_controller.errors import DependencyError
-from trimtab_controller.model.snapshot import ScalerKind
+from trimtab_controller.model.snapshot import HpaView, ScalerKind
 from trimtab_controller.observe.pods import unfinished_pods
-from trimtab_controller.scaler.kinds import KINDS
-from trimtab_controller.scaler.parse import parse_autoscaler_list
+from trimtab_controller.scaler.kinds import HPA, KINDS
+from trimtab_controller.scaler.parse import parse_autoscaler_list, with_status
 
 Raw = Mapping[str, Any]
 Workload = tuple[str, str]
@@ -46,6 +46,7 @@ class AutoscalerInfo(NamedTuple):
     high: int
     api: str = "apps/v1"
     owner: str | None = None
+    view: HpaView | None = None
 
 
 class ServicePort(NamedTuple):
@@ -126,8 +127,10 @@ def read_cluster(kube: KubeApi, namespaces: Iterable[str], deadline: Deadline) -
             path = resource_path(scaler.api, scaler.plural, namespace)
             for live in filter(None, parse_autoscaler_list(items(path), scaler)):
                 spec = live.spec
+                generated = cluster.scalers.get((namespace, (spec.target_kind, spec.target_name)))
+                view = live if scaler == HPA else with_status(live, generated.view if generated else None)
                 autoscaler = AutoscalerInfo(
-                    scaler, live.name, spec.min_replicas, spec.max_replicas, spec.target_api, live.foreign_owner
+                    scaler, live.name, spec.min_replicas, spec.max_replicas, spec.target_api, live.foreign_owner, view
                 )
                 cluster.scalers[namespace, (spec.target_kind, spec.target_name)] = autoscaler
     return cluster

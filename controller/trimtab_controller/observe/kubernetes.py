@@ -29,12 +29,14 @@ from trimtab_controller.model.snapshot import (
     ScalerKind,
     ScaleView,
     Unknown,
+    WorkloadControl,
     known,
 )
 from trimtab_controller.observe.creation_failures import FailedCreate, latest_cause, read_failures
 from trimtab_controller.observe.endpoints import service_name
 from trimtab_controller.observe.pods import Pod, list_pods_at
 from trimtab_controller.observe.promql import template_labels
+from trimtab_controller.observe.workload_control import is_control_needed, read_control
 from trimtab_controller.policy.schema import LoadPolicy, Scaling
 from trimtab_controller.scaler.api_types import SYSTEM, ApiResources, Scale, Service, parse_list, parse_object
 from trimtab_controller.scaler.kinds import HPA, KINDS
@@ -120,8 +122,9 @@ def read_kubernetes(
     views = {policy.key: _read_policy_view(calls, policy, hpas=hpas) for policy in sample(policies, len(policies))}
     if spanning is not None:
         views |= {p.key: _with_service(calls, p, views[p.key], is_spanning=p.key in spanning) for p in policies}
-    if hpas:  # last, so that this optional read takes no time from the others
+    if hpas:  # last, so that these optional reads take no time from the others
         views |= {policy.key: _with_creation_failure(calls, policy, views[policy.key]) for policy in policies}
+        views |= {policy.key: _with_control(calls, policy, views[policy.key], deadline) for policy in policies}
     problems = [Problem(SYSTEM, message, partial=calls.any_succeeded()) for message in calls.problems]
     return views, [*problems, *(Problem(SYSTEM, reason, policy=key) for key, reason in calls.policy_warnings.items())]
 
@@ -193,6 +196,19 @@ def _with_creation_failure(calls: _TickReader, policy: LoadPolicy, view: KubeVie
     events = calls.creation_failures(policy.metadata.namespace)
     cause = latest_cause(events, scaler.spec.target_kind, scaler.spec.target_name)
     return replace(view, scale=Known(replace(scale, creation_failure=cause)))
+
+
+def _with_control(calls: _TickReader, policy: LoadPolicy, view: KubeView, deadline: Deadline) -> KubeView:
+    """Add who controls the workload to its view, if that may conflict with its autoscaler."""
+    scale, scaling = known(view.scale), policy.spec.scaling
+    if scale is None or scaling is None or not isinstance(view.hpa, Known):
+        return view
+    hpa, target = view.hpa.value, scaling.scaleTargetRef
+    if not is_control_needed(hpa, scale.spec_replicas, deadline.clock):
+        return view
+    workload = (target.kind, target.name) if hpa is None else (hpa.spec.target_kind, hpa.spec.target_name)
+    control = calls.workload_control(policy.metadata.namespace, *workload)
+    return replace(view, scale=Known(replace(scale, control=control)))
 
 
 def _read_autoscaler(calls: _TickReader, policy: LoadPolicy, scaling: Scaling) -> Known[HpaView | None] | Unknown:
@@ -295,7 +311,8 @@ def _read_scale(
         return plural
     if not plural.value:
         return Unknown(f"the API server knows no {kind} with a scale subresource in {api}")
-    return calls.read(f"{resource_path(api, plural.value, namespace, name)}/scale", parse_scale, missing=nothing)
+    path = calls.workload_paths[namespace, kind, name] = resource_path(api, plural.value, namespace, name)
+    return calls.read(f"{path}/scale", parse_scale, missing=nothing)
 
 
 class _TickReader:
@@ -310,7 +327,10 @@ class _TickReader:
         self._down_groups: dict[str, DependencyError] = {}
         self._built_in_failures = 0
         self._failures: dict[str, list[FailedCreate]] = {}
+        self._controls: dict[str, WorkloadControl] = {}
         self._selectors: dict[str, Known[Selectors] | Unknown] = {}
+        self.workload_paths: dict[tuple[str, str, str], str] = {}
+        """The API path of each workload whose scale was read, by namespace, kind and name."""
         self.problems: dict[str, None] = {}
         self.policy_warnings: dict[str, str] = {}
         """What is wrong with one policy's objects, by its key."""
@@ -344,6 +364,15 @@ class _TickReader:
         if self._down is None and namespace not in self._failures:
             self._failures[namespace] = read_failures(self._kube, namespace, self._deadline)
         return self._failures.get(namespace, [])
+
+    def workload_control(self, namespace: str, kind: str, name: str) -> WorkloadControl:
+        """Return who controls a workload whose scale was read. A failure is not reported as a problem."""
+        path = self.workload_paths.get((namespace, kind, name))
+        if path is None or self._down is not None or _api_group(path) in self._down_groups:
+            return WorkloadControl()
+        if path not in self._controls:
+            self._controls[path] = read_control(self._kube, path, self._deadline)
+        return self._controls[path]
 
     def read(self, path: str, parse: Callable[[Mapping[str, Any]], T], missing: T | None = None) -> Known[T] | Unknown:
         """GET and parse an API path, at most once per tick. If `missing` is given, return it for a 404."""

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaView, ScalerKind
-from trimtab_controller.scaler.parse import MANAGER
+from trimtab_controller.scaler.parse import MANAGER, USER_MANAGER
 
-USER_MANAGER = "trimtab-user"
-"""Field manager for annotations that users set. Flux removes the fields of any manager named `kubectl...`."""
 CLIENT_SIDE_APPLIERS = ("kubectl-client-side-apply", "helm")
 """Managers that apply a manifest again with each deployment, although they appear as plain updates."""
 

@@ -26,6 +26,7 @@ class _Part(BaseModel):
 class _Manager(_Part):
     manager: Text = ""
     operation: Text = ""
+    subresource: Text = ""
     time: Text | None = None
     fieldsV1: dict[str, dict[str, Any] | None] | None = None
 
@@ -128,6 +129,7 @@ class _Spec(_Part):
 
 class _Status(_Part):
     hpaName: Text | None = None
+    lastScaleTime: Text | None = None
     currentReplicas: Replicas | None = Field(None, validation_alias=_aliases("current"))
     desiredReplicas: Replicas | None = Field(None, validation_alias=_aliases("desired"))
     conditions: list[RawCondition] | None = None
@@ -158,6 +160,12 @@ class Scale(_Part):
     metadata: _Identity = _Identity()
     spec: _Count = _Count()
     status: _Count
+
+
+class Workload(_Part):
+    """A workload of any kind, of which only the metadata is read."""
+
+    metadata: _Metadata
 
 
 class _Served(_Part):

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from trimtab_controller.model.plan import HpaWrite
-from trimtab_controller.model.snapshot import HpaView, ResourceTarget
-from trimtab_controller.scaler.kinds import FIELDS
+from trimtab_controller.model.snapshot import HpaSpec, HpaView, ResourceTarget
+from trimtab_controller.scaler.kinds import BOUNDS, FIELDS
 from trimtab_controller.scaler.own_metric import reads_trimtab
 from trimtab_controller.scaler.parse import (
+    ADOPTED_BY,
     ASLEEP,
     INSTALLATION,
     MANAGED_BY,
     MANAGER,
     ORIGINAL,
     PAUSED,
-    POLICY,
+    declaring_managers,
     field_values,
     original_values,
     owns,
+    policy_annotation,
 )
 from trimtab_controller.scaler.patch import describe_spec, merged_metrics, running_replicas
 from trimtab_controller.scaler.sleep_marks import SLEEP_RECORD
+from trimtab_controller.scaler.spelling import original_spellings
+from trimtab_controller.scaler.triggers import REQUESTS, requests_index, with_requests_text
 from trimtab_controller.scaler.write_checks import parse_pause
 
 
@@ -57,15 +62,34 @@ def restore_patch(live: HpaView) -> tuple[list[dict[str, Any]], str]:
         high = max(high, running_replicas(live) or 0, low)
     targets = tuple(ResourceTarget(*target) for target in back["metrics"].items())
     after = replace(live.spec, min_replicas=min(low, high), max_replicas=high, targets=targets)
-    put = {**field_values(after), "metrics": merged_metrics(HpaWrite("", "", live.spec, after, ""), live)}
-    names = live.scaler.names
-    operations = [{"op": "add", "path": f"/spec/{names[field]}", "value": put[field]} for field in ours]
+    operations = _restoring_operations(live, after, ours)
     words = f"back to {describe_spec(after)}"
+    if "metrics" in ours and (text := original_spellings(live).get("metrics")):
+        words = words.replace(f"{REQUESTS} {back['metrics'][REQUESTS]}", f"{REQUESTS} {text}")
     if "maxReplicas" in ours and high > originally["maxReplicas"]:
         words += (
             f"; {high} replicas run, so maxReplicas is not yet {originally['maxReplicas']} as it was: set it yourself"
         )
     return [_version_test(live), *operations], words + _scale_down_warning(live, after.min_replicas)
+
+
+def _restoring_operations(live: HpaView, after: HpaSpec, fields: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the JSON Patch operations that set these fields, in the user's spelling where a value is the original."""
+    original, spellings = original_values(live), original_spellings(live)
+    metrics = merged_metrics(HpaWrite("", "", live.spec, after, ""), live)
+    index = requests_index(metrics)
+    if index is not None and "metrics" in spellings:
+        metrics[index] = with_requests_text(metrics[index], spellings["metrics"])
+    values = {**field_values(after), "metrics": metrics}
+    operations = []
+    for field in fields:
+        path = f"/spec/{live.scaler.names[field]}"
+        was_unset = field in BOUNDS and field in spellings and values[field] == original[field]
+        if not was_unset:
+            operations.append({"op": "add", "path": path, "value": values[field]})
+        elif field not in live.unset:
+            operations.append({"op": "remove", "path": path})
+    return operations
 
 
 def keeping_bounds(live: HpaView) -> HpaView:
@@ -98,9 +122,14 @@ def release_patch(live: HpaView, *, renamed: bool) -> list[dict[str, Any]]:
     """Return the JSON Patch that removes Trimtab's annotations and field ownership without changing any value.
 
     An apply without the fields would reset them, so Trimtab's managedFields entries are removed instead.
+    Annotations that the user's manifest declares stay.
     """
-    marks = (POLICY,) if renamed else (POLICY, ORIGINAL, INSTALLATION, PAUSED, ASLEEP, SLEEP_RECORD)
-    gone = [f"annotations/{name.replace('/', '~1')}" for name in marks if name in live.annotations]
+    marks = {policy_annotation(live), ADOPTED_BY}
+    if not renamed:
+        marks |= {ORIGINAL, INSTALLATION, ASLEEP, SLEEP_RECORD}
+        if not declaring_managers(live, PAUSED):
+            marks.add(PAUSED)
+    gone = [f"annotations/{name.replace('/', '~1')}" for name in sorted(marks) if name in live.annotations]
     if renamed:
         return [_version_test(live), *({"op": "remove", "path": f"/metadata/{path}"} for path in gone)]
     if live.created:

@@ -42,8 +42,14 @@ ASLEEP = "trimtab/asleep"
 """The annotation with the time at which Trimtab scaled the workload to zero. Without it, a zero is someone else's."""
 ADOPT = "adopt"
 """The value of `trimtab/policy` with which a user hands over an HPA that another controller holds."""
+ADOPTED_BY = "trimtab/adopted-by"
+"""The annotation that names the policy if a manifest declares `trimtab/policy: adopt`, which must then stay."""
+USER_MANAGER = "trimtab-user"
+"""Field manager for annotations that users set. Flux removes the fields of any manager named `kubectl...`."""
+INTERACTIVE_MANAGERS = ("kubectl-edit", "kubectl-patch")
+"""A value from one of these is one that a person has just chosen, not a side effect of a deployment."""
 MANAGED_BY = "app.kubernetes.io/managed-by"
-STATUS = ("current_replicas", "desired_replicas", "limited_by_max", "conditions", "cpu_percent")
+STATUS = ("current_replicas", "desired_replicas", "limited_by_max", "conditions", "cpu_percent", "last_scaled")
 """The status fields that only an HPA has, and that a ScaledObject takes from its generated HPA."""
 
 _FOREIGN_KINDS = (*KINDS, "PodAutoscaler", "VariantAutoscaling")
@@ -56,6 +62,8 @@ _INSTEAD = {
 """Advice for owners that keep the bounds themselves."""
 _MANIFEST_TOOLS = ("kubectl-client-side-apply", "kubectl", "helm", "before-first-apply")
 """Managers that apply whole manifests, so a value that they set was not necessarily just chosen by a person."""
+_ONE_OFF_MANAGERS = (MANAGER, USER_MANAGER, "kubectl-annotate", *INTERACTIVE_MANAGERS)
+"""Managers that do not set an annotation again after it has changed. Any other is assumed to apply a manifest."""
 _KEDA_MANAGERS = ("keda", "keda-operator")
 """KEDA adds its finalizer with a PUT that normalizes `triggers`, and so owns them without setting a value."""
 TARGET_REF = "scaleTargetRef"
@@ -77,7 +85,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         raise Rejected(
             SYSTEM, f"{live.kind} {metadata.name} has a minReplicas above its maxReplicas, or is no {scaler.word}"
         )
-    mark, status = annotations.get(POLICY, ADOPT), live.status
+    status = live.status
     conditions = tuple(map(_condition, (status and status.conditions) or ()))
     modifiers = spec.advanced and spec.advanced.scalingModifiers
     view = HpaView(
@@ -94,7 +102,6 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         scaler=scaler,
         metrics=metrics,
         behavior=_behavior(raw["spec"]),
-        adopted=mark != ADOPT and any(entry.manager == MANAGER and entry.applies for entry in entries),
         created=(metadata.labels or {}).get(MANAGED_BY) == MANAGER,
         foreign_owner=_foreign_owner(live, raw["spec"].get(scaler.part)),
         paused=_pause_value(annotations),
@@ -105,7 +112,10 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         managed_fields=entries,
         deleted=metadata.deletionTimestamp is not None,
         has_scaling_modifiers=bool(modifiers and modifiers.formula),
+        unset=tuple(bound for bound in BOUNDS if getattr(spec, bound) is None),
     )
+    is_applied = any(entry.manager == MANAGER and entry.applies for entry in entries)
+    view = replace(view, adopted=is_applied and policy_of(view) is not None)
     least = None if spec.idleReplicaCount is None else spec.idleReplicaCount + 1  # or KEDA refuses
     if original_values(view).get("minReplicas", low) == 0:  # load may have raised it since
         least = 0
@@ -117,6 +127,7 @@ def parse_autoscaler(raw: Raw) -> HpaView:
         made=status.hpaName or scaler.makes.format(name=metadata.name),
         current_replicas=status.currentReplicas,
         desired_replicas=status.desiredReplicas,
+        last_scaled=status.lastScaleTime or "",
         limited_by_max=any(
             (c.type, c.true, c.reason) == ("ScalingLimited", True, "TooManyReplicas") for c in conditions
         ),
@@ -163,7 +174,7 @@ def find_autoscaler(items: Sequence[HpaView], policy: str, target: tuple[str, st
     # Of several, the one that this policy steers; the others are then named as what stands in its way.
     scaler = min(
         scale or [item for item in items if item.name == name],
-        key=lambda item: item.annotations.get(POLICY) != policy,
+        key=lambda item: policy_of(item) != policy,
         default=None,
     )
     if scaler is None:
@@ -178,15 +189,37 @@ def find_autoscaler(items: Sequence[HpaView], policy: str, target: tuple[str, st
 
 def seen_by_policy(view: HpaView, policy: str) -> HpaView:
     """Return the view for one policy, to which an object managed by another Trimtab policy is foreign."""
-    mark = view.annotations.get(POLICY, ADOPT)
-    other = None if mark in {policy, ADOPT} else f"Trimtab policy {mark}"
+    mark = policy_of(view)
+    other = None if mark in {policy, None} else f"Trimtab policy {mark}"
     return replace(view, foreign_owner=view.foreign_owner or other)
 
 
+def declaring_managers(view: HpaView, annotation: str) -> set[str]:
+    """Return the deployment tools whose manifest contains `trimtab/policy` or `trimtab/paused`."""
+    return {entry.manager for entry in view.managed_fields if annotation in entry.annotations} - {*_ONE_OFF_MANAGERS}
+
+
+def policy_annotation(view: HpaView) -> str:
+    """Return the annotation in which Trimtab names the object's policy. Removing it hands the object over anew."""
+    is_declared = view.annotations.get(POLICY) == ADOPT and declaring_managers(view, POLICY)
+    return ADOPTED_BY if is_declared else POLICY
+
+
+def policy_of(view: HpaView) -> str | None:
+    """Return the key of the policy that manages the object according to its annotations; None if they name none."""
+    mark = view.annotations.get(policy_annotation(view))
+    return None if mark == ADOPT else mark
+
+
+def _awaits_adoption(view: HpaView) -> bool:
+    """Return whether the object has `trimtab/policy: adopt`, and Trimtab has not yet acted on it."""
+    return view.annotations.get(POLICY) == ADOPT and not view.adopted
+
+
 def is_handed_over(view: HpaView) -> bool:
-    """Return whether a user has just handed the object to Trimtab, by setting or removing `trimtab/policy`."""
+    """Return whether a user has just handed the object to Trimtab, by setting or removing an annotation."""
     annotations = view.annotations
-    return annotations.get(POLICY) == ADOPT or (
+    return _awaits_adoption(view) or (
         POLICY not in annotations and (ORIGINAL in annotations or INSTALLATION in annotations)
     )
 
@@ -231,32 +264,44 @@ def blocking_owner(view: HpaView, fields: Sequence[str]) -> FieldOwner | None:
     """Return the manager whose value of one of these fields Trimtab must respect, or None if it may move them all.
 
     kubectl and Helm yield to the first adoption, and when they only re-apply the original manifest. Any other manager
-    is assumed to keep reverting, until a user sets `trimtab/policy=adopt`.
+    is assumed to keep reverting, until a user sets `trimtab/policy=adopt`. A tool whose manifest declares that
+    annotation hands the object over with every deployment.
     """
-    if view.annotations.get(POLICY) == ADOPT:
+    if _awaits_adoption(view):
         return None
+    yielding = {MANAGER, *(_KEDA_MANAGERS if view.scaler == SCALED_OBJECT else ())}
+    if view.annotations.get(POLICY) == ADOPT:
+        yielding |= declaring_managers(view, POLICY)
     current, original = field_values(view.spec), original_values(view)
     for field in fields:
         if owns(view, field):  # alone, or together with a manager that agrees
             continue
         for manager in field_managers(view, field):
-            by_hand = manager.startswith("kubectl") or manager in _MANIFEST_TOOLS
+            by_hand = is_run_by_hand(manager)
             is_reapplied = manager in _MANIFEST_TOOLS and current[field] == original.get(field)
-            is_rival = manager != MANAGER and not (view.scaler == SCALED_OBJECT and manager in _KEDA_MANAGERS)
-            if is_rival and not (by_hand and (is_reapplied or not view.adopted)):
+            if manager not in yielding and not (by_hand and (is_reapplied or not view.adopted)):
                 since = max(entry.since for entry in view.managed_fields if entry.manager == manager) or "some time"
                 return FieldOwner(manager, view.scaler.names[field], since, by_hand=by_hand)
     return None
 
 
+def is_run_by_hand(manager: str) -> bool:
+    """Return whether a field manager is a tool that a person runs, rather than a controller that reverts changes."""
+    return manager.startswith("kubectl") or manager in _MANIFEST_TOOLS
+
+
 def _managed_fields(live: RawAutoscaler, scaler: ScalerKind) -> tuple[ManagedFieldsEntry, ...]:
-    """Return the object's managedFields entries, each reduced to the spec fields that Trimtab cares about."""
+    """Return the object's managedFields entries, each reduced to the fields that Trimtab cares about."""
     names = {**scaler.names, TARGET_REF: TARGET_REF}
     entries = []
     for entry in live.metadata.managedFields or ():
         owned = (entry.fieldsV1 or {}).get("f:spec") or {}
         fields = frozenset(field for field, name in names.items() if f"f:{name}" in owned)
-        entries.append(ManagedFieldsEntry(entry.manager, entry.operation == "Apply", entry.time or "", fields))
+        owned_annotations = ((entry.fieldsV1 or {}).get("f:metadata") or {}).get("f:annotations")
+        keys = owned_annotations if isinstance(owned_annotations, dict) else {}
+        annotations = frozenset(name for name in (POLICY, PAUSED) if f"f:{name}" in keys)
+        applies = entry.operation == "Apply"
+        entries.append(ManagedFieldsEntry(entry.manager, applies, entry.time or "", fields, annotations))
     return tuple(entries)
 
 

@@ -21,7 +21,9 @@ from trimtab_controller.scaler.parse import (
     field_values,
     original_values,
     owns,
+    policy_annotation,
 )
+from trimtab_controller.scaler.spelling import AS_WRITTEN, live_spellings, original_spellings
 from trimtab_controller.scaler.triggers import RESOURCES, movable_target, with_target
 from trimtab_controller.scaler.write_checks import ownership_objection as may_write
 from trimtab_controller.scaler.write_checks import parse_pause
@@ -30,7 +32,8 @@ from trimtab_controller.scaler.write_checks import parse_pause
 def apply_body(write: HpaWrite, policy: str, live: HpaView | None, installation: str = "") -> dict[str, Any]:
     """Return the apply body with every field that Trimtab owns after this write."""
     after, scaler = write.after, HPA if live is None else live.scaler
-    marks, metadata = {POLICY: policy}, dict[str, Any](name=write.name, namespace=write.namespace)
+    marks = {POLICY if live is None else policy_annotation(live): policy}
+    metadata = dict[str, Any](name=write.name, namespace=write.namespace)
     if installation:
         marks[INSTALLATION] = installation
     if live is not None:
@@ -126,7 +129,12 @@ def _original_annotation(live: HpaView) -> str:
     """Return the JSON for `trimtab/original`: the values at adoption, updated with those that other managers set
     since.
     """
-    found, before = dict(field_values(live.spec)), original_values(live)
-    found |= {f: value for f, value in before.items() if owns(live, f) or not field_managers(live, f)}
-    targets = found.pop("metrics")
-    return json.dumps(found | targets, separators=(",", ":"))
+    before = original_values(live)
+    kept = [field for field in before if owns(live, field) or not field_managers(live, field)]
+    values = {**field_values(live.spec), **{field: before[field] for field in kept}}
+    values |= values.pop("metrics")
+    spellings = {field: text for field, text in live_spellings(live).items() if field not in kept}
+    spellings |= {field: text for field, text in original_spellings(live).items() if field in kept}
+    if spellings:
+        values[AS_WRITTEN] = dict(sorted(spellings.items()))
+    return json.dumps(values, separators=(",", ":"))

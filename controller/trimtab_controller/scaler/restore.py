@@ -13,11 +13,8 @@ from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import HpaSpec, HpaView
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.ownership import taken_by
-from trimtab_controller.scaler.parse import PAUSED
+from trimtab_controller.scaler.parse import INTERACTIVE_MANAGERS, PAUSED
 from trimtab_controller.scaler.write_checks import parse_pause
-
-INTERACTIVE_MANAGERS = ("kubectl-edit", "kubectl-patch")
-"""A `maxReplicas` from one of these is a cap that a person has just chosen, not a side effect of a deployment."""
 
 
 def restored_spec(guard: BoundsGuard, live: HpaView, now: float) -> HpaSpec:

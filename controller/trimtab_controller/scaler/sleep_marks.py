@@ -11,7 +11,7 @@ import json
 
 from trimtab_controller.model.replicas_state import SleepRecord
 from trimtab_controller.model.snapshot import HpaView
-from trimtab_controller.scaler.parse import ASLEEP, INSTALLATION, POLICY
+from trimtab_controller.scaler.parse import ASLEEP, INSTALLATION, policy_of
 
 SLEEP_RECORD = "trimtab/sleep-record"
 NO_MARKS: dict[str, str | None] = {ASLEEP: None, SLEEP_RECORD: None}
@@ -31,7 +31,7 @@ def record_of(hpa: HpaView) -> SleepRecord | None:
         return None
     details = _details(hpa)
     return SleepRecord(
-        policy=details.get("policy") or hpa.annotations.get(POLICY, ""),
+        policy=details.get("policy") or policy_of(hpa) or "",
         since=since,
         namespace=hpa.namespace,
         api=hpa.spec.target_api,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -63,17 +64,45 @@ def movable_target(raw: Mapping[str, Any]) -> ResourceTarget | None:
     return ResourceTarget(REQUESTS, round(trigger.target)) if round(trigger.target) else None
 
 
+def requests_text(raw: Mapping[str, Any]) -> Any:
+    """Return the target of a metric or trigger on running requests as it is written, such as "7.5" or "500m"."""
+    if "metadata" in raw:
+        return raw["metadata"]["threshold"]
+    return raw[_source_key(raw)]["target"]["averageValue"]
+
+
+def with_requests_text(raw: Mapping[str, Any], text: object) -> dict[str, Any]:
+    """Return a copy of a metric or trigger on running requests with its target written as `text`."""
+    if "metadata" in raw:
+        return {**raw, "metadata": {**raw["metadata"], "threshold": text}}
+    return _with_target_fields(raw, {"averageValue": text})
+
+
+def requests_index(metrics: Sequence[Mapping[str, Any]]) -> int | None:
+    """Return the position of the metric or trigger whose target `scaling.requests` moves; None if there is none."""
+    targets = enumerate(map(movable_target, metrics))
+    return next((index for index, target in targets if target is not None and target.name == REQUESTS), None)
+
+
 def with_target(raw: Mapping[str, Any] | None, target: ResourceTarget) -> dict[str, Any]:
     """Return a copy of a metric or trigger with a new target, or a new Resource metric for cpu or memory."""
+    if raw is None:
+        raw = {"type": "Resource", "resource": {"name": target.name, "target": {"type": "Utilization"}}}
     if target.name in RESOURCES:
-        aim = {"type": "Utilization", "averageUtilization": target.percent}
-        return {"type": "Resource", "resource": {"name": target.name, "target": aim}}
-    metric = dict(raw or {})
-    if "metadata" in metric:
-        return {**metric, "metadata": {**metric["metadata"], "threshold": str(target.percent)}}
-    kind = "external" if "external" in metric else "pods"
-    aim = {**metric[kind]["target"], "averageValue": str(target.percent)}
-    return {**metric, kind: {**metric[kind], "target": aim}}
+        return _with_target_fields(raw, {"averageUtilization": target.percent})
+    return with_requests_text(raw, str(target.percent))
+
+
+def _with_target_fields(raw: Mapping[str, Any], fields: Mapping[str, object]) -> dict[str, Any]:
+    """Return a copy of an HPA metric with these fields of its target replaced."""
+    key = _source_key(raw)
+    return {**raw, key: {**raw[key], "target": {**raw[key]["target"], **fields}}}
+
+
+def _source_key(raw: Mapping[str, Any]) -> str:
+    """Return the key of an HPA metric's source, such as `containerResource` for the type ContainerResource."""
+    kind = str(raw.get("type", ""))
+    return kind[:1].lower() + kind[1:]
 
 
 def parse_trigger(raw: Mapping[str, Any]) -> Trigger | None:
@@ -81,7 +110,7 @@ def parse_trigger(raw: Mapping[str, Any]) -> Trigger | None:
     kind = str(raw.get("type", ""))
     if isinstance(raw.get("metadata"), dict):
         return _parse_keda_trigger(kind, raw, raw["metadata"])
-    source = raw.get(kind[:1].lower() + kind[1:]) or {}
+    source = raw.get(_source_key(raw)) or {}
     target = source.get("target") or {}
     if kind in {"Resource", "ContainerResource"}:
         percent = target.get("averageUtilization")
@@ -121,12 +150,15 @@ def _classify_metric(name: str, over: str = "") -> str:
 
 
 def parse_quantity(text: object) -> float | None:
-    """Parse a Kubernetes quantity such as 5, "500m" or "2k"; return None if it is not one."""
-    number = re.fullmatch(r"([\d.]+)([mkMG]?)", str(text))
+    """Parse a Kubernetes quantity such as 5, "500m", "2k" or "1e3"; return None if it is not one."""
+    number = re.fullmatch(r"(\+?[\d.]+(?:[eE][+-]?\d+)?)([mkMG]?)", str(text))
+    if number is None:
+        return None
     try:
-        return float(number[1]) * UNITS[number[2]] if number else None
+        amount = float(number[1]) * UNITS[number[2]]
     except ValueError:
         return None
+    return amount if math.isfinite(amount) else None
 
 
 def display_name(metric: Mapping[str, Any]) -> str:

@@ -10,7 +10,7 @@ from datetime import datetime
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.snapshot import Condition, FieldOwner, HpaView
 from trimtab_controller.scaler.advice import annotate_command
-from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSED, POLICY
+from trimtab_controller.scaler.parse import ADOPT, KEDA_PAUSED, PAUSED, POLICY, policy_annotation
 
 AMBIGUOUS = "AmbiguousSelector"
 """The reason of the condition `ScalingActive=False` when two HPAs select the same pods."""
@@ -49,15 +49,18 @@ def ownership_objection(hpa: HpaView, now: float, *, name: str, namespace: str, 
 
 def describe_holder(holder: FieldOwner, hpa: HpaView, name: str, namespace: str) -> str:
     """Return which manager holds the object of this name, and the command that hands it over."""
+    mark = policy_annotation(hpa)
+    command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace} {mark}-"
     if holder.by_hand:
-        command = f"kubectl annotate {hpa.scaler.word.lower()} {name} -n {namespace}"
         return (
             f"not steered: {holder.manager} set {holder.field} at {holder.since}, and that stays. "
-            f"To hand it back: {command} {POLICY}-"
+            f"To hand it back: {command}"
         )
+    if mark == POLICY:  # otherwise it says `adopt` already
+        command = annotate_command(hpa.scaler, name, namespace, f"{POLICY}={ADOPT}")
     return (
         f"not steered: {holder.manager} keeps {holder.field}. Let it ignore {hpa.moved_names} (docs/gitops.md), "
-        f"then: {annotate_command(hpa.scaler, name, namespace, f'{POLICY}={ADOPT}')}"
+        f"then: {command}"
     )
 
 

@@ -210,6 +210,25 @@ def test_init_finds_exactly_the_services_endpoints_and_autoscalers_of_each_clust
     assert "it is a batch Job" in problems
 
 
+@pytest.mark.parametrize("applies", [True, False])
+def test_init_reports_an_operator_that_holds_the_replicas(world, found, applies):
+    api, path = world[1].api(), "/apis/apps/v1/namespaces/llm-d/statefulsets"
+    owner = {"apiVersion": "example.com/v1", "kind": "ModelService", "name": "ms", "uid": "0", "controller": True}
+    metadata = {"name": "ms-decode", "ownerReferences": [owner]}
+    body = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": {"replicas": 1}}
+    if applies:
+        api.apply(f"{path}/ms-decode", body, "model-operator")
+    else:
+        api.post(path, body, fieldManager="model-operator")
+    try:
+        _, written, problems = found("llm-d", "--scaled-object")
+    finally:
+        api.delete(f"{path}/ms-decode")
+    assert "configure ModelService ms to leave the replicas alone" in problems
+    assert ("scaled-objects/llm-d.ms-decode.yaml" in written) is not applies
+    assert ("scaling" in yaml.safe_load(written["llm-d.ms-decode.yaml"])["spec"]) is not applies
+
+
 def test_init_generates_a_scaled_object_for_a_workload_without_an_autoscaler(found, command):
     _, written, _ = found("llm-d", "--scaled-object")
     made = yaml.safe_load(written["scaled-objects/llm-d.ms-decode.yaml"])

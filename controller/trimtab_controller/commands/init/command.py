@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from trimtab._clock import SYSTEM_CLOCK
 from trimtab_controller.clients.deadline import Deadline
 from trimtab_controller.clients.kube import KubeApi
-from trimtab_controller.commands.init import discovery, gateway, manifest_copy, scaled_object, templates
+from trimtab_controller.commands.init import discovery, gateway, manifest_copy, operators, scaled_object, templates
 from trimtab_controller.commands.init.discovery import DiscoveredService
 from trimtab_controller.commands.init.naming import assign_names, file_name, has_real_namespace
 from trimtab_controller.commands.table import table
@@ -217,6 +217,9 @@ def discover_fleet(
     fleet, skipped = discovery.group_into_services(targets, cluster, ask)
     fleet, renamed = assign_names(fleet)
     problems += [*cluster.refused, *skipped, *renamed]
+    if kube is not None:
+        read_deadline = Deadline.after(DISCOVERY_TIMEOUT_SECONDS)
+        fleet = [operators.check_replicas(kube, service, read_deadline, problems) for service in fleet]
     if not fleet and not skipped:
         where = f" in {' or '.join(only)}" if only else ""
         problems.append(f"{settings.prometheus_url} has no metrics of a known model server{where}")
@@ -232,7 +235,7 @@ def _summary_row(service: DiscoveredService) -> dict[str, Any]:
     """Summarize a discovered service for the output table: its server type, autoscaler and what Trimtab would do."""
     scaler = service.scaler
     action = "publish endpoint weights"
-    is_managed = scaler and scaler.low and not scaler.owner
+    is_managed = scaler and scaler.low and not scaler.owner and not service.replicas_conflict
     return {
         "service": f"{service.namespace}/{service.name}",
         "server": service.target.preset.name,

@@ -77,6 +77,7 @@ class DiscoveredService(NamedTuple):
         scalers: the autoscalers of its workloads.
         mean_seconds: the last hour's mean latency, in the same form as `p95_seconds`.
         urls: the endpoints of its instances, as far as their labels give them.
+        replicas_conflict: why another controller would undo an autoscaler of its workload, if one would.
     """
 
     namespace: str
@@ -91,6 +92,7 @@ class DiscoveredService(NamedTuple):
     tokens: Mapping[Signal, float] = MappingProxyType({})
     mean_seconds: float | None = None
     urls: tuple[str, ...] = ()
+    replicas_conflict: str = ""
 
     @property
     def scaler(self) -> AutoscalerInfo | None:

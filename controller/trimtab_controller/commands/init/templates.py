@@ -14,6 +14,7 @@ from trimtab_controller.observe.scrape_detection import round_scrape_interval
 from trimtab_controller.policy.quantity import duration_text
 from trimtab_controller.policy.scaling import DEFAULT_API_VERSIONS
 from trimtab_controller.scaler.kinds import HPA, SCALED_OBJECT
+from trimtab_controller.terminal import printable
 
 KUSTOMIZATION = "kustomization.yaml"
 PICKER_FLAGS = ("--listen=0.0.0.0:9002", "--metrics-listen=0.0.0.0:9003", "--tls")
@@ -90,6 +91,8 @@ def _render_scaling(service: DiscoveredService, *, cluster_known: bool) -> str:
     if len(service.scalers) > 1:
         names = " and ".join(f"{one.scaler.word} {one.name}" for one in service.scalers)
         return f"  # no `scaling`: its instances are scaled by {names}, and a policy can manage only one\n"
+    if service.replicas_conflict:
+        return f"  # no `scaling`: {' '.join(printable(service.replicas_conflict).split())}\n"
     if not cluster_known and autoscaler is None:
         return "  # no `scaling`: the autoscalers could not be read from Kubernetes\n"
     if autoscaler is None or service.workload is None:
@@ -116,6 +119,7 @@ def manifest_advice(fleet: Sequence[DiscoveredService]) -> list[str]:
         (autoscaler.scaler, f"{service.namespace}/{autoscaler.name}")
         for service in fleet
         if (autoscaler := service.scaler) and service.workload and autoscaler.low and not autoscaler.owner
+        if not service.replicas_conflict
     ]
     advice = []
     if hpas := ", ".join(name for scaler, name in moved if scaler == HPA):

@@ -8,12 +8,14 @@ from dataclasses import replace
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.sample import Absent, Signal
-from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, Unknown
+from trimtab_controller.model.snapshot import HpaView, Known, NotAsked, ServiceSnapshot, Unknown, known
 from trimtab_controller.policy.schema import Scaling
+from trimtab_controller.scaler import replica_conflict
 from trimtab_controller.scaler.advice import annotate_command
 from trimtab_controller.scaler.kinds import HPA
 from trimtab_controller.scaler.parse import ADOPT, MANAGER, ORIGINAL, POLICY, field_values, original_values
 from trimtab_controller.scaler.patch import describe_spec
+from trimtab_controller.scaler.replica_conflict import RESETS_TO_REPORT, Resets
 from trimtab_controller.scaler.write_checks import AMBIGUOUS, describe_condition, ownership_objection
 
 KUBELET_SIGNALS = frozenset({Signal.CPU, Signal.MEMORY})
@@ -30,7 +32,7 @@ def has_fresh_samples(view: ServiceView) -> bool:
 
 
 def hpa_fingerprint_to_store(view: ServiceView) -> str | None:
-    """Return the HPA's fingerprint to store in Redis, which later reveals a deleted or recreated HPA.
+    """Return the HPA's fingerprint to store in Redis, which later reveals a deleted, recreated or overridden HPA.
 
     Returns None if it is already stored, or if Redis does not answer.
     """
@@ -39,6 +41,8 @@ def hpa_fingerprint_to_store(view: ServiceView) -> str | None:
     fingerprint = f"{view.hpa.name} {view.scale.uid}"  # another workload gets another HPA
     if view.hpa.adopted:
         fingerprint += f" {view.hpa.uid} {view.hpa.annotations.get(ORIGINAL, '').replace(' ', '')}"
+        if view.hpa.last_scaled:
+            fingerprint += f" {_resets(view.service, view.hpa).encode()}"
     return None if _stored_fingerprint(view) == fingerprint or _was_recreated_by_user(view) else fingerprint
 
 
@@ -55,7 +59,31 @@ def is_only_held_by_manager(rules: Scaling, view: ServiceView, *, sampled: bool)
     if view.hpa is None:
         return False
     unheld = replace(view, hpa=replace(view.hpa, holder=None))
-    return all(why.code is Code.Refused for why in _obstacles(rules, unheld, sampled=sampled))
+    codes = {Code.Refused}
+    # Between two deployments the autoscaler's count stands, so a raise still helps. An operator would undo it at once.
+    scale = view.scale
+    if scale and not scale.control.owner and not replica_conflict.is_overridden(view.hpa, scale.spec_replicas):
+        codes.add(Code.ReplicasReset)
+    return all(why.code in codes for why in _obstacles(rules, unheld, sampled=sampled))
+
+
+def why_replicas_are_contested(rules: Scaling, service: ServiceSnapshot) -> Reason | None:
+    """Return which other controller sets the workload's replicas against its autoscaler; None if none does."""
+    hpa, scale = known(service.hpa), known(service.scale)
+    if scale is None or not isinstance(service.hpa, Known):
+        return None
+    target = _workload_name(rules, hpa)
+    if hpa is not None and _resets(service, hpa).count >= RESETS_TO_REPORT:
+        return replica_conflict.describe(Code.ReplicasReset, scale.control, target)
+    return replica_conflict.conflict(scale.control, hpa, scale.spec_replicas, target)
+
+
+def replicas_warning(rules: Scaling, view: ServiceView) -> Reason | None:
+    """Return a warning, for the first write, about a program that may set the workload's replicas again."""
+    if view.scale is None:
+        return None
+    target = _workload_name(rules, view.hpa)
+    return replica_conflict.suspicion(view.scale.control, view.hpa, view.scale.spec_replicas, target)
 
 
 def why_hpa_cannot_scale(hpa: HpaView | None) -> Reason | None:
@@ -101,8 +129,8 @@ def _obstacles(rules: Scaling, view: ServiceView, *, sampled: bool) -> Iterator[
         wakes = hpa is not None and hpa.idle_min_replicas is not None
         slept = f"at 0, and the {rules.scaler.word}'s own metric wakes it" if wakes else "switched off (0 replicas)"
         yield Code.AtZero(target=target, why=slept)
-    elif hpa is None:
-        yield from _creation_obstacles(rules, view, scale.spec_replicas)
+    else:
+        yield from _running_workload_obstacles(rules, view, scale.spec_replicas)
     if not sampled:
         yield Code.NeverSampled(why=_why_no_samples(view))
 
@@ -112,6 +140,14 @@ def _workload_name(rules: Scaling, hpa: HpaView | None) -> str:
     if rules.scaler == HPA or hpa is None:
         return f"{rules.scaleTargetRef.kind} {rules.scaleTargetRef.name}"
     return f"{hpa.spec.target_kind} {hpa.spec.target_name}"
+
+
+def _running_workload_obstacles(rules: Scaling, view: ServiceView, replicas: int) -> Iterator[Reason]:
+    """Yield the reasons not to scale a workload that has replicas."""
+    if contested := why_replicas_are_contested(rules, view.service):
+        yield contested
+    if view.hpa is None:
+        yield from _creation_obstacles(rules, view, replicas)
 
 
 def _creation_obstacles(rules: Scaling, view: ServiceView, replicas: int) -> Iterator[Reason]:
@@ -133,6 +169,14 @@ def _creation_obstacles(rules: Scaling, view: ServiceView, replicas: int) -> Ite
 def _stored_fingerprint(view: ServiceView) -> str:
     """Return the HPA fingerprint that is stored in Redis; empty if there is none."""
     return "" if view.published is None else view.published.hpa
+
+
+def _resets(service: ServiceSnapshot, hpa: HpaView) -> Resets:
+    """Return the resets of the workload's replicas: those in the stored fingerprint, updated with this observation."""
+    published = known(service.published)
+    words = [] if published is None else published.hpa.split(" ")
+    stored = Resets.decode(words[-1]) if hpa.uid in words[2:3] else Resets()
+    return replica_conflict.count_resets(stored, hpa, service.at)
 
 
 def _was_recreated_by_user(view: ServiceView) -> bool:

@@ -1,0 +1,32 @@
+"""Find the discovered services whose replicas an operator sets, so that `init` proposes no autoscaling for them."""
+
+from __future__ import annotations
+
+from trimtab_controller.clients.deadline import Deadline
+from trimtab_controller.clients.kube import KubeApi, resource_path
+from trimtab_controller.commands.init.discovery import DiscoveredService
+from trimtab_controller.errors import DependencyError
+from trimtab_controller.observe.kubernetes import PLURALS
+from trimtab_controller.scaler import replica_conflict
+from trimtab_controller.scaler.api_types import Scale, parse_object
+
+
+def check_replicas(
+    kube: KubeApi, service: DiscoveredService, deadline: Deadline, problems: list[str]
+) -> DiscoveredService:
+    """Return the service with any conflict over its replicas, and add conflicts and warnings to `problems`."""
+    scaler = service.scaler
+    if service.workload is None or service.workload[0] not in PLURALS or (scaler and scaler.owner):
+        return service
+    kind, name = service.workload
+    path = resource_path("apps/v1", PLURALS[kind], service.namespace, name)
+    try:
+        control = replica_conflict.parse_control(kube.get(path, deadline=deadline))
+        replicas = parse_object(Scale, kube.get(f"{path}/scale", deadline=deadline)).spec.replicas
+    except DependencyError:  # the controller still detects a conflict, from the HPA's status
+        return service
+    hpa = None if scaler is None else scaler.view
+    conflict = replica_conflict.conflict(control, hpa, replicas, f"{kind} {name}")
+    if reason := conflict or replica_conflict.suspicion(control, hpa, replicas, f"{kind} {name}"):
+        problems.append(f"{service.namespace}/{service.name}: {reason}")
+    return service if conflict is None else service._replace(replicas_conflict=str(conflict))
