@@ -4,12 +4,14 @@ The SLO comes first: at most 5 % of the requests may miss it. Cost is compared o
 The first hour of a run is not measured. A trace provides only the shape of the load: it is scaled so that its mean
 keeps seven replicas just within the SLO. Isolated surges, which no autoscaler can foresee, are reported separately.
 
-Without TRACE, each shape of `synthetic.py` runs in several variants, on the fleets of `profiles.py` in turn.
+Without TRACE, each shape of `synthetic.py` runs in several variants, on the fleets of `profiles.py` in turn. The starts
+of `first_day.py` are measured from their first minute.
 
 Environment variables, where lists are separated by commas:
     TRACE: files, or `synthetic:NAME[:VARIANT]`. Each runs on every fleet.
     BENCH_FLEETS (all): the fleets. With `rotate`, each trace runs only on the next one.
     BENCH_VARIANTS (21,22): the variants of each shape, without TRACE.
+    BENCH_STARTS (all but `quiet-day`, or none with TRACE): the starts of the first day. Each runs on every fleet.
     BENCH_HOURS (2.5): the length of a run. A shorter file is played backwards and forwards.
     BENCH_SEEDS (1): number of arrival sequences to draw from each trace.
     BENCH_SCALERS (baseline): what to run besides Trimtab. `baseline` is the search for the best target. `steered`
@@ -33,7 +35,7 @@ from statistics import median
 
 from bench.replay import warm_start
 from bench.report import Report
-from bench.scaling import synthetic
+from bench.scaling import first_day, synthetic
 from bench.scaling.cases import ALLOWED_VIOLATION_RATIO, Case, load_trace
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import DesiredReplicas, Keda, Trimtab, TrimtabOverKeda
@@ -99,9 +101,15 @@ def minutes_large_after_surge(trace: Trace, outcome: Outcome) -> float:
 
 
 def add_row(report: Report, result: CaseResult) -> None:
-    """Add one case to the report. Each outcome is the share of requests over the SLO, and the replica-hours."""
+    """Add one case to the report. Each outcome is the share of requests over the SLO, replica-hours and starts."""
     columns = {name: getattr(result, name) for name in ("trimtab", "baseline", "untuned", "steered", "desired")}
-    cells = {name: f"{100 * o.violation_ratio:.1f} %, {o.hours:.1f} h" for name, o in columns.items() if o is not None}
+    cells = {
+        name: f"{100 * outcome.violation_ratio:.1f} %, {outcome.hours:.1f} h, {outcome.starts}"
+        for name, outcome in columns.items()
+        if outcome is not None
+    }
+    if result.trace.name in first_day.STARTS:
+        cells["peak"] = str(max(result.trimtab.replicas))
     if result.cost_ratio is not None:
         cells |= {"target": result.baseline_name, "cost_ratio": f"{result.cost_ratio:.2f}"}
     report.row(trace=result.trace.name, fleet=result.fleet, **cells)
@@ -127,6 +135,18 @@ def add_checks(report: Report, results: Sequence[CaseResult]) -> None:
         report.check(label, median(ratios), f"<= {MAX_MEDIAN_COST_RATIO}", median(ratios) <= MAX_MEDIAN_COST_RATIO)
 
 
+def add_first_day_checks(report: Report, results: Sequence[CaseResult]) -> None:
+    """Check that a fleet that suffices for its later load is not multiplied."""
+    sufficient = [r for r in results if first_day.STARTS[r.trace.name].later_load == first_day.SUFFICIENT_LOAD]
+    if ratios := [first_day.ratios_to_fleet(result.trace.name, result.trimtab) for result in sufficient]:
+        peak, hours = map(max, zip(*ratios, strict=True))
+        for name, value, limit in (
+            ("peak", peak, first_day.MAX_PEAK_RATIO),
+            ("hours", hours, first_day.MAX_HOURS_RATIO),
+        ):
+            report.check(f"after a quiet start: {name} / the fleet's, worst", value, f"<= {limit}", value <= limit)
+
+
 def read_list(variable: str, default: str, known: Collection[str] | None = None) -> list[str]:
     """Read a list from an environment variable, and exit if it has an unknown name."""
     names = [name.strip() for name in os.environ.get(variable, default).split(",") if name.strip()]
@@ -148,6 +168,7 @@ def main() -> int:
     names = read_list("TRACE", ",".join(sys.argv[1:]))
     fleets = read_list("BENCH_FLEETS", ",".join(PROFILES) if names else "rotate", [*PROFILES, "rotate"])
     variants = read_list("BENCH_VARIANTS", "21,22")
+    starts = read_list("BENCH_STARTS", "" if names else ",".join(first_day.DEFAULT_STARTS), first_day.STARTS)
     names = names or [f"{synthetic.PREFIX}{shape}:{variant}" for variant in variants for shape in synthetic.SHAPES]
     scrape_seconds = float(os.environ.get("BENCH_SCRAPE", "15"))
     if os.environ.get("BENCH_PAST"):
@@ -157,12 +178,17 @@ def main() -> int:
     pairs = zip(traces, cycle(PROFILES)) if "rotate" in fleets else product(traces, fleets)
     seeds = range(1, int(os.environ.get("BENCH_SEEDS", "1")) + 1)
     cases = [Case(trace, fleet, seed, scrape_seconds) for trace, fleet in pairs for seed in seeds]
+    trace_count = len(cases)
+    first_days = product(starts, PROFILES if "rotate" in fleets else fleets, seeds)
+    cases += [first_day.make_case(start, fleet, seed, scrape_seconds) for start, fleet, seed in first_days]
     with ProcessPoolExecutor() as pool:
         results = list(pool.map(partial(run_case, scalers=read_list("BENCH_SCALERS", "baseline", SCALERS)), cases))
-    report = Report("scaling: requests over the SLO, and replica-hours")
-    for result in sorted(results, key=lambda result: (not result.is_foreseeable, result.trace.name)):
+    later, first = results[:trace_count], results[trace_count:]
+    report = Report("scaling: requests over the SLO, replica-hours, and replica starts")
+    for result in (*sorted(later, key=lambda result: (not result.is_foreseeable, result.trace.name)), *first):
         add_row(report, result)
-    add_checks(report, results)
+    add_checks(report, later)
+    add_first_day_checks(report, first)
     return report.finish()
 
 

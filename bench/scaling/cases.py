@@ -5,17 +5,18 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf, sqrt
 from pathlib import Path
 
 from bench.scaling import synthetic
 from bench.scaling.profiles import PROFILES
 from bench.scaling.scalers import Hpa, Keda
-from bench.scaling.service import Outcome, Scaler, generate_requests, simulate_scaling
+from bench.scaling.service import Observation, Outcome, Scaler, generate_requests, simulate_scaling
 from bench.scaling.traces import Trace, read_trace
 from lab.sim.profile import ServerProfile
 from lab.sim.server import Request
+from trimtab_controller.hpa_model.replica_calculator import Metric, Read
 from trimtab_controller.hpa_model.sync import Controller
 
 MEAN_LOAD_REPLICAS = 7.0
@@ -42,6 +43,11 @@ def load_trace(name: str, hours: float) -> Trace | None:
     return read_trace(Path(name), hours).extended(hours) if Path(name).is_file() else None
 
 
+def _at_least(replicas: int, scaler: Scaler, observation: Observation) -> tuple[int, int, Metric, Read]:
+    low, high, metric, read = scaler(observation)
+    return max(low, replicas), max(high, replicas), metric, read
+
+
 @dataclass(frozen=True)
 class Case:
     """A trace on a fleet. Every scaler gets the same requests.
@@ -49,6 +55,7 @@ class Case:
     Args:
         first: the initial replica count, by default enough for 70 % load.
         during: an incident: `outage`, `rollout` or `prompts`.
+        is_first_day: whether the shape is in requests/s, all of it is measured, and `first` is also the minimum.
     """
 
     shape: Trace
@@ -57,6 +64,7 @@ class Case:
     scrape_seconds: float = 15.0
     first: int | None = None
     during: str | None = os.environ.get("BENCH_DURING")
+    is_first_day: bool = False
 
     @cached_property
     def profile(self) -> ServerProfile:
@@ -69,12 +77,14 @@ class Case:
     @cached_property
     def trace(self) -> Trace:
         """The shape, scaled to the fleet."""
-        return self.shape.scaled_to_mean(MEAN_LOAD_REPLICAS * self.profile.knee.rps)
+        return (
+            self.shape if self.is_first_day else self.shape.scaled_to_mean(MEAN_LOAD_REPLICAS * self.profile.knee.rps)
+        )
 
     @property
     def measure_from(self) -> float:
         """The start of the measured part. A run of up to an hour is measured as a whole."""
-        return LEARNING_SECONDS if self.shape.seconds > LEARNING_SECONDS else 0.0
+        return LEARNING_SECONDS if self.shape.seconds > LEARNING_SECONDS and not self.is_first_day else 0.0
 
     def run(self, scaler: Scaler, *, is_tuned_hpa: bool = False, max_violations: float = inf) -> Outcome:
         """Simulate one scaler."""
@@ -82,7 +92,7 @@ class Case:
         return simulate_scaling(
             self.trace,
             self.profile,
-            scaler,
+            partial(_at_least, self.first, scaler) if self.is_first_day and self.first else scaler,
             initial_replicas=self.first or max(1, round(self.trace(0.0) / self.profile.knee.rps / 0.7)),
             seed=self.seed,
             scrape_seconds=self.scrape_seconds,

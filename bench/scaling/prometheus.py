@@ -123,6 +123,7 @@ def observe_instances(observation: Observation, config: Signals, profile: Server
             query_signals(pod, at, config, profile) if pod.ready_at <= at else {},
             ready=pod.ready_at <= at,
             uid=pod.name,
+            revision=pod.revision,
             created_at=pod.created_at,
             ready_at=pod.ready_at if pod.ready_at <= at else None,
         )

@@ -15,11 +15,19 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from bench.report import Report
-from bench.scaling import prometheus, synthetic
+from bench.scaling import first_day, prometheus, synthetic
 from bench.scaling.cases import Case
 from bench.scaling.scalers import Trimtab
-from trimtab_controller.decide.replicas import demand, error_budget, forecast, learning, replica_capacity
-from trimtab_controller.decide.replicas.replica_capacity import learn_capacity
+from trimtab_controller.decide.replicas import (
+    controller,
+    demand,
+    error_budget,
+    forecast,
+    learning,
+    replica_capacity,
+    stabilization,
+)
+from trimtab_controller.decide.replicas.replica_capacity import learn_capacity, without_ceiling
 from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.policy.base import Slo
@@ -48,26 +56,26 @@ class Ablation(NamedTuple):
 
 
 class Figures(NamedTuple):
-    """Replica-hours, percentage of SLO violations, replicas stopped before they were ready, and overshoot."""
+    """Replica-hours, percentage of SLO violations, replica starts, and overshoot."""
 
     hours: float
     percent: float
-    wasted_starts: float
+    starts: float
     overshoot: float
 
     def __str__(self) -> str:
-        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.wasted_starts:.0f}, {self.overshoot:.1f} x"
+        return f"{self.hours:.1f} h, {self.percent:.1f} %, {self.starts:.0f}, {self.overshoot:.1f} x"
 
     def clearly_worse_than(self, other: Figures) -> bool:
-        """Return whether this is worse by 5 % in cost, 1 point in violations, 3 wasted starts or 0.5 in overshoot."""
+        """Return whether this is worse by 5 % in cost, 1 point in violations, a fifth in starts or 0.5 in overshoot."""
         costs = self.hours >= 1.05 * other.hours or self.overshoot >= other.overshoot + 0.5
-        return costs or self.percent >= other.percent + 1.0 or self.wasted_starts >= other.wasted_starts + 3
+        return costs or self.percent >= other.percent + 1.0 or self.starts >= 1.2 * other.starts + 1
 
 
 def _without_ceiling(*args: Any, **options: Any) -> CapacityState | None:
     """Learn the capacity as usual, but discard the throughput ceiling."""
     state = learn_capacity(*args, **options)
-    return state and replace(state, throughput_ceiling=None)
+    return state and without_ceiling(state)
 
 
 ABLATIONS = (
@@ -85,14 +93,7 @@ ABLATIONS = (
         {"LLM_SIGNALS": {*prometheus.LLM_SIGNALS} - {Signal.ARRIVED}},
     ),
     Ablation("add half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
-    Ablation(
-        "count a rise only above the three-minute peak",
-        "slow:2",
-        "computing",
-        forecast,
-        {"TREND_BASELINE_SECONDS": 0.0},
-        hours=2.25,
-    ),
+    Ablation("ignore a rise within the noise", "slow:2", "computing", forecast, {"NOISE_DEVIATIONS": 0.0}, hours=2.25),
     Ablation("cap the forecast at 20 % above arrivals", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
     Ablation(
         "retain the need for five minutes",
@@ -101,11 +102,13 @@ ABLATIONS = (
         demand,
         {"sliding_window_max": lambda _, now, at, __: ((at, now),)},
     ),
+    Ablation("remove a replica only with a margin", "hump", "few", demand, {"SCALE_DOWN_MARGIN": 1.0}, hours=2.25),
+    Ablation("keep a new replica for five minutes", "noise", "cache", stabilization, {"STABILIZATION_SECONDS": -inf}),
+    Ablation("limit growth for a new load", "quiet", "cache", controller, {"growth_factor": lambda *_, **__: inf}),
     Ablation(
-        "ignore decreases below 10 %", "irregular:4", "computing", demand, {"SCALE_DOWN_TOLERANCE": 0.0}, hours=2.25
+        "take served load as a lower bound", "quiet", "cache", replica_capacity, {"_raise_to": lambda state, _: state}
     ),
-    Ablation("regress ITL on batch size", "noise", "few", replica_capacity, {"ITL_SLOWDOWN_TARGET": 1.0}),
-    Ablation("limit extrapolation of the regression", "waves", "few", replica_capacity, {"MAX_EXTRAPOLATION": inf}),
+    Ablation("bound the capacity under overload", "outgrown", "cache", replica_capacity, {"SATURATED_SHARE": 0.0}),
     Ablation(
         "target 70 % utilisation where it is reported", "event", "web", replica_capacity, {"UTILISATION_TARGET": 0.0}
     ),
@@ -119,7 +122,7 @@ ABLATIONS = (
     Ablation(
         "pause probing after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}
     ),
-    Ablation("probe up to 40 % near the SLO", "waves", "room", replica_capacity, {"INFORMATIVE_SLO_SHARE": inf}),
+    Ablation("probe up to 40 % near the SLO", "waves", "room", replica_capacity, {"SOME_SLO_SHARE": 0.0}),
     Ablation("cap the target after an SLO violation", "event", "web", learning, {"learn_capacity": _without_ceiling}),
     Ablation(
         "cap the target where queueing starts",
@@ -141,16 +144,22 @@ ABLATIONS = (
 )
 
 
+def make_case(rule: Ablation, seed: int) -> Case:
+    """Return a rule's scenario, which is a synthetic trace or one of the first day's starts."""
+    if rule.trace in first_day.STARTS:
+        case = first_day.make_case(rule.trace, rule.fleet, seed)
+        return replace(case, shape=replace(case.shape, at=[*case.shape.at[:-1], 3600.0 * rule.hours]))
+    shape = synthetic.make_trace(synthetic.PREFIX + rule.trace, rule.hours)
+    return Case(shape, rule.fleet, seed, first=rule.first, during=rule.during)
+
+
 def measure(rule: Ablation) -> Figures:
     """Run Trimtab in a rule's scenario, and return the mean figures of all seeds."""
-    shape = synthetic.make_trace(synthetic.PREFIX + rule.trace, rule.hours)
     per_run = []
     for seed in SEEDS:
-        case = Case(shape, rule.fleet, seed, first=rule.first, during=rule.during)
+        case = make_case(rule, seed)
         run = case.run(Trimtab(case.profile))
-        per_run.append(
-            (run.hours, 100 * run.violation_ratio, run.wasted_starts, run.overshoot(case.trace, case.profile))
-        )
+        per_run.append((run.hours, 100 * run.violation_ratio, run.starts, run.overshoot(case.trace, case.profile)))
     return Figures(*map(fmean, zip(*per_run, strict=True)))
 
 

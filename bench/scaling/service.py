@@ -10,7 +10,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, pairwise
 from math import ceil, exp, inf
 from typing import Protocol
 
@@ -45,6 +45,7 @@ class Replica:
     scraped_at: float
     server: Server
     scrapes: deque[ServerMetrics] = field(default_factory=deque)
+    revision: str = "1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,13 +79,9 @@ class Outcome:
         return self.slo_violations / max(self.requests, 1)
 
     @property
-    def wasted_starts(self) -> int:
-        """The number of replicas that were stopped before they became ready."""
-        started, count = [-inf] * self.replicas[0], 0
-        for number, replicas in enumerate(self.replicas):
-            count += sum((number - at) * SYNC_SECONDS < COLD_START_SECONDS for at in started[replicas:])
-            started = started[:replicas] + [number] * (replicas - len(started))
-        return count
+    def starts(self) -> int:
+        """The number of replicas that were started, in the whole run."""
+        return sum(max(after - before, 0) for before, after in pairwise(self.replicas))
 
     def overshoot(self, trace: Trace, profile: ServerProfile) -> float:
         """Return the highest ratio of running to needed replicas, excluding the first 15 minutes.
@@ -134,6 +131,7 @@ class Service:
         self._scrape_seconds = scrape_seconds
         self._rng = random.Random(f"{seed}:service")
         self._names = count()
+        self._revision = "1"
         self.pods: list[Replica] = []
         self.terminated: list[Replica] = []
         self.ready: list[Replica] = []
@@ -147,11 +145,14 @@ class Service:
             ready_at = at + warm_seconds * self._rng.uniform(0.9, 1.1)
             scraped_at = max(ready_at, 0.0) + self._rng.uniform(0.0, self._scrape_seconds)
             server = Server(self._profile, ready_at)
-            self.pods.append(Replica(f"m-{next(self._names)}", at, ready_at, scraped_at, server))
+            self.pods.append(
+                Replica(f"m-{next(self._names)}", at, ready_at, scraped_at, server, revision=self._revision)
+            )
         self.update_ready(at)
 
     def step_rollout(self, since: float, at: float, warm_seconds: float = COLD_START_SECONDS) -> None:
         """Replace the oldest pod that was created before `since`, once all pods are ready."""
+        self._revision = "2"
         if len(self.ready) == len(self.pods) and self.pods[0].created_at < since:
             self.terminated.append(self.pods.pop(0))
             self.resize(len(self.pods) + 1, at, warm_seconds)

@@ -19,6 +19,10 @@ rules:
   - apiGroups: ["*"]
     resources: ["*/scale"]
     verbs: [get, patch]
+  # Find out whether an operator sets the replicas, before creating an HPA that would fight it.
+  - apiGroups: [apps]
+    resources: [deployments, statefulsets]
+    verbs: [get]
   - apiGroups: [""]
     resources: [pods]
     # watch: republish a ranking as soon as a pod's readiness changes. Optional.

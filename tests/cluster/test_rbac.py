@@ -184,8 +184,10 @@ def complains(daemon, pattern):
     daemon.tick_until(matches)
 
 
-OPTIONAL_GRANTS = {("events", "list"), ("services", "list")}
-"""Without them, a hold omits why pods are missing, and other workloads are found only through their series."""
+OPTIONAL_GRANTS = {("events", "list"), ("services", "list"), ("deployments", "get"), ("statefulsets", "get")}
+"""Without them, a hold omits why pods are missing, other workloads are found only through their series, and an operator
+is detected only after it has reset the replicas.
+"""
 REQUIRED_GRANTS = [grant for grant in grants() if grant[-1] != "watch" and grant[2:] not in OPTIONAL_GRANTS]
 """Without `watch` the daemon falls back to polling or to its ticks."""
 

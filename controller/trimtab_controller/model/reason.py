@@ -177,7 +177,15 @@ class Code(Enum):
 
 
 WAITING = frozenset(
-    {Code.Cooldown, Code.RecentDemand, Code.RollingOut, Code.GradualScaleIn, Code.ReplicasComing, Code.Unused, Code.Asleep}
+    {
+        Code.Cooldown,
+        Code.RecentDemand,
+        Code.RollingOut,
+        Code.GradualScaleIn,
+        Code.ReplicasComing,
+        Code.Unused,
+        Code.Asleep,
+    }
 )
 """Holds that end by themselves, such as a cooldown. They are not reported."""
 AS_WANTED = frozenset({Code.Paused, Code.LeftAlone, Code.AtZero, Code.NoUtilization, Code.NotCounted})

@@ -67,7 +67,7 @@ class CapacityState:
 
     Args:
         at: the last update.
-        itl_regression: the sums for regressing inter-token latency on batch size.
+        itl_regression: no longer updated or used. The states of releases up to 0.3 have it.
         tokens_per_request: the mean output length; 1 where requests are counted.
         safe_throughput: the throughput that is believed to meet the SLO, raised by probing.
         typical_throughput: the mean throughput over hours.
@@ -75,6 +75,8 @@ class CapacityState:
         recent: the sliding-window maximum of the throughput, as (time, throughput) pairs.
         errors: the mean error ratio over hours. Only errors above it indicate overload.
         violated_at: when the SLO was last violated.
+        has_saturated: whether a replica was seen to saturate at the ceiling. Releases up to 0.3 set one without that.
+        revision: the pod template for which this was learned; None if it is unknown.
     """
 
     at: float
@@ -86,6 +88,8 @@ class CapacityState:
     recent: tuple[tuple[float, float], ...] = ()
     errors: float = 0.0
     violated_at: Annotated[float, stored_as("broken_at")] = 0.0
+    has_saturated: bool = False
+    revision: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,11 +169,16 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class RecentDemandState:
-    """The five-minute maximum of the arrival rate, the reserve, and the replicas that are kept for both."""
+    """The five-minute maximum of the arrival rate, the reserve, and the replicas that are kept for both.
+
+    Args:
+        raised_at: when those replicas last became more than the workload had.
+    """
 
     recent: tuple[tuple[float, float], ...] = ()
     stabilized_replicas: Annotated[int, stored_as("kept")] = 0
     reserve: Reserve = Reserve()
+    raised_at: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

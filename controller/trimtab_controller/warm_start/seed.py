@@ -13,11 +13,12 @@ from trimtab_controller.model.snapshot import Instance, ServiceSnapshot
 from trimtab_controller.model.state import PolicyState
 from trimtab_controller.policy.schema import LoadPolicy
 from trimtab_controller.replay.admission import overload_slo_ratios
-from trimtab_controller.replay.timeline import build_timeline
+from trimtab_controller.replay.timeline import adapt_assumed_slo_to_history, build_timeline
 
 SUMMED_SIGNALS = {
     Signal.RATE: Column.RATE,
     Signal.IN_FLIGHT: Column.IN_FLIGHT,
+    Signal.QUEUE: Column.WAITING,
     Signal.TOKENS: Column.ANSWER,
 }
 """Signals whose history columns are sums over the instances."""
@@ -33,7 +34,6 @@ SEED_COLUMNS = frozenset(
     {
         Column.RUNNING,
         Column.SERVING,
-        Column.WAITING,
         Column.FAILED,
         *GATEWAY_COLUMNS,
         *SUMMED_SIGNALS.values(),
@@ -45,6 +45,7 @@ SEED_COLUMNS = frozenset(
 def seed_state(policy: LoadPolicy, past: MetricHistory) -> ReplicasState | None:
     """Learn a replica's capacity and the recent arrival rates from history; None if no capacity can be learned."""
     past = past.trimmed()
+    policy = adapt_assumed_slo_to_history(policy, past)
     history = build_timeline(past, policy.spec.slo)
     scaling_only = {"routing": None, "concurrency": None, "interval": float(MINUTE)}
     policy = policy.model_copy(update={"spec": policy.spec.model_copy(update=scaling_only)})

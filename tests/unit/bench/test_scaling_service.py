@@ -82,16 +82,8 @@ def test_trimtab_adds_no_replicas_within_slo_while_capacity_is_unknown(fleet):
     assert set(simulate_scaling(steady, kind, Trimtab(kind), initial_replicas=13).replicas) == {13}
 
 
-@pytest.mark.parametrize(
-    ("replicas", "unused"),
-    [
-        pytest.param([4, 6, 6, 4], 2, id="stopped after half a minute"),
-        pytest.param([4, *[6] * 12, 4], 0, id="they have served"),
-        pytest.param([4, 5, 2], 1, id="the youngest goes first"),
-    ],
-)
-def test_replicas_that_never_served_are_counted(replicas, unused):
-    assert Outcome(replicas=replicas).wasted_starts == unused
+def test_replica_starts_are_counted():
+    assert Outcome(replicas=[4, 6, 6, 4, 5, 2]).starts == 3
 
 
 def test_trimtab_provisions_enough_for_servers_that_shed_load_before_slowing():

@@ -3,7 +3,7 @@
 import pytest
 from decide_world import instance, policy, view
 
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, count_arrivals, earlier_peak_rps
 from trimtab_controller.decide.replicas.forecast import forecast_rps
 from trimtab_controller.model.replicas_state import ArrivalsState
 from trimtab_controller.model.sample import Absent, Signal
@@ -93,24 +93,34 @@ def states(minutes, now=None):
     ],
 )
 def test_forecast_of_a_steady_or_falling_load_is_the_current_rate(minutes, expected):
-    assert forecast_rps(states(minutes), 180.0) == pytest.approx(expected)
+    assert forecast(states(minutes)) == pytest.approx(expected)
+
+
+def forecast(state):
+    return forecast_rps(state, 180.0, earlier_peak_rps(state, 300.0))
+
+
+@pytest.mark.parametrize(("rps", "is_trend"), [(14.6, False), (16.0, True)])
+def test_a_rise_is_a_trend_only_beyond_the_noise_of_random_arrivals(rps, is_trend):
+    state = counted([[server("a", TICK * (13.0 * n + (rps - 13.0) * max(n - 35, 0)))] for n in range(40)])
+    assert (forecast(state) > 1.001 * rps) == is_trend
 
 
 def test_forecast_extrapolates_half_of_a_rising_trend():
     """From what comes now: the rate of a minute is half a minute old."""
     state = counted([[server("a", 7.5 * n * n)] for n in range(40)])  # 1/s more each tick
-    assert forecast_rps(state, 180.0) == pytest.approx(arrival_rps(state) + (30.0 + 0.5 * 180.0) / TICK, rel=0.02)
+    assert forecast(state) == pytest.approx(arrival_rps(state) + (30.0 + 0.5 * 180.0) / TICK, rel=0.02)
 
 
 def test_forecast_of_a_steep_rise_is_capped():
     steep = counted([[server("a", 10.0 * TICK * n + 75.0 * max(n - 30, 0) ** 2)] for n in range(37)])
     risen = arrival_rps(steep) - arrival_rps(steep, 60.0)
-    assert forecast_rps(steep, 180.0) == pytest.approx(arrival_rps(steep) + risen / 2.0, rel=0.05), "what comes now"
+    assert forecast(steep) == pytest.approx(arrival_rps(steep) + risen / 2.0, rel=0.05), "what comes now"
 
 
 def test_forecast_does_not_treat_noise_as_a_trend():
     """It was as high two minutes ago."""
-    assert forecast_rps(states([20.0] * 57 + [30.0, 20.0, 30.0], now=30.0), 180.0) == pytest.approx(30.0)
+    assert forecast(states([20.0] * 57 + [30.0, 20.0, 30.0], now=30.0)) == pytest.approx(30.0)
 
 
 @pytest.mark.parametrize("apart", [15.0, 60.0, 120.0, 300.0])
@@ -118,4 +128,4 @@ def test_steady_load_has_no_trend_at_any_tick_interval(apart):
     state = counted(
         [[server("a", 10.0 * apart * n)] for n in range(20)], apart=apart, rules=policy(interval=f"{apart}s")
     )
-    assert forecast_rps(state, 180.0) == pytest.approx(10.0)
+    assert forecast(state) == pytest.approx(10.0)

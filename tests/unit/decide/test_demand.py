@@ -85,7 +85,7 @@ def test_demand_of_a_burst_is_stabilized_for_five_minutes():
 
 def test_stabilized_demand_follows_updated_replica_capacity():
     """Far too many replicas are there at first, so each of them shows little."""
-    busy = fleet(40.0, latency=0.4)
+    busy = fleet(40.0, size=10, latency=0.4)
     before, known = run([(busy, {})] * 10, answers=4.0)
     (after,), _ = run([(busy, {})], before=known, start=1150.0, answers=16.0)
     assert (before[-1].state.stabilized_replicas, after.state.stabilized_replicas) == (10, 3)
@@ -182,7 +182,7 @@ def test_demand_above_the_policy_ceiling_is_reported_as_a_hold():
 def test_min_replicas_follows_the_floor_down_to_one_replica():
     memory, low = PolicyState(), 8
     for number in range(300):
-        plan, memory = tick(memory, fleet(40.0), 1000.0 + TICK * number, low)
+        plan, memory = tick(memory, fleet(36.0), 1000.0 + TICK * number, low)
         low = low if plan.hpa is None else plan.hpa.after.min_replicas
     assert low == 3
     assert hold(plan, "minReplicas") is None
@@ -200,3 +200,25 @@ def test_min_replicas_follows_the_floor_down_to_one_replica():
 def test_waiting_requests_raise_desired_replicas_for_keda_from_zero(fields, expected):
     plan, _ = decide(rules(), snapshot([], hpa=hpa(2, 20), scale=scale(0), ready_pods=0, **fields), PolicyState())
     assert plan.desired_replicas == expected
+
+
+def kept(rates, size):
+    return [asked.state.stabilized_replicas for asked in run([(fleet(rate, size=size), {}) for rate in rates])[0]]
+
+
+def test_a_load_that_hovers_at_a_threshold_does_not_remove_and_restart_a_replica():
+    assert set(kept(([65.0] * 60 + [62.0] * 60) * 3, size=5)) == {5}
+
+
+def test_a_replica_that_was_just_started_serves_for_five_minutes_even_if_the_capacity_was_underestimated():
+    busy = fleet(40.0, latency=0.4)
+    _, known = run([(busy, {})], answers=8.0)
+    found, _ = run([(busy, {})] * 40, before=known, start=1000.0 + TICK)
+    assert [asked.state.stabilized_replicas for asked in found] == [5] * 31 + [3] * 9
+
+
+@pytest.mark.parametrize(("created_at", "replicas"), [(900.0, 4), (100.0, 1)], ids=["progressing", "stalled"])
+def test_no_replica_is_removed_during_a_rollout(created_at, replicas):
+    pods = [*fleet(10.0, size=3, revision="old"), instance("new", rate=0.0, revision="new", created_at=created_at)]
+    (found,), _ = run([(pods, {})], before=(None, RecentDemandState(stabilized_replicas=4)))
+    assert found.state.stabilized_replicas == replicas

@@ -20,7 +20,7 @@ def test_replica_count_returns_to_baseline_within_an_hour_of_a_burst(rate, times
     burst = fleet.run(times * rate, BURST)
     after = fleet.run(rate, HOUR)
     assert burst[-1].low > 1.5 * before
-    assert after[-1].low <= 1.2 * before
+    assert after[-1].low <= max(1.2 * before, before + 1)  # the scale-down margin may keep one more
     # What arrives is a mean over a minute: until then as many are needed still.
     stands = [tick for tick in after[4:] if tick.plan.hpa is None and tick.low == burst[-1].low]
     assert all(any(hold.field == "minReplicas" for hold in tick.plan.holds) for tick in stands), (

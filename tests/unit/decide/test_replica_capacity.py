@@ -1,11 +1,17 @@
-"""Learned replica capacity: ITL regression on batch size, upward probing, and back-off after SLO violations."""
+"""Learned replica capacity: the lower bound, upward probing, and the ceiling from saturation."""
+
+from dataclasses import replace
 
 import pytest
 from decide_world import instance, policy, view
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trimtab_controller.decide.replicas.replica_capacity import learn_capacity, target_rps_per_replica
+from trimtab_controller.decide.replicas.replica_capacity import (
+    is_capacity_measured,
+    learn_capacity,
+    target_rps_per_replica,
+)
 from trimtab_controller.model.sample import Signal
 
 RULES = policy(signals={"preset": "vllm"}, slo={"ttft": "2s", "itl": "100ms"})
@@ -13,7 +19,7 @@ TOKENS = 200.0
 """Of an answer."""
 
 
-def llm(company, *, ttft=0.2, alone=0.020, rise=0.0005, size=4):
+def llm(company, *, ttft=0.2, alone=0.020, rise=0.0005, size=4, queued=None):
     """A fleet whose tokens take `alone` seconds, and `rise` more for each answer that is written at once."""
     seconds = alone + rise * company
     tokens = company / seconds
@@ -23,6 +29,7 @@ def llm(company, *, ttft=0.2, alone=0.020, rise=0.0005, size=4):
         Signal.TOKENS: tokens,
         Signal.ITL_MEAN: seconds,
         Signal.IN_FLIGHT: company,
+        Signal.QUEUE: queued,
     }
     return [
         instance(f"{n}", rate=tokens / TOKENS, cpu=None, latency=TOKENS * seconds, extra=known) for n in range(size)
@@ -35,17 +42,6 @@ def learned(fleets, before=None, start=1000.0, rules=RULES, *, helps=True):
         seen = view(fleet, rules, at=start + 15.0 * number)
         before = learn_capacity(seen, before, 0.0, replicas_would_help=helps)
     return before, target_rps_per_replica(before, seen)
-
-
-def test_capacity_target_is_where_itl_rises_by_half():
-    """20 ms alone and 30 ms at 20 answers at once, which are 20 / 0.03 tokens/s."""
-    _, found = learned([llm(company) for company in (12, 15, 18, 15) * 5])
-    assert found == pytest.approx(20.0 / 0.030 / TOKENS, rel=0.01)
-
-
-def test_itl_regression_is_extrapolated_only_a_little_at_a_time():
-    _, found = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 25])
-    assert found == pytest.approx(1.25 * 3.0 / 0.0215 / TOKENS, rel=0.01)
 
 
 def test_longer_outputs_lower_request_capacity_but_not_token_throughput():
@@ -61,12 +57,7 @@ def test_longer_outputs_lower_request_capacity_but_not_token_throughput():
         for i in llm(6)
     ]
     _, found = learned([longer] * 160, state, 1300.0)
-    assert found == pytest.approx(20.0 / 0.030 / TOKENS / 2.0, rel=0.05)
-
-
-def test_observed_throughput_within_slo_is_used_until_a_regression_exists():
-    _, found = learned([llm(12.0)] * 3)
-    assert found == pytest.approx(12.0 / 0.026 / TOKENS, rel=0.02)
+    assert found == pytest.approx(1.25 * 18.0 / 0.029 / TOKENS / 2.0, rel=0.01)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +80,7 @@ def test_capacity_is_probed_upwards_while_the_slo_has_headroom(ttft, more):
 def test_probe_step_is_small_when_slo_headroom_is_unknown():
     fleet = llm(12.0, alone=0.005)
     _, after = learned([fleet] * 240)
-    assert after == pytest.approx(1.15 * 12.0 / 0.011 / TOKENS, rel=0.01)
+    assert after == pytest.approx(1.25 * 12.0 / 0.011 / TOKENS, rel=0.01)
 
 
 def test_throughput_that_violated_the_slo_is_remembered():
@@ -108,7 +99,7 @@ def test_throughput_while_draining_a_backlog_is_not_taken_as_safe():
     before = state.safe_throughput
     state, _ = learned([llm(30.0, ttft=9.0)] * 8, state, 1600.0, helps=False)
     state, _ = learned([llm(6.0)] * 40, state, 1720.0)
-    assert before <= state.safe_throughput <= 1.15 * 6.0 / 0.023
+    assert before <= state.safe_throughput <= 1.25 * 6.0 / 0.023 + 1e-9
 
 
 def test_slo_violation_unrelated_to_load_sets_no_ceiling():
@@ -136,7 +127,7 @@ def test_replica_with_incomplete_rate_windows_is_not_learned_from():
         )
     ]
     _, found = learned([[*llm(12.0), *new]] * 3)
-    assert found == pytest.approx(12.0 / 0.026 / TOKENS, rel=0.02)
+    assert found == pytest.approx(1.25 * 12.0 / 0.026 / TOKENS, rel=0.02)
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 1e4), st.floats(0.0, 1e3), st.floats(1e-4, 10.0)), min_size=1, max_size=40))
@@ -150,7 +141,7 @@ def test_capacity_learned_from_requests_carries_over_to_token_metrics():
     """Prometheus' history has answers/s only."""
     fleet = llm(15)
     plain = [instance(i.name, rate=i.signals[Signal.RATE].value, cpu=None, latency=0.4) for i in fleet]
-    before, without = learned([plain] * 3, rules=policy(signals={"preset": "vllm"}, slo={"latency": "500ms"}))
+    before, without = learned([plain] * 3, rules=policy(signals={"preset": "vllm"}, slo={"latency": "1s"}))
     _, found = learned([fleet], before, start=1045.0)
     assert found == pytest.approx(without, rel=0.05)
 
@@ -165,7 +156,7 @@ def failing(served, errors):
     ("then", "expected"),
     [
         pytest.param(failing(12.0, 0.3), 0.85 * 12.0, id="it serves more and refuses the rest: it is full"),
-        pytest.param(failing(5.0, 0.5), 1.15 * 10.0, id="it serves less: it is broken, and no replica would help"),
+        pytest.param(failing(5.0, 0.5), 1.25 * 10.0, id="it serves less: it is broken, and no replica would help"),
     ],
 )
 def test_failed_requests_do_not_count_as_throughput(then, expected):
@@ -177,7 +168,7 @@ def test_errors_far_below_proven_throughput_set_no_ceiling():
     day = [failing(3.0, 0.0)] * 200 + [failing(10.0, 0.0)] * 100 + [failing(4.0, 0.0)] * 20
     state, _ = learned(day + [failing(4.0, 0.2)] * 8, rules=policy())
     assert state.typical_throughput < 4.0
-    assert (state.throughput_ceiling, state.safe_throughput) == (None, pytest.approx(11.5, rel=0.01))
+    assert (state.throughput_ceiling, state.safe_throughput) == (None, pytest.approx(12.5, rel=0.01))
 
 
 def test_probing_stops_while_the_error_slo_is_violated():
@@ -189,18 +180,18 @@ def test_constant_background_errors_do_not_lower_capacity():
     assert target_rps_per_replica(state, view(failing(10.0, 0.08), policy())) >= 10.0
 
 
-def waiting(company, *ttft):
+def waiting(company, *ttft, queued=1):
     """A fleet whose replicas have these times to the first token."""
-    return [llm(company, ttft=seconds, rise=0.0, size=len(ttft))[n] for n, seconds in enumerate(ttft)]
+    return [llm(company, ttft=seconds, rise=0.0, size=len(ttft), queued=queued)[n] for n, seconds in enumerate(ttft)]
 
 
 @pytest.mark.parametrize(
     ("ttft", "times"),
     [
-        pytest.param((0.2, 0.2, 0.2, 1.5), 0.85 * 1.15, id="at one replica: it is full, and the others nearly"),
-        pytest.param((0.2, 0.2, 0.2, 0.8), 1.15, id="far from the SLO"),
-        pytest.param((1.6, 1.6, 1.6, 1.6), 1.15, id="at all of them: the prompts are long"),
-        pytest.param((1.5, *[0.2] * 19), 1.15, id="at one of twenty"),
+        pytest.param((0.2, 0.2, 0.2, 1.5), 0.85 * 1.25, id="at one replica: it is full, and the others nearly"),
+        pytest.param((0.2, 0.2, 0.2, 0.8), 1.25, id="far from the SLO"),
+        pytest.param((1.6, 1.6, 1.6, 1.6), 1.25, id="at all of them: the prompts are long"),
+        pytest.param((1.5, *[0.2] * 19), 1.25, id="at one of twenty"),
     ],
 )
 def test_probing_stops_when_requests_start_to_queue(ttft, times):
@@ -236,7 +227,49 @@ def test_fleet_never_within_slo_gets_a_capacity_once_more_replicas_would_help():
     assert found == pytest.approx(0.85 * 20.0 / 0.030 / TOKENS)
 
 
-def test_capacity_does_not_rise_with_load_that_violates_the_slo():
+def test_load_that_violates_the_slo_raises_the_lower_bound_only_to_a_part_of_it():
     state, before = learned([llm(company) for company in (2.0, 2.5, 3.0, 2.5) * 20])
     _, after = learned([llm(company, ttft=9.0) for company in (4.0, 5.0, 6.0, 7.0)], state, start=2200.0)
-    assert after <= before
+    assert before < after == pytest.approx(0.6 * 7.0 / 0.0235 / TOKENS)
+
+
+def test_late_first_tokens_without_a_waiting_request_set_no_ceiling():
+    for ttft in ((0.2, 0.2, 0.2, 1.5), (0.2, 0.2, 6.0, 6.0)):
+        state, _ = learned([waiting(2.0, *[0.2] * 4, queued=0)] * 40 + [waiting(2.0, *ttft, queued=0)] * 8)
+        assert (state.throughput_ceiling, state.has_saturated) == (None, False)
+
+
+def test_load_that_is_served_easily_raises_the_lower_bound_at_once():
+    state, found = learned([llm(2.0, rise=0.0)] * 40 + [llm(10.0, rise=0.0)])
+    assert found == pytest.approx(1.25 * 10.0 / 0.020 / TOKENS)
+    assert not is_capacity_measured(state, view(llm(10.0), RULES))
+
+
+def test_a_ceiling_goes_when_replicas_serve_clearly_more_within_the_slo():
+    state, _ = learned([llm(6.0, rise=0.0)] * 40 + [llm(6.0, rise=0.0, ttft=9.0)] * 8)
+    assert is_capacity_measured(state, view(llm(6.0), RULES))
+    state, found = learned([llm(12.0, rise=0.0)] * 12, state, 1720.0)
+    assert state.throughput_ceiling is None
+    assert found >= 12.0 / 0.020 / TOKENS
+
+
+def test_a_measured_ceiling_outlasts_a_quiet_night():
+    state, before = learned([llm(20.0, rise=0.0)] * 40 + [llm(20.0, rise=0.0, ttft=9.0)] * 8)
+    state, after = learned([llm(2.0, rise=0.0)] * 240 * 8, state, 1720.0)
+    assert state.has_saturated
+    assert after == pytest.approx(before, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("revisions", "is_kept"),
+    [("aaaa", True), ("aabb", True), ([None] * 4, True), ("bbbb", False)],
+    ids=["same", "mixed", "unknown", "new"],
+)
+def test_the_capacity_is_learned_again_once_another_revision_serves_everything(revisions, is_kept):
+    def fleet(names, company, **options):
+        return [replace(one, revision=name) for one, name in zip(llm(company, **options), names, strict=True)]
+
+    state, before = learned([fleet("aaaa", 20.0)] * 40 + [fleet("aaaa", 20.0, ttft=9.0)] * 8)
+    state, after = learned([fleet(revisions, 15.0)], state, 1720.0)
+    assert state.has_saturated == is_kept
+    assert after <= 1.001 * before

@@ -62,6 +62,13 @@ def arrival_rps(state: ArrivalsState, seconds_ago: float = 0.0) -> float:
     return max(end_total - start_total, 0.0) / (end_at - start_at)
 
 
+def earlier_peak_rps(arrivals: ArrivalsState, window_seconds: float) -> float:
+    """Return the highest arrival rate of a window, without the last minute. The servers' metrics reflect it."""
+    until = arrivals.at - RATE_WINDOW_SECONDS
+    earlier_rates = (rps for at, rps in arrivals.rate_history if arrivals.at - window_seconds < at <= until)
+    return max(arrival_rps(arrivals, RATE_WINDOW_SECONDS), *earlier_rates, 0.0)
+
+
 def _add_instances(view: ServiceView, before: ArrivalsState) -> tuple[float, dict[str, float]]:
     """Return the fleet's new total of arrivals, and the counter to remember for each instance."""
     elapsed_seconds = view.now - before.at

@@ -25,7 +25,7 @@ class ScalingSignals:
         stabilized_replicas: the replicas that the recent peak needed. The minimum is not lowered below them.
         floor_covers_demand: whether the floor rests on complete data, so that pressure adds nothing to it.
         missing: which demand data is missing; empty if none is.
-        stabilization_reason: why clearly more replicas than the floor are kept, if they are.
+        stabilization_reason: why more replicas than the floor are kept, if they are.
         calm_seconds: how long fresh data has shown neither violations nor pressure.
         min_replicas_for_load: the fewest replicas that can carry the current load; None if that is unknown.
         scale_in_floor: the replicas that stay for now because of their prefix caches. It never raises a bound.

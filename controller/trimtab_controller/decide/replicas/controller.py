@@ -9,25 +9,27 @@ from trimtab_controller.decide.replicas.bounds import (
     ScalingSignals,
 )
 from trimtab_controller.decide.replicas.concurrency_target import propose_requests_target
-from trimtab_controller.decide.replicas.demand import STABILIZATION_SECONDS, estimate_demand
+from trimtab_controller.decide.replicas.demand import estimate_demand
 from trimtab_controller.decide.replicas.desired import desired_replicas
 from trimtab_controller.decide.replicas.due_jobs import deadline_miss_reason
 from trimtab_controller.decide.replicas.effective_spec import effective_scaling
 from trimtab_controller.decide.replicas.floor import Floor, highest_floor
+from trimtab_controller.decide.replicas.growth_limit import growth_factor
 from trimtab_controller.decide.replicas.guards import (
     GuardContext,
 )
 from trimtab_controller.decide.replicas.hpa_plan import with_hold
 from trimtab_controller.decide.replicas.learning import update_state
-from trimtab_controller.decide.replicas.replica_capacity import target_rps_per_replica
+from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured, target_rps_per_replica
 from trimtab_controller.decide.replicas.saturation import (
     detect_overload,
     scale_up_pressure,
     why_replicas_would_not_help,
 )
 from trimtab_controller.decide.replicas.schedule import schedule_floor
+from trimtab_controller.decide.replicas.stabilization import STABILIZATION_SECONDS
 from trimtab_controller.decide.view import ServiceView
-from trimtab_controller.model.plan import Plan
+from trimtab_controller.model.plan import Plan, ReplicaCapacity
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState, ReplicasState
 from trimtab_controller.model.snapshot import HpaView, ScaleView
@@ -54,8 +56,16 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     arrivals = state.arrivals or ArrivalsState(view.now)
     rps_per_replica = target_rps_per_replica(state.capacity, view)
     rps_per_replica, why_reduced = hit_rate.limit_capacity(view, state.hit_rate, state.capacity, rps_per_replica)
+    is_measured = is_capacity_measured(state.capacity, view)
+    max_growth = growth_factor(view, state.capacity)
     demand = estimate_demand(
-        view, arrivals, state.recent_demand, rps_per_replica, warm_up_seconds, capacity_reason=why_reduced
+        view,
+        arrivals,
+        state.recent_demand,
+        rps_per_replica,
+        warm_up_seconds,
+        capacity_reason=why_reduced,
+        max_growth=max_growth,
     )
     scale_in_floor = hit_rate.scale_in_floor(view, state.hit_rate)
     state = replace(state, recent_demand=demand.state)
@@ -67,6 +77,7 @@ def decide(view: ServiceView, state: ReplicasState, plan: Plan) -> tuple[Plan, R
     plan = replace(
         plan,
         hpa_name=rules.scaleTargetRef.name if view.hpa is None else view.hpa.name,
+        capacity=ReplicaCapacity(rps_per_replica, is_measured) if rps_per_replica else None,
         hpa_seen=preconditions.hpa_fingerprint_to_store(view),
         desired_replicas=desired_replicas(view, rules, demand, required, scale_in_floor, under_pressure=under_pressure),
     )

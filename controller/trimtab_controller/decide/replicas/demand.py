@@ -2,8 +2,8 @@
 
     replicas = forecast arrival rate / requests per second that one replica sustains within the SLO
 
-The peak of the last five minutes limits scaling down, as in an HPA's stabilization window. Where the load's history
-shows that this would miss the SLO, `error_budget` keeps more.
+The peak of the last five minutes limits scaling down (`stabilization`). Where the load's history shows that this would
+miss the SLO, `error_budget` keeps more.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from math import ceil, fsum, inf
 from trimtab_controller.decide.instances import Member
 from trimtab_controller.decide.replicas import due_jobs
 from trimtab_controller.decide.replicas.admission_load import cold_start_ceiling, surge_rps
-from trimtab_controller.decide.replicas.arrival_rate import arrival_rps
+from trimtab_controller.decide.replicas.arrival_rate import arrival_rps, earlier_peak_rps
 from trimtab_controller.decide.replicas.error_budget import reserve_reason, reserved_peak_rps, update_reserve
 from trimtab_controller.decide.replicas.floor import Floor
 from trimtab_controller.decide.replicas.forecast import forecast_rps
+from trimtab_controller.decide.replicas.stabilization import SCALE_DOWN_MARGIN, STABILIZATION_SECONDS, stabilize
 from trimtab_controller.decide.slo import list_instances
 from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
@@ -25,10 +26,6 @@ from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import ArrivalsState, RecentDemandState
 from trimtab_controller.model.snapshot import Unknown
 
-STABILIZATION_SECONDS = 300.0
-"""How long a peak keeps its replicas, and the least time allowed for clearing a backlog. It is the HPA's default."""
-SCALE_DOWN_TOLERANCE = 0.1
-"""The stabilized count falls only by at least this share, as in an HPA, so that noise does not move it."""
 ROUNDING_MARGIN = 1.0 - 1e-9
 """Keeps 13.000000000000002 replicas from being rounded up to 14."""
 SERIAL_REPLICAS_PER_REQUEST = 2.0
@@ -46,7 +43,7 @@ class DemandEstimate:
         missing: which data is missing, so that the floor may be too low; empty if none is.
         state: the recent peak, for the next tick.
         min_replicas_for_load: the fewest replicas that can serve the current arrival rate.
-        stabilization_reason: why clearly more replicas than the floor are kept, if they are.
+        stabilization_reason: why more replicas than the floor are kept, if they are.
         in_flight_target: how many requests one replica should have in flight, if that is known.
         due_jobs_floor: the replicas that deferred jobs need, including those for the other requests.
     """
@@ -73,6 +70,7 @@ def estimate_demand(
     warm_up_seconds: float,
     *,
     capacity_reason: Reason | None = None,
+    max_growth: float = inf,
 ) -> DemandEstimate:
     """Estimate the replicas that the forecast load needs, and update the stabilization window.
 
@@ -80,6 +78,7 @@ def estimate_demand(
         rps_per_replica: what one replica sustains within the SLO; None if that is not known yet.
         warm_up_seconds: how long a new replica takes to become ready.
         capacity_reason: why `rps_per_replica` is lower than what was learned, if it is.
+        max_growth: the multiple of the serving replicas that a rise within the last minute may ask for.
     """
     missing = _missing_data(view, arrivals)
     current_rps = arrival_rps(arrivals)
@@ -88,11 +87,12 @@ def estimate_demand(
     waiting = queued + view.waiting_at_gateways
     drain_seconds = max(warm_up_seconds, STABILIZATION_SECONDS)
     queue_rps = queued / drain_seconds
-    predicted_rps = forecast_rps(arrivals, warm_up_seconds)
+    reserve = update_reserve(before.reserve, arrivals, warm_up_seconds, view.policy.spec.slo.quantile)
+    earlier_rps = earlier_peak_rps(arrivals, reserve.window_seconds)
+    predicted_rps = forecast_rps(arrivals, warm_up_seconds, earlier_rps)
     expected_rps = max(predicted_rps, current_rps + queue_rps, surge_rps(view, current_rps))
     recent_rates = sliding_window_max(before.recent, current_rps, view.now, STABILIZATION_SECONDS)
     peak_rps = recent_rates[0][1]
-    reserve = update_reserve(before.reserve, arrivals, warm_up_seconds, view.policy.spec.slo.quantile)
     reserved_rps = reserved_peak_rps(reserve, arrivals, view.now, peak_rps)
 
     if not rps_per_replica and view.level.latency and not view.level.slow:
@@ -106,20 +106,21 @@ def estimate_demand(
     due_replicas = 0 if due_floor is None else due_floor.replicas
     occupied_seconds = response_seconds * _occupancy_factor(view)
     for_forecast = _replicas_for(expected_rps, rps_per_replica, occupied_seconds)
-    ceiling = cold_start_ceiling(view) or MAX_REPLICAS
+    cold_ceiling = cold_start_ceiling(view)
+    settled = reserve.headroom * earlier_rps + queue_rps
+    ceiling = cold_ceiling or _growth_ceiling(view, max_growth, _replicas_for(settled, rps_per_replica, inf))
     needed = max(min(for_forecast, ceiling), due_replicas)
     reserved = min(_replicas_for(reserve.headroom * reserved_rps, rps_per_replica, occupied_seconds), ceiling)
-    needed_at_peak = max(reserved, due_replicas)
-    stabilized = _stabilize(before.stabilized_replicas, needed_at_peak, may_fall=not missing)
+    with_margin = _replicas_for(SCALE_DOWN_MARGIN * reserved_rps, rps_per_replica, occupied_seconds)
+    stabilized = stabilize(view, before, max(needed, reserved), None if missing else with_margin, warm_up_seconds)
 
     reason = Code.Demand(
         rate=current_rps, expected=expected_rps, waiting=waiting, serves=rps_per_replica or 0.0, needed=needed
     )
-    reason = reason.and_(capacity_reason, Code.ColdStartRequests(replicas=ceiling) if for_forecast > ceiling else None)
+    limit_reason = Code.ColdStartRequests(replicas=ceiling) if cold_ceiling else Code.NewLoad(replicas=ceiling)
+    reason = reason.and_(capacity_reason, limit_reason if for_forecast > ceiling else None)
     reason = reason.and_(None if due_floor is None else due_floor.reason, Code.WarmUp(seconds=warm_up_seconds))
-    stabilization_reason = None
-    if _is_clearly_fewer(needed, than=stabilized):
-        stabilization_reason = Code.RecentDemand(replicas=stabilized, minutes=STABILIZATION_SECONDS / 60.0)
+    stabilization_reason = stabilized.reason if needed < stabilized.replicas else None
     floor = Floor(needed, reason)
     if reserved > needed and (evidence := reserve_reason(reserve, reserved, reserved_rps, warm_up_seconds)):
         floor = Floor(reserved, evidence)
@@ -127,7 +128,7 @@ def estimate_demand(
     return DemandEstimate(
         floor=floor,
         missing=missing,
-        state=RecentDemandState(recent_rates, stabilized, reserve),
+        state=RecentDemandState(recent_rates, stabilized.replicas, reserve, stabilized.raised_at),
         min_replicas_for_load=_replicas_for(current_rps, rps_per_replica, occupied_seconds),
         stabilization_reason=stabilization_reason,
         in_flight_target=_in_flight_target(view, rps_per_replica, response_seconds),
@@ -154,16 +155,11 @@ def _occupancy_factor(view: ServiceView) -> float:
     return SERIAL_REPLICAS_PER_REQUEST if is_serial else 1.0
 
 
-def _stabilize(stabilized: int, needed_at_peak: int, *, may_fall: bool) -> int:
-    """Return the new stabilized replica count, which rises at once, and falls only by a clear margin."""
-    if needed_at_peak > stabilized or (may_fall and _is_clearly_fewer(needed_at_peak, than=stabilized)):
-        return needed_at_peak
-    return stabilized
-
-
-def _is_clearly_fewer(replicas: int, *, than: int) -> bool:
-    """Return whether a replica count is lower than another by more than the scale-down tolerance."""
-    return than - replicas >= max(1.0, SCALE_DOWN_TOLERANCE * than)
+def _growth_ceiling(view: ServiceView, max_growth: float, for_settled_load: int) -> int:
+    """Return the most replicas that the load may ask for in this tick."""
+    if not view.serving or max_growth == inf:
+        return MAX_REPLICAS
+    return max(ceil(max_growth * len(view.serving)), for_settled_load)
 
 
 def _response_seconds(view: ServiceView) -> float:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from trimtab_controller.decide.replicas.floor import Floor
-from trimtab_controller.decide.replicas.replica_capacity import BASELINE_HALF_LIFE_SECONDS
+from trimtab_controller.decide.replicas.replica_capacity import BASELINE_HALF_LIFE_SECONDS, without_ceiling
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.reason import Code, Reason
 from trimtab_controller.model.replicas_state import CapacityState, HitRateState
@@ -47,7 +47,7 @@ def track_hit_rate(
         return None, capacity
     if _miss_rate_ratio(state) <= 1.0 / CLEAR_MISS_RATE_FACTOR:
         state = replace(state, learned=state.current)
-        capacity = capacity and replace(capacity, throughput_ceiling=None)
+        capacity = capacity and without_ceiling(capacity)
     return _count_replicas(view, state), capacity
 
 

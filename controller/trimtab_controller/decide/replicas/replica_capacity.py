@@ -2,10 +2,9 @@
 
 Throughput is in output tokens/s for LLM servers, and in requests/s for others. The estimate has three parts:
 
-- A first estimate. Inter-token latency (ITL) rises almost linearly with batch size, so a regression gives the
-  throughput at which tokens take 1.5 times as long as on an idle server. Other servers are filled to 70 % utilisation.
-- A safe throughput, which is probed upwards while the SLO has headroom. The higher of these two is used.
-- A ceiling on both, which backs off when the SLO is violated, requests are refused, or requests begin to queue.
+- A lower bound: the highest throughput that was served within the SLO, and somewhat more while there is headroom.
+- For servers that report their utilisation, the throughput at 70 % of it. The higher of these two is used.
+- A ceiling on both, from the throughput at which replicas saturated. It goes when they serve clearly more with ease.
 """
 
 from __future__ import annotations
@@ -18,37 +17,43 @@ from typing import NamedTuple
 from trimtab_controller.decide.outliers import SLOW_MEDIAN_FACTOR
 from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
-from trimtab_controller.decide.stats import add_regression_point, fit_rising_line, sliding_window_max
+from trimtab_controller.decide.replicas.headroom import (
+    AMPLE_SLO_SHARE,
+    SOME_SLO_SHARE,
+    Headroom,
+    measure_headroom,
+    waiting_in_servers,
+)
+from trimtab_controller.decide.replicas.rollout import serving_revision
+from trimtab_controller.decide.stats import sliding_window_max
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import CapacityState
 from trimtab_controller.model.sample import Signal, fresh_value
 
-ITL_SLOWDOWN_TARGET = 1.5
-"""The first estimate lets ITL reach this multiple of an idle server's. Higher saves replicas, but risks the SLO."""
-MAX_EXTRAPOLATION = 1.25
-"""The regression is trusted up to this multiple of the highest throughput that was seen within the SLO."""
 UTILISATION_TARGET = 0.7
-"""The first estimate for servers that report their utilisation. The rest is headroom for bursts."""
+"""The target for servers that report their utilisation. The rest is headroom for bursts."""
 BACKOFF_FACTOR = 0.85
 """After an SLO violation, the ceiling is this share of the throughput at which it happened."""
 QUEUEING_BACKOFF_FACTOR = 0.95
 """The milder backoff when requests only begin to queue."""
 QUEUEING_REPLICA_SHARE = 0.25
 """Queueing counts once it shows on this share of the replicas. With less, one unlucky replica caps a whole fleet."""
-PROBE_BELOW_SLO_SHARE = 0.9
-"""Probing needs a latency below this share of the SLO."""
 PROBE_SECONDS = 300.0
 """The time constant with which the safe throughput follows a probe. Shorter learns faster, but overshoots."""
 MIN_PROBE_FACTOR = 1.15
 """A probe aims at this multiple of the recent peak throughput."""
+AMPLE_PROBE_FACTOR = 1.25
+"""The same far from the SLO, without a utilisation. Higher learns sooner, but a server may saturate without warning."""
 MAX_PROBE_FACTOR = 1.4
 """The most that it aims at when the latency shows how much headroom is left."""
-INFORMATIVE_SLO_SHARE = 0.5
-"""A latency below this share of the SLO says little about how far away saturation is."""
+SATURATED_SHARE = 0.6
+"""A replica without headroom is assumed to sustain at least this share of its throughput within the SLO. Higher starts
+fewer replicas for an overload, but may start too few for a tight SLO.
+"""
+CONTRADICTION_FACTOR = 1.3
+"""A ceiling is wrong if replicas have headroom at this multiple of it. Lower mistakes a short peak for that."""
 BASELINE_HALF_LIFE_SECONDS = 6 * 3600.0
 """How fast the typical throughput, the typical error ratio and the ceiling are forgotten, as workloads change."""
-REGRESSION_HALF_LIFE_SECONDS = 3600.0
-"""The regression favours recent batch sizes, because the line is not quite straight."""
 MIN_CEILING_SHARE = 0.5
 """The ceiling stays above this share of the typical throughput. A fleet that is slow below it has another problem."""
 UTILISATION_SIGNALS = frozenset({Signal.CPU, Signal.UTILISATION})
@@ -57,24 +62,23 @@ UTILISATION_SIGNALS = frozenset({Signal.CPU, Signal.UTILISATION})
 class _Load(NamedTuple):
     """The mean load on one replica. Without token metrics, each request counts as one token."""
 
-    batch_size: float
     throughput: float
     tokens_per_request: float
-
-    @property
-    def itl_seconds(self) -> float:
-        """Return the mean inter-token latency, by Little's law."""
-        return self.batch_size / self.throughput
 
 
 def target_rps_per_replica(state: CapacityState | None, view: ServiceView) -> float | None:
     """Return the requests/s that one replica should be given, or None if nothing is known yet."""
-    first_estimate = _first_estimate(state, view)
+    from_utilisation = _estimate_from_utilisation(view)
     if state is None:
-        return first_estimate or None
-    throughput = max(first_estimate, state.safe_throughput)
+        return from_utilisation or None
+    throughput = max(from_utilisation, state.safe_throughput)
     throughput = min(throughput, state.throughput_ceiling or throughput)
     return throughput / state.tokens_per_request or None
+
+
+def is_capacity_measured(state: CapacityState | None, view: ServiceView) -> bool:
+    """Return whether the target rests on a saturation or on utilisation. If not, it is only a lower bound."""
+    return (state is not None and state.has_saturated) or bool(_utilisation_samples(view))
 
 
 def learn_capacity(
@@ -97,41 +101,51 @@ def learn_capacity(
     elapsed_seconds = min(view.now - state.at, view.policy.spec.signals.window)
     if elapsed_seconds <= 0.0:
         return state
+    state = _follow_revision(state, serving_revision(view), load)
     updated = _update_averages(view, state, load, slo_share, elapsed_seconds)
+    if updated.safe_throughput and replicas_would_help:
+        updated = _raise_to(updated, SATURATED_SHARE * load.throughput)
+    return _probe_or_back_off(view, state, updated, load, elapsed_seconds, replicas_would_help=replicas_would_help)
 
+
+def _probe_or_back_off(
+    view: ServiceView,
+    before: CapacityState,
+    state: CapacityState,
+    load: _Load,
+    elapsed_seconds: float,
+    *,
+    replicas_would_help: bool,
+) -> CapacityState:
+    """Raise the target while the fleet has headroom, and set a ceiling where it shows saturation."""
     slo = view.policy.spec.slo
-    excess_errors = (view.level.errors or 0.0) - state.errors
-    is_busy = load.throughput >= state.typical_throughput  # a broken server serves less than usual, a full one more
-    is_near_capacity = is_busy and MAX_PROBE_FACTOR * load.throughput >= state.safe_throughput
-    has_headroom = slo_share <= PROBE_BELOW_SLO_SHARE and excess_errors <= slo.errors
-    # While the load still rises, the violation's peak throughput is not known yet.
-    is_load_rising = not state.recent or load.throughput > state.recent[0][1]
-    if is_near_capacity and excess_errors > slo.max_error_ratio:  # the servers refuse requests
-        updated = _back_off(updated, BACKOFF_FACTOR * load.throughput)
-    elif has_headroom and _has_recovered(updated, _peak_window_seconds(view)):
-        updated = _probe_upwards(updated, slo_share, _probe_weight(elapsed_seconds))
+    slo_share = (view.level.latency or 0.0) / slo.latency
+    excess_errors = (view.level.errors or 0.0) - before.errors
+    is_busy = load.throughput >= before.typical_throughput  # a broken server serves less than usual, a full one more
+    is_near_capacity = is_busy and MAX_PROBE_FACTOR * load.throughput >= before.safe_throughput
+    headroom = measure_headroom(view, before.errors)
+    # While the load still rises, the peak throughput of a saturated replica is not known yet.
+    is_load_rising = not before.recent or load.throughput > before.recent[0][1]
+    is_refusing = is_near_capacity and excess_errors > slo.max_error_ratio
+    if is_refusing and (state.has_saturated or not is_load_rising):
+        state = _back_off(state, BACKOFF_FACTOR * load.throughput)
+    elif headroom > Headroom.NONE and _has_recovered(state, _peak_window_seconds(view)):
+        state = _probe_upwards(view, state, headroom, _probe_weight(elapsed_seconds))
     elif overload_reason(view) is not None:
-        updated = _back_off_for_admission(updated, view)
-    elif slo_share > 1.0 and replicas_would_help and not is_load_rising:
-        updated = _back_off_from_peak(updated)
-    if is_busy and _requests_begin_to_queue(view):
-        updated = _back_off_for_queueing(updated)
-    return updated
+        state = _back_off_for_admission(state, view)
+    elif slo_share > 1.0 and replicas_would_help and not is_load_rising and not _is_slow_for_its_prompts(view):
+        state = _back_off_from_peak(state)
+    if is_busy and not is_load_rising and _requests_begin_to_queue(view):
+        state = _back_off_for_queueing(state)
+    return state
 
 
-def _first_estimate(state: CapacityState | None, view: ServiceView) -> float:
-    """Return the throughput per replica that utilisation or the ITL regression suggests; 0 if neither is known."""
-    if samples := _utilisation_samples(view):
-        total_rps = fsum(rps for rps, _ in samples)
-        return UTILISATION_TARGET * total_rps / fsum(utilisation for _, utilisation in samples)
-    line = None if state is None else fit_rising_line(state.itl_regression)
-    if state is None or line is None:
+def _estimate_from_utilisation(view: ServiceView) -> float:
+    """Return the throughput per replica at the target utilisation; 0 if the servers report none."""
+    samples = _utilisation_samples(view)
+    if not samples:
         return 0.0
-    # With ITL = intercept + slope * batch size, the throughput (batch size / ITL) tends to 1 / slope.
-    _, slope = line
-    at_target_slowdown = (1.0 - 1.0 / ITL_SLOWDOWN_TARGET) / slope
-    highest_seen = state.safe_throughput / MIN_PROBE_FACTOR
-    return min(at_target_slowdown, MAX_EXTRAPOLATION * highest_seen)
+    return UTILISATION_TARGET * fsum(rps for rps, _ in samples) / fsum(utilisation for _, utilisation in samples)
 
 
 def _initial_state(now: float, load: _Load, slo_share: float, *, replicas_would_help: bool) -> CapacityState:
@@ -150,24 +164,33 @@ def _initial_state(now: float, load: _Load, slo_share: float, *, replicas_would_
     )
 
 
+def _follow_revision(state: CapacityState, revision: str | None, load: _Load) -> CapacityState:
+    """Start again from the current load once another pod template serves it all. The target does not rise by that."""
+    if revision is None or revision == state.revision:
+        return state
+    if state.revision is None:
+        return replace(state, revision=revision)
+    known_throughput = min(state.safe_throughput, state.throughput_ceiling or inf)
+    safe_throughput = min(known_throughput, MIN_PROBE_FACTOR * load.throughput)
+    fresh = CapacityState(state.at, tokens_per_request=state.tokens_per_request, errors=state.errors, revision=revision)
+    return replace(
+        fresh, safe_throughput=safe_throughput, typical_throughput=load.throughput, violated_at=state.violated_at
+    )
+
+
 def _update_averages(
     view: ServiceView, state: CapacityState, load: _Load, slo_share: float, elapsed_seconds: float
 ) -> CapacityState:
-    """Add this tick's load to the regression, the moving averages and the recent peak, and relax the ceiling."""
-    regression = state.itl_regression
-    if slo_share <= 1.0 and not _utilisation_samples(view):  # a saturated server would bend the line
-        regression_decay = 0.5 ** (elapsed_seconds / REGRESSION_HALF_LIFE_SECONDS)
-        regression = add_regression_point(
-            regression, load.batch_size, load.itl_seconds, weight=elapsed_seconds, decay=regression_decay
-        )
+    """Add this tick's load to the moving averages and the recent peak, and relax the ceiling."""
     decay = 0.5 ** (elapsed_seconds / BASELINE_HALF_LIFE_SECONDS)
-    ceiling_growth = 2.0 - decay  # the ceiling grows by the share by which the averages decay
+    # The ceiling grows by the share by which the averages decay, but a quiet night says nothing about it.
+    is_near_ceiling = CONTRADICTION_FACTOR * load.throughput >= (state.throughput_ceiling or inf)
+    ceiling_growth = 2.0 - decay if is_near_ceiling else 1.0
     length_change = load.tokens_per_request - state.tokens_per_request
     excess_errors = (view.level.errors or 0.0) - state.errors
     return replace(
         state,
         at=view.now,
-        itl_regression=regression,
         tokens_per_request=state.tokens_per_request + _probe_weight(elapsed_seconds) * length_change,
         typical_throughput=decay * state.typical_throughput + (1.0 - decay) * load.throughput,
         # The violation that set the ceiling may have had another cause.
@@ -204,8 +227,19 @@ def _back_off(state: CapacityState, throughput: float) -> CapacityState:
     return replace(
         state,
         safe_throughput=min(state.safe_throughput or inf, throughput),
-        throughput_ceiling=min(state.throughput_ceiling or inf, throughput),
+        throughput_ceiling=min(_confirmed_ceiling(state), throughput),
+        has_saturated=True,
     )
+
+
+def _confirmed_ceiling(state: CapacityState) -> float:
+    """Return the ceiling if a saturation has set it, and otherwise infinity."""
+    return state.throughput_ceiling if state.has_saturated and state.throughput_ceiling else inf
+
+
+def without_ceiling(state: CapacityState) -> CapacityState:
+    """Return the state with the capacity as only a lower bound."""
+    return replace(state, throughput_ceiling=None, has_saturated=False)
 
 
 def _back_off_from_peak(state: CapacityState, current_throughput: float = 0.0) -> CapacityState:
@@ -227,19 +261,30 @@ def _back_off_for_queueing(state: CapacityState) -> CapacityState:
     """Lower the ceiling to just below the throughput at which requests began to queue."""
     # The second term keeps one permanently slow replica from lowering the ceiling a little on every tick.
     ceiling = max(QUEUEING_BACKOFF_FACTOR * _peak_throughput(state), BACKOFF_FACTOR * state.safe_throughput)
-    return replace(state, throughput_ceiling=min(state.throughput_ceiling or inf, ceiling))
+    return replace(state, throughput_ceiling=min(_confirmed_ceiling(state), ceiling), has_saturated=True)
 
 
-def _probe_upwards(state: CapacityState, slo_share: float, weight: float) -> CapacityState:
-    """Move the safe throughput, by the fraction `weight`, towards somewhat more than the recent peak."""
+def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, weight: float) -> CapacityState:
+    """Raise the lower bound to the recent peak, and move it by the fraction `weight` towards somewhat more."""
     peak = _peak_throughput(state)
-    factor = MIN_PROBE_FACTOR
-    if slo_share >= INFORMATIVE_SLO_SHARE:
-        factor = max(MIN_PROBE_FACTOR, min(PROBE_BELOW_SLO_SHARE / slo_share, MAX_PROBE_FACTOR))
+    if peak > CONTRADICTION_FACTOR * (state.throughput_ceiling or inf):
+        state = without_ceiling(state)
+    factor = MIN_PROBE_FACTOR if _utilisation_samples(view) else AMPLE_PROBE_FACTOR
+    if headroom is Headroom.SOME:
+        slo_share = (view.level.latency or 0.0) / view.policy.spec.slo.latency
+        factor = max(MIN_PROBE_FACTOR, min(SOME_SLO_SHARE / slo_share, MAX_PROBE_FACTOR))
     safe_throughput = state.safe_throughput + weight * max(factor * peak - state.safe_throughput, 0.0)
-    ceiling_goal = min(MIN_PROBE_FACTOR * peak, state.typical_throughput)
-    ceiling = _lift_ceiling(state.throughput_ceiling, ceiling_goal, weight)
-    return replace(state, safe_throughput=safe_throughput, throughput_ceiling=ceiling)
+    ceiling = _lift_ceiling(state.throughput_ceiling, min(MIN_PROBE_FACTOR * peak, state.typical_throughput), weight)
+    state = replace(state, safe_throughput=safe_throughput, throughput_ceiling=ceiling)
+    if is_capacity_measured(state, view):  # a known limit is approached with care
+        return state
+    return _raise_to(state, factor * peak if headroom is Headroom.AMPLE else peak)
+
+
+def _raise_to(state: CapacityState, throughput: float) -> CapacityState:
+    """Raise the lower bound, and any ceiling, to a throughput that a replica has shown that it can sustain."""
+    ceiling = state.throughput_ceiling and max(state.throughput_ceiling, throughput)
+    return replace(state, safe_throughput=max(state.safe_throughput, throughput), throughput_ceiling=ceiling)
 
 
 def _lift_ceiling(ceiling: float | None, goal: float, weight: float) -> float | None:
@@ -250,23 +295,32 @@ def _lift_ceiling(ceiling: float | None, goal: float, weight: float) -> float | 
     return ceiling and ceiling + weight * max(goal - ceiling, 0.0)
 
 
+def _is_slow_for_its_prompts(view: ServiceView) -> bool:
+    """Return whether first tokens are late on at most half of the replicas, and no request waits.
+
+    A long prompt does that at any load.
+    """
+    violated = {objective.name for objective in view.level.objectives if objective.violated}
+    slow = [member for member in view.serving if (member.facts.quantile or 0.0) > view.policy.spec.slo.latency]
+    return violated <= {Signal.TTFT} and 2 * len(slow) <= len(view.serving) and waiting_in_servers(view) == 0.0
+
+
 def _requests_begin_to_queue(view: ServiceView) -> bool:
-    """Return whether time to first token is high on some replicas only: the sole warning on servers with few slots."""
+    """Return whether requests wait, and first tokens are late on some replicas: the sole warning with few slots."""
     samples = (fresh_value(member.seen.signal(Signal.TTFT)) for member in view.serving if member.seen)
     ttft_seconds = [value for value in samples if value is not None]
     slo_seconds = view.policy.spec.slo.ttft
-    if slo_seconds is None or not ttft_seconds:
+    if slo_seconds is None or not ttft_seconds or not waiting_in_servers(view):
         return False
-    threshold_seconds = max(INFORMATIVE_SLO_SHARE * slo_seconds, SLOW_MEDIAN_FACTOR * median_low(ttft_seconds))
+    threshold_seconds = max(AMPLE_SLO_SHARE * slo_seconds, SLOW_MEDIAN_FACTOR * median_low(ttft_seconds))
     queueing_replicas = sum(value > threshold_seconds for value in ttft_seconds)
     return queueing_replicas >= QUEUEING_REPLICA_SHARE * len(ttft_seconds)
 
 
 def _convert_to_tokens(state: CapacityState, tokens_per_request: float) -> CapacityState:
-    """Convert a state that was learned in requests/s to tokens/s. The regression cannot be converted, and restarts."""
+    """Convert a state that was learned in requests/s to tokens/s."""
     return replace(
         state,
-        itl_regression=(0.0, 0.0, 0.0, 0.0, 0.0),
         tokens_per_request=tokens_per_request,
         safe_throughput=state.safe_throughput * tokens_per_request,
         typical_throughput=state.typical_throughput * tokens_per_request,
@@ -304,13 +358,12 @@ def _measure_load(view: ServiceView, state: CapacityState | None) -> _Load | Non
         if instance.ready_at is not None and view.now - instance.ready_at < window_seconds:
             continue
         tokens_per_second = fresh_value(instance.signal(Signal.TOKENS))
-        itl_seconds = fresh_value(instance.signal(Signal.ITL_MEAN))
-        if tokens_per_second and itl_seconds:
-            in_tokens.append((tokens_per_second * itl_seconds, tokens_per_second, rps))
+        if tokens_per_second:
+            in_tokens.append((tokens_per_second, rps))
         elif Signal.TOKENS not in instance.signals or not is_learned_in_tokens:
-            in_requests.append((member.facts.in_flight or 0.0, rps, rps))
+            in_requests.append((rps, rps))
     samples = in_tokens or in_requests
     if not samples:
         return None
-    batch_size, throughput, total_rps = (fsum(column) for column in zip(*samples, strict=True))
-    return _Load(batch_size / len(samples), throughput / len(samples), throughput / total_rps)
+    throughput, total_rps = (fsum(column) for column in zip(*samples, strict=True))
+    return _Load(throughput / len(samples), throughput / total_rps)

@@ -1,0 +1,32 @@
+"""Limit how far a fleet grows for a load whose effect on the servers is not known yet.
+
+A rise shows in the arrival rate about a minute before it shows in the servers' throughput and latency. Dividing the new
+rate by a capacity that is only the load seen so far would multiply the fleet.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from trimtab_controller.decide.replicas.headroom import Headroom, measure_headroom
+from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.replicas_state import CapacityState
+
+CAUTIOUS_GROWTH = 1.5
+"""The factor by which a fleet may grow meanwhile, if it may need to. Higher ends an overload sooner, but overshoots."""
+
+
+def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
+    """Return the multiple of the serving replicas that a new rise may ask for."""
+    headroom = measure_headroom(view, 0.0 if capacity is None else capacity.errors)
+    if is_capacity_measured(capacity, view):
+        return inf if headroom <= Headroom.NONE else CAUTIOUS_GROWTH
+    if headroom is Headroom.OVERLOADED and _is_within_lower_bound(capacity):
+        return inf  # the replicas are full at that bound, so it is not far too low
+    return 1.0 if headroom is Headroom.AMPLE else CAUTIOUS_GROWTH
+
+
+def _is_within_lower_bound(capacity: CapacityState | None) -> bool:
+    """Return whether the replicas' recent throughput has stayed within what they were known to sustain."""
+    return capacity is not None and bool(capacity.recent) and capacity.recent[0][1] <= capacity.safe_throughput

@@ -1,0 +1,52 @@
+"""Decide how many replicas stay although the load needs fewer now, so that the fleet does not flap.
+
+Each start loads a model and begins with an empty cache, so the threshold for removing a replica lies below the one for
+adding it, and a new replica stays for some time.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from trimtab_controller.decide.replicas.rollout import is_rolling_out
+from trimtab_controller.decide.view import ServiceView
+from trimtab_controller.model.reason import Code, Reason
+from trimtab_controller.model.replicas_state import RecentDemandState
+
+STABILIZATION_SECONDS = 300.0
+"""How long a peak keeps its replicas, and how long a new replica serves at least. It is the HPA's default."""
+SCALE_DOWN_MARGIN = 1.08
+"""A replica is removed only if the others can serve this multiple of the peak. Lower saves replicas, but noise then
+restarts them.
+"""
+
+
+class Stabilized(NamedTuple):
+    """The replicas to keep, why they are kept if the load needs fewer, and when they last rose beyond the fleet."""
+
+    replicas: int
+    reason: Reason
+    raised_at: float | None
+
+
+def stabilize(
+    view: ServiceView, before: RecentDemandState, needed: int, with_margin: int | None, warm_up_seconds: float
+) -> Stabilized:
+    """Return the replicas to keep. They rise at once, and fall only as far as the margin allows.
+
+    Args:
+        needed: the replicas for the forecast load and for the recent peak.
+        with_margin: those for `SCALE_DOWN_MARGIN` times that peak; None if data is missing.
+    """
+    hold_seconds = warm_up_seconds + STABILIZATION_SECONDS
+    is_just_raised = before.raised_at is not None and 0.0 <= view.now - before.raised_at < hold_seconds
+    has_rollout = is_rolling_out(view, stalled_after_seconds=hold_seconds)
+    may_fall = with_margin is not None and not (is_just_raised or has_rollout)
+    running = max(before.stabilized_replicas, 0 if view.scale is None else view.scale.spec_replicas)
+    replicas = max(needed, min(running, with_margin or 0), 0 if may_fall else before.stabilized_replicas)
+    starts_replicas = replicas > max(before.stabilized_replicas, len(view.fleet))
+    minutes = (hold_seconds if is_just_raised else STABILIZATION_SECONDS) / 60.0
+    reason = (
+        Code.RollingOut(replicas=replicas) if has_rollout else Code.RecentDemand(replicas=replicas, minutes=minutes)
+    )
+    return Stabilized(replicas, reason, view.now if starts_replicas else before.raised_at)

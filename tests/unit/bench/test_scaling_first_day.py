@@ -1,0 +1,87 @@
+"""The autoscaler on its first day, in a closed loop with simulated servers and the HPA model."""
+
+from dataclasses import replace
+from math import inf
+
+import pytest
+
+from bench.scaling import first_day
+from bench.scaling.profiles import PROFILES
+from bench.scaling.scalers import Trimtab
+from bench.scaling.service import COLD_START_SECONDS, SYNC_SECONDS, Service, simulate_scaling
+from bench.scaling.traces import Trace
+from trimtab_controller.model.replicas_state import ArrivalsState, CapacityState, ReplicasState
+
+FLEET = first_day.FLEET_REPLICAS
+
+
+def run_start(name, fleet, minutes):
+    """Return the replicas from the rise on, and the share of SLO violations, for a shortened start."""
+    case = first_day.make_case(name, fleet, seed=1)
+    rise_at = first_day.STARTS[name].seconds
+    case = replace(case, shape=replace(case.shape, at=[*case.shape.at[:-1], rise_at + 60.0 * minutes]))
+    outcome = case.run(Trimtab(case.profile))
+    return outcome.replicas[int(rise_at / SYNC_SECONDS) :], outcome.violation_ratio
+
+
+def flat(rps, minutes):
+    return Trace("flat", [0.0, 60.0 * minutes], [rps, rps])
+
+
+@pytest.mark.parametrize("fleet", ["cache", "few", "answers"])
+def test_a_fleet_that_was_first_seen_at_a_fifth_of_its_load_is_not_multiplied(fleet):
+    replicas, violation_ratio = run_start("quiet", fleet, minutes=20)
+    assert max(replicas) <= 1.5 * FLEET
+    assert violation_ratio <= 0.05
+
+
+@pytest.mark.parametrize("fleet", ["cache", "few"])
+def test_a_rise_beyond_the_capacity_gets_its_replicas_within_a_startup_time_and_at_most_twice(fleet):
+    replicas, _ = run_start("outgrown", fleet, minutes=10)
+    assert replicas[int(COLD_START_SECONDS / SYNC_SECONDS)] >= 2 * FLEET
+    assert max(replicas) <= 4 * FLEET
+
+
+def test_a_false_ceiling_of_an_earlier_release_is_corrected_within_an_hour():
+    profile = PROFILES["few"]
+    ceiling = profile.knee.rps * profile.output_tokens / 6
+    capacity = CapacityState(0.0, tokens_per_request=profile.output_tokens, safe_throughput=ceiling)
+    capacity = replace(capacity, throughput_ceiling=ceiling, typical_throughput=ceiling / 2, violated_at=-inf)
+    scaler = Trimtab(profile)
+    scaler.warm_start(ReplicasState(capacity=capacity, arrivals=ArrivalsState(0.0)), 0.0)
+    outcome = simulate_scaling(flat(3.0, 60), profile, scaler, initial_replicas=17)
+    assert outcome.replicas[-1] <= 6
+    assert outcome.violation_ratio <= 0.05
+
+
+class ReplacedGpus(Service):
+    """From `ROLLOUT_AT`, new replicas have another profile."""
+
+    ROLLOUT_AT = 1800.0
+
+    def __init__(self, old, new):
+        super().__init__(old, SYNC_SECONDS, seed=1)
+        self.new = new
+
+    def step_rollout(self, *arguments):
+        self._profile = self.new
+        super().step_rollout(*arguments)
+
+
+def test_a_rollout_to_faster_gpus_keeps_its_replicas_and_then_learns_their_capacity():
+    fast = PROFILES["few"]
+    curve = tuple((size, 2 * seconds) for size, seconds in fast.step_curve)
+    slow = replace(fast, step_curve=curve)
+    service = ReplacedGpus(slow, fast)
+    scaler = Trimtab(slow)
+    during = []
+
+    def record(observation):
+        if len({pod.revision for pod in observation.pods}) > 1:
+            during.append(len(observation.pods))
+        return scaler(observation)
+
+    options = {"service": service, "rollout_at": service.ROLLOUT_AT, "initial_replicas": 6}
+    outcome = simulate_scaling(flat(3.0, 90), slow, record, **options)
+    assert min(during) >= during[0] >= 6
+    assert outcome.replicas[-1] <= 4
