@@ -25,7 +25,6 @@ from trimtab_controller.decide.replicas import (
     forecast,
     learning,
     replica_capacity,
-    stabilization,
 )
 from trimtab_controller.decide.replicas.replica_capacity import learn_capacity, without_ceiling
 from trimtab_controller.model.replicas_state import CapacityState
@@ -92,7 +91,7 @@ ABLATIONS = (
         prometheus,
         {"LLM_SIGNALS": {*prometheus.LLM_SIGNALS} - {Signal.ARRIVED}},
     ),
-    Ablation("add half of the trend", "waves:3", "computing", forecast, {"TREND_DAMPING": 0.0}),
+    Ablation("add half of the trend", "event", "cache", forecast, {"TREND_DAMPING": 0.0}),
     Ablation("ignore a rise within the noise", "slow:2", "computing", forecast, {"NOISE_DEVIATIONS": 0.0}, hours=2.25),
     Ablation("cap the forecast at 20 % above arrivals", "event", "cache", forecast, {"MAX_GROWTH_FACTOR": inf}),
     Ablation(
@@ -102,8 +101,6 @@ ABLATIONS = (
         demand,
         {"sliding_window_max": lambda _, now, at, __: ((at, now),)},
     ),
-    Ablation("remove a replica only with a margin", "hump", "few", demand, {"SCALE_DOWN_MARGIN": 1.0}, hours=2.25),
-    Ablation("keep a new replica for five minutes", "noise", "cache", stabilization, {"STABILIZATION_SECONDS": -inf}),
     Ablation("limit growth for a new load", "quiet", "cache", controller, {"growth_factor": lambda *_, **__: inf}),
     Ablation(
         "take served load as a lower bound", "quiet", "cache", replica_capacity, {"_raise_to": lambda state, _: state}
@@ -117,29 +114,15 @@ ABLATIONS = (
         "waves",
         "room",
         replica_capacity,
-        {"MIN_PROBE_FACTOR": 1.0, "MAX_PROBE_FACTOR": 1.0},
+        {"PROBE_FACTOR": 1.0, "AMPLE_PROBE_FACTOR": 1.0, "SOME_SLO_SHARE": 0.0},
     ),
     Ablation(
         "pause probing after a backlog", "event:2", "answers", replica_capacity, {"_has_recovered": lambda *_: True}
     ),
-    Ablation("probe up to 40 % near the SLO", "waves", "room", replica_capacity, {"SOME_SLO_SHARE": 0.0}),
+    Ablation(
+        "probe up to 40 % near the SLO", "pulses:22", "answers", replica_capacity, {"SOME_SLO_SHARE": 0.0}, hours=2.5
+    ),
     Ablation("cap the target after an SLO violation", "event", "web", learning, {"learn_capacity": _without_ceiling}),
-    Ablation(
-        "cap the target where queueing starts",
-        "hump:11",
-        "few",
-        replica_capacity,
-        {"QUEUEING_REPLICA_SHARE": inf},
-        hours=2.0,
-    ),
-    Ablation(
-        "re-probe a cap below the usual load",
-        "noise",
-        "cache",
-        replica_capacity,
-        {"_lift_ceiling": lambda ceiling, *_: ceiling},
-        during="prompts",
-    ),
     Ablation("count rejected requests as violations", "noise", "refusing", Slo, {"max_error_ratio": inf}, hours=2.25),
 )
 

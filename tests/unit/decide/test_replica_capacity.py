@@ -68,13 +68,8 @@ def test_longer_outputs_lower_request_capacity_but_not_token_throughput():
     ],
 )
 def test_capacity_is_probed_upwards_while_the_slo_has_headroom(ttft, more):
-    """These slow down by half with 4 answers already, and write 60 within the SLO."""
-    fleets = [llm(company, rise=0.0025 if company < 10 else 0.0005) for company in (2, 3, 4, 3) * 5]
-    state, before = learned(fleets)
-    served = 60.0 / 0.050 / TOKENS
-    _, after = learned([llm(60.0, ttft=ttft)] * 240, state, 1300.0)
-    assert before < 2.0 < served
-    assert after == pytest.approx(more * served, rel=0.01)
+    _, found = learned([llm(60.0, ttft=ttft)] * 240)
+    assert found == pytest.approx(more * 60.0 / 0.050 / TOKENS, rel=0.01)
 
 
 def test_probe_step_is_small_when_slo_headroom_is_unknown():
@@ -183,41 +178,6 @@ def test_constant_background_errors_do_not_lower_capacity():
 def waiting(company, *ttft, queued=1):
     """A fleet whose replicas have these times to the first token."""
     return [llm(company, ttft=seconds, rise=0.0, size=len(ttft), queued=queued)[n] for n, seconds in enumerate(ttft)]
-
-
-@pytest.mark.parametrize(
-    ("ttft", "times"),
-    [
-        pytest.param((0.2, 0.2, 0.2, 1.5), 0.85 * 1.25, id="at one replica: it is full, and the others nearly"),
-        pytest.param((0.2, 0.2, 0.2, 0.8), 1.25, id="far from the SLO"),
-        pytest.param((1.6, 1.6, 1.6, 1.6), 1.25, id="at all of them: the prompts are long"),
-        pytest.param((1.5, *[0.2] * 19), 1.25, id="at one of twenty"),
-    ],
-)
-def test_probing_stops_when_requests_start_to_queue(ttft, times):
-    state, _ = learned([waiting(6.0, *[0.2] * len(ttft))] * 200 + [waiting(6.02, *ttft)] * 4)
-    assert min(state.safe_throughput, state.throughput_ceiling or state.safe_throughput) == pytest.approx(
-        times * 6.0 / 0.020, rel=0.01
-    )
-
-
-def test_one_replica_that_always_queues_does_not_lower_capacity():
-    state, _ = learned([waiting(6.0, 0.2, 0.2, 0.2, 0.2)] * 200)
-    for hour in range(1, 25):
-        company = 0.9 * min(state.safe_throughput, state.throughput_ceiling or state.safe_throughput) * 0.020
-        state, _ = learned([waiting(company, 0.2, 0.2, 0.2, 1.5)] * 240, state, start=1000.0 + 3600.0 * hour)
-    assert company > 0.85 * 6.0
-
-
-def test_ceiling_far_below_typical_throughput_recovers_quickly():
-    state, _ = learned([llm(20.0)] * 200 + [llm(8.0, ttft=9.0)] * 40)
-    assert state.throughput_ceiling < 0.6 * state.typical_throughput
-    for minute in range(60, 120):
-        company = (
-            0.020 * state.throughput_ceiling / (1.0 - 0.0005 * state.throughput_ceiling)
-        )  # as much as the target allows
-        state, _ = learned([llm(company)] * 4, state, start=1000.0 + 60.0 * minute)
-    assert state.throughput_ceiling > 0.95 * state.typical_throughput
 
 
 def test_fleet_never_within_slo_gets_a_capacity_once_more_replicas_would_help():

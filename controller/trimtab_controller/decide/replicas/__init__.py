@@ -6,8 +6,10 @@ maxReplicas between `rules.max.floor` and `rules.max.ceiling`. "The floor" alone
 Each tick runs these steps, in `controller.decide`:
 
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the throughput that one replica sustains within the SLO
-   (`replica_capacity`), and how long a pod takes to start (`warmup`).
+   (`replica_capacity`, from the fleet's `headroom` and for each `rollout` anew),
+   and how long a pod takes to start (`warmup`).
 2. Compute a floor. `demand` divides the forecast arrival rate (`forecast`) by the capacity of one replica.
+   `growth_limit` waits for the effect of a new load, and `stabilization` keeps the count from flapping.
    `error_budget` keeps replicas for load that returns faster than they start.
    `schedule` and `due_jobs` give floors of their own, and the highest one counts.
 3. Check that the HPA may be changed at all (`preconditions`).

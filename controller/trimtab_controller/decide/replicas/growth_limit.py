@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import inf
 
 from trimtab_controller.decide.replicas.headroom import Headroom, measure_headroom
-from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured
+from trimtab_controller.decide.replicas.replica_capacity import is_capacity_measured, reports_utilisation
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.replicas_state import CapacityState
 
@@ -19,6 +19,8 @@ CAUTIOUS_GROWTH = 1.5
 
 def growth_factor(view: ServiceView, capacity: CapacityState | None) -> float:
     """Return the multiple of the serving replicas that a new rise may ask for."""
+    if reports_utilisation(view):
+        return inf
     headroom = measure_headroom(view, 0.0 if capacity is None else capacity.errors)
     if is_capacity_measured(capacity, view):
         return inf if headroom <= Headroom.NONE else CAUTIOUS_GROWTH

@@ -11,14 +11,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from math import fsum, inf
-from statistics import median_low
 from typing import NamedTuple
 
-from trimtab_controller.decide.outliers import SLOW_MEDIAN_FACTOR
 from trimtab_controller.decide.replicas.admission_load import overload_reason
 from trimtab_controller.decide.replicas.arrival_rate import RATE_WINDOW_SECONDS
 from trimtab_controller.decide.replicas.headroom import (
-    AMPLE_SLO_SHARE,
     SOME_SLO_SHARE,
     Headroom,
     measure_headroom,
@@ -34,13 +31,9 @@ UTILISATION_TARGET = 0.7
 """The target for servers that report their utilisation. The rest is headroom for bursts."""
 BACKOFF_FACTOR = 0.85
 """After an SLO violation, the ceiling is this share of the throughput at which it happened."""
-QUEUEING_BACKOFF_FACTOR = 0.95
-"""The milder backoff when requests only begin to queue."""
-QUEUEING_REPLICA_SHARE = 0.25
-"""Queueing counts once it shows on this share of the replicas. With less, one unlucky replica caps a whole fleet."""
 PROBE_SECONDS = 300.0
 """The time constant with which the safe throughput follows a probe. Shorter learns faster, but overshoots."""
-MIN_PROBE_FACTOR = 1.15
+PROBE_FACTOR = 1.15
 """A probe aims at this multiple of the recent peak throughput."""
 AMPLE_PROBE_FACTOR = 1.25
 """The same far from the SLO, without a utilisation. Higher learns sooner, but a server may saturate without warning."""
@@ -78,7 +71,12 @@ def target_rps_per_replica(state: CapacityState | None, view: ServiceView) -> fl
 
 def is_capacity_measured(state: CapacityState | None, view: ServiceView) -> bool:
     """Return whether the target rests on a saturation or on utilisation. If not, it is only a lower bound."""
-    return (state is not None and state.has_saturated) or bool(_utilisation_samples(view))
+    return (state is not None and state.has_saturated) or reports_utilisation(view)
+
+
+def reports_utilisation(view: ServiceView) -> bool:
+    """Return whether the servers' utilisation shows their capacity at any load."""
+    return bool(_utilisation_samples(view))
 
 
 def learn_capacity(
@@ -135,8 +133,6 @@ def _probe_or_back_off(
         state = _back_off_for_admission(state, view)
     elif slo_share > 1.0 and replicas_would_help and not is_load_rising and not _is_slow_for_its_prompts(view):
         state = _back_off_from_peak(state)
-    if is_busy and not is_load_rising and _requests_begin_to_queue(view):
-        state = _back_off_for_queueing(state)
     return state
 
 
@@ -171,7 +167,7 @@ def _follow_revision(state: CapacityState, revision: str | None, load: _Load) ->
     if state.revision is None:
         return replace(state, revision=revision)
     known_throughput = min(state.safe_throughput, state.throughput_ceiling or inf)
-    safe_throughput = min(known_throughput, MIN_PROBE_FACTOR * load.throughput)
+    safe_throughput = min(known_throughput, PROBE_FACTOR * load.throughput)
     fresh = CapacityState(state.at, tokens_per_request=state.tokens_per_request, errors=state.errors, revision=revision)
     return replace(
         fresh, safe_throughput=safe_throughput, typical_throughput=load.throughput, violated_at=state.violated_at
@@ -224,17 +220,13 @@ def _has_recovered(state: CapacityState, seconds: float) -> bool:
 
 def _back_off(state: CapacityState, throughput: float) -> CapacityState:
     """Limit both the safe throughput and the ceiling to `throughput`, after an SLO violation."""
+    confirmed_ceiling = state.throughput_ceiling if state.has_saturated else None
     return replace(
         state,
         safe_throughput=min(state.safe_throughput or inf, throughput),
-        throughput_ceiling=min(_confirmed_ceiling(state), throughput),
+        throughput_ceiling=min(confirmed_ceiling or inf, throughput),
         has_saturated=True,
     )
-
-
-def _confirmed_ceiling(state: CapacityState) -> float:
-    """Return the ceiling if a saturation has set it, and otherwise infinity."""
-    return state.throughput_ceiling if state.has_saturated and state.throughput_ceiling else inf
 
 
 def without_ceiling(state: CapacityState) -> CapacityState:
@@ -257,25 +249,17 @@ def _back_off_for_admission(state: CapacityState, view: ServiceView) -> Capacity
     return state if saturated_rps is None else _back_off_from_peak(state, saturated_rps * state.tokens_per_request)
 
 
-def _back_off_for_queueing(state: CapacityState) -> CapacityState:
-    """Lower the ceiling to just below the throughput at which requests began to queue."""
-    # The second term keeps one permanently slow replica from lowering the ceiling a little on every tick.
-    ceiling = max(QUEUEING_BACKOFF_FACTOR * _peak_throughput(state), BACKOFF_FACTOR * state.safe_throughput)
-    return replace(state, throughput_ceiling=min(_confirmed_ceiling(state), ceiling), has_saturated=True)
-
-
 def _probe_upwards(view: ServiceView, state: CapacityState, headroom: Headroom, weight: float) -> CapacityState:
     """Raise the lower bound to the recent peak, and move it by the fraction `weight` towards somewhat more."""
     peak = _peak_throughput(state)
     if peak > CONTRADICTION_FACTOR * (state.throughput_ceiling or inf):
         state = without_ceiling(state)
-    factor = MIN_PROBE_FACTOR if _utilisation_samples(view) else AMPLE_PROBE_FACTOR
+    factor = PROBE_FACTOR if reports_utilisation(view) else AMPLE_PROBE_FACTOR
     if headroom is Headroom.SOME:
         slo_share = (view.level.latency or 0.0) / view.policy.spec.slo.latency
-        factor = max(MIN_PROBE_FACTOR, min(SOME_SLO_SHARE / slo_share, MAX_PROBE_FACTOR))
+        factor = max(PROBE_FACTOR, min(SOME_SLO_SHARE / slo_share, MAX_PROBE_FACTOR))
     safe_throughput = state.safe_throughput + weight * max(factor * peak - state.safe_throughput, 0.0)
-    ceiling = _lift_ceiling(state.throughput_ceiling, min(MIN_PROBE_FACTOR * peak, state.typical_throughput), weight)
-    state = replace(state, safe_throughput=safe_throughput, throughput_ceiling=ceiling)
+    state = replace(state, safe_throughput=safe_throughput)
     if is_capacity_measured(state, view):  # a known limit is approached with care
         return state
     return _raise_to(state, factor * peak if headroom is Headroom.AMPLE else peak)
@@ -287,14 +271,6 @@ def _raise_to(state: CapacityState, throughput: float) -> CapacityState:
     return replace(state, safe_throughput=max(state.safe_throughput, throughput), throughput_ceiling=ceiling)
 
 
-def _lift_ceiling(ceiling: float | None, goal: float, weight: float) -> float | None:
-    """Raise a throughput ceiling by the fraction `weight` of its distance to `goal`. None stays None.
-
-    A ceiling that is lower than the typical throughput had a temporary cause, such as long prompts, and should recover.
-    """
-    return ceiling and ceiling + weight * max(goal - ceiling, 0.0)
-
-
 def _is_slow_for_its_prompts(view: ServiceView) -> bool:
     """Return whether first tokens are late on at most half of the replicas, and no request waits.
 
@@ -303,18 +279,6 @@ def _is_slow_for_its_prompts(view: ServiceView) -> bool:
     violated = {objective.name for objective in view.level.objectives if objective.violated}
     slow = [member for member in view.serving if (member.facts.quantile or 0.0) > view.policy.spec.slo.latency]
     return violated <= {Signal.TTFT} and 2 * len(slow) <= len(view.serving) and waiting_in_servers(view) == 0.0
-
-
-def _requests_begin_to_queue(view: ServiceView) -> bool:
-    """Return whether requests wait, and first tokens are late on some replicas: the sole warning with few slots."""
-    samples = (fresh_value(member.seen.signal(Signal.TTFT)) for member in view.serving if member.seen)
-    ttft_seconds = [value for value in samples if value is not None]
-    slo_seconds = view.policy.spec.slo.ttft
-    if slo_seconds is None or not ttft_seconds or not waiting_in_servers(view):
-        return False
-    threshold_seconds = max(AMPLE_SLO_SHARE * slo_seconds, SLOW_MEDIAN_FACTOR * median_low(ttft_seconds))
-    queueing_replicas = sum(value > threshold_seconds for value in ttft_seconds)
-    return queueing_replicas >= QUEUEING_REPLICA_SHARE * len(ttft_seconds)
 
 
 def _convert_to_tokens(state: CapacityState, tokens_per_request: float) -> CapacityState:

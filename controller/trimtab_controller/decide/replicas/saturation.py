@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from math import fsum
+from math import ceil, fsum
 
 from trimtab_controller.decide.replicas.admission_load import overload_reason
+from trimtab_controller.decide.replicas.headroom import waiting_in_servers
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Overload
 from trimtab_controller.model.reason import Code, Reason
@@ -92,6 +93,8 @@ def _saturation_evidence(view: ServiceView) -> Reason | None:
     if view.admission is not None and view.waiting_at_gateways:
         return Code.RequestsWaiting(waiting=view.waiting_at_gateways, in_flight=view.admission.level.in_flight)
     reported_in_flight = fsum(m.facts.in_flight or 0.0 for m in view.serving)
+    if waiting := waiting_in_servers(view):
+        return Code.RequestsWaiting(waiting=ceil(waiting), in_flight=round(reported_in_flight))
     in_flight = reported_in_flight if queue is None else max(reported_in_flight, queue.in_flight)
     if limit is not None and in_flight >= BUSY_LIMIT_SHARE * limit:
         return Code.Busy(in_flight=in_flight, limit=limit)
