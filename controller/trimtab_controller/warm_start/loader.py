@@ -87,7 +87,7 @@ class WarmStartLoader:
                         "no past",
                         policy=policy.key,
                         message=why,
-                        effect="capacity is learned from live traffic within an hour",
+                        effect="capacity is learned from live traffic",
                     )
                 continue
             if policy.key not in self._requested_at:  # it was forgotten meanwhile

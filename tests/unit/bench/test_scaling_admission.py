@@ -1,6 +1,6 @@
 """In a closed loop with the HPA model, admission control does not delay a scale-up.
 
-These are a sample of the cases of `bench/scaling/admission.py`. docs/scaling.md reports all, including two exceptions.
+These are a sample of the cases of `bench/scaling/admission.py`.
 """
 
 from math import inf

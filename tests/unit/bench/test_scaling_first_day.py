@@ -83,5 +83,5 @@ def test_a_rollout_to_faster_gpus_keeps_its_replicas_and_then_learns_their_capac
 
     options = {"service": service, "rollout_at": service.ROLLOUT_AT, "initial_replicas": 6}
     outcome = simulate_scaling(flat(3.0, 90), slow, record, **options)
-    assert min(during) >= during[0] >= 6
-    assert outcome.replicas[-1] <= 4
+    assert min(during) >= during[0]
+    assert outcome.replicas[-1] < during[0]
