@@ -22,6 +22,7 @@ TIMEOUT_SECONDS = 60.0
 
 def install_quick_start(cluster: Cluster) -> None:
     """Install with `trimtab init` and kustomize, first in observe mode and then enforced."""
+    _lower_cpu_request()
     with _forward_ports():
         _wait_for_metrics()
         _run_trimtab("init", f"--image={TRIMTAB_IMAGE}")
@@ -37,6 +38,7 @@ def install_chart(cluster: Cluster) -> None:
 
     The servers lose their HPA first, so that `init` writes the other kind of policy: one without `scaling`.
     """
+    _lower_cpu_request()
     if (SOURCE / "fleet").exists():
         _remove_quick_start(cluster)
     run("kubectl", "-n", NAMESPACE, "delete", "hpa", SERVERS.name)
@@ -56,6 +58,12 @@ def install_chart(cluster: Cluster) -> None:
 
 
 INSTALLERS = {"quickstart": install_quick_start, "helm": install_chart}
+
+
+def _lower_cpu_request() -> None:
+    """Let the four gateway pods of a rollout be scheduled on a node with two cores."""
+    manifest = SOURCE / "manifests/components/gateway/deployment.yaml"
+    manifest.write_text(manifest.read_text().replace("cpu: 500m", "cpu: 100m"))
 
 
 def _remove_quick_start(cluster: Cluster) -> None:
