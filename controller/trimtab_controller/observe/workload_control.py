@@ -28,7 +28,7 @@ def is_control_needed(hpa: HpaView | None, replicas: int, clock: Clock) -> bool:
 
 
 def read_control(kube: KubeApi, path: str, deadline: Deadline) -> WorkloadControl:
-    """Return who controls the workload at an API path; nobody if it cannot be read.
+    """Return the controllers of the workload at an API path; none if it cannot be read.
 
     A failure is no problem to report, because the HPA's own status also reveals a conflict, only later.
     """

@@ -200,7 +200,7 @@ def declaring_managers(view: HpaView, annotation: str) -> set[str]:
 
 
 def policy_annotation(view: HpaView) -> str:
-    """Return the annotation in which Trimtab names the object's policy. Removing it hands the object over anew."""
+    """Return the annotation in which Trimtab names the object's policy. Removing it allows a new adoption."""
     is_declared = view.annotations.get(POLICY) == ADOPT and declaring_managers(view, POLICY)
     return ADOPTED_BY if is_declared else POLICY
 

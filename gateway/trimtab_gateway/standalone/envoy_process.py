@@ -87,7 +87,7 @@ class Envoy:
         self._exited.clear()
         self._last_lines.clear()
         try:
-            self._process = process = subprocess.Popen(  # noqa: S603, ASYNC220 - the user's own Envoy; see _with_parent
+            self._process = process = subprocess.Popen(  # noqa: S603, ASYNC220 - the user's own Envoy, and a brief fork
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,

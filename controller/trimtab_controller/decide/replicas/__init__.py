@@ -6,7 +6,7 @@ maxReplicas between `rules.max.floor` and `rules.max.ceiling`. "The floor" alone
 Each tick runs these steps, in `controller.decide`:
 
 1. Learn (`learning`): the arrival rate (`arrival_rate`), the throughput that one replica sustains within the SLO
-   (`replica_capacity`, from the fleet's `headroom` and for each `rollout` anew),
+   (`replica_capacity`, based on the fleet's `headroom`, and relearned after a `rollout`),
    and how long a pod takes to start (`warmup`).
 2. Compute a floor. `demand` divides the forecast arrival rate (`forecast`) by the capacity of one replica.
    `growth_limit` waits for the effect of a new load, and `stabilization` keeps the count from flapping.
