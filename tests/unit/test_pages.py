@@ -98,9 +98,9 @@ def test_policy_fragments_in_the_docs_are_valid(field, section):
 def test_the_readme_figures_match_the_benchmarks_page():
     rows = [
         re.findall(r"^\| .* \| \d\.\d+ \| \d\.\d+ \|$", (ROOT / page).read_text(), re.MULTILINE)
-        for page in ("README.md", "docs/benchmarks.md")
+        for page in ("README.md", "docs/results.md")
     ]
     assert len(rows[0]) == 3
     assert set(rows[0]) < set(rows[1])
     (cost,) = re.findall(r"adds .* median", (ROOT / "README.md").read_text())
-    assert cost in (ROOT / "docs" / "benchmarks.md").read_text()
+    assert cost in (ROOT / "docs" / "results.md").read_text()

@@ -15,7 +15,7 @@ class Scenario:
 
     Args:
         capacity: agents or requests per second with synthetic traffic, as `capacity.py` measures it.
-        trace_capacity: the same with the recorded trace that docs/benchmarks.md names, if the workload uses one.
+        trace_capacity: the same with the recorded trace that docs/results.md names, if the workload uses one.
         speedup: simulated seconds per real second. It is lower at higher request rates, to keep the CPU mostly idle.
         peer_speedup: the same for the peers. It is also their queue timeout in simulated seconds, because the shortest
             that they accept is one real second.
