@@ -22,6 +22,10 @@ WANTED_SECONDS = 60
 """TTL of a wake request in `Keys.wanted`. Clients that wait longer repeat it."""
 ADMISSION_GAUGE_SECONDS = 5.0
 """Age from which the gauges in `Keys.admission_counters` mean 0. Gateways with requests refresh them every second."""
+MAX_ENGINES = 256
+"""The most data-parallel ranks behind one address. Gateways keep a prefix index and a window for each."""
+MAX_OFFLOADED_CACHE_TOKENS = 1_000_000_000
+"""The largest offloaded cache of one server. A gateway's prefix index grows with it."""
 
 
 def policy_index_key(namespace: str) -> str:
@@ -82,7 +86,10 @@ class Keys:
 
     @property
     def inflight(self) -> str:
-        """Key of the hash in which each client's heartbeat stores its in-flight counts by endpoint."""
+        """Key of the hash in which each client's heartbeat stores its in-flight counts by endpoint.
+
+        A gateway repeats the load of a server with data-parallel ranks under `ENDPOINT#RANK`, rank by rank.
+        """
         return self._key("inflight")
 
     @property
@@ -128,6 +135,11 @@ class Keys:
         `admitted` (sent to a server), `refused` (answered by the gateway, or abandoned while waiting) and `late`
         (missed the SLO only because of their wait). `since` is the Unix time in ms at which counting began.
         Gauges: `waiting` and `in_flight`, as of the Unix time `at` in ms.
+
+        LLM requests with a negative priority are in none of those. They have the counters `low_priority_admitted` and
+        `low_priority_prefill_bytes` (their uncached prompt bytes), and the gauges `low_priority_waiting` and
+        `low_priority_in_flight`. The counter `prefill_bytes` has the uncached prompt bytes of the other admitted
+        requests. Gateways of 0.3.0 write none of these five.
         """
         return self._key("admission:counters")
 
@@ -303,9 +315,11 @@ class Endpoint:
     memory: float | None = None
     why: str = ""
     cache_tokens: int | None = None
-    """The size of an LLM server's prefix cache."""
+    """The size of an LLM server's prefix cache, summed over its engines."""
     serving_since: float | None = None
     """The Unix time at which an LLM server last started, which emptied its cache."""
+    engines: int | None = None
+    """The number of data-parallel ranks behind the address; None if there is one, or the number is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,6 +346,8 @@ class GatewaySettings:
     prefix_aware: bool = False
     models: tuple[str, ...] | None = None
     admission: Admission | None = None
+    data_parallel_size: int | None = None
+    offloaded_cache_tokens: int | None = None
 
     def as_document(self) -> dict[str, Any]:
         """Return the fields of a ranking document. Those that are off or unset are left out."""
@@ -368,6 +384,10 @@ class Ranking:
     """The model names that the policy lists; None if gateways should ask the servers."""
     admission: Admission | None = None
     """None unless gateways should hold requests while the fleet is full."""
+    data_parallel_size: int | None = None
+    """The ranks of every server, in place of each row's `engines`. 1 turns routing by rank off."""
+    offloaded_cache_tokens: int | None = None
+    """The size of each server's prefix cache outside GPU memory, for all its engines together."""
 
     @property
     def gateway_settings(self) -> GatewaySettings:
@@ -437,6 +457,7 @@ def ranking_document(
                 "why": str(row.why),
                 **({} if row.cache_tokens is None else {"cache_tokens": row.cache_tokens}),
                 **({} if row.serving_since is None else {"serving_since": row.serving_since}),
+                **({} if row.engines is None else {"engines": row.engines}),
             }
             for row in endpoints
         ],
@@ -478,6 +499,8 @@ def parse_ranking(text: str | bytes) -> Ranking:
         prefix_aware=document.get("prefix_aware") is True,
         models=_parse_models(document.get("models")),
         admission=_parse_admission(document.get("admission")),
+        data_parallel_size=_count_field(document, "data_parallel_size", 1, MAX_ENGINES),
+        offloaded_cache_tokens=_count_field(document, "offloaded_cache_tokens", 1, MAX_OFFLOADED_CACHE_TOKENS),
     )
 
 
@@ -526,7 +549,16 @@ def _parse_endpoint(row: Any) -> Endpoint:
         why=_string_field(row, "why") if "why" in row else "",
         cache_tokens=int(cache_tokens) if cache_tokens is not None and cache_tokens >= 1 else None,
         serving_since=_number_field(row, "serving_since", optional=True),
+        engines=_count_field(row, "engines", 2, MAX_ENGINES),
     )
+
+
+def _count_field(mapping: Mapping[str, Any], name: str, minimum: int, maximum: int) -> int | None:
+    """Return a field that is a whole number within the bounds, or else None: the ranking is usable without it."""
+    value = mapping.get(name)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= maximum:
+        return None
+    return int(value) if value == int(value) else None
 
 
 def _string_field(mapping: Mapping[str, Any], name: str) -> str:

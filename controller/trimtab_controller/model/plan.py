@@ -50,6 +50,7 @@ class RankedEndpoint:
     why: Reason = _NO_REASON
     cache_tokens: int | None = None
     serving_since: float | None = None
+    engines: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

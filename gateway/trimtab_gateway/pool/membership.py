@@ -21,6 +21,7 @@ class Member:
         is_last_resort: whether the source has another reason to keep requests from it.
         cache_tokens: the size of its prefix cache, if the source knows it.
         description: what else the source knows about it, for the dashboard.
+        engines: the number of its data-parallel ranks, if the source knows that it has several.
     """
 
     endpoint: str
@@ -29,6 +30,7 @@ class Member:
     is_last_resort: bool = False
     cache_tokens: int | None = None
     description: str = ""
+    engines: int | None = None
 
 
 class MembershipSource(Protocol):
