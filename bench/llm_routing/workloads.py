@@ -37,6 +37,8 @@ class Turn(NamedTuple):
     blocks: tuple[int, ...]
     input_tokens: int
     output_tokens: int
+    is_later_turn: bool = False
+    """Whether the prompt contains an earlier answer of its session."""
 
 
 User = Iterator[Turn]
