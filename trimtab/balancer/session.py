@@ -28,6 +28,11 @@ IDLE_AFTER_SECONDS = 2.0
 """Time without a pick or release after which heartbeats slow down."""
 IDLE_HEARTBEAT_SECONDS = 1.5
 """Heartbeat interval of an idle client. It must stay well below the row's TTL."""
+LONE_HEARTBEAT_SECONDS = 0.25
+"""Heartbeat interval of the only client that routes by prompt. A second client wakes it by announcing its first pick.
+
+A shorter one gives that pick fresher counts, and costs CPU time for rows that nobody reads.
+"""
 SUSPEND_AFTER_SECONDS = 10.0
 """Time without requests after which heartbeats stop, because hosted Redis may charge per command."""
 WAKE_REQUEST_SECONDS = WANTED_SECONDS / 4
@@ -240,6 +245,8 @@ class Session:
 
     def _period_seconds(self) -> float:
         """Return the heartbeat interval for the current number of clients and endpoints."""
+        if self.heartbeat.clients == 1 and self.keys.prefixes_changed in self.channels():
+            return LONE_HEARTBEAT_SECONDS
         return self.heartbeat.period_seconds(len(self.selector.names()))
 
     def on_error(self, error: Exception) -> float:

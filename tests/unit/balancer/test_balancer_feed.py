@@ -306,3 +306,22 @@ def test_async_balancer_without_an_event_loop_recommends_balancer():
     balancer = AsyncBalancer("models/llm", "redis://127.0.0.1:1")
     with pytest.raises(NoEndpoints, match="`Balancer` needs none"):
         balancer.pick()
+
+
+@pytest.mark.parametrize(
+    ("clients", "routes_by_prompt", "seconds"),
+    [
+        pytest.param(1, True, 0.25, id="alone, and woken by any other client's pick"),
+        pytest.param(2, True, 0.025, id="with another client"),
+        pytest.param(1, False, 0.025, id="alone, but nothing would wake it"),
+    ],
+)
+def test_a_busy_client_beats_rarely_while_no_other_reads_its_row(clients, routes_by_prompt, seconds):
+    world = World(fallback=("a", "b"))
+    world.core.prefixes.enabled = routes_by_prompt
+    world.session.heartbeat.clients = clients
+    world.core.take()
+    assert world.session.next_beat_seconds() == pytest.approx(seconds, rel=0.11)
+    world.now += 0.01
+    world.session.expect_peer_records()
+    assert world.session.needs_heartbeat()
