@@ -1,20 +1,27 @@
-"""Install Trimtab from the source under test, with the commands of the README and of docs/install.md."""
+"""Install Trimtab from the source under test, with the commands of docs/install.md as they are written."""
 
 from __future__ import annotations
 
 import os
+import re
+import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import requests
 
 from lab.e2e.cluster import CONTROLLER, GATEWAY, NAMESPACE, PROMETHEUS, REDIS, SERVERS, Cluster
 from lab.e2e.commands import run, wait_for
 from lab.e2e.images import TRIMTAB_IMAGE
-from lab.e2e.paths import LOGS, SOURCE
+from lab.e2e.paths import LOGS, ROOT, SOURCE
+from lab.manual import find_commands, read_section
 
+PAGE = ROOT / "docs" / "install.md"
+QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
+"""The page's sections, in order. The commands before them build the image, which the node already has."""
 SCRAPES_BEFORE_INIT = 3
 """`init` infers the scrape interval from the samples of each server."""
 TIMEOUT_SECONDS = 60.0
@@ -23,14 +30,8 @@ TIMEOUT_SECONDS = 60.0
 def install_quick_start(cluster: Cluster) -> None:
     """Install with `trimtab init` and kustomize, first in observe mode and then enforced."""
     _lower_cpu_request()
-    with _forward_ports():
-        _wait_for_metrics()
-        _run_trimtab("init", f"--image={TRIMTAB_IMAGE}")
-        _run_trimtab("plan")
-        run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
-        cluster.wait_until_ready(CONTROLLER)
-        run("sed", "-i", "s/mode: observe/mode: enforce/", "fleet/models.llm.yaml", cwd=SOURCE)
-        run("kubectl", "apply", "-k", "fleet", cwd=SOURCE)
+    _run_commands(quick_start_commands())
+    cluster.wait_until_ready(CONTROLLER)
 
 
 def install_chart(cluster: Cluster) -> None:
@@ -42,22 +43,40 @@ def install_chart(cluster: Cluster) -> None:
     if (SOURCE / "fleet").exists():
         _remove_quick_start(cluster)
     run("kubectl", "-n", NAMESPACE, "delete", "hpa", SERVERS.name)
-    with _forward_ports():
-        _wait_for_metrics()
-        _run_trimtab("init", "helm-fleet")
-    policy = "helm-fleet/models.llm.yaml"
-    run("sed", "-i", "s/mode: observe/mode: enforce/", policy, cwd=SOURCE)
-    run("kubectl", "-n", NAMESPACE, "create", "configmap", "trimtab-policies", f"--from-file={policy}", cwd=SOURCE)
-    values = (
-        f"--set=image={TRIMTAB_IMAGE}",
-        "--set=env.TRIMTAB_PROMETHEUS_URL=http://prometheus-operated.monitoring:9090",
-        "--set=env.TRIMTAB_REDIS_URL=redis://redis.models:6379/0",
-        "--set=gateway.enabled=true",
-    )
-    run("helm", "-n", NAMESPACE, "install", "trimtab", "charts/trimtab", *values, cwd=SOURCE)
+    _run_commands(chart_commands())
 
 
 INSTALLERS = {"quickstart": install_quick_start, "helm": install_chart}
+
+
+def quick_start_commands() -> list[str]:
+    """Return the page's commands from the first port-forward to the first request."""
+    return _read_commands(*QUICK_START)
+
+
+def chart_commands() -> list[str]:
+    """Return the page's commands that generate a policy, set it to `enforce`, and install it with Helm."""
+    edit_policy, *_ = _read_commands("Enforce a policy")
+    return [*_read_commands("Generate the policies"), edit_policy, *_read_commands("Install with Helm")]
+
+
+def _read_commands(*headings: str) -> list[str]:
+    """Return the commands of these sections, with the image under test in place of the reader's."""
+    page = PAGE.read_text()
+    commands = [command for heading in headings for command in find_commands(read_section(page, heading))]
+    return [re.sub(r"REGISTRY/trimtab:\S+", TRIMTAB_IMAGE, command) for command in commands]
+
+
+def _run_commands(commands: list[str]) -> None:
+    """Run each command in turn. Those in the background forward ports, and end with the last command."""
+    with ExitStack() as background:
+        for command in commands:
+            if command.endswith(" &"):
+                background.enter_context(_forward_port(command.removesuffix(" &")))
+                continue
+            if command.startswith("trimtab init"):
+                _wait_for_metrics()
+            _run_in_shell(command)
 
 
 def _lower_cpu_request() -> None:
@@ -69,6 +88,7 @@ def _lower_cpu_request() -> None:
 def _remove_quick_start(cluster: Cluster) -> None:
     """Delete the installation with its pods and its data in Redis, so that none of it serves the next one."""
     run("kubectl", "delete", "-k", "fleet", cwd=SOURCE)
+    shutil.rmtree(SOURCE / "fleet")
     wait_for("the gateway's deletion", lambda: not cluster.pods.serving(GATEWAY.name), TIMEOUT_SECONDS)
     cluster.kill(cluster.pods.of(GATEWAY.name))
     cluster.wait_until_gone(cluster.pods.of(CONTROLLER.name))
@@ -76,21 +96,17 @@ def _remove_quick_start(cluster: Cluster) -> None:
     cluster.start(REDIS, PROMETHEUS)
 
 
-def _run_trimtab(*arguments: str) -> None:
-    """Run the command of the source under test, with this environment's dependencies and default settings."""
+def _run_in_shell(command: str) -> None:
+    """Run a command in a shell where `trimtab` is the source under test, with default settings."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("TRIMTAB_")}
-    run(sys.executable, "-m", "controller", *arguments, cwd=SOURCE, env=env)
+    define_trimtab = f'trimtab() {{ {shlex.quote(sys.executable)} -m controller "$@"; }}'
+    run("bash", "-c", f"{define_trimtab}; {command}", cwd=SOURCE, env=env)
 
 
 @contextmanager
-def _forward_ports() -> Iterator[None]:
-    with _forward_port("monitoring", "prometheus-operated", 9090), _forward_port(NAMESPACE, "redis", 6379):
-        yield
-
-
-@contextmanager
-def _forward_port(namespace: str, service: str, port: int) -> Iterator[None]:
-    argv = ["kubectl", "port-forward", "-n", namespace, f"svc/{service}", str(port)]
+def _forward_port(command: str) -> Iterator[None]:
+    argv = shlex.split(command)
+    (service,) = (word.removeprefix("svc/") for word in argv if word.startswith("svc/"))
     log_path = LOGS / f"port-forward-{service}.log"
     with (
         log_path.open("w") as log,

@@ -10,6 +10,7 @@ import pytest
 import yaml
 from acceptance_world import ROOT
 from support.eventually import eventually
+from support.pages import shown
 
 CHART = ROOT / "charts" / "trimtab"
 COMPONENTS = sorted(folder.name for folder in (ROOT / "manifests" / "components").iterdir())
@@ -254,18 +255,17 @@ def test_a_value_without_effect_is_an_error(helm, values, message):
 
 
 def test_the_quick_start_installs_a_gateway_for_its_namespace(helm, namespace, tmp_path):
-    page = (ROOT / "docs" / "quickstart-vllm.md").read_text()
-    (values,) = (yaml.safe_load(block) for block in re.findall(r"```yaml\n(image:.*?)```", page, re.DOTALL))
+    (install,) = shown("docs/install.md", "Install with Helm")
     (tmp_path / "charts").symlink_to(ROOT / "charts")
     (tmp_path / "fleet").mkdir()
     (tmp_path / "fleet" / "models.llm.yaml").write_text(POLICIES["vllm"])
-    command = shlex.split(re.search(r"^\$ helm -n models install (.*)", page, re.MULTILINE)[1])
-    chart = objects(helm("template", *command, **values))
+    command = shlex.split(install.removeprefix("helm -n models install "))
+    chart = objects(helm("template", *command))
     assert chart["ConfigMap", None, "trimtab-policies"]["data"] == {"llm.yaml": POLICIES["vllm"]}
     (daemon,) = chart["Deployment", None, "trimtab"]["spec"]["template"]["spec"]["containers"]
     (picker,) = chart["Deployment", None, "trimtab-gateway"]["spec"]["template"]["spec"]["initContainers"]
     assert picker["args"] == ["gateway", f"--namespace={namespace}", *PICKER_FLAGS]
-    assert picker["image"] == daemon["image"] == values["image"]
+    assert picker["image"] == daemon["image"] == re.search(r"image=(\S+)", install)[1]
     assert {"name": "TRIMTAB_REDIS_URL", "value": "redis://redis.models:6379/0"} in picker["env"]
 
 

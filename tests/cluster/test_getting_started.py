@@ -128,11 +128,19 @@ def fleet(scaling_cluster, namespace, tmp_path):
             yield {f"redis.{namespace}:6379": redis, f"kube-prometheus-stack-prometheus.{namespace}:9090": prometheus}
 
 
-OF_THEIR_OWN = {"README.md", "README.zh.md", "docs/install.md", "docs/uninstall.md", "docs/internals/queue.md"}
+INSTALL = "docs/install.md"
+QUICK_START = ("Generate the policies", "Install the controller and the gateway", "Enforce a policy", "Send a request")
+OTHER_INSTALLS = ("Install with Helm", "Install without `init`")
+OF_THEIR_OWN = {INSTALL, "docs/quickstart-vllm.zh.md", "trimtab/queue/README.md"}
 OF_THEIR_OWN |= {"docs/replay.md"}  # this Prometheus has no past
 OF_THEIR_OWN |= {"docs/gitops.md"}  # test_gitops_recipes.py
-OF_THEIR_OWN |= {f"docs/quickstart-{of}.md" for of in ("vllm", "fastapi", "vllm.zh", "fastapi.zh")}
+OF_THEIR_OWN |= {"docs/serve.md", "docs/quickstart-fastapi.zh.md"}  # tests/integration/gateway
+OF_THEIR_OWN |= {"lab/e2e/README.md"}  # needs the node of `make e2e`
 """Pages that have another test for their commands, or another place in this one."""
+
+
+def test_no_section_of_the_installation_page_has_untested_commands():
+    assert sorted(commands(INSTALL, *QUICK_START, *OTHER_INSTALLS, "Uninstall")) == sorted(commands(INSTALL))
 
 
 def test_every_documented_getting_started_command_succeeds(scaling_cluster, namespace, fleet, tmp_path):
@@ -144,13 +152,12 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         "kubectl exec .* -- ": "",  # no container runs: see Node
         "/var/lib/trimtab": str(tmp_path),
         "redis-cli": f"redis-cli -p {redis.port}",
-        "10m ago": "1s ago",
+        "--at 09:00": "--at '1s ago'",
         "http://localhost:9090": prometheus.url,
     }
     urls = {"TRIMTAB_PROMETHEUS_URL": prometheus.url, "TRIMTAB_REDIS_URL": redis.url}
     person = Person(scaling_cluster, tmp_path / "clone", here, **urls)
-    _example, replay, init, plan, install, enforce, again, status = commands("README.md")
-    assert replay.startswith("trimtab replay ")  # this Prometheus has no past yet
+    init, plan, install, controller_ready, enforce, again, status, gateway_ready = commands(INSTALL, *QUICK_START)
     table = person.types(init)
     assert f"{namespace}/llm    vllm      2          HPA llm, 2 to 6" in table
     assert f"{namespace}/embed  fastapi   2          ScaledObject embed, 1 to 4" in table
@@ -162,6 +169,7 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
     assert person.types(plan).count("none -> 0.5") == 2 * len(SERVERS)
     assert objects(api, namespace) == before
     person.types(install)
+    person.types(controller_ready)
     addresses = {inside: f"127.0.0.1:{server.port}" for inside, server in fleet.items()}
     node = Node(scaling_cluster, namespace, tmp_path, addresses)
     with node.daemon, redis.client() as client:
@@ -172,13 +180,14 @@ def test_every_documented_getting_started_command_succeeds(scaling_cluster, name
         node.mount()
         eventually(lambda: client.exists(Keys(f"{namespace}/llm").ranking))
         assert "http://" in person.types(status)
+        person.types(gateway_ready)
         for page in sorted({str(page.relative_to(ROOT)) for page in PAGES} - OF_THEIR_OWN):
             for command in commands(page):
                 inside = command.startswith("kubectl exec ")  # with the settings of the pod
                 person.types(command, **(node.environ if inside else {}))
         path = f"{Paths(namespace).hpas}/llm"
         eventually(lambda: api.get(path)["metadata"]["annotations"].get("trimtab/policy") == f"{namespace}/llm")
-    for command in commands("docs/uninstall.md"):
+    for command in commands(INSTALL, "Uninstall"):
         person.types(command)
     with redis.client() as client:
         assert not list(client.scan_iter("*"))
@@ -210,7 +219,8 @@ def test_helm_and_kustomize_installs_work_as_documented(scaling_cluster, namespa
     overlay = person.folder / "manifests/overlays/single-namespace/kustomization.yaml"
     text = overlay.read_text().replace("newName: trimtab", "newName: registry/trimtab")
     overlay.write_text(text.replace("models", namespace))
-    for command in commands("docs/install.md"):
+    person.types("mkdir fleet && cp policies/fastapi.yaml fleet/models.llm.yaml")
+    for command in commands(INSTALL, *OTHER_INSTALLS):
         person.types(command)
     deployed = scaling_cluster.kubectl("-n", namespace, "get", "deployment", "trimtab", "-o", "yaml")
     assert f"redis://redis.{namespace}:6379/0" in deployed

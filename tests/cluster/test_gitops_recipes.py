@@ -13,12 +13,14 @@ import yaml
 from acceptance_world import History
 from support.eventually import eventually
 from support.objects import deployment
-from support.pages import BLOCK, ROOT, commands
+from support.pages import ROOT, commands
 
 from lab.cluster.gitops import ArgoCd, DeployError, Flux, Helm, Kubectl
 from lab.cluster.keda import Keda
+from lab.manual import BLOCK
 
 PAGE = "docs/gitops.md"
+PAUSE_PAGE = "docs/hpa.md"
 PEAK = 3
 ALWAYS_OPEN = {"name": "peak", "from": "00:00", "to": "24:00", "timezone": "UTC", "minReplicas": PEAK}
 IDLE_CORES = 0.01
@@ -92,7 +94,7 @@ class Site:
 
     def run(self, marker, name):
         """Run the page's command that contains the marker, on one workload."""
-        (command,) = [command for command in commands(PAGE) if marker in command]
+        (command,) = [command for page in (PAGE, PAUSE_PAGE) for command in commands(page) if marker in command]
         local = {"llm": name, "models": self.world.namespace, "deployment.yaml": str(self.world.folder / "new.yaml")}
         self.world.cluster.kubectl(*(local.get(word, word) for word in shlex.split(command)[1:]))
 

@@ -10,7 +10,7 @@ from test_scale_to_zero import QUIET, ranking, waits
 
 @pytest.fixture
 def keda(world):
-    """Run a daemon and KEDA on two pods, with the ScaledObject of docs/zero.md and no cooldown."""
+    """Run a daemon and KEDA on two pods, with the ScaledObject of docs/scaling.md and no cooldown."""
     world.policy(least=None, scaleTargetRef=REFERENCE, minReplicas=0, idleAfter="1s")
     world.deploy()
     with world.daemon() as daemon, KedaDriver(world, daemon) as driver:

@@ -85,7 +85,7 @@ def test_a_dry_run_warns_of_stopped_replicas_and_keep_bounds_keeps_them(world, u
 
 @pytest.mark.usefixtures("used")
 def test_a_removed_policy_keeps_its_replicas_once_the_original_bounds_are_dropped(world):
-    """Follow the recipe of docs/uninstall.md."""
+    """Follow the recipe of docs/hpa.md."""
     world.policy(least=(2, 4), most=None, sections={"mode": "observe"})
     with world.daemon() as daemon:
         world.kubectl("annotate", "hpa", "web", "trimtab/original-")

@@ -30,10 +30,10 @@ def accepted_flags(command):
 
 
 def documented_flags(command):
-    """Return the flags in the first column of the command's option table."""
+    """Return the flags in the command's section: in the first column of its table, or else in its text."""
     section = PAGE.partition(f"\n## {command}\n")[2].partition("\n## ")[0]
     first_cells = re.findall(r"^\| (`-.*?) \| ", section, re.MULTILINE)
-    return set(re.findall(r"`(--?[\w-]+)", " ".join(first_cells)))
+    return set(re.findall(r"`(--?[\w-]+)", " ".join(first_cells) or section))
 
 
 def test_the_reference_has_one_section_per_command():

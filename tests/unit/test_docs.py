@@ -15,10 +15,10 @@ ROOT = Path(__file__).parents[2]
 
 
 def settings_table():
-    rows = ["| flag | variable | default | meaning |", "|---|---|---|---|"]
+    rows = ["| flag | default | meaning |", "|---|---|---|"]
     for f in fields(Settings):
         default = f"`{f.default}`" if f.default != "" else ""
-        rows.append(f"| `{flag_name(f.name)}` | `{env_var_name(f.name)}` | {default} | {f.metadata['doc']} |")
+        rows.append(f"| `{flag_name(f.name)}` | {default} | {f.metadata['doc']} |")
     return "\n".join(rows)
 
 
@@ -26,6 +26,12 @@ def test_settings_table_matches_the_settings():
     page = (ROOT / "docs" / "operate.md").read_text()
     table = page.partition("tests/unit/test_docs.py -->\n")[2].partition("\n<!-- end -->")[0]
     assert table == settings_table()
+
+
+def test_each_variable_is_named_after_its_flag_as_the_page_says():
+    for setting in fields(Settings):
+        flag = flag_name(setting.name).removeprefix("--")
+        assert env_var_name(setting.name) == f"TRIMTAB_{flag.upper().replace('-', '_')}"
 
 
 def test_every_metric_is_documented():
@@ -41,9 +47,27 @@ CHINESE = pytest.mark.parametrize(
 )
 
 
+QUICK_STARTS = {
+    "quickstart-vllm.zh.md": ("install.md", "# Install on Kubernetes\n", "\n## Install with Helm\n"),
+    "quickstart-fastapi.zh.md": ("serve.md", "## Add the controller\n", "\n## "),
+}
+"""A quick start in Chinese -> the page of which it translates a part, and where that part begins and ends."""
+
+
 def twins(chinese):
-    """The page in English, and the one in Chinese."""
-    return [page.read_text() for page in (chinese.with_name(chinese.name.replace(".zh", "")), chinese)]
+    """The text in English, and the one in Chinese."""
+    if chinese.name not in QUICK_STARTS:
+        return [page.read_text() for page in (chinese.with_name(chinese.name.replace(".zh", "")), chinese)]
+    name, start, end = QUICK_STARTS[chinese.name]
+    english = chinese.with_name(name).read_text()
+    return [english[english.index(start) :].partition(end)[0], chinese.read_text()]
+
+
+def linked_pages(text):
+    """Return the pages that a text links to, with each translation counted as the page that it translates."""
+    for chinese, (english, _, _) in QUICK_STARTS.items():
+        text = text.replace(chinese, english)
+    return set(re.findall(r"\]\(([^):#]+)", text.replace(".zh.md", ".md")))
 
 
 @CHINESE
@@ -58,8 +82,7 @@ def test_a_page_in_chinese_has_the_same_commands_and_links(chinese):
     pages = twins(chinese)
     blocks = [re.findall(r"```.*?```", page, re.DOTALL) for page in pages]
     assert blocks[0] == blocks[1]
-    links = [re.findall(r"\]\(([^):#]+)", page.replace(".zh.md", ".md")) for page in pages]
-    assert set(links[0]) == set(links[1])
+    assert linked_pages(pages[0]) == linked_pages(pages[1])
 
 
 POLICIES = [
@@ -83,7 +106,8 @@ def test_every_link_between_pages_resolves(page):
 
 def test_files_referenced_by_the_developer_docs_exist():
     named = re.findall(
-        r"`((?:controller|tests|manifests|policies|trimtab|lab)/[\w./-]+)`", (ROOT / "docs" / "develop.md").read_text()
+        r"`((?:controller|gateway|tests|manifests|policies|trimtab|lab)/[\w./-]+)`",
+        (ROOT / "CONTRIBUTING.md").read_text(),
     )
     assert len(named) > 20
     assert [name for name in named if not (ROOT / name).exists()] == []

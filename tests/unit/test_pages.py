@@ -8,8 +8,9 @@ import subprocess
 
 import pytest
 import yaml
-from support.pages import BLOCK, NOT_RUN, PAGES, ROOT, shown
+from support.pages import NOT_RUN, PAGES, ROOT, shown
 
+from lab.manual import BLOCK
 from trimtab_controller.policy.files import PolicyFile
 from trimtab_controller.policy.load import load_strict
 from trimtab_controller.policy.schema import Spec
@@ -102,5 +103,15 @@ def test_the_readme_figures_match_the_benchmarks_page():
     ]
     assert len(rows[0]) == 3
     assert set(rows[0]) < set(rows[1])
-    (cost,) = re.findall(r"adds .* median", (ROOT / "README.md").read_text())
-    assert cost in (ROOT / "docs" / "results.md").read_text()
+    for cost in re.findall(r"adds .* median", (ROOT / "README.md").read_text()):
+        assert cost in (ROOT / "docs" / "results.md").read_text()
+
+
+def test_every_page_that_the_programs_and_manifests_name_is_there():
+    patterns = ("controller/**/*.py", "gateway/**/*.py", "trimtab/**/*.py", "trimtab/lua/*", "manifests/**/*.yaml")
+    sources = [path for pattern in (*patterns, "charts/*/*.yaml", "policies/*.*") for path in ROOT.glob(pattern)]
+    links = {link for path in sources for link in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text())}
+    assert len(links) > 20
+    for page, anchor in links:
+        assert (ROOT / page).exists(), page
+        assert not anchor or anchor in anchors(ROOT / page), f"{page}#{anchor}"

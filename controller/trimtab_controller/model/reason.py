@@ -79,7 +79,7 @@ class Code(Enum):
     Started = "it was scaled up externally"
     SleepUndone = (
         "scaling to zero was reverted at once, so idleAfter starts anew; "
-        "if a deployment tool does this, omit replicas from the workload's manifest (docs/zero.md)"
+        "if a deployment tool does this, omit replicas from the workload's manifest (docs/scaling.md)"
     )
     StillAsleep = "the HPA or its workload was replaced while asleep; the next request still wakes it"
 

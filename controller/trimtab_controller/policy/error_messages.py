@@ -24,9 +24,9 @@ FOREIGN_SCHEDULE_FIELDS = {
     "targetSize": "minReplicas",
     "desiredReplicas": "minReplicas",
     "maxReplicas": "the policy's own `scaling.maxReplicas`, which holds all day",
-    "type": "the fields of docs/from-keda-cron.md",
-    "metadata": "the fields of docs/from-keda-cron.md",
-    "schedule": "`days`, `from` and `to`: docs/from-cronhpa.md",
+    "type": "the fields of docs/scaling.md#schedules",
+    "metadata": "the fields of docs/scaling.md#schedules",
+    "schedule": "`days`, `from` and `to`: docs/scaling.md#schedules",
 }
 """Field names of KEDA's cron trigger and kubernetes-cronhpa, and their equivalents here."""
 _SWITCHED_SECTIONS: Mapping[str, tuple[str, str]] = {

@@ -113,7 +113,7 @@ def _scale_down_warning(live: HpaView, minimum: int) -> str:
         f". Warning: {scaler.min} falls from {live.spec.min_replicas} to {minimum}, "
         f"so the HPA stops up to {at_risk} of "
         f"the {running} running replicas within 15 s, without stabilisation, unless its own metrics need them. "
-        "To avoid that, use `trimtab uninstall --keep-bounds`, or see docs/uninstall.md before removing a policy. "
+        "To avoid that, use `trimtab uninstall --keep-bounds`, or see docs/hpa.md before removing a policy. "
         f"To raise it again: {command}"
     )
 

@@ -1,4 +1,4 @@
-"""Follows docs/quickstart-fastapi.md on free ports: its Prometheus job, its edit and its six commands."""
+"""Follows "Add the controller" in docs/serve.md on free ports: its Prometheus job, its edit and its six commands."""
 
 import os
 import re
@@ -14,6 +14,7 @@ from support.daemon import environment
 from support.eventually import PATIENCE_SECONDS, eventually
 from support.exporters import Exporters
 
+from lab.manual import read_section
 from lab.ports import free_port
 from lab.process import Process
 from lab.prometheus import PrometheusServer
@@ -21,7 +22,7 @@ from lab.redis import RedisServer
 
 pytestmark = pytest.mark.integration
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/quickstart-fastapi.md").read_text()
+PAGE = read_section((ROOT / "docs/serve.md").read_text(), "Add the controller")
 ENVOY = Path("manifests/components/gateway/envoy.yaml")
 
 

@@ -1,5 +1,6 @@
 """`trimtab serve` as a process, with a real Envoy in front of stand-in servers."""
 
+import json
 import os
 import shlex
 import signal
@@ -61,6 +62,15 @@ def test_each_documented_command_serves(fleet, command, monkeypatch):
     Path("servers.txt").write_text("\n".join(urls.values()))
     gateway = serve_llms(fleet, *(urls.get(word, word) for word in shlex.split(command, comments=True)[2:]), count=2)
     assert server_of(gateway, model="m") in {"gpu1", "gpu2"}
+
+
+def test_the_first_example_of_the_manual_ends_with_the_list_of_models(fleet):
+    _create_environment, _install, start, request, *_ = shown("docs/serve.md")
+    urls = {f"http://gpu{number}:8000": fleet.server(f"gpu{number}", ["m"]).url for number in (1, 2)}
+    gateway = serve_llms(fleet, *(urls[word] for word in shlex.split(start)[2:]), count=2)
+    curl = shlex.split(request.replace("http://127.0.0.1:10000", gateway.url))
+    listed = subprocess.run(curl, capture_output=True, check=True, timeout=PATIENCE_SECONDS).stdout
+    assert [card["id"] for card in json.loads(listed)["data"]] == ["m"]
 
 
 def test_conversations_stay_on_their_server_however_the_urls_are_spelled(fleet):

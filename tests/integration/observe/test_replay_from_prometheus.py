@@ -335,7 +335,7 @@ def test_new_prometheus_reports_how_much_history_it_has(backfilled_prometheus, t
 
 
 def test_documented_replay_command_needs_only_prometheus(url, tmp_path):
-    typed = {command for page in ("README.md", "README.zh.md", "docs/replay.md") for command in commands(page)}
+    typed = commands("docs/replay.md")
     (replay,) = (command for command in typed if command.startswith("trimtab replay --prometheus-url"))
     options = shlex.split(replay.replace("http://localhost:9090", url))[1:]
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""The Redis ACL users in docs/security.md allow what controller, workers, clients and gateways need, and no more."""
+"""The Redis ACL users that docs/security.md describes allow what each program needs, and no more."""
 
 import contextlib
 import re
@@ -28,7 +28,6 @@ from trimtab_controller.settings import Settings
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs" / "security.md").read_text()
 POLICY = "models/model-service"
 KEYS = Keys(POLICY)
 OTHER = Keys("models/other")
@@ -39,13 +38,14 @@ INTERVAL = "4m"
 
 
 def users():
-    """The ACL file as the page prints it."""
-    (text,) = re.findall(r"^```text\n(user .*?)^```", PAGE, flags=re.DOTALL | re.MULTILINE)
-    return text
+    """The ACL file that the page links to."""
+    return (ROOT / "manifests" / "redis" / "users.acl").read_text()
 
 
-def test_documented_acl_matches_the_shipped_file():
-    assert (ROOT / "manifests" / "redis" / "users.acl").read_text() == users()
+def test_the_manual_describes_each_user_of_the_shipped_file():
+    page = (ROOT / "docs" / "security.md").read_text()
+    names = set(re.findall(r"^user (\w+) on ", users(), flags=re.MULTILINE))
+    assert set(re.findall(r"^\| `(\w+)` \|", page, flags=re.MULTILINE)) == names - {"admin"}
 
 
 class Guarded(RedisServer):

@@ -2,8 +2,9 @@
 
 import pytest
 import yaml
-from support.pages import BLOCK, ROOT
+from support.pages import ROOT
 
+from lab.manual import BLOCK
 from trimtab_controller.observe.shutdown import describe_faults, parse_shutdown
 
 SLEEP = {"sleep": {"seconds": 5}}

@@ -29,7 +29,7 @@ def said(**schedule):
         ({"days": "sat-sun"}, "write [sat, sun]"),
         ({"start": "0 8 * * *"}, "write from"),
         ({"desiredReplicas": "5"}, "write minReplicas"),
-        ({"schedule": "0 0 8 * * 1-5"}, "docs/from-cronhpa.md"),
+        ({"schedule": "0 0 8 * * 1-5"}, "docs/scaling.md#schedules"),
         ({"timezone": "UTC+8"}, "did you mean Etc/GMT-8?"),
         ({"timezone": "GMT+05:00"}, "did you mean Etc/GMT-5?"),
         ({"timezone": "Asia/Beijing"}, "did you mean Asia/Shanghai?"),
