@@ -96,7 +96,8 @@ class Site:
         """Run the page's command that contains the marker, on one workload."""
         (command,) = [command for page in (PAGE, PAUSE_PAGE) for command in commands(page) if marker in command]
         local = {"llm": name, "models": self.world.namespace, "deployment.yaml": str(self.world.folder / "new.yaml")}
-        self.world.cluster.kubectl(*(local.get(word, word) for word in shlex.split(command)[1:]))
+        _kubectl, *arguments = shlex.split(command, comments=True)
+        self.world.cluster.kubectl(*(local.get(word, word) for word in arguments))
 
     def write_policies(self, **changes):
         """Write the page's policy for each workload, with a schedule that needs `PEAK` replicas."""
