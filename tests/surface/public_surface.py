@@ -193,11 +193,11 @@ def redis() -> Entries:
             at = getattr(owner, name)
             yield from ((key, "key") for key in ((at,) if isinstance(at, str) else at))
     row = contract.Endpoint(
-        endpoint="E", instance="I", rank=1, weight=1.0, state="serving", cache_tokens=1, serving_since=1.0
+        endpoint="E", instance="I", rank=1, weight=1.0, state="serving", cache_tokens=1, serving_since=1.0, engines=2
     )
     numbers = {"seq": 1, "published_at": 1.0, "valid_for": 1.0, "limit": 1, "retry_after": 1.0}
     optional = {"asleep": True, "wake_seconds": 1.0, "utilisation": 1.0, "llm": True, "prefix_aware": True}
-    optional |= {"models": ["M"], "admission": contract.Admission()}
+    optional["settings"] = contract.GatewaySettings(True, True, ("M",), contract.Admission(), 2, 1)
     ranking = json.loads(contract.ranking_document(policy="P", panic=False, endpoints=[row], **numbers, **optional))
     yield from ((f"ranking admission.{name}", "field") for name in ranking["admission"])
     yield from ((f"ranking {name}", "field") for name in ranking)

@@ -52,6 +52,8 @@ class Signal(StrEnum):
     """Size of the prefix cache, tokens."""
     CACHE_HIT_RATE = "cacheHitRate"
     """Share of the prompt tokens that were found in the prefix cache, 0..1."""
+    ENGINES = "engines"
+    """Data-parallel ranks that the header `X-data-parallel-rank` can select."""
 
     value = property(attrgetter("_value_"))
     """The usual enum value, five times faster. It is read for every signal of every instance."""
@@ -59,7 +61,9 @@ class Signal(StrEnum):
 
 DEMAND_SIGNALS = frozenset({Signal.ARRIVED, Signal.TOKENS, Signal.ITL_MEAN})
 """The signals that `scaling.demand` needs. The routing of LLMs reads them too, but as optional signals."""
-OPTIONAL_SIGNALS = frozenset({Signal.ITL_QUARTILE, Signal.PREFILL_TOKENS, Signal.CACHE_TOKENS, Signal.CACHE_HIT_RATE})
+OPTIONAL_SIGNALS = frozenset(
+    {Signal.ITL_QUARTILE, Signal.PREFILL_TOKENS, Signal.CACHE_TOKENS, Signal.CACHE_HIT_RATE, Signal.ENGINES}
+)
 """The signals that only refine decisions. Their absence is never a gap in the data."""
 
 

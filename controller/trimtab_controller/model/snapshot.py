@@ -332,6 +332,12 @@ class Published:
     """The ranking's admission settings."""
     admission_limit: int | None = None
     """The limit in a ranking with admission settings. Gateways fall back to it while Redis is unavailable."""
+    engines: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    """The data-parallel ranks of each LLM server that has several, by instance name."""
+    data_parallel_size: int | None = None
+    """The ranking's override of those."""
+    offloaded_cache_tokens: int | None = None
+    """The ranking's size of each server's offloaded cache."""
 
 
 @dataclass(frozen=True, slots=True)

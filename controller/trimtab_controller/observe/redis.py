@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -39,6 +40,9 @@ RANKING_MAX_BYTES = 2 << 20
 TEXT_MAX_BYTES = 1000
 MAX_SAFE_INTEGER = 1 << 53
 """The largest integer that Redis' Lua scripts represent exactly."""
+GATEWAY_SETTING_KEYS = ('"models":', '"admission":', '"data_parallel_size":', '"offloaded_cache_tokens":')
+RANK_SUFFIX = re.compile(r"#[0-9]+$")
+"""Ends the names under which a gateway repeats a server's load rank by rank."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,13 +191,16 @@ def _parse_published(
             models=None if for_gateways is None else for_gateways.models,
             admission=None if for_gateways is None else for_gateways.admission,
             admission_limit=for_gateways.limit if for_gateways and for_gateways.admission else None,
+            engines=read_only({name: int(count) for name, count in _column(llm_rows, "engines").items()}),
+            data_parallel_size=None if for_gateways is None else for_gateways.data_parallel_size,
+            offloaded_cache_tokens=None if for_gateways is None else for_gateways.offloaded_cache_tokens,
         )
     )
 
 
 def _parse_gateway_settings(text: str) -> Ranking | None:
     """Parse a ranking that has settings for gateways; return None for any other, without the cost of parsing it."""
-    if '"models":' not in text and '"admission":' not in text:
+    if not any(key in text for key in GATEWAY_SETTING_KEYS):
         return None
     try:
         return parse_ranking(text)
@@ -307,7 +314,8 @@ def _sum_in_flight(total: str) -> float:
     """
     _, _, text = total.partition(" ")
     try:
-        counts = [float(count) for count in (json.loads(text).get("n") or {}).values()] if text else []
+        by_name = (json.loads(text).get("n") or {}) if text else {}
+        counts = [float(count) for name, count in by_name.items() if not RANK_SUFFIX.search(name)]
     except (ValueError, AttributeError, TypeError, RecursionError):
         return 1.0
     return sum(count if math.isfinite(count) else 1.0 for count in counts)

@@ -1,12 +1,15 @@
-"""Parsing and formatting of durations and ratios, such as `500ms`, `2m` and `1%`."""
+"""Parsing and formatting of durations, ratios and token counts, such as `500ms`, `1%` and `500k`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from decimal import Decimal
 from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, WithJsonSchema
+
+from trimtab.contract import MAX_OFFLOADED_CACHE_TOKENS
 
 _UNIT_NAMES = {
     0.001: ("ms", "msec", "msecs", "millis", "millisecond", "milliseconds"),
@@ -22,6 +25,9 @@ _NUMBER = r"(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)"
 _DURATION_PART = re.compile(rf"({_NUMBER})\s*([A-Za-z]+)\s*")
 _RATIO = re.compile(rf"({_NUMBER})\s*(%?)")
 _PERCENTILE = re.compile(r"[pP]([0-9]{2}(?:\.[0-9]+)?)")
+_TOKEN_COUNT = rf"\s*([0-9]{{1,3}}(?:[,_ ][0-9]{{3}})+|{_NUMBER}(?:[eE]\+?[0-9]{{1,2}})?)\s*([kKmM]?)\s*(?:tokens)?\s*"
+_TOKEN_MULTIPLIERS = {"": 1, "k": 1000, "m": 1_000_000}
+_BYTE_SIZE = re.compile(rf"\s*{_NUMBER}\s*([kmgt]i?b|[kmgt]i|[gt])\s*", re.IGNORECASE)
 PERCENT_POINTS = "percent points"
 """Marks an integer type whose values may be written with `%`."""
 
@@ -125,6 +131,44 @@ def ratio(value: object) -> float:
         raise ValueError(f"a ratio lies between 0 and 1 (0% and 100%), not at {_quote_truncated(str(value))}{hint}")
     return float(number)
 
+
+def token_count(value: object) -> int:
+    """Parse a number of tokens such as `2000000`, `2,000,000`, `2e6`, `2M` or `500k`.
+
+    Raises:
+        ValueError: it is a size in bytes, is no whole number, or is out of range.
+    """
+    text = str(value)
+    if _BYTE_SIZE.fullmatch(text):
+        fix = "divide it by the KV cache's bytes per token, and write a value such as 2M"
+        raise ValueError(f"{_quote_truncated(text)} is a size in bytes, not a number of tokens; {fix}")
+    match = re.fullmatch(_TOKEN_COUNT, text)
+    if match is None:
+        raise ValueError(f"invalid number of tokens {_quote_truncated(text)}; expected a value such as 500k or 2M")
+    tokens = Decimal(re.sub(r"[,_ ]", "", match[1])) * _TOKEN_MULTIPLIERS[match[2].lower()]
+    if tokens > MAX_OFFLOADED_CACHE_TOKENS:
+        raise ValueError(f"must be at most {MAX_OFFLOADED_CACHE_TOKENS:,} tokens; is it a size in bytes?")
+    if tokens != int(tokens):
+        raise ValueError(
+            f"{_quote_truncated(text)} is not a whole number of tokens; write a value such as 500k or 1.5M"
+        )
+    return int(tokens)
+
+
+TokenCount = Annotated[
+    int,
+    BeforeValidator(token_count),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "integer", "minimum": 0, "maximum": MAX_OFFLOADED_CACHE_TOKENS},
+                {"type": "string", "pattern": f"^{_TOKEN_COUNT}$"},
+            ],
+            "examples": ["500k", "2M"],
+        }
+    ),
+]
+"""A number of tokens, which may be written with k or M."""
 
 Duration = Annotated[
     float,

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
+from trimtab.contract import MAX_ENGINES
 from trimtab_controller.model.sample import Signal
 from trimtab_controller.model.snapshot import ScalerKind
 from trimtab_controller.policy.assumed_slo import assume_llm_targets
@@ -22,7 +23,7 @@ from trimtab_controller.policy.calendar import (
     validate_timezone,
 )
 from trimtab_controller.policy.presets import load_preset, preset_names
-from trimtab_controller.policy.quantity import Duration, Interval, Ratio, at_most
+from trimtab_controller.policy.quantity import Duration, Interval, Ratio, TokenCount, at_most
 from trimtab_controller.policy.scaling import (
     CpuTarget,
     MemoryTarget,
@@ -107,6 +108,16 @@ class Routing(Section):
     )
     models: Annotated[list[ModelName], Field(min_length=1, max_length=1000)] | None = Field(
         None, description="Model names that the gateway routes to this service. Default: those that its servers list."
+    )
+    dataParallelSize: Annotated[int, Field(ge=1, le=MAX_ENGINES)] | None = Field(
+        None,
+        description="Data-parallel ranks behind each server's address, which the gateway routes to separately. "
+        "Default: read from the metrics of vLLM and SGLang. 1 turns routing by rank off.",
+    )
+    offloadedCacheTokens: TokenCount | None = Field(
+        None,
+        description="Size of each server's prefix cache in CPU memory or on disk, in tokens, for all its ranks "
+        "together. At most 1000M.",
     )
 
 

@@ -107,6 +107,9 @@ class Signals(Section):
     cacheHitRate: CustomSignal | None = Field(
         None, description="Share of the prompt tokens that were found in the prefix cache, 0..1."
     )
+    engines: CustomSignal | None = Field(
+        None, description="Data-parallel ranks that the header X-data-parallel-rank can select."
+    )
 
     def disabled(self) -> frozenset[Signal]:
         """Return the signals that the policy disables by setting them to null."""

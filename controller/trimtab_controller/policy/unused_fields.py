@@ -23,6 +23,7 @@ def unused_field_warnings(spec: Spec) -> Iterator[Finding]:
         _check_signals,
         _check_slo,
         _check_weights,
+        _check_llm_routing,
         _check_ejection,
         _check_concurrency,
         _check_fixed_size,
@@ -57,7 +58,7 @@ def _missing_consumer(spec: Spec, signal: Signal, query: str) -> str | None:
             return None if spec.slo.itl or gives_quartile else "`slo.itl`"
         case Signal.CACHE_TOKENS:
             return None if spec.is_prefix_aware else "`routing: {prefixAware: true}`"
-        case Signal.ITL_QUARTILE | Signal.PREFILL_TOKENS:
+        case Signal.ITL_QUARTILE | Signal.PREFILL_TOKENS | Signal.ENGINES:
             return None if routes_llm else _LLM_ROUTING
         case _ if signal in DEMAND_SIGNALS:
             return None if routes_llm or spec.follows_demand else f"`scaling.demand` or {_LLM_ROUTING}"
@@ -85,6 +86,18 @@ def _check_weights(spec: Spec) -> Iterator[Finding]:
         yield ("routing", "floor"), f"does not guarantee a server a share of the prompts: {_IGNORES_WEIGHTS}"
     if "slowStart" in routing.model_fields_set and routing.slowStart > 0.0:
         yield ("routing", "slowStart"), f"does not ramp up a new server's prompts: {_IGNORES_WEIGHTS}"
+
+
+def _check_llm_routing(spec: Spec) -> Iterator[Finding]:
+    """Warn about ranks and caches of servers that are not routed as LLMs."""
+    routing = spec.routing
+    if routing is None:
+        return
+    fix = "set `routing.prefixAware: true`, or remove it"
+    if (routing.dataParallelSize or 1) > 1 and not spec.is_llm:
+        yield ("routing", "dataParallelSize"), f"has no effect: only LLM servers have ranks; {fix}"
+    if routing.offloadedCacheTokens and not spec.is_prefix_aware:
+        yield ("routing", "offloadedCacheTokens"), f"has no effect without cache-aware routing; {fix}"
 
 
 def _check_ejection(spec: Spec) -> Iterator[Finding]:

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 
 from trimtab_gateway.pool.model_client import THREADS, TIMEOUT_SECONDS, ModelClient, ModelListError, NoModelList
-from trimtab_gateway.standalone.scraped import cache_tokens, is_asleep
+from trimtab_gateway.standalone.scraped import cache_tokens, count_engines, is_asleep
 
 MAX_METRICS_BYTES = 8 << 20
 """Bounds the memory that one faulty server's reply can take."""
@@ -28,6 +28,7 @@ class Identity:
         llm_kind: the name of its preset, or `OPENAI_COMPATIBLE`; empty if it is not an LLM server.
         models: its base models, without adapters; None if they could not be read.
         error: why not.
+        engines: its data-parallel ranks; None if its metrics could not be read, or do not say.
     """
 
     llm_kind: str = ""
@@ -35,6 +36,7 @@ class Identity:
     cache_tokens: int | None = None
     is_asleep: bool = False
     error: str = ""
+    engines: int | None = None
 
     def describe(self) -> str:
         """Return a few words for the log and the dashboard."""
@@ -44,6 +46,8 @@ class Identity:
         if self.models:
             more = f" and {len(self.models) - 1} more" if len(self.models) > 1 else ""
             parts.append(f"model {self.models[0]}{more}")
+        if self.engines and self.engines > 1:
+            parts.append(f"{self.engines} data-parallel ranks")
         parts.append(f"cache of {self.cache_tokens:,} tokens" if self.cache_tokens else "cache size not reported")
         if self.is_asleep:
             parts.append("asleep")
@@ -66,7 +70,7 @@ class Inspector:
         """Return what the server at this IP:PORT is."""
         (kind, metrics), (models, error) = await asyncio.gather(self._scrape(address), self._list_models(address))
         llm_kind = kind or (OPENAI_COMPATIBLE if models else "")
-        return Identity(llm_kind, models, cache_tokens(metrics), is_asleep(metrics), error)
+        return Identity(llm_kind, models, cache_tokens(metrics), is_asleep(metrics), error, count_engines(metrics))
 
     async def _list_models(self, address: str) -> tuple[tuple[str, ...] | None, str]:
         """Return a server's base models, or None and the reason."""

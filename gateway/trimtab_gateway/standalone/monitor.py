@@ -65,12 +65,15 @@ class ServerMonitor:
     def member(self, *, has_identified_peer: bool) -> Member:
         """Return the server as a member of a pool. It is a last resort while another one is a safer choice."""
         is_doubtful = not self.is_identified and has_identified_peer
+        # A server that has restarted may have fewer ranks, and answers 400 to the others.
+        has_ranks = self.is_identified and (self.identity.engines or 1) > 1
         return Member(
             self.endpoint,
             ready_at=self._came_up_at,
             is_last_resort=is_doubtful or self.identity.is_asleep,
             cache_tokens=self.identity.cache_tokens,
             description=self.identity.describe(),
+            engines=self.identity.engines if has_ranks else None,
         )
 
     async def run(self) -> None:
@@ -115,6 +118,8 @@ class ServerMonitor:
             return
         if identity.models in (None, last.models):  # a busy server may answer only one of the two calls
             identity = replace(identity, models=last.models, cache_tokens=identity.cache_tokens or last.cache_tokens)
+            if self.is_identified and identity.engines is None:
+                identity = replace(identity, engines=last.engines)
         self._inspect_at = self._shared.clock.monotonic() + INSPECT_SECONDS if identity.llm_kind else inf
         if not self.is_identified or identity.describe() != last.describe():
             log.info("%s is up: %s", self.endpoint, identity.describe())

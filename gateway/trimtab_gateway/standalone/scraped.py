@@ -6,11 +6,14 @@ This module is pure.
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
+
+from trimtab.contract import MAX_ENGINES
 
 MAX_CACHE_TOKENS = 1e12
 """A larger value, like infinity, is not a size."""
@@ -25,6 +28,20 @@ def cache_tokens(metrics: str) -> int | None:
     # Every scheduler of a data-parallel rank reports that rank's size.
     by_rank = {s.labels.get("dp_rank"): _count(s.value) for s in _samples(metrics, "sglang:max_total_num_tokens")}
     return by_engine or by_blocks or sum(by_rank.values()) or None
+
+
+def count_engines(metrics: str) -> int | None:
+    """Return the data-parallel ranks of a vLLM or SGLang server, 1 if it has none, or None if that is unknown."""
+    ranks_by_model: dict[str | None, set[str | None]] = defaultdict(set)
+    # vLLM's header is an index into this port's engines, whatever their labels are.
+    for sample in _samples(metrics, "vllm:num_requests_running"):
+        ranks_by_model[sample.labels.get("model_name")].add(sample.labels.get("engine"))
+    # With SGLang's DP attention, only the first rank has a tp_rank of 0. The others may be on nodes that are not shown.
+    for sample in _samples(metrics, "sglang:max_total_num_tokens"):
+        if sample.labels.get("tp_rank", "0") == "0":
+            ranks_by_model[sample.labels.get("model_name")].add(sample.labels.get("dp_rank"))
+    count = min(map(len, ranks_by_model.values()), default=None)
+    return count if count is None or count <= MAX_ENGINES else 1
 
 
 def is_asleep(metrics: str) -> bool:

@@ -152,4 +152,7 @@ def test_optional_signals_are_read_where_the_server_has_them(read, preset, relea
     _, problem, optional = read[preset, release, variant]
     (found,) = optional.values()
     assert problem is None
-    assert found == pytest.approx({Signal.ITL_QUARTILE: 0.0125, **(CACHE if release == "newest" else {})}, rel=0.02)
+    expected = {Signal.ITL_QUARTILE: 0.0125, **(CACHE if release == "newest" else {})}
+    if preset == "vllm" or release == "newest":
+        expected[Signal.ENGINES] = 1.0
+    assert found == pytest.approx(expected, rel=0.02)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from trimtab.contract import Admission, GatewaySettings
+from trimtab.contract import Admission
 from trimtab_controller.errors import ConfigError, PolicyError
 from trimtab_gateway.standalone.supervisor import ServiceSettings
 
@@ -20,7 +20,7 @@ USED_FIELDS = {
     "signals": None,
     "admission": None,
     "slo": ("ttft", "itl", "latency"),
-    "routing": ("prefixAware", "models"),
+    "routing": ("prefixAware", "models", "dataParallelSize", "offloadedCacheTokens"),
     "concurrency": ("perInstance", "min", "max", "queue"),
 }
 """The sections of a policy that `serve` uses, or that every policy needs, with their fields; None stands for all."""
@@ -42,7 +42,7 @@ def service_settings(arguments: argparse.Namespace) -> ServiceSettings:
             inter_token_seconds=llm_admission.inter_token_seconds or DEFAULT_ADMISSION.inter_token_seconds,
         )
     is_prefix_aware = settings.llm.prefix_aware or not arguments.policy
-    llm = GatewaySettings(llm=True, prefix_aware=is_prefix_aware, models=settings.llm.models, admission=llm_admission)
+    llm = replace(settings.llm, llm=True, prefix_aware=is_prefix_aware, admission=llm_admission)
     other = settings.other
     if other.llm:  # the policy says so, whatever the servers do
         other = llm

@@ -9,6 +9,7 @@ from math import fsum, inf, isclose
 from trimtab_controller.decide.instances import UTILISATIONS, InstanceMetrics, Member, estimate_capacities
 from trimtab_controller.decide.outliers import slow_latency_seconds
 from trimtab_controller.decide.routing.ejection import Ejections, ejections_in_force, update_ejections
+from trimtab_controller.decide.routing.engines import count_engines
 from trimtab_controller.decide.routing.prefix_cache import track_prefix_caches
 from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Breakdown, Change, EndpointState, Hold, Plan, Publish, RankedEndpoint
@@ -175,7 +176,8 @@ def _ranking_rows(
         endpoint, weight = m.memory.endpoint or "", weights.get(name, 0.0)
         row = RankedEndpoint(endpoint, name, position, weight, state, f.age, latency, cpu, memory, why)
         if cache := caches.get(name):
-            row = replace(row, cache_tokens=cache.tokens, serving_since=cache.serving_since)
+            engines = count_engines(m, view, cache)
+            row = replace(row, cache_tokens=cache.tokens, serving_since=cache.serving_since, engines=engines)
         rows.append(row)
     return tuple(rows)
 

@@ -9,9 +9,12 @@ from trimtab_controller.decide.view import ServiceView
 from trimtab_controller.model.plan import Plan
 from trimtab_controller.policy.schema import Spec
 
+AMENDED_SETTINGS = ("models", "admission", "data_parallel_size", "offloaded_cache_tokens")
+"""The fields of `GatewaySettings` that take effect even while the ranking cannot be renewed."""
+
 
 def amend_outdated_settings(view: ServiceView, plan: Plan) -> Plan:
-    """Have a kept ranking amended if it has other model names or admission settings than the policy."""
+    """Have a kept ranking amended if it has other settings for gateways than the policy."""
     publish = plan.publish
     published = view.published
     if view.policy.spec.routing is None or publish is None or publish.endpoints is not None:
@@ -20,7 +23,7 @@ def amend_outdated_settings(view: ServiceView, plan: Plan) -> Plan:
         return plan
     settings = publish.settings
     has_other_limit = settings.admission is not None and published.admission_limit != publish.limit
-    if has_other_limit or (published.models, published.admission) != (settings.models, settings.admission):
+    if has_other_limit or any(getattr(published, name) != getattr(settings, name) for name in AMENDED_SETTINGS):
         return replace(plan, publish=replace(publish, amends_ranking=True))
     return plan
 
@@ -33,6 +36,8 @@ def gateway_settings(spec: Spec) -> GatewaySettings:
         prefix_aware=spec.is_prefix_aware,
         models=None if names is None else tuple(dict.fromkeys(names)),
         admission=admission_settings(spec),
+        data_parallel_size=None if spec.routing is None else spec.routing.dataParallelSize,
+        offloaded_cache_tokens=None if spec.routing is None else spec.routing.offloadedCacheTokens or None,
     )
 
 

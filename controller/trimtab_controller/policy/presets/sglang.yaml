@@ -20,7 +20,10 @@ notes:
     With prefill and decode disaggregated, requests that wait for KV cache, its transfer or the bootstrap handshake
     count as queued.
   - >-
-    `cacheTokens` is the KV cache pool on the GPU. With a hierarchical cache, override it with the larger size.
+    `cacheTokens` is the KV cache pool on the GPU. State a hierarchical cache in `routing.offloadedCacheTokens`.
+  - >-
+    `engines` does not count the ranks of `--enable-dp-attention`, because the metrics omit those on other nodes. Set
+    `routing.dataParallelSize` to `--dp-size` for them.
 age: |-
   max by ($by) (timestamp(sglang:num_running_reqs{$selector}))
 queries:
@@ -84,5 +87,12 @@ queries:
     or sum by ($by) (rate(sglang:prompt_tokens_total{$selector}[$window]))
   cacheTokens: |-
     sum by ($by) (max by ($by, dp_rank) (sglang:max_total_num_tokens{$selector}))
+  # With DP attention, only the first rank has a tp_rank of 0. Series that have ended are left out.
+  engines: |-
+    min by ($by) (count by ($by, instance, model_name) (
+      max by ($by, instance, model_name, dp_rank) (timestamp(sglang:max_total_num_tokens{$selector,tp_rank=~"0|"}))
+      > on ($by, instance, model_name) group_left ()
+      (max by ($by, instance, model_name) (timestamp(sglang:max_total_num_tokens{$selector})) - 5)
+    ))
   cacheHitRate: |-
     sum by ($by) (rate(sglang:cached_tokens_total{$selector}[$window])) / sum by ($by) (rate(sglang:prompt_tokens_total{$selector}[$window]))

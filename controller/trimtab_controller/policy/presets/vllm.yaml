@@ -25,7 +25,11 @@ notes:
     Releases without vllm:engine_sleep_state count as awake.
   - >-
     `cacheTokens` is read from the labels of vllm:cache_config_info: kv_cache_size_tokens if present, and otherwise
-    num_gpu_blocks × block_size, which overstates the cache of a hybrid model. KV cache in CPU memory is not included.
+    num_gpu_blocks × block_size, which overstates the cache of a hybrid model. KV cache in CPU memory is not included:
+    state it in `routing.offloadedCacheTokens`.
+  - >-
+    `engines` counts the `engine` labels of one scrape target. vLLM keeps the series of the ranks that elastic expert
+    parallelism removes, so set `routing.dataParallelSize: 1` with it.
 age: |-
   max by ($by) (timestamp(vllm:num_requests_running{$selector}))
 queries:
@@ -89,5 +93,12 @@ queries:
         or label_replace(vllm:cache_config_info{$selector,block_size=~"[1-9][0-9]*"}, "le", "+Inf", "", "")
       ))
     )
+  # The header is an index into one port's engines, whatever their labels are. Series that have ended are left out.
+  engines: |-
+    min by ($by) (count by ($by, instance, model_name) (
+      max by ($by, instance, model_name, engine) (timestamp(vllm:num_requests_running{$selector}))
+      > on ($by, instance, model_name) group_left ()
+      (max by ($by, instance, model_name) (timestamp(vllm:num_requests_running{$selector})) - 5)
+    ))
   cacheHitRate: |-
     sum by ($by) (rate(vllm:prefix_cache_hits_total{$selector}[$window])) / sum by ($by) (rate(vllm:prefix_cache_queries_total{$selector}[$window]))
