@@ -1,27 +1,28 @@
-"""`make bench-llm-routing.cpu`: compare the routers' CPU time per request, by the size of the prompt.
+"""Compare the routers' CPU time per request, by the size of the prompt.
 
 Requests are sent one at a time to eight servers that answer at once. Every second prompt extends the one before it, and
 the others are new. The routers take turns in short rounds, so that a change in the machine's load affects all alike.
 
 Trimtab's figure covers Envoy and the picker, including the picker's exchange with Redis but not Redis itself.
-vllm-router's does not cover the tokenization that it asks of the servers. BENCH_ROUTERS selects some of the routers.
+vllm-router's does not cover the tokenization that it asks of the servers.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
-import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from bench.llm_routing.results import PREVIOUS, TRIMTAB
-from bench.llm_routing.routers import ENVOY, ROUTERS, SMG, VLLM_ROUTER, Instance, Site
-from bench.llm_routing.servers import FLEET_SIZE, HttpServer
-from bench.llm_routing.settings import read_names
+from bench.llm_routing.routers import ENVOY, PREVIOUS, SMG, TRIMTAB, VLLM_ROUTER, Instance, Site
+from bench.llm_routing.servers import Arrival, HttpServer
+from bench.llm_routing.setups import DEFAULT, Setup
+from bench.llm_routing.workloads import FLEET_SIZE, WORKLOADS
 from bench.report import Report
 from lab.connections import Client
 from lab.llm.api import CHAT_PATH, ResponseStream
@@ -29,7 +30,7 @@ from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, chain_blocks, chat_body
 from lab.process import LabError, Process
 from lab.throttle import process_tree
 
-COMPARED = read_names("BENCH_ROUTERS", (TRIMTAB, PREVIOUS, ENVOY, VLLM_ROUTER, SMG))
+SETTINGS = {TRIMTAB: DEFAULT, PREVIOUS: DEFAULT, ENVOY: DEFAULT, VLLM_ROUTER: "cache_aware", SMG: "cache_aware"}
 PICKERS = {TRIMTAB: "picker", PREVIOUS: "previous picker"}
 MAX_PICKER_RATIO = 1.1
 REQUESTS_PER_ROUND = {2: 300, 30: 200, 400: 40}
@@ -39,8 +40,9 @@ MAX_CPU_RATIO = {VLLM_ROUTER: 1.0, SMG: 1.5}
 CHECKED_SIZES_KB = (30, 400)
 
 
-def answer_at_once(_server: HttpServer, _request_id: int, stream: ResponseStream) -> None:
+def answer_at_once(arrival: Arrival) -> None:
     """Send a whole response without simulating it."""
+    stream = ResponseStream(arrival.writer)
     stream.send_first_token()
     stream.finish()
 
@@ -81,13 +83,14 @@ async def measure_round(router: str, instance: Instance, bodies: list[bytes]) ->
     return [1000 * (end - start) / len(bodies) for start, end in zip(before, after, strict=True)]
 
 
-async def measure_routers(folder: Path, stack: ExitStack) -> dict[tuple[str, int], list[float]]:
+async def measure_routers(routers: Sequence[str], folder: Path, stack: ExitStack) -> dict[tuple[str, int], list[float]]:
     """Return each round's CPU milliseconds per request, by router and prompt size."""
     servers = [HttpServer(answer_at_once) for _ in range(FLEET_SIZE)]
     for server in servers:
         await server.listen()
     site = Site([server.url for server in servers], folder, stack)
-    instances = {router: (await asyncio.to_thread(ROUTERS[router], site, 1))[0] for router in COMPARED}
+    setups = [Setup(router, 1, SETTINGS[router]) for router in routers]
+    instances = {setup.router: (await asyncio.to_thread(setup.start, site, WORKLOADS["chats"]))[0] for setup in setups}
     samples = defaultdict(list)
     for round_number in range(ROUNDS + 1):
         for size_kb in REQUESTS_PER_ROUND:
@@ -101,10 +104,13 @@ async def measure_routers(folder: Path, stack: ExitStack) -> dict[tuple[str, int
     return samples
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser("python -m bench router-cpu", description=__doc__)
+    parser.add_argument("--routers", nargs="+", choices=SETTINGS, default=tuple(SETTINGS))
+    routers = list(dict.fromkeys(parser.parse_args(argv).routers))
     report = Report("router CPU time per request, median of the rounds")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as folder, ExitStack() as stack:
-        samples = asyncio.run(measure_routers(Path(folder), stack))
+        samples = asyncio.run(measure_routers(routers, Path(folder), stack))
     for router in dict.fromkeys(router for router, _ in samples):
         report.row(router=router, **{f"{size} kB, ms": median(samples[router, size]) for size in REQUESTS_PER_ROUND})
     checks = [(TRIMTAB, peer, limit, CHECKED_SIZES_KB) for peer, limit in MAX_CPU_RATIO.items()]
@@ -116,7 +122,3 @@ def main() -> int:
                 ratio = median(ours / theirs for ours, theirs in rounds)
                 report.check(f"{size_kb} kB: {router} / {other}", ratio, f"<= {limit}", ratio <= limit)
     return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,179 +1,262 @@
-"""Send a workload through real routers to simulated servers, on a virtual clock.
-
-The clock stops while a request travels to its server, and until all finished responses have reached the client. So each
-request is routed at its own simulated time, with the true number of requests in flight, and neither the router's
-latency nor a busy machine adds to any simulated latency.
-
-Between those stops, one real second is at most `speedup` simulated seconds, and lost time is not made up. Whatever a
-router does on a real timer therefore looks up to `speedup` times slower. Polling intervals are shortened to compensate
-(see `routers.py`), but the exchange of state between instances is not, for Trimtab or for smg's mesh. At a speedup of
-10, Trimtab's delay of about 50 ms is up to 0.5 simulated seconds. When the routers cannot keep up, all such delays
-shrink in simulated time. Each result includes the speedup that was reached.
-"""
+"""Send a workload through real routers to simulated servers."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import heappop, heappush
-from itertools import count
+from http import HTTPStatus
+from itertools import chain, count, takewhile
 from math import inf
 
+from bench.llm_routing.clocks import RealClock, StopClock
 from bench.llm_routing.results import Outcome, RunResult, summarize
-from bench.llm_routing.servers import FLEET_SIZE, HttpServer
+from bench.llm_routing.servers import Arrival, HttpServer, StreamedResponse, WholeResponse
 from bench.llm_routing.workloads import Run, Turn, User
-from lab.connections import Client
+from lab.connections import Client, ResponseHead
 from lab.llm.api import CHAT_PATH, ResponseStream
 from lab.llm.profile import PROFILE
 from lab.llm.prompts import BLOCK_TOKENS, chat_body
 from lab.sim.server import Request
 
 ROUTER_TIMEOUT_SECONDS = 30.0
-"""The real time in which a router must forward a request or the end of a response. Otherwise the request fails."""
-MIN_SLEEP_SECONDS = 0.005
-"""How far the clock may drift from its pace. Less costs more wake-ups, and more sends requests in bursts."""
+"""The real time for which a stopped clock waits for a router. After that, the request fails."""
 MIN_STEP_SECONDS = 1e-9
 """Moves a server past two events that coincide."""
+REFUSAL_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.SERVICE_UNAVAILABLE)
+"""The peers answer 408 or 503 for some refusals."""
+AGENT_RETRIES = 2
+FIRST_BACKOFF_SECONDS = 0.5
+MAX_BACKOFF_DOUBLINGS = 4
+RETRY_COUNT_HEADER = "x-stainless-retry-count"
+"""The retries, their backoff and this header are those of OpenAI's SDK."""
+TENANTS = 4
+"""The measured requests are spread over this many tenants."""
 
 
 @dataclass
-class Exchange:
-    """A request on its way, from the moment it is sent until the client has the whole response."""
+class Attempt:
+    """One HTTP request for a turn. `request` is set once it has reached a server."""
 
     user: User
-    request: Request
     outcome: Outcome
-    routed: asyncio.Event = field(default_factory=asyncio.Event)
+    request: Request | None = None
     call: asyncio.Task[None] | None = None
+    routed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Fleet:
-    """The simulated servers behind one router, and the clock that they share."""
+    """The simulated servers of one run, and their clients.
 
-    def __init__(self, speedup: float) -> None:
-        self._speedup = speedup
-        self.servers = [HttpServer(self._on_request, speedup) for _ in range(FLEET_SIZE)]
-        self._client = Client(CHAT_PATH)
-        self._now = 0.0
-        self._started_at = 0.0
-        self._ends_at = 0.0
-        self._real_deadline = 0.0
+    Args:
+        extra_headers: returns the headers that the router under test needs for a request.
+    """
+
+    def __init__(self, run: Run, speedup: float, extra_headers: Callable[[Outcome], Mapping[str, str]]) -> None:
+        self._workload = workload = run.workload
+        self._extra_headers = extra_headers
+        profile = replace(PROFILE, kv_cache_tokens=workload.kv_cache_tokens)
+        self.servers = [HttpServer(self._on_request, profile, speedup, workload.ranks) for _ in workload.speeds]
+        for server, speed in zip(self.servers, workload.speeds, strict=True):
+            server.on_finish = self._on_finish
+            for engine in server.engines:
+                engine.speed = speed
+        self._engines = [engine for server in self.servers for engine in server.engines]
+        self._rng = random.Random(run.name)
+        self._clock: StopClock | RealClock = StopClock(speedup)
+        self._is_over = False
         self._ids = count(1)
-        self._due: list[tuple[float, int, Turn, User]] = []
-        self._unrouted: dict[int, Exchange] = {}
-        self._running: dict[int, Exchange] = {}
-        self._finishing: list[Exchange] = []
+        self._idle_clients: dict[str, list[Client]] = defaultdict(list)
+        self._due: list[tuple[float, int, Attempt]] = []
+        self._unrouted: dict[int, Attempt] = {}
+        self._running: dict[int, Attempt] = {}
+        self._finishing: list[Attempt] = []
+        self._seen_blocks: set[int] = set()
+        self._outcomes: list[Outcome] = []
+        self._lags: list[float] = []
+        for user in run.users():
+            self._schedule_turn(user, next(user), after=0.0, is_background=False)
+        for user in run.background_users():
+            self._schedule_turn(user, next(user), after=0.0, is_background=True)
 
     async def listen(self) -> list[str]:
         """Start the servers, and return their URLs."""
         for server in self.servers:
-            server.on_finish = self._on_finish
             await server.listen()
         return [server.url for server in self.servers]
 
-    def set_cache_size(self, tokens: int) -> None:
-        """Resize each server's KV cache."""
-        for server in self.servers:
-            server.engine.profile = replace(PROFILE, kv_cache_tokens=tokens)
+    async def play(self, gateways: Sequence[str], clock: StopClock | RealClock) -> RunResult:
+        """Send each request to a random gateway, and wait for the responses."""
+        self._clock = clock
+        real_start = time.monotonic()
+        stop_at = self._workload.seconds + PROFILE.ttft_slo_seconds
+        while clock.now() < stop_at:
+            await clock.wait_until(min(self._due[0][0] if self._due else inf, self._next_server_event(), stop_at))
+            self._advance_servers(clock.now())
+            while self._due and self._due[0][0] <= clock.now():
+                await self._send_next_request(self._rng.choice(gateways))
+        speedup = stop_at / (time.monotonic() - real_start)
+        await self._drain()
+        return summarize(self._workload, self._outcomes, self._lags, speedup)
 
-    async def play(self, run: Run, gateways: Sequence[str]) -> RunResult:
-        """Send a run's requests, each to a random gateway, and wait for all responses."""
-        self._started_at = self._now
-        self._ends_at = self._now + run.workload.seconds
-        for user in await asyncio.to_thread(run.users):
-            self._schedule_next_turn(user, self._now)
-        rng = random.Random(run.name)
-        outcomes = []
-        real_start = self._real_deadline = time.monotonic()
-        while self._due:
-            await self._advance_clock(min(self._due[0][0], self._next_server_event()))
-            if self._due[0][0] <= self._now:
-                await self._deliver_responses()
-                outcomes.append(await self._send_next_request(rng.choice(gateways)))
-            while not self._due and self._running and self._now < self._ends_at:  # all agents await a response
-                await self._advance_clock(self._next_server_event())
-        speedup = (self._now - self._started_at) / (time.monotonic() - real_start)
-        while self._running:  # nothing is left to route, so the pace no longer matters
+    async def _drain(self) -> None:
+        """Give up the requests that a router still holds, and let the servers finish the others at once."""
+        self._is_over = True
+        for attempt in self._unrouted.values():
+            attempt.call.cancel()
+        self._unrouted.clear()
+        while self._running:
             self._advance_servers(self._next_server_event())
         await self._deliver_responses()
-        self._client.close()
-        return summarize(run, outcomes, speedup)
-
-    def _schedule_next_turn(self, user: User, after: float) -> None:
-        turn = next(user, None)
-        if turn is not None and after + turn.pause_seconds < self._ends_at:
-            heappush(self._due, (after + turn.pause_seconds, next(self._ids), turn, user))
+        for client in chain.from_iterable(self._idle_clients.values()):
+            client.close()
 
     def _next_server_event(self) -> float:
-        next_at = min((server.engine.predict_next_event() for server in self.servers), default=inf)
-        return max(next_at, self._now + MIN_STEP_SECONDS)
-
-    async def _advance_clock(self, to: float) -> None:
-        """Wait until the pace allows the given simulated time, and advance the servers to it."""
-        earliest = time.monotonic() - MIN_SLEEP_SECONDS
-        self._real_deadline = max(self._real_deadline + (to - self._now) / self._speedup, earliest)
-        wait_seconds = self._real_deadline - time.monotonic()
-        if wait_seconds > MIN_SLEEP_SECONDS:
-            await asyncio.sleep(wait_seconds)
-        self._advance_servers(to)
+        return min(max(engine.predict_next_event(), engine.at + MIN_STEP_SECONDS) for engine in self._engines)
 
     def _advance_servers(self, to: float) -> None:
-        self._now = to
-        for server in self.servers:
-            server.engine.advance_to(to)
+        for engine in self._engines:
+            engine.advance_to(to)
 
-    async def _send_next_request(self, gateway: str) -> Outcome:
-        """Send the request that is due, and wait until it has reached a server or failed."""
-        _, request_id, turn, user = heappop(self._due)
-        whole_blocks = turn.blocks[: turn.input_tokens // BLOCK_TOKENS]
-        request = Request(self._now, turn.input_tokens, turn.output_tokens, turn.output_tokens, blocks=whole_blocks)
-        exchange = Exchange(user, request, Outcome(self._now - self._started_at, turn.input_tokens))
-        self._unrouted[request_id] = exchange
-        body = chat_body(request_id, turn.blocks, turn.input_tokens, turn.output_tokens)
-        exchange.call = asyncio.create_task(self._call(gateway, body, exchange))
-        timeout = asyncio.get_running_loop().call_later(ROUTER_TIMEOUT_SECONDS, exchange.call.cancel)
-        await exchange.routed.wait()
-        timeout.cancel()
-        if self._unrouted.pop(request_id, None):
-            self._schedule_next_turn(user, self._now + PROFILE.ttft_slo_seconds)
-        return exchange.outcome
+    def _schedule_turn(self, user: User, turn: Turn | None, *, after: float, is_background: bool) -> None:
+        if turn is not None:
+            at = after + turn.pause_seconds
+            self._schedule(Attempt(user, Outcome(at, turn, is_background)), at)
 
-    async def _call(self, gateway: str, body: bytes, exchange: Exchange) -> None:
+    def _schedule(self, attempt: Attempt, at: float) -> None:
+        if at < self._workload.seconds:
+            heappush(self._due, (at, next(self._ids), attempt))
+            self._clock.interrupt()
+
+    async def _send_next_request(self, gateway: str) -> None:
+        """Send the request that is due. A stop clock waits for earlier responses, and until this one is routed."""
+        _, request_id, attempt = heappop(self._due)
+        if self._clock.stops:
+            await self._deliver_responses()
+        outcome = attempt.outcome
+        if not outcome.attempts:
+            blocks = outcome.turn.blocks
+            seen_blocks = sum(1 for _ in takewhile(self._seen_blocks.__contains__, blocks))
+            outcome.new_tokens = max(outcome.turn.input_tokens - seen_blocks * BLOCK_TOKENS, 0)
+            self._seen_blocks.update(blocks[seen_blocks:])
+            self._outcomes.append(outcome)
+        self._unrouted[request_id] = attempt
+        attempt.call = asyncio.create_task(self._call(gateway, request_id, attempt))
+        if self._clock.stops:
+            timeout = asyncio.get_running_loop().call_later(ROUTER_TIMEOUT_SECONDS, attempt.call.cancel)
+            await attempt.routed.wait()
+            timeout.cancel()
+
+    def _is_streaming(self, outcome: Outcome) -> bool:
+        return not (outcome.is_background and self._workload.background.is_batch)
+
+    def _headers(self, outcome: Outcome) -> dict[str, str]:
+        tenant = "background" if outcome.is_background else f"tenant-{self._rng.randrange(TENANTS)}"
+        headers = {RETRY_COUNT_HEADER: str(outcome.attempts), **self._extra_headers(outcome)}
+        if self._workload.background:
+            headers |= {"Authorization": f"Bearer key-of-{tenant}", "X-Trimtab-Tenant": tenant}
+        if not self._is_streaming(outcome):
+            headers |= {"X-Trimtab-Priority": "low", "X-SMG-Priority": "bulk"}
+        return headers
+
+    async def _call(self, gateway: str, request_id: int, attempt: Attempt) -> None:
         """Make the HTTP call. It succeeds only if it ends with status 200, and not before the server has finished."""
+        outcome = attempt.outcome
+        turn = outcome.turn
+        options = {"answer_block": turn.answer_block, "is_streaming": self._is_streaming(outcome)}
+        body = chat_body(request_id, turn.blocks, turn.input_tokens, turn.output_tokens, **options)
+        headers = self._headers(outcome)
+        outcome.attempts += 1
+        idle_clients = self._idle_clients[gateway]
+        client = idle_clients.pop() if idle_clients else Client(CHAT_PATH)
+        response = None
         try:
-            status = await self._client.post(gateway, body)
-            exchange.outcome.succeeded = status == 200 and exchange.outcome.mean_itl_seconds < inf
+            response = await client.request(gateway, body, lambda: self._on_first_chunk(attempt), headers)
         except (OSError, EOFError):
-            exchange.outcome.succeeded = False
+            pass  # counted below, as is a cancellation
         finally:
-            exchange.routed.set()
+            self._unrouted.pop(request_id, None)
+            attempt.routed.set()
+            if response and response.status == HTTPStatus.OK and attempt.request and attempt.request.finished_at:
+                outcome.succeeded = True
+                idle_clients.append(client)
+            else:  # a router that refuses without reading the body may close the connection under the next request
+                client.close()
+                self._on_error(attempt, response)
+
+    def _on_error(self, attempt: Attempt, response: ResponseHead | None) -> None:
+        """Count a refusal or a failure. The background always retries, and an agent at last abandons its session."""
+        outcome = attempt.outcome
+        if response and response.status in REFUSAL_STATUSES:
+            outcome.refusals += 1
+        elif attempt.request or not self._is_over:
+            outcome.failures += 1
+        if self._is_over or (attempt.request and attempt.request.finished_at):
+            return
+        now = self._clock.now()
+        if outcome.is_background or (self._workload.has_agents and outcome.attempts <= AGENT_RETRIES):
+            self._schedule(Attempt(attempt.user, outcome), now + retry_delay_seconds(response, outcome.attempts))
+            return
+        outcome.was_abandoned = True
+        first_turn = next((turn for turn in attempt.user if not turn.is_later_turn), None)
+        self._schedule_turn(attempt.user, first_turn, after=now, is_background=False)
 
     async def _deliver_responses(self) -> None:
         """Wait until the routers have passed on every response that the servers have finished."""
-        calls = [exchange.call for exchange in self._finishing if not exchange.call.done()]
+        calls = [attempt.call for attempt in self._finishing if not attempt.call.done()]
         self._finishing.clear()
         if calls:
             _, stuck = await asyncio.wait(calls, timeout=ROUTER_TIMEOUT_SECONDS)
             for call in stuck:
                 call.cancel()
 
-    def _on_request(self, server: HttpServer, request_id: int, stream: ResponseStream) -> None:
-        exchange = self._unrouted.pop(request_id, None)
-        if exchange is None:  # a duplicate, or it has timed out
-            stream.finish()
+    def _on_first_chunk(self, attempt: Attempt) -> None:
+        if attempt.request and self._is_streaming(attempt.outcome) and not (self._clock.stops or self._is_over):
+            self._lags.append(self._clock.now() - attempt.request.first_token_at)
+
+    def _on_request(self, arrival: Arrival) -> None:
+        attempt = self._unrouted.pop(arrival.request_id, None)
+        if attempt is None:  # a duplicate, or its client has gone
+            ResponseStream(arrival.writer).finish()
             return
-        exchange.outcome.server = self.servers.index(server)
-        self._running[id(exchange.request)] = exchange
-        server.generate(exchange.request, stream)
-        exchange.routed.set()
+        now = self._clock.now()
+        self._advance_servers(now)
+        outcome = attempt.outcome
+        turn = outcome.turn
+        whole_blocks = turn.blocks[: turn.input_tokens // BLOCK_TOKENS]
+        request = Request(now, turn.input_tokens, turn.output_tokens, turn.output_tokens, blocks=whole_blocks)
+        attempt.request = request
+        self._running[id(request)] = attempt
+        rank = arrival.server.choose_rank() if arrival.rank is None else arrival.rank
+        outcome.engine = self._engines.index(arrival.server.engines[rank])
+        outcome.names_rank = arrival.rank is not None
+        if self._is_streaming(outcome):
+            arrival.server.generate(request, StreamedResponse(arrival.writer, request), rank)
+        else:
+            arrival.server.generate(request, WholeResponse(arrival.writer), rank)
+        attempt.routed.set()
+        self._clock.interrupt()
 
     def _on_finish(self, request: Request) -> None:
-        exchange = self._running.pop(id(request))
-        exchange.outcome.cached_tokens = request.cached_tokens
-        exchange.outcome.ttft_seconds = request.first_token_at - request.at
-        exchange.outcome.mean_itl_seconds = (self._now - request.first_token_at) / request.output_tokens
-        self._finishing.append(exchange)
-        self._schedule_next_turn(exchange.user, self._now)
+        attempt = self._running.pop(id(request))
+        if attempt.call.done():  # the router has dropped it, and `_on_error` has decided what follows
+            return
+        outcome = attempt.outcome
+        outcome.cached_tokens = request.cached_tokens
+        outcome.ttft_seconds = request.first_token_at - outcome.at
+        outcome.mean_itl_seconds = (request.finished_at - request.first_token_at) / request.output_tokens
+        outcome.finished_at = request.finished_at
+        self._finishing.append(attempt)
+        turn = next(attempt.user, None)
+        self._schedule_turn(attempt.user, turn, after=request.finished_at, is_background=outcome.is_background)
+
+
+def retry_delay_seconds(response: ResponseHead | None, attempts: int) -> float:
+    """Return the simulated time before a retry. `Retry-After` has whole seconds, so it is not scaled."""
+    retry_after = response.header("retry-after") if response else ""
+    backoff_seconds = FIRST_BACKOFF_SECONDS * 2 ** min(attempts - 1, MAX_BACKOFF_DOUBLINGS)
+    return max(float(retry_after) if retry_after.isdigit() else 0.0, backoff_seconds)

@@ -1,25 +1,21 @@
 """Install and start the routers under test. All of them listen on 127.0.0.1 only.
 
-Each router keeps its defaults, except that its timers are divided by the speedup of the simulated clock.
+Each router starts with its defaults, except that its timers are divided by the speedup of the simulated clock.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
 
-from bench.llm_routing.results import PREVIOUS, SERVE, TRIMTAB
-from bench.real.__main__ import load_shipped_policy
 from bench.real.servers import ENVIRONMENTS
 from lab.gateway import ROOT, Gateway, environment_for, start_plain_envoy, write_servers
 from lab.llm.profile import PROFILE
@@ -30,12 +26,15 @@ from lab.redis import RedisServer
 from lab.serve import Serve
 from trimtab.contract import Keys, parse_ranking
 
+TRIMTAB = "trimtab"
+PREVIOUS = "previous"
+"""The previous release of Trimtab."""
+SERVE = "serve"
+"""`trimtab serve`, which has no controller."""
 ENVOY = "envoy"
 VLLM_ROUTER = "vllm-router"
 SMG = "smg"
-SMG_MESH = "smg-mesh"
 PEER_VERSIONS = {VLLM_ROUTER: "0.1.17", SMG: "1.13.0"}
-PEER_PATH_VARIABLES = {VLLM_ROUTER: "BENCH_VLLM_ROUTER", SMG: "BENCH_SMG"}
 PREVIOUS_REVISION = "8760708"
 """Release 0.3.0."""
 RANKING_TIMEOUT_SECONDS = 180.0
@@ -71,13 +70,11 @@ class Site:
 
 
 def install_peer(name: str) -> Path:
-    """Return the path of a peer's program, installing it from PyPI unless an environment variable names one.
+    """Return the path of a peer's program, installing it from PyPI if necessary.
 
     Raises:
         CalledProcessError: it cannot be installed here.
     """
-    if path := os.environ.get(PEER_PATH_VARIABLES[name]):
-        return Path(path)
     folder = ENVIRONMENTS / f"{name}-{PEER_VERSIONS[name]}"
     program = folder / "bin" / name
     if not program.exists():
@@ -169,8 +166,10 @@ def start_serve(site: Site, count: int, *, has_admission: bool = True) -> list[I
 
 def _scaled_policy(site: Site) -> dict[str, Any]:
     """Return the shipped vLLM policy with the benchmark's SLO, and with its durations in real time."""
-    policy = load_shipped_policy("vllm")
+    policy = yaml.safe_load((ROOT / "policies/vllm.yaml").read_text())
     spec = policy["spec"]
+    spec["mode"] = "enforce"
+    del spec["scaling"]  # needs Kubernetes
     spec["instances"]["endpoint"] = "http://{instance}"
     spec["slo"] = {"ttft": site.duration(PROFILE.ttft_slo_seconds), "itl": site.duration(PROFILE.itl_slo_seconds)}
     spec["interval"] = site.duration(site.interval_seconds)
@@ -215,6 +214,8 @@ def start_smgs(site: Site, count: int, *, mesh: bool = False, flags: Sequence[st
     command.append(f"--eviction-interval-secs={site.whole_seconds(60)}")
     # A simulated response has no events between its first and last token, which smg would take for a stuck server.
     command.append("--worker-wedge-secs=600")
+    command.append("--sse-keepalive-secs=0")  # the client would take a keep-alive comment for the first token
+    command.append(f"--worker-warmup-secs={site.whole_seconds(60)}")
     instances = []
     mesh_addresses: list[str] = []
     for number in range(count):
@@ -232,19 +233,8 @@ def _start_peer(site: Site, name: str, command: Sequence[object]) -> Instance:
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     flags = ["--host=127.0.0.1", f"--port={port}", "--prometheus-host=127.0.0.1", f"--prometheus-port={free_port()}"]
-    flags += ["--policy=cache_aware", "--worker-startup-check-interval=1", "--worker-urls", *site.servers]
+    flags += ["--worker-startup-check-interval=1", "--worker-urls", *site.servers]
     ready = http_ready(f"{url}/readiness")
     process = Process.start(name, [*map(str, command), *flags], log=site.folder / f"{name}.log", ready=ready)
     site.stack.callback(process.kill)
     return Instance(url, (process,))
-
-
-ROUTERS: dict[str, Callable[[Site, int], list[Instance]]] = {
-    TRIMTAB: start_trimtab,
-    PREVIOUS: start_previous_release,
-    SERVE: partial(start_serve, has_admission=False),  # like `TRIMTAB`: a held request would stop the clock
-    ENVOY: start_envoys,
-    VLLM_ROUTER: start_vllm_routers,
-    SMG: start_smgs,
-    SMG_MESH: partial(start_smgs, mesh=True),
-}

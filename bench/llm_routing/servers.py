@@ -1,4 +1,4 @@
-"""The benchmark's simulated model server, with every route that one of the routers needs."""
+"""The benchmark's simulated model servers, with every route that one of the routers needs."""
 
 from __future__ import annotations
 
@@ -7,44 +7,133 @@ import json
 import re
 from collections.abc import Callable
 from functools import lru_cache
+from typing import Any, NamedTuple
 
-from lab.llm.api import CHAT_PATH, ApiServer, ResponseStream, write_response
+from lab.llm.api import CHAT_PATH, STATIC_PAGES, ApiServer, ResponseStream, write_response
 from lab.llm.profile import PROFILE
-from lab.llm.prompts import MODEL, tokenize
-from lab.sim.server import Server
+from lab.llm.prompts import MODEL, TOKENS_PER_WORD, tokenize
+from lab.sim.profile import ServerProfile
+from lab.sim.server import Request
 
-FLEET_SIZE = 8
+CHAT_REQUEST_LINE = f"POST {CHAT_PATH} ".encode()
 REQUEST_ID = re.compile(rb'"seed": ?(\d+)')
+RANK_HEADER = re.compile(rb"\r\nx-data-parallel-rank: *(\d+)", re.IGNORECASE)
+RANK_FIELD = re.compile(rb'"(?:data_parallel_rank|routed_dp_rank)": ?(\d+)')
+"""How smg names a rank to SGLang."""
+WAITING_WEIGHT = 4
+"""How much more a waiting request counts than a running one when vLLM chooses a rank."""
+
+
+class Arrival(NamedTuple):
+    """A chat request that has reached a server. The benchmark knows its prompt by its ID, and must answer it."""
+
+    server: HttpServer
+    request_id: int
+    rank: int | None
+    writer: asyncio.StreamWriter
+
+
+class StreamedResponse(ResponseStream):
+    """A stream that ends with the token counts, from which a router may learn."""
+
+    def __init__(self, writer: asyncio.StreamWriter, request: Request) -> None:
+        super().__init__(writer)
+        self._request = request
+        self._input_tokens = request.input_tokens  # a preemption changes it
+
+    def finish(self) -> None:
+        prompt_words = int(self._input_tokens // TOKENS_PER_WORD)
+        output_words = max(int(self._request.output_tokens // TOKENS_PER_WORD), 1)
+        usage = {
+            "prompt_tokens": prompt_words,
+            "completion_tokens": output_words,
+            "total_tokens": prompt_words + output_words,
+            "prompt_tokens_details": {"cached_tokens": int(self._request.cached_tokens // TOKENS_PER_WORD)},
+        }
+        event = {"id": "chat", "object": "chat.completion.chunk", "model": MODEL, "choices": [], "usage": usage}
+        self._write_chunk(f"data: {json.dumps(event)}\n\n".encode())
+        super().finish()
+
+
+class WholeResponse(ResponseStream):
+    """A response that is not streamed, so that not even its headers are sent before the last token."""
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        self._writer = writer
+
+    def send_first_token(self) -> None:
+        pass
+
+    def finish(self) -> None:
+        if not self._writer.is_closing():
+            write_response(self._writer, b'{"object": "chat.completion", "choices": [{"message": {"content": "abc"}}]}')
 
 
 class HttpServer(ApiServer):
-    """A simulated server that hands each chat request to the benchmark, which knows its prompt by its ID.
-
-    Args:
-        on_request: called with this server, the ID of a chat request and its response, which the callee must finish.
+    """A simulated server that hands each chat request to `on_request`.
 
     Attributes:
         tokenize_calls: how often a router has asked for the tokens of a request.
+        poses_as_sglang: whether to report the ranks and their loads as SGLang does.
     """
 
     def __init__(
         self,
-        on_request: Callable[[HttpServer, int, ResponseStream], None],
+        on_request: Callable[[Arrival], None],
+        profile: ServerProfile = PROFILE,
         speedup: float = 1.0,
-        engine_type: type[Server] = Server,
+        ranks: int = 1,
     ) -> None:
-        super().__init__(PROFILE, speedup, engine_type)
+        super().__init__(profile, speedup, ranks=ranks)
         self._on_request = on_request
+        self._first_rank = 0
         self.tokenize_calls = 0
+        self.poses_as_sglang = False
+
+    def choose_rank(self) -> int:
+        """Return the least loaded rank, as vLLM does for a request that names none. Ties rotate."""
+        count = len(self.engines)
+        self._first_rank = (self._first_rank + 1) % count
+        loads = [engine.in_flight + (WAITING_WEIGHT - 1) * len(engine.queue) for engine in self.engines]
+        return min(((self._first_rank + offset) % count for offset in range(count)), key=loads.__getitem__)
+
+    def handle(self, head: bytes, body: bytes, writer: asyncio.StreamWriter) -> None:
+        if not head.startswith(CHAT_REQUEST_LINE) or not (request_id := REQUEST_ID.search(body)):
+            super().handle(head, body, writer)
+            return
+        rank = (RANK_HEADER.search(head) or RANK_FIELD.search(body)) if len(self.engines) > 1 else None
+        self._on_request(Arrival(self, int(request_id[1]), int(rank[1]) if rank else None, writer))
 
     def respond(self, path: str, body: bytes, writer: asyncio.StreamWriter) -> None:
-        if path == CHAT_PATH and (request_id := REQUEST_ID.search(body)):
-            self._on_request(self, int(request_id[1]), ResponseStream(writer))
-        elif path == f"{CHAT_PATH}/render":
+        if path == f"{CHAT_PATH}/render":
             self.tokenize_calls += 1
             write_response(writer, _render(body))
+        elif self.poses_as_sglang and (page := self._describe_as_sglang(path)):
+            write_response(writer, json.dumps(page).encode())
         else:
             super().respond(path, body, writer)
+
+    def _describe_as_sglang(self, path: str) -> dict[str, Any] | None:
+        if path == "/v1/models":
+            return {"object": "list", "data": [{**STATIC_PAGES[path]["data"][0], "owned_by": "sglang"}]}
+        if path in ("/server_info", "/get_server_info"):
+            return {"dp_size": len(self.engines), "served_model_name": MODEL}
+        if path != "/v1/loads":
+            return None
+        loads = [
+            {
+                "dp_rank": rank,
+                "num_running_reqs": engine.in_flight - len(engine.queue),
+                "num_waiting_reqs": len(engine.queue),
+                "num_total_reqs": engine.in_flight,
+                "num_used_tokens": int(engine.kv_cache_used // TOKENS_PER_WORD),
+                "max_total_num_tokens": int(engine.profile.kv_cache_tokens // TOKENS_PER_WORD),
+                "token_usage": engine.kv_cache_used / engine.profile.kv_cache_tokens,
+                "max_running_requests": engine.profile.max_batch_size,
+            }
+            for rank, engine in enumerate(self.engines)
+        ]
+        return {"dp_rank_count": len(loads), "loads": loads}
 
 
 @lru_cache(maxsize=4)  # vllm-router sends each request to every server for this

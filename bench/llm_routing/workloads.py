@@ -1,15 +1,11 @@
-"""The workloads, and the traffic that each generates from a seed.
-
-Each load was chosen from the other routers' results: high enough that they differ from each other, with one or with
-three instances, and low enough that the best of them still meets the SLO for most requests.
-"""
+"""The workloads, and the traffic that each generates from a seed."""
 
 from __future__ import annotations
 
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -18,16 +14,20 @@ from bench.llm_routing import traces
 from bench.llm_routing.traces import TraceRow
 from lab.llm.prompts import BLOCK_TOKENS, chain_blocks
 
-WARM_UP_SHARE = 1 / 3
-"""The part of a run that fills the caches and is not measured."""
+FLEET_SIZE = 8
+"""The number of engines, whether they are servers or data-parallel ranks."""
 AGENT_COMMON_BLOCKS = 20
 """The tool definitions and system prompt that all agents share. The trace cannot show this, as its IDs are local."""
+AGENT_RAMP_SHARE = 0.4
+"""The part of the warm-up in which the agents start, so that their contexts do not all grow in step."""
 AGENT_MAX_PAUSE_SECONDS = 30.0
 AGENT_MAX_OUTPUT_TOKENS = 2000
 CHAT_TIMESTAMP_STEP_SECONDS = 3.0
 """The resolution of Mooncake's timestamps. Arrivals are spread over it, to avoid bursts that never happened."""
 SYSTEM_PROMPTS = 150
 HOT_SHARE = 0.6
+BACKGROUND_INPUT_TOKENS = 8000
+BACKGROUND_OUTPUT_TOKENS = 300
 
 
 class Turn(NamedTuple):
@@ -39,6 +39,10 @@ class Turn(NamedTuple):
     output_tokens: int
     is_later_turn: bool = False
     """Whether the prompt contains an earlier answer of its session."""
+    answer_block: int | None = None
+    """Where that answer is; see `chat_body`."""
+    session: str = ""
+    """The best key that a client could give to a router that hashes a header."""
 
 
 User = Iterator[Turn]
@@ -53,14 +57,26 @@ class TracePaths:
 
 
 @dataclass(frozen=True)
+class Background:
+    """A further tenant that keeps a fixed number of unrelated requests open, from the middle of the warm-up."""
+
+    workers: int = 96
+    is_batch: bool = False
+    """Whether its requests have low priority and do not stream."""
+
+
+@dataclass(frozen=True)
 class Workload:
-    """One kind of traffic.
+    """One kind of traffic, and the fleet that serves it.
 
     Args:
         generator: creates the users.
         load: the number of agents, or the requests per second.
         seconds: the simulated duration, including the warm-up.
-        kv_cache_tokens: the size of each server's KV cache.
+        kv_cache_tokens: the size of each engine's KV cache.
+        warm_up_share: the part of a run in which caches and contexts settle, and which is not measured.
+        speeds: the relative speed of each server.
+        ranks: the data-parallel ranks of each server.
     """
 
     name: str
@@ -68,15 +84,24 @@ class Workload:
     load: float
     seconds: float
     kv_cache_tokens: int = 500_000
+    warm_up_share: float = 1 / 3
+    speeds: tuple[float, ...] = (1.0,) * FLEET_SIZE
+    ranks: int = 1
+    background: Background | None = None
+
+    @property
+    def has_agents(self) -> bool:
+        """Whether users wait for each response, and retry a request that is refused."""
+        return self.generator is generate_agents
 
     @property
     def warm_up_seconds(self) -> float:
-        return self.seconds * WARM_UP_SHARE
+        return self.seconds * self.warm_up_share
 
 
 @dataclass(frozen=True)
 class Run:
-    """A workload with a seed. Its traffic is the same for every router, and shares no text with any other run's."""
+    """A workload with a seed. Its traffic is the same for every router and fleet."""
 
     workload: Workload
     seed: int
@@ -86,12 +111,28 @@ class Run:
 
     @property
     def name(self) -> str:
-        name = f"{self.workload.name}, seed {self.seed}"
+        name = f"{self.workload.generator.__name__}, seed {self.seed}"
         return f"{name}, {self.label}" if self.label else name
 
     def users(self) -> list[User]:
         """Generate the traffic."""
         return self.workload.generator(self)
+
+    def background_users(self) -> list[User]:
+        """Generate the background tenant's workers, if there are any."""
+        background = self.workload.background
+        rng = random.Random(self.name)
+        block_count = math.ceil(BACKGROUND_INPUT_TOKENS / BLOCK_TOKENS)
+
+        def work(worker: int, start_at: float) -> User:
+            for number in count():
+                session = f"background-{worker}-{number}"
+                blocks = chain_blocks(range(block_count), session)
+                pause_seconds = 0.0 if number else start_at
+                yield Turn(pause_seconds, blocks, BACKGROUND_INPUT_TOKENS, BACKGROUND_OUTPUT_TOKENS, session=session)
+
+        workers = range(background.workers if background else 0)
+        return [work(worker, rng.uniform(0.5, 0.6) * self.workload.warm_up_seconds) for worker in workers]
 
 
 def generate_agents(run: Run) -> list[User]:
@@ -104,31 +145,40 @@ def generate_agents(run: Run) -> list[User]:
 
     def agent(number: int, start_at: float) -> User:
         for session in count(number, agents):
-            for index, row in enumerate(sessions[session % len(sessions)]):
+            rows = sessions[session % len(sessions)]
+            answer_block = max(rows[0].input_tokens // BLOCK_TOKENS, AGENT_COMMON_BLOCKS)
+            for index, row in enumerate(rows):
                 is_first = session == number and index == 0
                 pause_seconds = start_at if is_first else min(row.seconds, AGENT_MAX_PAUSE_SECONDS)
                 own_labels = [(session, block) for block in row.blocks[AGENT_COMMON_BLOCKS:]]
                 common_labels = range(len(row.blocks) - len(own_labels))
                 blocks = chain_blocks([*common_labels, *own_labels], run.name)
-                yield Turn(pause_seconds, blocks, row.input_tokens, min(row.output_tokens, AGENT_MAX_OUTPUT_TOKENS))
+                output_tokens = min(max(row.output_tokens, 1), AGENT_MAX_OUTPUT_TOKENS)
+                turn = Turn(pause_seconds, blocks, row.input_tokens, output_tokens, session=f"session-{session}")
+                yield turn._replace(is_later_turn=True, answer_block=answer_block) if index else turn
 
-    return [agent(number, rng.uniform(0.0, 0.6 * run.workload.warm_up_seconds)) for number in range(agents)]
+    ramp_seconds = AGENT_RAMP_SHARE * run.workload.warm_up_seconds
+    return [agent(number, rng.uniform(0.0, ramp_seconds)) for number in range(agents)]
 
 
 def generate_chats(run: Run) -> list[User]:
     """Generate chats that arrive at their recorded times, whether or not earlier ones were answered."""
-    return [
-        _single_request(row.seconds, chain_blocks(row.blocks, run.name), row.input_tokens, row.output_tokens)
-        for row in _sample_chats(run)
-    ]
+    users = []
+    for row, conversation, answer_block in _sample_chats(run):
+        blocks = chain_blocks(row.blocks, run.name)
+        turn = Turn(row.seconds, blocks, row.input_tokens, max(row.output_tokens, 1), session=f"chat-{conversation}")
+        users.append(iter([turn._replace(is_later_turn=answer_block is not None, answer_block=answer_block)]))
+    return users
 
 
 def generate_unshared(run: Run) -> list[User]:
     """Generate requests with the lengths and arrival times of chats, but without any common text."""
-    return [
-        _single_request(row.seconds, chain_blocks(row.blocks, f"{run.name}/{n}"), row.input_tokens, row.output_tokens)
-        for n, row in enumerate(_sample_chats(run))
-    ]
+    users = []
+    for number, (row, _, _) in enumerate(_sample_chats(run)):
+        blocks = chain_blocks(row.blocks, f"{run.name}/{number}")
+        turn = Turn(row.seconds, blocks, row.input_tokens, max(row.output_tokens, 1), session=f"chat-{number}")
+        users.append(iter([turn]))
+    return users
 
 
 def generate_system_prompts(run: Run) -> list[User]:
@@ -136,7 +186,7 @@ def generate_system_prompts(run: Run) -> list[User]:
     rng = random.Random(run.name)
     users = []
     for at in _poisson_arrivals(run.workload, rng):
-        prompt = f"system prompt {rng.randrange(SYSTEM_PROMPTS)}"
+        prompt = f"prompt-{rng.randrange(SYSTEM_PROMPTS)}"
         users.append(_question(run, at, prefix=prompt, prefix_blocks=12, question_tokens=1200, output_tokens=500))
     return users
 
@@ -159,27 +209,13 @@ def generate_hot_prefix(run: Run) -> list[User]:
     return users
 
 
-def generate_short(run: Run) -> list[User]:
-    """Generate unrelated prompts of about 100 tokens with answers of about 40, as in classification or autocomplete."""
-    rng = random.Random(run.name)
-    return [
-        _question(
-            run, at, prefix="", prefix_blocks=0, question_tokens=rng.randint(50, 150), output_tokens=rng.randint(20, 60)
-        )
-        for at in _poisson_arrivals(run.workload, rng)
-    ]
-
-
-def _single_request(at: float, blocks: tuple[int, ...], input_tokens: int, output_tokens: int) -> User:
-    return iter([Turn(at, blocks, input_tokens, max(output_tokens, 1))])
-
-
 def _question(
     run: Run, at: float, *, prefix: str, prefix_blocks: int, question_tokens: int, output_tokens: int
 ) -> User:
     labels = [prefix] * prefix_blocks + [f"question at {at}"] * math.ceil(question_tokens / BLOCK_TOKENS)
     input_tokens = prefix_blocks * BLOCK_TOKENS + question_tokens
-    return _single_request(at, chain_blocks(labels, run.name), input_tokens, output_tokens)
+    session = prefix if prefix_blocks else f"question-{at}"
+    return iter([Turn(at, chain_blocks(labels, run.name), input_tokens, output_tokens, session=session)])
 
 
 def _poisson_arrivals(workload: Workload, rng: random.Random) -> Iterator[float]:
@@ -191,7 +227,13 @@ def _poisson_arrivals(workload: Workload, rng: random.Random) -> Iterator[float]
         at += rng.expovariate(workload.load)
 
 
-def _sample_chats(run: Run) -> list[TraceRow]:
+class _Chat(NamedTuple):
+    row: TraceRow
+    conversation: int
+    answer_block: int | None
+
+
+def _sample_chats(run: Run) -> list[_Chat]:
     """Pick half of the conversations and a stretch of the trace, and scale its times to the workload's rate.
 
     Raises:
@@ -203,13 +245,23 @@ def _sample_chats(run: Run) -> list[TraceRow]:
     needed = round(run.workload.load * run.workload.seconds)
     if len(trace) <= needed:
         raise ValueError(f"the chat trace has {len(trace)} requests, but {run.workload.name} needs over {needed}")
-    half = [row for conversation in group_conversations(trace) if rng.random() < 0.5 for row in conversation]
-    rows = half if len(half) > needed else trace
-    rows = sorted(row._replace(seconds=row.seconds + rng.uniform(0.0, CHAT_TIMESTAMP_STEP_SECONDS)) for row in rows)
-    first = rng.randrange(len(rows) - needed)
-    start_at = rows[first].seconds
-    time_scale = run.workload.seconds / (rows[first + needed].seconds - start_at)
-    return [row._replace(seconds=(row.seconds - start_at) * time_scale) for row in rows[first : first + needed]]
+    every: list[_Chat] = []
+    half: list[_Chat] = []
+    for number, rows in enumerate(group_conversations(trace)):
+        is_picked = rng.random() < 0.5
+        for index, row in enumerate(rows):
+            spread = row._replace(seconds=row.seconds + rng.uniform(0.0, CHAT_TIMESTAMP_STEP_SECONDS))
+            every.append(_Chat(spread, number, len(rows[0].blocks) - 1 if index else None))
+            if is_picked:
+                half.append(every[-1])
+    chats = sorted(half if len(half) > needed else every, key=lambda chat: chat.row.seconds)
+    first = int(rng.random() * (len(chats) - needed))  # similar loads get similar stretches
+    start_at = chats[first].row.seconds
+    time_scale = run.workload.seconds / (chats[first + needed].row.seconds - start_at)
+    return [
+        chat._replace(row=chat.row._replace(seconds=(chat.row.seconds - start_at) * time_scale))
+        for chat in chats[first : first + needed]
+    ]
 
 
 def group_conversations(trace: Sequence[TraceRow]) -> list[list[TraceRow]]:
@@ -227,14 +279,29 @@ def group_conversations(trace: Sequence[TraceRow]) -> list[list[TraceRow]]:
     return conversations
 
 
-HOT_PREFIX = "hot"
+_AGENTS = Workload("agents", generate_agents, load=60, seconds=900.0, warm_up_share=2 / 3)
+_CHATS = Workload("chats", generate_chats, load=1.5, seconds=900.0)
+_SYSTEM_PROMPTS = Workload(
+    "system-prompts", generate_system_prompts, load=15.0, seconds=240.0, kv_cache_tokens=307_000, warm_up_share=1 / 2
+)
+_TWO_PODS = {"speeds": (1.0, 1.0), "ranks": 4}
+_FAST_HALF = replace(_CHATS, name="fast-half", load=1.2, seconds=450.0, speeds=(1.0,) * 4)
+
 WORKLOADS = {
     workload.name: workload
     for workload in (
-        Workload("agents", generate_agents, load=48, seconds=480.0),
-        Workload("chats", generate_chats, load=2.75, seconds=480.0),
-        Workload("system-prompts", generate_system_prompts, load=10.0, seconds=240.0, kv_cache_tokens=307_000),
-        Workload("unshared", generate_unshared, load=2.4, seconds=480.0),
-        Workload(HOT_PREFIX, generate_hot_prefix, load=18.0, seconds=120.0),
+        _AGENTS,
+        _CHATS,
+        _SYSTEM_PROMPTS,
+        replace(_CHATS, name="unshared", generator=generate_unshared, load=1.2),
+        Workload("hot", generate_hot_prefix, load=18.0, seconds=120.0),
+        replace(_AGENTS, name="ranks", **_TWO_PODS),
+        replace(_CHATS, name="ranks-chats", **_TWO_PODS),
+        replace(_SYSTEM_PROMPTS, name="ranks-system-prompts", **_TWO_PODS),
+        _FAST_HALF,
+        replace(_FAST_HALF, name="mixed-gpus", speeds=(1.0, 1 / 3) * 4),
+        replace(_SYSTEM_PROMPTS, name="flood", load=4.0, background=Background()),
+        replace(_SYSTEM_PROMPTS, name="batch", load=4.0, background=Background(is_batch=True)),
+        replace(_AGENTS, name="overload", load=90, seconds=1000.0, warm_up_share=0.6),
     )
 }

@@ -58,16 +58,23 @@ class ApiServer:
         profile: the server's performance.
         speedup: simulated seconds per real second. Metrics report real seconds.
         engine_type: the class of the simulation.
+        ranks: the number of data-parallel ranks, each of which is an engine with its own queue and cache.
 
     Attributes:
         engine: the simulation. Its owner submits requests and advances its clock.
+        engines: the simulations of all ranks, beginning with `engine`.
     """
 
-    def __init__(self, profile: ServerProfile, speedup: float = 1.0, engine_type: type[Server] = Server) -> None:
+    def __init__(
+        self, profile: ServerProfile, speedup: float = 1.0, engine_type: type[Server] = Server, ranks: int = 1
+    ) -> None:
         self._speedup = speedup
         self._started_at = time.time()
         self._streams: dict[int, ResponseStream] = {}
-        self.engine = engine_type(profile, on_first_token=self._on_first_token, on_finish=self._on_finish)
+        self.engines = [
+            engine_type(profile, on_first_token=self._on_first_token, on_finish=self._on_finish) for _ in range(ranks)
+        ]
+        self.engine = self.engines[0]
         self.on_finish: Callable[[Request], None] = lambda _: None
         self.url = ""
 
@@ -76,10 +83,14 @@ class ApiServer:
         self._listener = await asyncio.start_server(self._serve_connection, host, port, backlog=1024, limit=2**20)
         self.url = f"http://{host}:{self._listener.sockets[0].getsockname()[1]}"
 
-    def generate(self, request: Request, stream: ResponseStream) -> None:
-        """Submit a request to the engine, and stream its response as the engine advances."""
+    def generate(self, request: Request, stream: ResponseStream, rank: int = 0) -> None:
+        """Submit a request to an engine, and stream its response as the engine advances."""
         self._streams[id(request)] = stream
-        self.engine.submit(request)
+        self.engines[rank].submit(request)
+
+    def handle(self, head: bytes, body: bytes, writer: asyncio.StreamWriter) -> None:
+        """Answer a request by its path. A subclass that needs the headers extends this instead of `respond`."""
+        self.respond(head.split(b" ", 2)[1].partition(b"?")[0].decode(), body, writer)
 
     def respond(self, path: str, body: bytes, writer: asyncio.StreamWriter) -> None:  # noqa: ARG002 - for subclasses
         """Answer a request for the metrics or a static page."""
@@ -100,19 +111,21 @@ class ApiServer:
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, EOFError, asyncio.CancelledError):
             while True:
-                self.respond(*await _read_request(reader), writer)
+                self.handle(*await _read_request(reader), writer)
         writer.close()
 
     def _format_metrics(self) -> str:
-        metrics = self.engine.scrape()
-        if metrics.cache is not None:  # a router takes each word of a prompt for one token
-            metrics = replace(metrics, cache=replace(metrics.cache, block_tokens=BLOCK_WORDS))
-        series = format_vllm_metrics(metrics, f'engine="0",model_name="{MODEL}"', self._speedup)
-        lines = [line for _, line in series]
+        lines: list[str] = []
+        for rank, engine in enumerate(self.engines):
+            metrics = engine.scrape()
+            if metrics.cache is not None:  # a router takes each word of a prompt for one token
+                metrics = replace(metrics, cache=replace(metrics.cache, block_tokens=BLOCK_WORDS))
+            series = format_vllm_metrics(metrics, f'engine="{rank}",model_name="{MODEL}"', self._speedup)
+            lines += [line for _, line in series]
         chat_requests = f'http_requests_total{{handler="{CHAT_PATH}",method="POST"'
-        lines.append(f'{chat_requests},status="2xx"}} {metrics.finished}')
-        if metrics.rejected:
-            lines.append(f'{chat_requests},status="5xx"}} {metrics.rejected}')
+        lines.append(f'{chat_requests},status="2xx"}} {sum(engine.finished for engine in self.engines)}')
+        if rejected := sum(engine.rejected for engine in self.engines):
+            lines.append(f'{chat_requests},status="5xx"}} {rejected}')
         lines.append(f"process_start_time_seconds {self._started_at}")
         return "\n".join(lines) + "\n"
 
@@ -124,18 +137,17 @@ def _token_event(finish_reason: str | None) -> bytes:
     return f"data: {json.dumps(event)}\n\n".encode()
 
 
-async def _read_request(reader: asyncio.StreamReader) -> tuple[str, bytes]:
-    """Read an HTTP/1.1 request, and return its path and body."""
+async def _read_request(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
+    """Read an HTTP/1.1 request, and return its head and body."""
     head = await reader.readuntil(b"\r\n\r\n")
-    path = head.split(b" ", 2)[1].partition(b"?")[0].decode()
     if length := CONTENT_LENGTH.search(head):
-        return path, await reader.readexactly(int(length[1]))
+        return head, await reader.readexactly(int(length[1]))
     chunks = []
     if CHUNKED.search(head):
         while size := int(await reader.readline(), 16):
             chunks.append((await reader.readexactly(size + 2))[:-2])
         await reader.readline()
-    return path, b"".join(chunks)
+    return head, b"".join(chunks)
 
 
 def write_response(

@@ -41,14 +41,34 @@ def block_text(block: int) -> str:
     return letters.decode()
 
 
-def chat_body(request_id: int, blocks: Sequence[int], input_tokens: int, output_tokens: int) -> bytes:
-    """Build a streaming chat request. Its ID travels as `seed`, which routers forward and do not route by."""
+def chat_body(
+    request_id: int,
+    blocks: Sequence[int],
+    input_tokens: int,
+    output_tokens: int,
+    *,
+    answer_block: int | None = None,
+    is_streaming: bool = True,
+) -> bytes:
+    """Build a chat request. Its ID travels as `seed`, which routers forward and do not route by.
+
+    Args:
+        answer_block: makes the first word of this block an assistant message. The turns of a session keep their common
+            prefix if all later ones name the first block that its first turn did not fill.
+    """
     words = max(input_tokens // TOKENS_PER_WORD, 2)
     text = "".join(map(block_text, blocks))[: words * WORD_BYTES]
     system_bytes = min(BLOCK_BYTES, len(text) - WORD_BYTES)
     messages = [{"role": "system", "content": text[:system_bytes]}, {"role": "user", "content": text[system_bytes:]}]
-    body = {"model": MODEL, "messages": messages, "max_tokens": output_tokens, "stream": True, "seed": request_id}
-    return json.dumps(body).encode()
+    if answer_block is not None:
+        start = max(min(answer_block * BLOCK_BYTES, len(text) - 2 * WORD_BYTES), system_bytes)
+        messages[1:] = [
+            {"role": "user", "content": text[system_bytes:start]},
+            {"role": "assistant", "content": text[start : start + WORD_BYTES]},
+            {"role": "user", "content": text[start + WORD_BYTES :]},
+        ]
+    options = {"max_tokens": output_tokens, "stream": is_streaming, "seed": request_id}
+    return json.dumps({"model": MODEL, "messages": messages, **options}).encode()
 
 
 def tokenize(body: bytes) -> list[int]:

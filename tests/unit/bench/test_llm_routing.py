@@ -2,16 +2,27 @@
 
 import json
 from collections import Counter
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import islice
+from xml.etree import ElementTree as ET
 
 import pytest
 
-from bench.llm_routing.results import Comparison, Outcome, Setup, summarize
+from bench.llm_routing.chart import draw_chart
+from bench.llm_routing.fleet import retry_delay_seconds
+from bench.llm_routing.results import Outcome, summarize
+from bench.llm_routing.routers import Site, merge_scaled
+from bench.llm_routing.runs import Job, Store
+from bench.llm_routing.search import Search
+from bench.llm_routing.servers import HttpServer
+from bench.llm_routing.setups import Setup
 from bench.llm_routing.traces import TraceRow
-from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, group_conversations
-from bench.report import Report
-from lab.llm.prompts import BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
+from bench.llm_routing.workloads import WORKLOADS, Run, TracePaths, Turn, group_conversations
+from lab.connections import ResponseHead
+from lab.llm.prompts import BLOCK_BYTES, BLOCK_TOKENS, BLOCK_WORDS, chain_blocks, chat_body, tokenize
+from lab.process import LabError
+from lab.sim.server import Request
 
 SYNTHETIC = TracePaths()
 
@@ -21,7 +32,7 @@ def first_turns(name, seed=1, paths=SYNTHETIC):
     return [turn for user in Run(workload, seed, paths).users() for turn in islice(user, 2)]
 
 
-@pytest.mark.parametrize("name", WORKLOADS)
+@pytest.mark.parametrize("name", ["agents", "chats", "system-prompts", "unshared", "hot"])
 def test_a_seed_determines_the_traffic_and_another_seed_changes_it(name):
     turns, other = first_turns(name), first_turns(name, seed=2)
     assert turns == first_turns(name)
@@ -68,21 +79,112 @@ def test_prompts_have_the_same_tokens_as_far_as_their_blocks_agree():
     assert one[2 * BLOCK_WORDS] != other[2 * BLOCK_WORDS]
 
 
-GOOD = Outcome(at=400.0, input_tokens=100, server=0, ttft_seconds=1.0, mean_itl_seconds=0.05, succeeded=True)
+def test_later_turns_have_an_assistant_message_and_keep_the_earlier_turn_as_their_prefix():
+    turns = list(islice(Run(WORKLOADS["agents"], 1, SYNTHETIC).users()[0], 5))
+    bodies = [chat_body(1, turn.blocks, turn.input_tokens, 1, answer_block=turn.answer_block) for turn in turns]
+    assert [b'"assistant"' in body for body in bodies] == [turn.is_later_turn for turn in turns] == [False] + [True] * 4
+    for turn, body, next_body in zip(turns, bodies, bodies[1:], strict=False):
+        assert next_body.startswith(body[: turn.input_tokens // BLOCK_TOKENS * BLOCK_BYTES])
 
 
-def result(name, outcomes):
-    return summarize(Run(WORKLOADS[name], 1, SYNTHETIC), outcomes, speedup=1.0)
+def test_a_conversation_has_at_most_one_first_turn():
+    turns = [next(user) for user in Run(WORKLOADS["chats"], 1, SYNTHETIC).users()]
+    assert any(turn.is_later_turn for turn in turns)
+    assert set(Counter(turn.session for turn in turns if not turn.is_later_turn).values()) == {1}
 
 
-def test_failed_and_slow_requests_are_bad_and_the_warm_up_is_not_counted():
-    bad = [replace(GOOD, succeeded=False), replace(GOOD, ttft_seconds=5.1), replace(GOOD, mean_itl_seconds=0.11)]
-    summary = result("chats", [GOOD, replace(GOOD, at=1.0), *bad])
-    assert (summary.slo_attainment, summary.failed) == (0.25, 1)
+def test_a_server_obeys_the_rank_header_and_otherwise_takes_its_least_loaded_rank():
+    arrivals = []
+    server = HttpServer(arrivals.append, ranks=3)
+    for header in (b"X-data-parallel-rank: 2\r\n", b""):
+        server.handle(b"POST /v1/chat/completions HTTP/1.1\r\n" + header + b"\r\n", b'{"seed": 7}', None)
+    assert [arrival.rank for arrival in arrivals] == [2, None]
+    for rank in (0, 2):
+        server.engines[rank].submit(Request(0.0, 100, 10, 10))
+    assert {server.choose_rank() for _ in range(3)} == {1}
 
 
-def test_checks_compare_with_the_best_peer_and_with_one_gateway():
-    good_requests = {Setup("trimtab", 1): 9, Setup("envoy", 1): 5, Setup("smg", 1): 10, Setup("trimtab", 3): 9}
-    report = Report("test")
-    Comparison({setup: [result("chats", [GOOD] * n)] for setup, n in good_requests.items()}).add_checks(report)
-    assert [(check["value"], check["ok"]) for check in report.checks] == [(pytest.approx(0.9), False), (1.0, True)]
+TURN = Turn(0.0, (), 100, 10)
+GOOD = Outcome(400.0, TURN, attempts=1, engine=0, ttft_seconds=1.0, mean_itl_seconds=0.05, succeeded=True)
+
+
+def result(outcomes):
+    return summarize(WORKLOADS["chats"], outcomes, [], speedup=1.0)
+
+
+def test_failed_slow_and_retried_requests_are_violations_and_the_warm_up_is_not_counted():
+    changes = [{"succeeded": False}, {"ttft_seconds": 5.1}, {"mean_itl_seconds": 0.11}, {"attempts": 2}]
+    assert result([GOOD, replace(GOOD, at=1.0), *(replace(GOOD, **change) for change in changes)]).attainment == 0.2
+
+
+def test_only_new_text_extends_the_ttft_limit():
+    slow = replace(GOOD, turn=TURN._replace(input_tokens=60_000), ttft_seconds=12.0)
+    assert replace(slow, new_tokens=60_000).within_slo
+    assert not replace(slow, new_tokens=1000).within_slo
+
+
+def test_background_requests_count_only_as_background_throughput():
+    summary = result([GOOD, replace(GOOD, is_background=True, ttft_seconds=99.0, finished_at=500.0)])
+    assert summary.attainment == 1.0
+    assert summary.background_rps == summary.goodput_rps > 0
+
+
+def test_a_session_fails_only_if_a_later_turn_is_abandoned():
+    refused = replace(GOOD, succeeded=False, refusals=3, was_abandoned=True)
+    summary = result([refused, refused, replace(refused, turn=TURN._replace(is_later_turn=True))])
+    assert (summary.failed_sessions, summary.refused_sessions) == (1, 2)
+
+
+def test_a_retry_waits_for_retry_after_or_else_backs_off():
+    assert retry_delay_seconds(ResponseHead(429, "http/1.1 429\r\nretry-after: 30\r\n"), 1) == 30
+    assert [retry_delay_seconds(None, attempts) for attempts in (1, 2, 99)] == [0.5, 1.0, 8.0]
+
+
+def search_with(attainment_of):
+    def measure(jobs):
+        return [replace(result([GOOD]), attainment=attainment_of(job)) for job in jobs]
+
+    return Search("chats", "smg", 1, measure)
+
+
+@pytest.mark.parametrize(("true_capacity", "bound"), [(0.1, "<"), (0.5, ""), (1.55, ""), (3.0, ""), (9.0, ">")])
+def test_the_search_finds_the_capacity_or_reports_a_bound(true_capacity, bound):
+    search = search_with(lambda job: 1 - 0.05 * job.load / true_capacity)
+    capacity = search.interpolate(search.bracket(Setup("smg"), 1, 0, stride=2))
+    assert capacity.bound == bound
+    assert bound or capacity.load == pytest.approx(true_capacity)
+
+
+def test_settings_are_compared_again_near_the_capacity_if_all_fail_at_first():
+    limits = {"cache_aware": 0.6, "prefix_hash": 0.9}
+    search = search_with(lambda job: float(job.load < limits.get(job.setup.setting, 0.0)))
+    assert search.tune(1).setup.setting == "prefix_hash"
+
+
+def test_only_peers_with_a_hashing_policy_get_a_session_header():
+    outcome = replace(GOOD, turn=TURN._replace(session="a"))
+    assert Setup("vllm-router", 1, "consistent_hash").headers(outcome) == {"X-Session-ID": "a"}
+    assert Setup("trimtab").headers(outcome) == {}
+
+
+def test_a_results_folder_returns_its_runs_and_refuses_other_traces(tmp_path):
+    store = Store(tmp_path)
+    job = Job("chats", Setup("envoy"), 1.5, 1)
+    store.bind_traces(SYNTHETIC)
+    store.write(job, result([GOOD]))
+    assert store.read(job) == result([GOOD])
+    assert store.read(job._replace(load=1.65)) is None
+    with pytest.raises(LabError, match="used the traces synthetic"):
+        store.bind_traces(TracePaths(agents=tmp_path / "agents.jsonl"))
+
+
+def test_the_chart_is_well_formed_and_has_a_line_for_each_router():
+    chart = draw_chart({("chats", router, 1): {1.0: [1.0, 0.9], 2.0: [0.1]} for router in ("trimtab", "smg")})
+    assert len(ET.fromstring(chart).findall(".//{*}polyline")) == 2
+
+
+def test_policy_changes_are_merged_with_their_durations_in_real_time(tmp_path):
+    spec = {"routing": {"ejectAfter": "6s"}}
+    changes = {"routing": {"prefixAware": False}, "admission": {"maxWait": "2.5s"}}
+    merge_scaled(spec, changes, Site([], tmp_path, ExitStack(), speedup=10.0))
+    assert spec == {"routing": {"ejectAfter": "6s", "prefixAware": False}, "admission": {"maxWait": "250ms"}}

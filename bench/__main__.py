@@ -1,0 +1,39 @@
+"""Run a benchmark: `python -m bench SCENARIO [flags]`. bench/README.md describes the methods."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from importlib import import_module
+from subprocess import CalledProcessError
+
+from lab.process import LabError
+
+SCENARIOS = {
+    "capacity": ("llm_routing.capacity", "the highest load within the SLO, beside vllm-router, smg and Envoy"),
+    "contention": ("llm_routing.contention", "mixed GPUs, a flooding tenant, a batch job and overload, beside them"),
+    "router-cpu": ("llm_routing.cpu", "CPU time per request, beside them and the previous release"),
+    "simulated-gateway": ("simulated_gateway.__main__", "the gateway's admission and routing rules in virtual time"),
+}
+"""Each scenario's module, which has `main(argv: list[str]) -> int`, and its summary."""
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(
+        "python -m bench",
+        usage="%(prog)s SCENARIO [flags]",
+        description="Run a benchmark. It exits with 1 if a target is missed. SCENARIO --help lists its flags.",
+        epilog="scenarios:\n" + "\n".join(f"  {name:19}{summary}" for name, (_, summary) in SCENARIOS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("scenario", choices=SCENARIOS, metavar="SCENARIO", help="one of those below")
+    scenario = parser.parse_args(argv[:1] or ["--help"]).scenario
+    try:
+        return import_module(f"bench.{SCENARIOS[scenario][0]}").main(argv[1:])
+    except (LabError, CalledProcessError) as error:
+        print(f"{scenario}: {error}", file=sys.stderr)
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

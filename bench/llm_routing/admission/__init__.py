@@ -1,1 +1,0 @@
-"""The benchmark of admission control: goodput under overload, and its cost below capacity."""

@@ -1,0 +1,194 @@
+"""Find the highest load at which 95 % of the requests meet the SLO, for Trimtab and its peers.
+
+Runs are stored in the results folder, and are not repeated. The tables and `capacity.svg` cover all runs in it.
+The clock stops while a request is routed, so the results hold on a busy machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from statistics import fmean
+from threading import Lock
+
+from bench.llm_routing import runs
+from bench.llm_routing.chart import draw_chart
+from bench.llm_routing.clocks import RealClock, StopClock
+from bench.llm_routing.results import RunResult
+from bench.llm_routing.routers import PREVIOUS, SERVE, TRIMTAB
+from bench.llm_routing.runs import Conditions, Job, Store
+from bench.llm_routing.search import CHART_STEPS, Capacity, Measure, Search, Tuning, last_passing_step, load_at
+from bench.llm_routing.setups import PEERS, ROUTERS
+from bench.report import Report
+from lab.process import LabError
+
+INSTANCES = {"agents": (1, 3), "system-prompts": (1, 3), "chats": (1,), "ranks": (1,)}
+"""The default workloads, and the numbers of instances that each runs with by default."""
+OTHER_WORKLOADS = ("unshared", "hot", "ranks-chats", "ranks-system-prompts")
+MIN_RATIO = 0.9
+"""Of Trimtab's capacity to that of a case which it should equal. The seeds differ by about as much."""
+
+
+class NotMeasuredError(Exception):
+    """The results folder lacks a run."""
+
+
+@dataclass
+class Curve:
+    """What a search has found. `results` is by seed and step."""
+
+    search: Search
+    tuning: Tuning | None = None
+    capacities: list[Capacity] = field(default_factory=list)
+    results: dict[int, dict[int, RunResult]] = field(default_factory=dict)
+
+    def trace(self, seeds: Sequence[int], measure: Measure) -> None:
+        """Pick the setting with the first seed, and find each seed's capacity."""
+        search = self.search
+        self.tuning = tuning = search.tune(seeds[0])
+        first = search.bracket(tuning.setup, seeds[0], tuning.step, stride=2)
+        step = last_passing_step(first)
+        self._add(seeds[0], first)
+
+        def trace_seed(seed: int) -> None:
+            self._add(seed, search.bracket(tuning.setup, seed, max(step, min(first)), stride=1))
+
+        with ThreadPoolExecutor() as threads:
+            others = threads.map(trace_seed, seeds[1:])
+            if max(first) < step + CHART_STEPS:
+                (first[step + CHART_STEPS],) = measure([search.job(tuning.setup, step + CHART_STEPS, seeds[0])])
+            list(others)
+
+    def _add(self, seed: int, results: dict[int, RunResult]) -> None:
+        self.results[seed] = results
+        self.capacities.append(self.search.interpolate(results))
+
+    @property
+    def mean_load(self) -> float:
+        return fmean(capacity.load for capacity in self.capacities)
+
+    def points(self) -> dict[float, list[float]]:
+        """Return the seeds' attainments by load."""
+        points = defaultdict(list)
+        for results in self.results.values():
+            for step, result in results.items():
+                points[load_at(self.search.workload, step)].append(result.attainment)
+        return points
+
+
+def measure_curves(cases: Sequence[tuple[str, str, int]], options: argparse.Namespace, conditions: Conditions) -> int:
+    """Run the searches side by side, and return the number that failed."""
+    started: dict[Job, Future[None]] = {}
+    lock = Lock()
+    with runs.start_workers(options.jobs) as workers, ThreadPoolExecutor(len(cases)) as threads:
+
+        def measure(jobs: Sequence[Job]) -> list[RunResult]:
+            with lock:
+                for job in jobs:
+                    if job not in started and conditions.store.read(job) is None:
+                        started[job] = workers.submit(runs.measure, job, conditions)
+            for job in jobs:
+                if job in started:
+                    started[job].result()
+            return [conditions.store.read(job) for job in jobs]
+
+        futures = {case: threads.submit(Curve(Search(*case, measure)).trace, options.seeds, measure) for case in cases}
+        failures = 0
+        for case, future in futures.items():
+            try:
+                future.result()
+            except LabError as error:
+                print(f"{case[0]}, {case[1]} x {case[2]}: {error}", file=sys.stderr)
+                failures += 1
+    return failures
+
+
+def read_curves(store: Store, seeds: Sequence[int]) -> dict[tuple[str, str, int], Curve]:
+    """Repeat every search with the stored runs alone, and return those that reach a capacity."""
+
+    def read(jobs: Sequence[Job]) -> list[RunResult]:
+        results = [store.read(job) for job in jobs]
+        if None in results:
+            raise NotMeasuredError
+        return results
+
+    curves = {}
+    for workload in (*INSTANCES, *OTHER_WORKLOADS):
+        for case in ((workload, router, instances) for instances in (1, 3) for router in ROUTERS):
+            curve = Curve(Search(*case, read))
+            with suppress(NotMeasuredError):
+                curve.trace(seeds, read)
+            if curve.capacities:
+                curves[case] = curve
+    return curves
+
+
+def report_settings(curves: dict[tuple[str, str, int], Curve]) -> None:
+    """Print each setting's share within the SLO at the load at which they were compared."""
+    print("\nSettings tried, with the share within the SLO for the first seed:")
+    for (workload, router, instances), curve in curves.items():
+        if tried := [f"{name} {result.attainment:.1%}" for name, result in curve.tuning.results.items()]:
+            print(f"{workload} at {load_at(workload, curve.tuning.step):g}, {router} x {instances}: {', '.join(tried)}")
+
+
+def report_capacities(curves: dict[tuple[str, str, int], Curve]) -> int:
+    """Print the capacities, and check Trimtab's against the cases that it should equal."""
+    report = Report("capacity, in agents or requests/s: the mean and the range of the seeds")
+    for (workload, router, instances), curve in curves.items():
+        lowest = min(curve.capacities)
+        highest = max(curve.capacities)
+        report.row(
+            workload=workload,
+            router=router,
+            instances=instances,
+            setting=curve.tuning.setup.setting,
+            capacity=curve.mean_load,
+            range=f"{lowest.bound}{lowest.load:.3g} to {highest.bound}{highest.load:.3g}",
+            requests_per_s=fmean(capacity.rps for capacity in curve.capacities),
+            seeds=len(curve.capacities),
+            failed=sum(result.failed for results in curve.results.values() for result in results.values()),
+        )
+        if router != TRIMTAB:
+            continue
+        separate = "agents" if workload == "ranks" else workload.removeprefix("ranks-")
+        equals = {
+            "with one gateway": (workload, TRIMTAB, 1),
+            "on separate servers": (separate, TRIMTAB, instances),
+            **{f"of {other}": (workload, other, instances) for other in (PREVIOUS, SERVE, *PEERS)},
+        }
+        for name, case in equals.items():
+            if case in curves and curves[case] is not curve:
+                ratio = curve.mean_load / curves[case].mean_load
+                report.check(
+                    f"{workload} x {instances}: capacity / that {name}", ratio, f">= {MIN_RATIO}", ratio >= MIN_RATIO
+                )
+    return report.finish()
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser("python -m bench capacity", description=__doc__)
+    parser.add_argument("--workloads", nargs="+", choices=(*INSTANCES, *OTHER_WORKLOADS), default=tuple(INSTANCES))
+    parser.add_argument("--real-clock", action="store_true", help="never stop the clock; needs an idle machine")
+    runs.add_arguments(parser, routers=(TRIMTAB, *PEERS), jobs=16, speedup=10.0)
+    options = parser.parse_args(argv)
+    conditions = runs.prepare(options, options.workloads, RealClock if options.real_clock else StopClock)
+    cases = [
+        (workload, router, instances)
+        for workload in options.workloads
+        for instances in options.instances or INSTANCES.get(workload, (1,))
+        for router in options.routers
+    ]
+    failures = measure_curves(cases, options, conditions) if cases else 0
+    curves = read_curves(conditions.store, options.seeds)
+    if not curves:
+        raise LabError(f"{options.results} has no complete search for a capacity")
+    chart = options.results / "capacity.svg"
+    chart.write_text(draw_chart({case: curve.points() for case, curve in curves.items()}))
+    report_settings(curves)
+    print(f"\nChart: {chart}")
+    return max(report_capacities(curves), int(failures > 0))
