@@ -417,19 +417,23 @@ def ranking_document(
     prefix_aware: bool = False,
     models: Iterable[str] | None = None,
     admission: Admission | None = None,
+    data_parallel_size: int | None = None,
+    offloaded_cache_tokens: int | None = None,
     settings: GatewaySettings | None = None,
     write: Callable[[Any], str] = _as_json,
 ) -> str:
     """Serialize a ranking document. Equal arguments produce identical text.
 
     Args:
-        settings: takes the place of the four arguments before it.
+        settings: takes the place of the arguments from `llm` on.
         write: the JSON serializer.
 
     Raises:
         ValueError: a number is not finite.
     """
-    settings = settings or GatewaySettings(llm, prefix_aware, None if models is None else tuple(models), admission)
+    if settings is None:
+        names = None if models is None else tuple(models)
+        settings = GatewaySettings(llm, prefix_aware, names, admission, data_parallel_size, offloaded_cache_tokens)
     document = {
         "v": DOCUMENT_VERSION,
         "policy": policy,

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.releases import EARLIER, environment
 
-from trimtab.contract import Endpoint, InvalidDocument, Ranking, parse_ranking, ranking_document
+from trimtab.contract import MAX_ENGINES, Endpoint, InvalidDocument, Ranking, parse_ranking, ranking_document
 
 numbers = st.none() | st.floats(allow_nan=False, allow_infinity=False)
 endpoints = st.builds(
@@ -24,6 +24,7 @@ endpoints = st.builds(
     cpu=numbers,
     memory=numbers,
     why=st.text(),
+    engines=st.none() | st.integers(2, MAX_ENGINES),
 )
 rankings = st.builds(
     Ranking,
@@ -38,6 +39,8 @@ rankings = st.builds(
     asleep=st.booleans(),
     wake_seconds=st.none() | st.floats(0, 1e6),
     utilisation=st.none() | st.floats(0, 1),
+    data_parallel_size=st.none() | st.integers(1, MAX_ENGINES),
+    offloaded_cache_tokens=st.none() | st.integers(1, 10**9),
 )
 
 
