@@ -21,7 +21,7 @@ RUN pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /wheels 
 FROM ${PYTHON}
 COPY --from=builder /opt/trimtab /opt/trimtab
 ENV PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 PATH=/opt/trimtab/bin:/usr/local/bin
-# glibc keeps what it has freed in pieces, by thread: memory would grow by a tenth in a day of odd answers (`make bench-tenants`).
+# glibc keeps what it has freed in pieces, by thread: memory would grow by a tenth in a day of odd answers.
 ENV MALLOC_ARENA_MAX=1 MALLOC_MMAP_THRESHOLD_=65536
 USER 65532:65532
 EXPOSE 8080

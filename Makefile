@@ -87,46 +87,8 @@ format: env  ## format and fix what can be fixed
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 
-bench: bench-idle bench-many bench-queue bench-balancer bench-fleet bench-gateway bench-limit bench-routing bench-llm-routing bench-admission bench-scaling  ## all benchmarks
-
-bench-queue-chaos: env tools
-	@$(BIN)/python -m bench.queue.chaos
-
-bench-gateway-chaos: env tools
-	@$(BIN)/python -m bench.gateway.chaos
-
-bench-gateway-streams: env
-	@$(BIN)/python -m bench.gateway.streams
-
-bench-llm-routing: env tools
-	@$(BIN)/python -m bench.llm_routing
-
-bench-llm-routing.cpu: env tools
-	@$(BIN)/python -m bench.llm_routing.cpu
-
-bench-admission.window: env
-	@$(BIN)/python -m bench.llm_routing.admission.window
-
-bench-admission: env tools bench-admission.window
-	@$(BIN)/python -m bench.llm_routing.admission
-
-bench-admission.capacity: env
-	@$(BIN)/python -m bench.llm_routing.admission.capacity
-
-bench-shares: test-tools cluster
-	@SHARES_KILLS=50 $(BIN)/pytest -q -s tests/cluster/test_sharding_failover.py
-
-bench-limit-real: env tools
-	@$(BIN)/python -m bench.limit.real
-
-# As in the image.
-bench-tenants bench-many bench-gateway.models: export MALLOC_ARENA_MAX = 1
-bench-tenants bench-many bench-gateway.models: export MALLOC_MMAP_THRESHOLD_ = 65536
-bench-real-%: env tools
-	@$(BIN)/python -m bench.real.$*
-
-bench-%: env tools
-	@$(BIN)/python -m bench.$*
+bench: env tools  ## one benchmark: ARGS="SCENARIO [flags]"; without ARGS, the list of scenarios
+	@$(BIN)/python -m bench $(ARGS)
 
 LOCK := uv pip compile --generate-hashes --universal --python-version 3.11 --no-header --quiet
 

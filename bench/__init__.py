@@ -1,1 +1,1 @@
-"""Comparisons and benchmarks: `make bench-NAME` runs `python -m bench.NAME`. Never part of the tests."""
+"""Benchmarks and comparisons with peers. `python -m bench` lists the scenarios."""

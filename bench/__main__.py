@@ -14,6 +14,13 @@ SCENARIOS = {
     "contention": ("llm_routing.contention", "mixed GPUs, a flooding tenant, a batch job and overload, beside them"),
     "router-cpu": ("llm_routing.cpu", "CPU time per request, beside them and the previous release"),
     "simulated-gateway": ("simulated_gateway.__main__", "the gateway's admission and routing rules in virtual time"),
+    "gateway-latency": ("gateway_latency", "latency of a service that is not an LLM, beside Envoy least-request"),
+    "scaling": ("scaling.comparison", "SLO violations and cost beside KEDA and CPU targets, also on the first day"),
+    "scaling-rules": ("scaling.rules", "each scaling rule beside its absence"),
+    "scaling-admission": ("scaling.admission", "how soon a fleet scales up with and without admission control"),
+    "vllm-cache": ("real.cache", "prefix cache hits on two real vLLM servers"),
+    "vllm-withheld": ("real.withheld", "admission control while real vLLM withholds tool calls"),
+    "replay-example": ("replay.example", "regenerate the history of `trimtab replay --example`"),
 }
 """Each scenario's module, which has `main(argv: list[str]) -> int`, and its summary."""
 

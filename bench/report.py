@@ -1,12 +1,10 @@
-"""The report format of all benchmarks: a table, a list of checks, and JSON if BENCH_JSON names a file."""
+"""The report format of all benchmarks: a table and a list of checks."""
 
 from __future__ import annotations
 
-import json
 import os
 import platform
 import time
-from pathlib import Path
 from typing import Any
 
 Cell = str | int | float | None
@@ -34,8 +32,7 @@ class Report:
     """The rows and checks of one benchmark.
 
     `row()` takes any columns, which appear in first-seen order. `check()` records a name, the measured value, the
-    target as text (`>= 2.0`) and whether it was met. `finish()` prints both, writes them to the file named by
-    BENCH_JSON, and returns the exit code, which is 1 if a check failed.
+    target as text (`>= 2.0`) and whether it was met. `finish()` prints both, and returns the exit code.
     """
 
     def __init__(self, bench: str) -> None:
@@ -66,14 +63,11 @@ class Report:
         )
 
     def finish(self) -> int:
-        """Print the report and write its JSON if requested. Return 1 if a check failed, otherwise 0."""
+        """Print the report. Return 1 if a check failed, otherwise 0."""
         print(f"\n{self.bench}: {self.machine['cores']} cores, load {self.machine['load'][0]}\n")
         if self.rows:
             print(self.table())
         for check in self.checks:
             mark = "ok  " if check["ok"] else "MISS"
             print(f"{mark} {check['name']}: {text(check['value'])} (target {check['target']})")
-        if target := os.environ.get("BENCH_JSON"):
-            document = {"bench": self.bench, "machine": self.machine, "rows": self.rows, "checks": self.checks}
-            Path(target).write_text(json.dumps(document, indent=1) + "\n")
         return 0 if all(check["ok"] for check in self.checks) else 1

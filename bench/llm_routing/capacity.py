@@ -23,7 +23,7 @@ from bench.llm_routing.results import RunResult
 from bench.llm_routing.routers import PREVIOUS, SERVE, TRIMTAB
 from bench.llm_routing.runs import Conditions, Job, Store
 from bench.llm_routing.search import CHART_STEPS, Capacity, Measure, Search, Tuning, last_passing_step, load_at
-from bench.llm_routing.setups import PEERS, ROUTERS
+from bench.llm_routing.setups import PEERS, ROUTERS, Setup
 from bench.report import Report
 from lab.process import LabError
 
@@ -40,28 +40,28 @@ class NotMeasuredError(Exception):
 
 @dataclass
 class Curve:
-    """What a search has found. `results` is by seed and step."""
+    """What a search has found for one setting. `results` is by seed and step."""
 
     search: Search
-    tuning: Tuning | None = None
+    tuning: Tuning
+    setup: Setup
     capacities: list[Capacity] = field(default_factory=list)
     results: dict[int, dict[int, RunResult]] = field(default_factory=dict)
 
     def trace(self, seeds: Sequence[int], measure: Measure) -> None:
-        """Pick the setting with the first seed, and find each seed's capacity."""
+        """Find each seed's capacity."""
         search = self.search
-        self.tuning = tuning = search.tune(seeds[0])
-        first = search.bracket(tuning.setup, seeds[0], tuning.step, stride=2)
+        first = search.bracket(self.setup, seeds[0], self.tuning.step, stride=2)
         step = last_passing_step(first)
         self._add(seeds[0], first)
 
         def trace_seed(seed: int) -> None:
-            self._add(seed, search.bracket(tuning.setup, seed, max(step, min(first)), stride=1))
+            self._add(seed, search.bracket(self.setup, seed, max(step, min(first)), stride=1))
 
         with ThreadPoolExecutor() as threads:
             others = threads.map(trace_seed, seeds[1:])
             if max(first) < step + CHART_STEPS:
-                (first[step + CHART_STEPS],) = measure([search.job(tuning.setup, step + CHART_STEPS, seeds[0])])
+                (first[step + CHART_STEPS],) = measure([search.job(self.setup, step + CHART_STEPS, seeds[0])])
             list(others)
 
     def _add(self, seed: int, results: dict[int, RunResult]) -> None:
@@ -81,6 +81,21 @@ class Curve:
         return points
 
 
+def trace_finalists(search: Search, seeds: Sequence[int], measure: Measure) -> list[Curve]:
+    """Compare the settings with the first seed, and return the curves of the finalists, the best first."""
+    tuning = search.tune(seeds[0])
+    curves = [Curve(search, tuning, setup) for setup in tuning.finalists()]
+
+    def trace(curve: Curve) -> None:
+        with suppress(NotMeasuredError):
+            curve.trace(seeds, measure)
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(trace, curves))
+    measured = [curve for curve in curves if curve.capacities]
+    return sorted(measured, key=lambda curve: (len(curve.capacities), curve.mean_load), reverse=True)
+
+
 def measure_curves(cases: Sequence[tuple[str, str, int]], options: argparse.Namespace, conditions: Conditions) -> int:
     """Run the searches side by side, and return the number that failed."""
     started: dict[Job, Future[None]] = {}
@@ -97,7 +112,9 @@ def measure_curves(cases: Sequence[tuple[str, str, int]], options: argparse.Name
                     started[job].result()
             return [conditions.store.read(job) for job in jobs]
 
-        futures = {case: threads.submit(Curve(Search(*case, measure)).trace, options.seeds, measure) for case in cases}
+        futures = {
+            case: threads.submit(trace_finalists, Search(*case, measure), options.seeds, measure) for case in cases
+        }
         failures = 0
         for case, future in futures.items():
             try:
@@ -108,8 +125,8 @@ def measure_curves(cases: Sequence[tuple[str, str, int]], options: argparse.Name
     return failures
 
 
-def read_curves(store: Store, seeds: Sequence[int]) -> dict[tuple[str, str, int], Curve]:
-    """Repeat every search with the stored runs alone, and return those that reach a capacity."""
+def read_curves(store: Store, seeds: Sequence[int]) -> dict[tuple[str, str, int], list[Curve]]:
+    """Repeat every search with the stored runs alone, and return the finalists that reach a capacity."""
 
     def read(jobs: Sequence[Job]) -> list[RunResult]:
         results = [store.read(job) for job in jobs]
@@ -120,20 +137,24 @@ def read_curves(store: Store, seeds: Sequence[int]) -> dict[tuple[str, str, int]
     curves = {}
     for workload in (*INSTANCES, *OTHER_WORKLOADS):
         for case in ((workload, router, instances) for instances in (1, 3) for router in ROUTERS):
-            curve = Curve(Search(*case, read))
             with suppress(NotMeasuredError):
-                curve.trace(seeds, read)
-            if curve.capacities:
-                curves[case] = curve
+                if finalists := trace_finalists(Search(*case, read), seeds, read):
+                    curves[case] = finalists
     return curves
 
 
-def report_settings(curves: dict[tuple[str, str, int], Curve]) -> None:
-    """Print each setting's share within the SLO at the load at which they were compared."""
+def report_settings(finalists: dict[tuple[str, str, int], list[Curve]]) -> None:
+    """Print each setting's share within the SLO at the load at which they were compared, and the finalists."""
     print("\nSettings tried, with the share within the SLO for the first seed:")
-    for (workload, router, instances), curve in curves.items():
-        if tried := [f"{name} {result.attainment:.1%}" for name, result in curve.tuning.results.items()]:
-            print(f"{workload} at {load_at(workload, curve.tuning.step):g}, {router} x {instances}: {', '.join(tried)}")
+    for (workload, router, instances), curves in finalists.items():
+        last = curves[0].tuning
+        for tuning in filter(None, (last.earlier, last)):
+            if tried := [f"{name} {result.attainment:.1%}" for name, result in tuning.results.items()]:
+                print(f"{workload} at {load_at(workload, tuning.step):g}, {router} x {instances}: {', '.join(tried)}")
+        if len(last.finalists()) > 1:
+            found = {curve.setup: f"{curve.mean_load:.3g} ({len(curve.capacities)} seeds)" for curve in curves}
+            capacities = [f"{setup.setting} {found.get(setup, 'not measured')}" for setup in last.finalists()]
+            print(f"  capacity of the finalists: {', '.join(capacities)}")
 
 
 def report_capacities(curves: dict[tuple[str, str, int], Curve]) -> int:
@@ -146,8 +167,8 @@ def report_capacities(curves: dict[tuple[str, str, int], Curve]) -> int:
             workload=workload,
             router=router,
             instances=instances,
-            setting=curve.tuning.setup.setting,
-            capacity=curve.mean_load,
+            setting=curve.setup.setting,
+            capacity=f"{lowest.bound or highest.bound}{curve.mean_load:.3g}",
             range=f"{lowest.bound}{lowest.load:.3g} to {highest.bound}{highest.load:.3g}",
             requests_per_s=fmean(capacity.rps for capacity in curve.capacities),
             seeds=len(curve.capacities),
@@ -184,11 +205,12 @@ def main(argv: list[str]) -> int:
         for router in options.routers
     ]
     failures = measure_curves(cases, options, conditions) if cases else 0
-    curves = read_curves(conditions.store, options.seeds)
+    finalists = read_curves(conditions.store, options.seeds)
+    curves = {case: best for case, (best, *_) in finalists.items()}
     if not curves:
         raise LabError(f"{options.results} has no complete search for a capacity")
     chart = options.results / "capacity.svg"
     chart.write_text(draw_chart({case: curve.points() for case, curve in curves.items()}))
-    report_settings(curves)
+    report_settings(finalists)
     print(f"\nChart: {chart}")
     return max(report_capacities(curves), int(failures > 0))

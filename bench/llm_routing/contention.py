@@ -1,5 +1,8 @@
 """Measure goodput with mixed GPUs, beside a flooding tenant or a batch job, and with more agents than the caches hold.
 
+The workloads agents, chats and system-prompts run only if they are named. They compare Trimtab's goodput under
+admission control with the previous release's.
+
 Runs are stored in the results folder, and are not repeated unless they were distorted. The tables cover all runs in it.
 Routers may hold requests here, so the clock never stops, and the machine must be otherwise idle.
 """
@@ -28,7 +31,6 @@ from lab.process import LabError
 BARRIER_TIMEOUT_SECONDS = 300.0
 MIN_ATTAINMENT_BESIDE_BACKGROUND = 0.9
 MIN_RATIO_TO_FAST_HALF = 0.97
-MIN_RATIO_TO_PREVIOUS = 1.4
 MIN_RATIO_TO_BEST_PEER = 0.97
 FAST_HALF = "fast-half"
 """The fleet of `mixed-gpus` without its slow servers."""
@@ -54,6 +56,7 @@ class Scenario:
         columns: the figures to report, besides those that all scenarios have.
         speedup: lower at higher request rates, to keep the CPU mostly idle.
         jobs: the runs that two cores can carry side by side.
+        min_ratio_to_previous: the target for Trimtab's goodput, relative to the previous release's.
     """
 
     peer_settings: Mapping[str, Sequence[str]]
@@ -61,6 +64,7 @@ class Scenario:
     columns: Sequence[str] = ()
     speedup: float = 10.0
     jobs: int = 8
+    min_ratio_to_previous: float = 0.95
 
     def setups(self) -> list[Setup]:
         """Return Trimtab's setups."""
@@ -95,8 +99,13 @@ SCENARIOS = {
         _LIMITING,
         [Setup(PREVIOUS, 1, ADMISSION)],
         ["later_turns_refused_pct", "sessions_failed_pct", "new_sessions_refused"],
+        min_ratio_to_previous=1.4,
     ),
+    "agents": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)]),
+    "chats": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)]),
+    "system-prompts": Scenario({}, [Setup(PREVIOUS, 1, ADMISSION)], speedup=3.0, jobs=6),
 }
+DEFAULT_WORKLOADS = ("mixed-gpus", FAST_HALF, "flood", "batch", "overload")
 
 
 @dataclass(frozen=True)
@@ -159,7 +168,7 @@ def measure_trial(trial: Trial, options: argparse.Namespace, conditions: Conditi
     width = options.jobs or scenario.jobs
     tuning_jobs = [job for peer in options.routers for job in trial.tuning_jobs(peer)]
     measure_in_waves(tuning_jobs, conditions, width)
-    default_instances = (1,) if trial.workload == FAST_HALF else (1, 3)
+    default_instances = (1, 3) if scenario.peer_settings else (1,)
     own = [setup for setup in scenario.setups() if setup.instances in (options.instances or default_instances)]
     setups = [setup for setup in (*own, *trial.best_peer_setups()) if setup.router in options.routers]
     jobs = [job for setup in setups for job in trial.jobs(setup) if job not in tuning_jobs]
@@ -213,9 +222,9 @@ def add_checks(report: Report, trial: Trial, setup: Setup, peers: Sequence[Setup
     if trial.workload == "mixed-gpus":
         fast_half = Trial(FAST_HALF, trial.load, trial.seeds, trial.store)
         baselines.append(("that of the fast servers alone", fast_half.goodput(setup), MIN_RATIO_TO_FAST_HALF))
+    previous = trial.goodput(Setup(PREVIOUS, 1, ADMISSION))
+    baselines.append(("the previous release's", previous, SCENARIOS[trial.workload].min_ratio_to_previous))
     if WORKLOADS[trial.workload].has_agents:
-        previous = trial.goodput(Setup(PREVIOUS, 1, ADMISSION))
-        baselines.append(("the previous release's", previous, MIN_RATIO_TO_PREVIOUS))
         failed_sessions = sum(result.failed_sessions for result in results)
         report.check(f"{name}: running sessions that failed", failed_sessions, "0", not failed_sessions)
     if WORKLOADS[trial.workload].background:
@@ -232,13 +241,15 @@ def add_checks(report: Report, trial: Trial, setup: Setup, peers: Sequence[Setup
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser("python -m bench contention", description=__doc__)
-    parser.add_argument("--workloads", nargs="+", choices=SCENARIOS, default=tuple(SCENARIOS))
-    parser.add_argument("--load", type=positive(float), help="agents or requests/s, instead of each workload's own")
+    parser.add_argument("--workloads", nargs="+", choices=SCENARIOS, default=DEFAULT_WORKLOADS)
+    parser.add_argument(
+        "--load-factor", type=positive(float), default=1.0, metavar="X", help="scales each workload's load"
+    )
     runs.add_arguments(parser, routers=(TRIMTAB, PREVIOUS, *PEERS), jobs=None, speedup=None)
     options = parser.parse_args(argv)
     conditions = runs.prepare(options, options.workloads, RealClock)
     trials = [
-        Trial(workload, options.load or WORKLOADS[workload].load, options.seeds, conditions.store)
+        Trial(workload, WORKLOADS[workload].scaled_load(options.load_factor), options.seeds, conditions.store)
         for workload in options.workloads
     ]
     for trial in trials:

@@ -26,8 +26,13 @@ MAX_STEP = 9
 MAX_STRIDE = 4
 GENTLE_SLOPE = 0.06
 """Attainments that differ by less are interpolated over up to `MAX_STRIDE` steps, which saves runs."""
-RETUNE_STEPS = 3
-"""The settings are compared again if the capacity lies this far from the load at which they were compared."""
+RETUNE_STEPS = 4
+RETUNED_SETTINGS = 3
+"""The best few settings are compared again if the capacity lies this far from the load at which they were compared."""
+TIED_ATTAINMENT = 0.99
+"""They are also compared again if two reach this share, because that load was too low to tell them apart."""
+CLOSE_ATTAINMENT = 0.05
+"""One seed cannot rule out a runner-up that is this close to the best setting."""
 CHART_STEPS = 3
 """The first seed also runs this far above the capacity, to show how a router degrades."""
 ENVOY_FIRST_STEP = -8
@@ -63,17 +68,27 @@ class Capacity(NamedTuple):
 
 
 class Tuning(NamedTuple):
-    """The best setting, and the result of every setting at the step at which they were compared."""
+    """The best setting, and the results of all from the best to the worst, at the step at which they were compared."""
 
     setup: Setup
     step: int
     results: dict[str, RunResult]
+    earlier: Tuning | None = None
+
+    def finalists(self) -> list[Setup]:
+        """Return the settings whose capacity is measured: the winner of each comparison, and a close runner-up."""
+        setups = [self.setup]
+        for name, result in list(self.results.items())[1:2]:
+            if self.results[self.setup.setting].attainment - result.attainment < CLOSE_ATTAINMENT:
+                setups.append(self.setup._replace(setting=name))
+        if self.earlier and self.earlier.setup not in setups:
+            setups.append(self.earlier.setup)
+        return setups
 
 
 def load_at(workload: str, step: int) -> float:
     """Return the load at a step, as a whole number of agents or as requests per second."""
-    load = WORKLOADS[workload].load * STEP_FACTOR**step
-    return round(load) if WORKLOADS[workload].has_agents else float(f"{load:.3g}")
+    return WORKLOADS[workload].scaled_load(STEP_FACTOR**step)
 
 
 class Search:
@@ -93,13 +108,17 @@ class Search:
         settings = [setting for setting in settings if setting != MESH or self.instances > 1]
         tuning = self._compare(settings, 0, seed)
         step = last_passing_step(self.bracket(tuning.setup, seed, 0, stride=2)) + 1
-        return self._compare(settings, step, seed) if abs(step) >= RETUNE_STEPS else tuning
+        is_tied = list(tuning.results.values())[1].attainment >= TIED_ATTAINMENT
+        if step == 0 or (abs(step) < RETUNE_STEPS and not is_tied):
+            return tuning
+        finalists = list(tuning.results)[:RETUNED_SETTINGS]
+        return self._compare(finalists, step, seed)._replace(earlier=tuning)
 
     def _compare(self, settings: Sequence[str], step: int, seed: int) -> Tuning:
         setups = [Setup(self.router, self.instances, setting) for setting in settings]
         results = dict(zip(settings, self._measure([self.job(setup, step, seed) for setup in setups]), strict=True))
-        best = max(settings, key=lambda name: (results[name].attainment, -results[name].mean_ttft_seconds))
-        return Tuning(Setup(self.router, self.instances, best), step, results)
+        ranked = sorted(settings, key=lambda name: (-results[name].attainment, results[name].mean_ttft_seconds))
+        return Tuning(Setup(self.router, self.instances, ranked[0]), step, {name: results[name] for name in ranked})
 
     def job(self, setup: Setup, step: int, seed: int) -> Job:
         """Return the run at a step."""

@@ -98,6 +98,11 @@ class Workload:
     def warm_up_seconds(self) -> float:
         return self.seconds * self.warm_up_share
 
+    def scaled_load(self, factor: float) -> float:
+        """Return a multiple of the load, as a whole number of agents or as requests per second."""
+        load = self.load * factor
+        return round(load) if self.has_agents else float(f"{load:.3g}")
+
 
 @dataclass(frozen=True)
 class Run:
@@ -279,10 +284,10 @@ def group_conversations(trace: Sequence[TraceRow]) -> list[list[TraceRow]]:
     return conversations
 
 
-_AGENTS = Workload("agents", generate_agents, load=60, seconds=900.0, warm_up_share=2 / 3)
+_AGENTS = Workload("agents", generate_agents, load=50, seconds=900.0, warm_up_share=2 / 3)
 _CHATS = Workload("chats", generate_chats, load=1.5, seconds=900.0)
 _SYSTEM_PROMPTS = Workload(
-    "system-prompts", generate_system_prompts, load=15.0, seconds=240.0, kv_cache_tokens=307_000, warm_up_share=1 / 2
+    "system-prompts", generate_system_prompts, load=14.0, seconds=240.0, kv_cache_tokens=307_000, warm_up_share=1 / 2
 )
 _TWO_PODS = {"speeds": (1.0, 1.0), "ranks": 4}
 _FAST_HALF = replace(_CHATS, name="fast-half", load=1.2, seconds=450.0, speeds=(1.0,) * 4)
@@ -302,6 +307,6 @@ WORKLOADS = {
         replace(_FAST_HALF, name="mixed-gpus", speeds=(1.0, 1 / 3) * 4),
         replace(_SYSTEM_PROMPTS, name="flood", load=4.0, background=Background()),
         replace(_SYSTEM_PROMPTS, name="batch", load=4.0, background=Background(is_batch=True)),
-        replace(_AGENTS, name="overload", load=90, seconds=1000.0, warm_up_share=0.6),
+        replace(_AGENTS, name="overload", load=76, seconds=1000.0, warm_up_share=0.6),
     )
 }

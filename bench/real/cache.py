@@ -1,4 +1,4 @@
-"""`make bench-real-cache`: measure the prefix cache hits of two real vLLM servers behind the gateway.
+"""Measure the prefix cache hits of two real vLLM servers behind the gateway.
 
 The chats of `chats.py` run without a session header, with `routing.prefixAware` on and off. Each setting runs twice, in
 opposite order. Hit rates come from vLLM's own counters. The benchmark also checks that the cache size in the ranking is
@@ -7,17 +7,17 @@ the one that vLLM logs at startup.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import re
-import sys
 import urllib.request
 from collections import Counter, defaultdict
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 
 import yaml
 
-from bench.real.__main__ import Environment
 from bench.real.chats import SECONDS, SETTLE_SECONDS, Chats
+from bench.real.environment import Environment
 from bench.real.servers import PORT, install
 from bench.report import Report
 from lab.gateway import Gateway
@@ -63,7 +63,7 @@ def read_cache_counters(environment: Environment) -> Counter[str]:
 
 async def run_chats(environment: Environment, gateway: Gateway) -> tuple[Counter[str], list[float]]:
     """Run the chats once, and return the increase of the cache counters and the TTFTs after the warm-up."""
-    chats = Chats(lambda _: nullcontext(gateway.url), environment.server.path)
+    chats = Chats(gateway.url, environment.server.path)
     running = asyncio.create_task(chats.run(SETTLE_SECONDS + SECONDS))
     await asyncio.sleep(SETTLE_SECONDS)
     before = await asyncio.to_thread(read_cache_counters, environment)
@@ -106,7 +106,8 @@ def check_cache_sizes(report: Report, environment: Environment) -> None:
         report.check(f"cache_tokens of server {number}", cache_tokens, f"{logged}, as logged", cache_tokens == logged)
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
+    argparse.ArgumentParser("python -m bench vllm-cache", description=__doc__).parse_args(argv)
     programs, version = install("vllm")
     report = Report(f"prefix cache hits, {version}")
     with ExitStack() as stack:
@@ -116,7 +117,3 @@ def main() -> int:
         compare_settings(report, environment, stack.enter_context(gateway))
         check_cache_sizes(report, environment)
     return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,8 +1,7 @@
-"""`make bench-real-chats`: compare three load balancers on multi-turn chats with two prefix-caching vLLMs.
+"""Multi-turn chats for two prefix-caching vLLM servers, each of whose caches holds about ten chats.
 
 Each chat sends its next turn some time after the last response, with all its earlier questions as the prompt. Lengths
-and pauses are the same for each balancer, but the tokens are new so that no cache holds them. Each balancer runs twice,
-in opposite order, to cancel drift in the machine's speed. Each cache holds about ten chats.
+and pauses are the same in each run, but the tokens are new so that no cache holds them.
 """
 
 from __future__ import annotations
@@ -10,19 +9,12 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 
-from bench.real.__main__ import Environment
-from bench.real.servers import PORT, SERVERS, TINY, install
-from bench.report import Report
+from bench.real.servers import SERVERS, TINY
 from lab.connections import Client
-from lab.latency import summarize_latencies
-from lab.pickers import Claim, RoundRobin
-from trimtab import AsyncBalancer
 
 CHATS, PAUSE_SECONDS = 12, 4.0
 FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS, TURNS = 1000, 100, 16, 10
@@ -45,10 +37,11 @@ SERVERS["chats"] = replace(
 
 
 class Chats:
-    """Concurrent chat sessions that share one load balancer."""
+    """Concurrent chat sessions that share one gateway."""
 
-    def __init__(self, pick: Callable[[str], Claim], path: str) -> None:
-        self._pick, self._client = pick, Client(path)
+    def __init__(self, url: str, path: str) -> None:
+        self._url = url
+        self._client = Client(path)
         self.first_tokens: list[tuple[float, float]] = []
         """The arrival time of each response's first token, and its TTFT."""
 
@@ -63,13 +56,13 @@ class Chats:
     async def _chat(self, times: random.Random) -> None:
         """Run one user's conversations back to back, until cancelled."""
         while True:
-            key, prompt = str(random.random()), random.choices(range(3, 500), k=FIRST_TOKENS)
+            prompt = random.choices(range(3, 500), k=FIRST_TOKENS)
             for _ in range(times.randint(1, 2 * TURNS)):
                 await asyncio.sleep(times.expovariate(1.0 / PAUSE_SECONDS))
                 prompt += random.choices(range(3, 500), k=TURN_TOKENS)
-                await self._turn(key, prompt)
+                await self._turn(prompt)
 
-    async def _turn(self, key: str, prompt: list[int]) -> None:
+    async def _turn(self, prompt: list[int]) -> None:
         body = {"model": "tiny", "prompt": prompt, "max_tokens": ANSWER_TOKENS, "stream": True}
         body |= {"ignore_eos": True, "detokenize": False}
         started_at = time.monotonic()
@@ -77,52 +70,5 @@ class Chats:
         def first() -> None:
             self.first_tokens.append((time.monotonic(), time.monotonic() - started_at))
 
-        with self._pick(key) as endpoint:
-            status = await self._client.post(endpoint, json.dumps(body).encode(), first)
+        status = await self._client.post(self._url, json.dumps(body).encode(), first)
         assert status == 200, status
-
-
-async def compare_balancers(report: Report, environment: Environment) -> None:
-    """Run the chats through each load balancer, and compare TTFT and throughput."""
-    async with AsyncBalancer(environment.policy.key, environment.redis.url) as balancer:
-        turns = RoundRobin([f"http://{host}:{PORT}" for host in environment.hosts])
-        methods: dict[str, Callable[[str], Claim]] = {
-            "round robin": lambda _: turns.pick(),
-            "pick()": lambda _: balancer.pick(),
-            "pick(key=...)": lambda key: balancer.pick(key=key),
-        }
-        ttfts: dict[str, list[float]] = {method: [] for method in methods}
-        for method in (*methods, *reversed(methods)):
-            chats, settled = Chats(methods[method], environment.server.path), time.monotonic() + SETTLE_SECONDS
-            await chats.run(SETTLE_SECONDS + SECONDS)
-            samples = [ttft for at, ttft in chats.first_tokens if at > settled]
-            print(method, summarize_latencies(samples), flush=True)
-            ttfts[method] += samples
-    p95, rates = {}, {}
-    for method, samples in ttfts.items():
-        stats = summarize_latencies(samples)
-        p95[method], rates[method] = stats.p95 or float("inf"), stats.count / (2 * SECONDS)
-        report.row(way=method, answered_per_s=round(rates[method], 2), ttft_p50_s=stats.p50, ttft_p95_s=stats.p95)
-    *others, with_affinity = methods
-    for other in others:
-        report.check(
-            f"p95 with a key / {other}", p95[with_affinity] / p95[other], "< 1", p95[with_affinity] < p95[other]
-        )
-        report.check(
-            f"requests/s with a key / {other}",
-            rates[with_affinity] / rates[other],
-            "> 1",
-            rates[with_affinity] > rates[other],
-        )
-
-
-def main() -> int:
-    programs, version = install("vllm")
-    report = Report(f"real chats, {version}")
-    with ExitStack() as stack:
-        asyncio.run(compare_balancers(report, Environment("chats", programs, stack)))
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

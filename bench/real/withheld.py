@@ -1,4 +1,4 @@
-"""`make bench-real-withheld`: check on real vLLM that tool calls which its parser withholds get no other request a 429.
+"""Check on real vLLM that tool calls which its parser withholds get no other request a 429.
 
 The model is a lookup table that opens a tool call and never closes it, so vLLM's own parser holds back the whole
 answer. Two such requests run on two servers while short chats arrive. The previous release runs first, for comparison.
@@ -6,9 +6,9 @@ answer. Two such requests run on two servers while short chats arrive. The previ
 
 from __future__ import annotations
 
+import argparse
 import os
 import subprocess
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -117,7 +117,8 @@ def measure(url: str, path: str) -> tuple[Counter[int], float]:
         return Counter(future.result() for future in chats), min(future.result() for future in calls)
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
+    argparse.ArgumentParser("python -m bench vllm-withheld", description=__doc__).parse_args(argv)
     report = Report("short chats beside withheld tool calls, on real vLLM")
     with tempfile.TemporaryDirectory(prefix="trimtab-bench-") as name, ExitStack() as stack:
         folder = Path(name)
@@ -145,7 +146,3 @@ def main() -> int:
                     else:  # or else this scene does not show the fault
                         report.check(f"{path}: chats refused before", statuses[429], "> 0", statuses[429] > 0)
     return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

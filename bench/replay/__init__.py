@@ -1,1 +1,1 @@
-"""Benchmarks of `trimtab replay` on simulated fleets with known ground truth."""
+"""Simulated history for `trimtab replay`."""

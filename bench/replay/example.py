@@ -1,4 +1,4 @@
-"""`make bench-replay.example`: generate the history that `trimtab replay --example` reports on.
+"""Generate the history that `trimtab replay --example` reports on.
 
 Four simulated vLLM replicas with two GPUs each serve two days of synthetic traffic. They are too many at night, and too
 few at noon. The history is read from a real Prometheus and saved as `trimtab replay --save` does.
@@ -6,14 +6,13 @@ few at noon. The history is read from a real Prometheus and saved as `trimtab re
 
 from __future__ import annotations
 
+import argparse
 import gzip
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.replay.fleet import LABELS, FixedSchedule, Recorder, daily_trace, policy_text, read_back
-from bench.replay.truth import SCRAPE_SECONDS
 from bench.scaling.profiles import PROFILES
 from bench.scaling.service import simulate_scaling
 from trimtab_controller.commands import replay
@@ -25,6 +24,7 @@ from trimtab_controller.policy.load import load_strict
 
 PROFILE_NAME = "cache"
 DAYS = 2
+SCRAPE_SECONDS = 30.0
 SEED = 3
 """Gives two days with similar peaks, so that the held-out day can validate the model."""
 REPLICAS = 4
@@ -42,7 +42,8 @@ def record_gpus(recorder: Recorder, minutes: int) -> None:
         recorder.lines[name] += [f"{series} {GPUS_PER_REPLICA} {at}" for at in times]
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
+    argparse.ArgumentParser("python -m bench replay-example", description=__doc__).parse_args(argv)
     profile = PROFILES[PROFILE_NAME]
     trace = daily_trace(DAYS, 24.0, seed=SEED).scaled_to_mean(MEAN_LOAD_REPLICAS * profile.knee.rps)
     midnight = int(datetime.now(UTC).replace(hour=0, minute=0, second=0).timestamp())
@@ -63,7 +64,3 @@ def main() -> int:
         target.write_bytes(gzip.compress(path.read_bytes(), mtime=0))
     print(f"wrote {target} ({target.stat().st_size // 1000} kB)")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

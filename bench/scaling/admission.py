@@ -1,15 +1,12 @@
-"""`make bench-scaling.admission`: compare how soon a fleet scales up with and without admission control.
+"""Compare how soon a fleet scales up with and without admission control.
 
 A fleet runs in a closed loop at a light load, which then steps to a multiple of its capacity. Both runs get the same
 requests and the same policy. The result is the time until enough replicas for the new load have been requested.
-
-BENCH_SEEDS (3) is the number of arrival sequences, and BENCH_SETUPS (all) selects setups by name.
 """
 
 from __future__ import annotations
 
-import os
-import sys
+import argparse
 from dataclasses import dataclass
 from functools import partial
 from math import ceil, inf
@@ -131,15 +128,18 @@ def _seconds_until(replicas: list[int], count: int) -> float:
     return next((SYNC_SECONDS * sync for sync, running in enumerate(replicas) if running >= count), inf)
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
     """Run every setup, load factor and seed with and without admission control, and return the exit code."""
+    parser = argparse.ArgumentParser("python -m bench scaling-admission", description=__doc__)
+    parser.add_argument("--setups", nargs="+", choices=SETUPS, default=tuple(SETUPS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=(1, 2, 3), metavar="N", help="default: 1 2 3")
+    options = parser.parse_args(argv)
     report = Report("scale-up with and without admission control")
-    seeds = range(1, int(os.environ.get("BENCH_SEEDS", "3")) + 1)
     first_delays = []
     enough_delays = []
-    for name in os.environ.get("BENCH_SETUPS", ",".join(SETUPS)).split(","):
+    for name in options.setups:
         for load_factor in LOAD_FACTORS:
-            for seed in seeds:
+            for seed in options.seeds:
                 without, admitted = (run_step(name, load_factor, seed, admission=on) for on in (False, True))
                 first_delays.append(admitted.first_seconds - without.first_seconds)
                 enough_delays.append(admitted.enough_seconds - without.enough_seconds)
@@ -156,7 +156,3 @@ def main() -> int:
         later = sum(not delay <= 0.0 for delay in delays)  # NaN, where neither run got there, counts as later
         report.check(f"cases of {len(delays)} in which admission control delays {what}", later, "0", not later)
     return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

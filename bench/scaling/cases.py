@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -63,7 +62,7 @@ class Case:
     seed: int = 1
     scrape_seconds: float = 15.0
     first: int | None = None
-    during: str | None = os.environ.get("BENCH_DURING")
+    during: str | None = None
     is_first_day: bool = False
 
     @cached_property

@@ -66,4 +66,4 @@ PROFILES = {
         latency_slo_seconds=0.5,
     ),
 }
-"""By the names that `BENCH_FLEETS` accepts."""
+"""By the names that `--fleets` accepts."""

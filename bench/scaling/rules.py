@@ -1,11 +1,11 @@
-"""`make bench-scaling.rules`: an ablation study of the scaling rules.
+"""An ablation study of the scaling rules.
 
 Each rule is disabled in turn, in a scenario that needs it. Results are the means of three seeds.
 """
 
 from __future__ import annotations
 
-import sys
+import argparse
 from collections.abc import Mapping
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
@@ -40,7 +40,7 @@ class Ablation(NamedTuple):
     Args:
         overrides: attributes to patch in `module` in order to disable the rule.
         first: initial replica count, if it differs from what the load needs.
-        during: an incident, with the values of BENCH_DURING.
+        during: an incident, as in `Case`.
         hours: the length of the run. The rules for learning are judged on the first hour, and the others after it.
     """
 
@@ -154,15 +154,18 @@ def ablate(index: int) -> tuple[Figures, Figures]:
     return measure(rule), without
 
 
-def main() -> int:
+def main(argv: list[str]) -> int:
     """Check that disabling each rule makes the result clearly worse, and return the exit code."""
+    parser = argparse.ArgumentParser("python -m bench scaling-rules", description=__doc__)
+    parser.add_argument("name", nargs="?", default="", help="part of a rule's name; default: all rules")
+    name = parser.parse_args(argv).name
+    indices = [index for index, rule in enumerate(ABLATIONS) if name in rule.name]
+    if not indices:
+        parser.error(f"no rule's name contains {name!r}")
     report = Report("scaling, rule by rule")
     with ProcessPoolExecutor() as pool:
-        for rule, (with_it, without) in zip(ABLATIONS, pool.map(ablate, range(len(ABLATIONS))), strict=True):
+        for index, (with_it, without) in zip(indices, pool.map(ablate, indices), strict=True):
+            rule = ABLATIONS[index]
             report.row(rule=rule.name, trace=rule.trace, fleet=rule.fleet, with_it=str(with_it), without=str(without))
             report.check(rule.name, str(without), "clearly worse", without.clearly_worse_than(with_it))
     return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

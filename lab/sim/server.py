@@ -8,7 +8,7 @@ With prefix caching, a request skips the prefill of the prompt blocks that are s
 Other servers are special cases without a prefill phase, in which a "token" is simply a unit of work.
 
 The step time is constant between two events, so the simulation jumps from event to event, however many tokens lie
-in between. `make bench-real-curve` compares it with a real vLLM.
+in between.
 """
 
 from __future__ import annotations

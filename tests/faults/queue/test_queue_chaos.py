@@ -1,4 +1,4 @@
-"""No job is lost and the limit holds while workers, Redis and the network fail. Soak: `python -m bench.queue`."""
+"""No job is lost and the limit holds while workers, Redis and the network fail."""
 
 import os
 import signal

@@ -1,7 +1,4 @@
-"""Jobs with every outcome run on workers of two releases while processes are killed.
-
-`make bench-queue-chaos` runs the same test with 100,000 jobs.
-"""
+"""Jobs with every outcome run on workers of two releases while processes are killed."""
 
 import pytest
 from support.queue_run.jobs import KINDS

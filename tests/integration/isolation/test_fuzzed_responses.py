@@ -1,8 +1,7 @@
-"""A short `make bench-fuzz`: generated responses and policy files through the real control loop."""
+"""Generated responses and policy files pass through the real control loop."""
 
 import pytest
-
-from bench.fuzz.run import run_round
+from support.fuzz.run import run_round
 
 
 @pytest.mark.parametrize("seed", range(1, 7))

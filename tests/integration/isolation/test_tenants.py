@@ -6,14 +6,13 @@ import types
 from random import Random
 
 import pytest
+from support.fuzz.cluster import FakeKubeApi
+from support.fuzz.policies import build_policy
+from support.fuzz.prometheus import FakePrometheus
+from support.fuzz.run import INTERVAL_SECONDS, START
+from support.fuzz.tenants import build_controller, run_ticks
 from support.redis_lab import RedisServer
 from support.socket_timeouts import SocketTimeouts
-
-from bench.fuzz.cluster import FakeKubeApi
-from bench.fuzz.policies import build_policy
-from bench.fuzz.prometheus import FakePrometheus
-from bench.fuzz.run import INTERVAL_SECONDS, START
-from bench.tenants import build_controller, run_ticks
 
 pytestmark = pytest.mark.integration
 
@@ -36,9 +35,8 @@ def redis(tmp_path, clock, monkeypatch):
 
 
 def test_hostile_tenant_does_not_affect_the_others(policies, redis):
-    """The short form of `make bench-tenants`."""
     with redis.client() as client:
-        assert run_ticks(policies, client, redis.url, ticks=60).ticks == 60
+        run_ticks(policies, client, redis.url, ticks=60)  # raises if another tenant is affected
 
 
 def policy(key):

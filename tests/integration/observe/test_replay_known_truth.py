@@ -1,8 +1,8 @@
 """On simulated fleets with known truth, replay gets the direction of a change in violations right, or marks it."""
 
 import pytest
+from support.known_fleet import SCENARIOS, KnownFleet
 
-from bench.replay.truth import SCENARIOS, KnownFleet
 from trimtab_controller.commands.replay.report import Direction
 
 pytestmark = pytest.mark.integration

@@ -9,6 +9,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from bench.llm_routing.capacity import trace_finalists
 from bench.llm_routing.chart import draw_chart
 from bench.llm_routing.fleet import retry_delay_seconds
 from bench.llm_routing.results import Outcome, summarize
@@ -156,9 +157,26 @@ def test_the_search_finds_the_capacity_or_reports_a_bound(true_capacity, bound):
 
 
 def test_settings_are_compared_again_near_the_capacity_if_all_fail_at_first():
-    limits = {"cache_aware": 0.6, "prefix_hash": 0.9}
+    limits = {"cache_aware": 0.6, "cache_aware+sticky": 0.9}
     search = search_with(lambda job: float(job.load < limits.get(job.setup.setting, 0.0)))
-    assert search.tune(1).setup.setting == "prefix_hash"
+    assert search.tune(1).setup.setting == "cache_aware+sticky"
+
+
+def test_settings_that_tie_at_the_first_load_are_compared_again_at_a_higher_one():
+    limits = {"cache_aware": 1.6, "cache_aware+balanced": 2.5}
+    search = search_with(lambda job: float(job.load < limits.get(job.setup.setting, 0.0)))
+    assert search.tune(1).setup.setting == "cache_aware+balanced"
+
+
+def test_a_close_runner_up_is_reported_if_it_has_the_higher_capacity_over_all_seeds():
+    def measure(jobs):
+        capacities = {"cache_aware": (1.6, 1.3, 1.3), "manual": (1.55, 1.7, 1.7)}
+        limits = [capacities.get(job.setup.setting, (0.5,) * 3)[job.seed - 1] for job in jobs]
+        shares = [1 - 0.05 * job.load / limit for job, limit in zip(jobs, limits, strict=True)]
+        return [replace(result([GOOD]), attainment=share) for share in shares]
+
+    curves = trace_finalists(Search("chats", "smg", 1, measure), (1, 2, 3), measure)
+    assert [curve.setup.setting for curve in curves] == ["manual", "cache_aware"]
 
 
 def test_only_peers_with_a_hashing_policy_get_a_session_header():

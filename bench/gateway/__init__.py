@@ -1,1 +1,0 @@
-"""Benchmarks that compare Trimtab's gateway with plain Envoy and with the client-side balancer."""

@@ -1,1 +1,0 @@
-"""Published concurrency limiters, reimplemented from their formulas and defaults, and updated once per period."""

@@ -1,1 +1,0 @@
-"""The request queue against its peers: throughput, round trips, latency, depth, and a soak of the chaos test."""

@@ -1,0 +1,1 @@
+"""Generated responses and policy files, for tests of the isolation between tenants."""
